@@ -69,6 +69,7 @@ async fn serve_until_stopped(setup: Setup, reader: SetupReader, exit_with_parent
     // One handler for all restarts of the node, so that a signal in the pause between two is not lost.
     let mut stop = Signals::of(&[Signal::TERM, Signal::INT])?;
     raise_file_limit();
+    tokio::spawn(cli::watch_memory_limit(setup.clone()));
     let mut start = Node::builder(setup.clone()).start().boxed_local();
     while serve(start, &setup, reader.clone(), &mut stop, exit_with_parent).await? == StopCause::StartsOver {
         tokio::time::sleep(START_OVER_PAUSE).await;

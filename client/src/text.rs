@@ -125,9 +125,80 @@ pub fn hint(text: &str, number: usize) -> String {
     stray.map_or_else(String::new, |stray| format!("; that line has {stray}"))
 }
 
+/// Whether `value` looks like a key or a token, as when a file's contents are given in place of its path.
+#[must_use]
+pub fn looks_secret(value: &str) -> bool {
+    let is_random = |word: &str| {
+        let has = |class: fn(&u8) -> bool| word.as_bytes().iter().any(class);
+        let only = |class: fn(&u8) -> bool, more: &[u8]| word.bytes().all(|byte| class(&byte) || more.contains(&byte));
+        // Base64 has slashes too, but hardly a word in lower case before the first.
+        let folder = word.trim_start_matches('/').split_once('/').map_or("", |(folder, _)| folder);
+        let is_path = !word.ends_with('=') && folder.len() > 2 && !folder.contains(char::is_uppercase);
+        let is_hex = only(u8::is_ascii_hexdigit, b"-") && has(u8::is_ascii_alphabetic) && has(u8::is_ascii_digit);
+        let capitals = word.bytes().filter(u8::is_ascii_uppercase).count();
+        let is_base64 =
+            only(u8::is_ascii_alphanumeric, b"+/=-_") && has(u8::is_ascii_lowercase) && capitals * 6 > word.len();
+        // A JSON Web Token begins with `{"` in base64.
+        word.len() >= 16 && (is_hex || (is_base64 && !is_path) || word.starts_with("eyJ"))
+    };
+    value.contains("PRIVATE KEY")
+        || value.contains("_secret\"")
+        || value.split([' ', '\r', '\n', '"', '\'']).any(is_random)
+}
+
+/// A path, URL or setting as a message may show it: without a user and password, a query, or anything that [`looks_secret`].
+#[must_use]
+pub fn redacted(value: impl AsRef<std::ffi::OsStr>) -> String {
+    let value = value.as_ref().to_string_lossy();
+    if looks_secret(&value) {
+        return "(hidden, as it looks like a secret)".to_owned();
+    }
+    let is_scheme = |scheme: &&str| !scheme.contains([':', '=', '@']);
+    let scheme = value.split_once("://").map(|(scheme, _)| scheme).filter(is_scheme);
+    let (scheme, rest) = value.split_at(scheme.map_or(0, |scheme| scheme.len() + "://".len()));
+    let secret_follows = |(at, sign): &(usize, &str)| {
+        let name = rest.split_at(*at).0.trim_end().as_bytes();
+        let is = |end: &&str| name.rchunks(end.len()).next().is_some_and(|it| it.eq_ignore_ascii_case(end.as_bytes()));
+        if *sign == "?" { !scheme.is_empty() } else { ["key", "password", "secret", "sig", "token"].iter().any(is) }
+    };
+    let end = rest.match_indices(['?', '=']).find(secret_follows).map_or(rest.len(), |(at, _)| at + 1);
+    // A password may have any character, so it reaches to the last `@`.
+    let login = rest.rsplit_once('@').filter(|(login, _)| !scheme.is_empty() || login.contains(':'));
+    let start = login.map_or(0, |(login, _)| login.len());
+    let shown = rest.get(start..end).unwrap_or_default();
+    // In a URL that was cut short, the password stands where the port would.
+    let port = shown.split(['/', '?']).next().and_then(|host| host.rsplit(']').next()?.split_once(':'));
+    if !scheme.is_empty() && port.is_some_and(|(_, port)| port.len() > 5) {
+        return format!("{scheme}***");
+    }
+    let stars = |is_cut| if is_cut { "***" } else { "" };
+    format!("{scheme}{}{shown}{}", stars(start > 0), stars(end < rest.len()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn secrets_are_redacted_and_ordinary_values_are_not() {
+        for plain in ["/run/secrets/TLS_KEY_1", "/Users/Me/Library/key", "cluster-key-2026", "a@b", "tcp://[::1]:6379"]
+        {
+            assert_eq!(redacted(plain), plain);
+        }
+        for (value, shown) in [
+            ("redis://me:p@s/s@host:1/2", "redis://***@host:1/2"),
+            ("me:pass@host", "***@host"),
+            ("redis://:pa?ss@host", "redis://******"),
+            ("redis://:hunter2", "redis://***"),
+            ("az://c/p?sv=1&sig=x", "az://c/p?***"),
+            ("host:1,Password=x", "host:1,Password=***"),
+        ] {
+            assert_eq!(redacted(value), shown);
+        }
+        assert!(
+            ["9f86d081884c7d659a2f", "/k3/Qx+7LmZp0RtYv2BnWg==", "eyJhbGciOiJ9.e30.x"].into_iter().all(looks_secret)
+        );
+    }
 
     #[test]
     fn encodings_are_detected_from_their_first_bytes() {

@@ -90,7 +90,7 @@ impl fmt::Debug for TokenDigest {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The file cannot be read.
-    #[error("cannot read the tokens in {path}: {source}")]
+    #[error("cannot read the tokens in {}: {source}", text::redacted(path))]
     Unreadable {
         /// The file.
         path: PathBuf,

@@ -77,6 +77,7 @@ pub(super) async fn ask_port(admin: &str, path: &str) -> Result<String, Failure>
 /// Checks that a process accepts connections on the socket and reacts to them. An error response counts, and so does a silent close because
 /// of too many clients. Only a hung process does not react.
 async fn check_alive(socket: &str) -> Result<String, Failure> {
+    let shown = outrigger_client::text::redacted(socket);
     let ask = async {
         let mut stream = client::connect(socket.as_ref()).await?;
         // A node that refuses clients may close before it reads. The read below shows how it reacted.
@@ -87,8 +88,8 @@ async fn check_alive(socket: &str) -> Result<String, Failure> {
     };
     match tokio::time::timeout(TIMEOUT, ask).await {
         Ok(Ok(())) => Ok("alive".to_owned()),
-        Ok(Err(why)) => Err(Failure::Unavailable(format!("no node answers at the socket {socket}: {why}"))),
-        Err(_) => Err(Failure::Unavailable(format!("no answer from the socket {socket} within {TIMEOUT:?}"))),
+        Ok(Err(why)) => Err(Failure::Unavailable(format!("no node answers at the socket {shown}: {why}"))),
+        Err(_) => Err(Failure::Unavailable(format!("no answer from the socket {shown} within {TIMEOUT:?}"))),
     }
 }
 

@@ -1,7 +1,6 @@
 //! The commands that inspect a node or its configuration: `status`, `shards` and `check-config`.
 
 use std::fmt::Write as _;
-use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -9,7 +8,6 @@ use outrigger::client::Client;
 use outrigger::cluster::membership::majority;
 use outrigger::cluster::status::{ClusterReport, ClusterStatus, NodeStatus, Role, ScrubStatus, ShardStatus};
 use outrigger::config::{Environment, Overrides, Setup};
-use outrigger::token;
 use outrigger::types::{NodeId, Org};
 
 use super::change::describe_replication;
@@ -56,9 +54,8 @@ EXAMPLES
   OUTRIGGER__NODE__NAME=b outrigger check-config /etc/outrigger.toml
                                         the environment applies, as in `serve`
 
-If there is a key file, only its permissions are checked: it is refused if it is
-world-readable or group-writable. Token files are read as `serve` reads them,
-but one that is missing, or that this user may not read, is skipped.")]
+Keys, certificates and tokens are read and checked, but never printed. A file
+that is missing, or that this user may not read, is skipped.")]
 pub(super) struct CheckConfig {
     /// The configuration file, TOML
     file: PathBuf,
@@ -277,20 +274,11 @@ fn names(nodes: &[NodeId]) -> String {
 
 impl CheckConfig {
     pub(super) fn run(&self) -> Result<(), Failure> {
-        let setup = Setup::load(Some(&self.file), &Environment::of_process(), Overrides::default())?;
-        let config = &setup.config;
-        // A node without peers does not read these files either.
-        if let Some(identity) = config.cluster.identity.as_ref().filter(|_| !config.is_alone()) {
-            identity.check_permissions().map_err(|error| Failure::identity(&error.to_string()))?;
-        }
-        for file in config.access.iter().filter_map(|rule| rule.token_file.as_ref()) {
-            match token::read_file(file) {
-                Ok(_) => {}
-                // A configuration is often checked on a machine that does not have its secrets.
-                Err(token::Error::Unreadable { source, .. })
-                    if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {}
-                Err(error) => return Err(Failure::Configuration(format!("access.rules: {error}"))),
-            }
+        let environment = Environment::of_process();
+        let setup = Setup::load(Some(&self.file), &environment, Overrides::default())?;
+        setup.check_files().map_err(Failure::Configuration)?;
+        if let Some(warning) = setup.memory_warning(&environment) {
+            tracing::warn!("{warning}");
         }
         Ok(output::print(&setup.to_toml())?)
     }

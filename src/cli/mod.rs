@@ -72,7 +72,7 @@ use rustix::process::Signal;
 
 pub(crate) use failure::Failure;
 use global::Global;
-pub(crate) use serve::parent_gone;
+pub(crate) use serve::{parent_gone, watch_memory_limit};
 pub(crate) use signals::Signals;
 pub(crate) use stderr::flush_log;
 
@@ -226,8 +226,21 @@ impl CommandLine {
 
 /// Parses this process's arguments. For `--help` or invalid arguments, prints the help or the error and exits.
 pub(crate) fn parse() -> CommandLine {
-    let matches: ArgMatches = command().try_get_matches().unwrap_or_else(|error| suggest_synonym(error).exit());
+    let matches: ArgMatches = command().try_get_matches().unwrap_or_else(|error| redact(suggest_synonym(error)).exit());
     CommandLine::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+}
+
+/// Takes passwords and keys out of the arguments that an error repeats.
+fn redact(mut error: clap::Error) -> clap::Error {
+    for kind in [ContextKind::InvalidArg, ContextKind::InvalidValue, ContextKind::InvalidSubcommand] {
+        let Some(ContextValue::String(typed)) = error.get(kind) else { continue };
+        let shown = outrigger_client::text::redacted(typed);
+        if shown != *typed {
+            error.insert(kind, ContextValue::String(shown));
+            error.remove(ContextKind::Suggested);
+        }
+    }
+    error
 }
 
 /// Suggests our name for a command of another program. By spelling alone, clap would suggest `get` for `set`.

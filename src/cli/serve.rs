@@ -98,3 +98,17 @@ pub(crate) async fn parent_gone(watch: bool) {
     });
     let _ = heard.await;
 }
+
+/// Warns whenever the memory limit falls below what the node was started with, as when a pod is resized in place.
+pub(crate) async fn watch_memory_limit(setup: Setup) {
+    const CHECK_EVERY: std::time::Duration = std::time::Duration::from_secs(10);
+    let mut last = None;
+    loop {
+        let warning = setup.memory_warning(&Environment::of_process());
+        if let Some(warning) = warning.as_ref().filter(|_| warning != last) {
+            tracing::warn!("{warning}");
+        }
+        last = warning;
+        tokio::time::sleep(CHECK_EVERY).await;
+    }
+}

@@ -112,7 +112,7 @@ fn each<R: DeserializeOwned, T>(
         }
     };
     let read = |(index, table): (usize, &Table)| {
-        let strict = table.clone().try_into().map_err(|why: toml::de::Error| why.message().to_owned());
+        let strict = table.clone().try_into().map_err(|why: toml::de::Error| crate::text::redacted(why.message()));
         strict.and_then(&read).map_err(|why| ConfigError::InvalidTable {
             key,
             origin: setting.origin.clone(),
@@ -146,6 +146,9 @@ fn rule(table: RuleTable) -> Result<Rule, String> {
     };
     let token_file = match table.token_file {
         Some(path) if path.is_empty() || path.contains('\0') => return Err("token_file: want a path".to_owned()),
+        Some(path) if crate::text::looks_secret(&path) && !std::path::Path::new(&path).exists() => {
+            return Err("token_file: want the path of a file, not its contents".to_owned());
+        }
         path => path.map(PathBuf::from),
     };
     let (uids, gids) = (ids("uid", table.uid)?, ids("gid", table.gid)?);

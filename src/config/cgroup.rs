@@ -15,15 +15,16 @@ pub(super) fn memory_limit(root: &Path) -> Option<u64> {
     let limit_of = |line: &str| {
         // A line is `ID:CONTROLLERS:/GROUP`. Version 2 names no controllers.
         let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
-        let (mount, file) = match controllers {
-            "" => ("sys/fs/cgroup", "memory.max"),
+        let (mount, files): (_, &[&str]) = match controllers {
+            // Above `memory.high` a process is not killed, but slowed to a halt.
+            "" => ("sys/fs/cgroup", &["memory.max", "memory.high"]),
             _ if controllers.split(',').any(|name| name == "memory") => {
-                ("sys/fs/cgroup/memory", "memory.limit_in_bytes")
+                ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
             }
             _ => return None,
         };
-        let read = |group: &Path| fs::read_to_string(root.join(mount).join(group).join(file)).ok()?.trim().parse().ok();
-        Path::new(group).ancestors().filter_map(read).min()
+        let paths = Path::new(group).ancestors().flat_map(|group| files.iter().map(move |file| group.join(file)));
+        paths.filter_map(|path| fs::read_to_string(root.join(mount).join(path)).ok()?.trim().parse().ok()).min()
     };
     groups.lines().filter_map(limit_of).min().filter(|bytes: &u64| *bytes < UNLIMITED_BYTES_MIN)
 }
@@ -48,6 +49,7 @@ mod tests {
     fn the_lowest_limit_of_a_group_and_its_ancestors_applies() {
         assert_eq!(limit("0::/", &[("memory.max", "1073741824")]), Some(1 << 30));
         assert_eq!(limit("0::/", &[("memory.max", "max")]), None);
+        assert_eq!(limit("0::/", &[("memory.max", "500"), ("memory.high", "400")]), Some(400));
         let nested = [("a/b/c/memory.max", "max"), ("a/b/memory.max", "500"), ("a/memory.max", "300")];
         assert_eq!(limit("0::/a/b/c", &nested), Some(300));
         // Version 1, in turn: a limit at the root of the mount, "unlimited", and a limit in the group of another controller.

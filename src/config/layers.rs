@@ -8,7 +8,7 @@ use std::path::Path;
 use toml::{Table, Value};
 
 use super::{ConfigError, FILE_BYTES_MAX};
-use crate::text::{decode_lines, hint, line_at};
+use crate::text::{decode_lines, hint, line_at, redacted};
 
 /// What a key of the configuration takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -194,10 +194,10 @@ impl Raw {
     /// For an error: one line, bounded.
     pub(super) fn shown(&self) -> String {
         let full = match self {
-            Self::Text(text) => format!("{text:?}"),
-            Self::List(items) => format!("{items:?}"),
+            Self::Text(text) => format!("{:?}", redacted(text)),
+            Self::List(items) => format!("{:?}", items.iter().map(redacted).collect::<Vec<_>>()),
             Self::Tables(tables) => format!("a list of {} tables", tables.len()),
-            Self::Other(toml) => toml.escape_debug().to_string(),
+            Self::Other(toml) => redacted(toml).escape_debug().to_string(),
         };
         shortened(full)
     }
@@ -280,7 +280,7 @@ impl Layers {
     }
 
     pub(super) fn add_file(&mut self, path: &Path) -> Result<(), ConfigError> {
-        let name = path.display().to_string().escape_debug().to_string();
+        let name = redacted(path).escape_debug().to_string();
         let text = read_bounded(path).map_err(|reason| ConfigError::Unreadable { path: name.clone(), reason })?;
         self.add_toml(&name, &text)
     }

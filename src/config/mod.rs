@@ -22,10 +22,12 @@ mod tests;
 mod traces;
 mod validate;
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::Path;
 
 use crate::memory::{MEMORY_BYTES_MIN, MemoryBounds};
+use crate::token;
 use crate::traces::TraceSettings;
 use crate::transport::port_identity::PortTlsPaths;
 
@@ -161,6 +163,45 @@ impl Setup {
             backup: validate::backup(&layers)?,
             config,
         })
+    }
+
+    /// Reads and checks the files with keys, certificates and tokens. One that is missing, or that this user may not read, is skipped:
+    /// a configuration is often checked on a machine without its secrets. The error names setting, file and remedy. Blocking.
+    pub fn check_files(&self) -> Result<(), String> {
+        let verdict = |key: &str, error: &dyn std::error::Error| {
+            let cause = error.source().and_then(|cause| cause.downcast_ref()).map(std::io::Error::kind);
+            if !matches!(cause, Some(ErrorKind::NotFound | ErrorKind::PermissionDenied)) {
+                return Err(format!("{key}: {error}"));
+            }
+            Ok(())
+        };
+        let Config { node, cluster, access, .. } = &self.config;
+        // A node without peers does not read these files either.
+        if let Some(identity) = cluster.identity.as_ref().filter(|_| !self.config.is_alone()) {
+            identity.check(&node.name).or_else(|error| verdict("cluster.key_file or cluster.tls", &error))?;
+        }
+        if let Some(files) = &self.tls {
+            let checked = files.read().and_then(|pem| pem.configure().and_then(|_| pem.check_dates()));
+            checked.or_else(|error| verdict("socket.tls", &error))?;
+        }
+        for file in access.iter().filter_map(|rule| rule.token_file.as_ref()) {
+            token::read_file(file).map(drop).or_else(|error| verdict("access.rules", &error))?;
+        }
+        if let Some(file) = self.backup.as_ref().and_then(|backup| backup.key_file.as_ref()) {
+            token::read_keys(file).map(drop).or_else(|error| verdict("backup.key_file", &error))?;
+        }
+        Ok(())
+    }
+
+    /// A warning if `environment` allows less memory than a node with this configuration may take.
+    #[must_use]
+    pub fn memory_warning(&self, environment: &Environment) -> Option<String> {
+        let limit = environment.memory_limit.filter(|limit| self.memory_max.is_none_or(|max| *limit < max))?;
+        Some(format!(
+            "the memory limit of this process, {}, is below node.memory_max, so the node may be killed under load: raise the limit, \
+             or restart the node with a lower memory_max or none",
+            render::size(usize::try_from(limit).unwrap_or(usize::MAX))
+        ))
     }
 
     pub(crate) fn memory_bounds(&self) -> MemoryBounds {

@@ -139,7 +139,7 @@ fn every_error_names_the_key_the_value_and_what_is_expected() {
         ("[socket]\nmode = \"0999\"", &["socket.mode", "0999", "octal"]),
         ("[socket]\nmode = \"07777\"", &["socket.mode", "octal"]),
         ("[socket]\nreplies_size_max = \"0\"", &["socket.replies_size_max", "a size from 1B to"]),
-        ("[socket]\nreplies_total_size_max = 5", &["socket.replies_total_size_max", "256MiB"]),
+        ("[socket]\nreplies_total_size_max = 0", &["socket.replies_total_size_max", "256MiB"]),
         ("[socket]\nmode = \"+660\"", &["socket.mode", "octal"]),
         ("[peer]\nseeds = [\"a\"]", &["peer.seeds", "host:port", "\"a\""]),
         ("[peer]\nseeds = [\"a:0\"]", &["peer.seeds", "host:port"]),
@@ -194,7 +194,14 @@ fn the_advertised_address_is_one_that_peers_can_dial() {
     let message = error_message(&everywhere, &[]);
     assert!(message.contains("peer.advertise") && message.contains("POD_IP"), "{message}");
     assert_eq!(load_with(&everywhere, &[("POD_IP", "10.1.2.3")]).unwrap().peer.advertise, "10.1.2.3:7117");
-    assert_eq!(load_with(&everywhere, &[("POD_IP", "fd00::7")]).unwrap().peer.advertise, "[fd00::7]:7117");
+    assert!(error_message(&everywhere, &[("POD_IP", "fd00::7")]).contains("want \"[::]:7117\""));
+    assert_eq!(
+        load_with(&everywhere, &[("POD_IP", "fd00::7"), ("OUTRIGGER__PEER__LISTEN", "[::]:7117")])
+            .unwrap()
+            .peer
+            .advertise,
+        "[fd00::7]:7117"
+    );
     assert!(error_message(&everywhere, &[("POD_IP", "pod-7")]).contains("POD_IP"));
     let named = [("OUTRIGGER__PEER__ADVERTISE", "a.app.svc:7117")];
     assert_eq!(load_with(&everywhere, &named).unwrap().peer.advertise, "a.app.svc:7117");
@@ -357,4 +364,22 @@ fn defaults_scale_with_the_memory_limit_and_explicit_settings_do_not() {
     assert_eq!(Setup::load(Some(file.path()), &Environment::default(), Overrides::default()).unwrap(), setup);
     let error_message = load(None, &[("OUTRIGGER__NODE__MEMORY_MAX", "1MiB")]).unwrap_err().to_string();
     assert!(error_message.contains("node.memory_max") && error_message.contains("at least 64MiB"), "{error_message}");
+}
+
+#[test]
+fn a_size_may_be_a_number_of_bytes() {
+    let sizes = |memory, cache| load(&format!("node.memory_max = {memory}\nstore.cache_size = {cache}")).unwrap();
+    assert_eq!(sizes("536870912", "1_048_576"), sizes("'512MiB'", "'1MiB'"));
+    assert!(error_message("node.memory_max = 512", &[]).contains("at least 64MiB"));
+}
+
+#[test]
+fn a_memory_limit_below_the_figure_in_use_is_reported() {
+    let warns = |memory_max, limit| {
+        let mut environment = Environment::default();
+        environment.memory_limit = limit;
+        Setup { memory_max, ..default_config().into() }.memory_warning(&environment).is_some()
+    };
+    assert!(warns(Some(2 << 30), Some(1 << 30)) && warns(None, Some(1 << 30)));
+    assert!(!warns(Some(1 << 30), Some(1 << 30)) && !warns(Some(1 << 30), None));
 }

@@ -23,6 +23,7 @@ use crate::cluster::hello::CLUSTER_ID_BYTES_MAX;
 use crate::cluster::membership::VOTERS_MAX;
 use crate::memory::{MEMORY_BYTES_MIN, MemoryBounds};
 use crate::replication::outbox::{OUTBOX_BYTES_LIMIT, OUTBOX_ENTRIES_LIMIT};
+use crate::text::{looks_secret, redacted};
 use crate::transport::port_identity::PortTlsPaths;
 use crate::types::{KEY_BYTES_LIMIT, NodeId, VALUE_BYTES_LIMIT};
 
@@ -76,9 +77,12 @@ pub(super) fn validate(layers: &Layers, pod_ip: Option<&str>, memory: &MemoryBou
 
 pub(super) fn memory_max(layers: &Layers) -> Result<Option<u64>, ConfigError> {
     let want = format!("a size of at least {}, as in \"1GiB\"", size(MEMORY_BYTES_MIN as usize));
-    layers.optional("node.memory_max", &want, |text| {
-        text.parse::<ByteSize>().ok().map(|size| size.as_u64()).filter(|bytes| *bytes >= MEMORY_BYTES_MIN)
-    })
+    let text = layers.scalar("node.memory_max", String::new(), &want)?;
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let bytes = text.parse::<ByteSize>().ok().map(|size| size.as_u64()).filter(|bytes| *bytes >= MEMORY_BYTES_MIN);
+    bytes.map(Some).ok_or_else(|| layers.invalid_value("node.memory_max", &want))
 }
 
 pub(super) fn quorum_reads(layers: &Layers) -> Result<Vec<ShardPattern>, ConfigError> {
@@ -121,7 +125,7 @@ pub(super) fn port_identity(layers: &Layers, rules: &[Rule]) -> Result<Option<Po
         _ if port(layers, rules)?.is_none() => {
             Err(layers.invalid_value(cert, "socket.listen beside it: TLS is for the TCP port"))
         }
-        _ => Ok(Some(PortTlsPaths { cert: layers.path(cert, "")?, key: layers.path(key, "")? })),
+        _ => Ok(Some(PortTlsPaths { cert: layers.key_path(cert)?, key: layers.key_path(key)? })),
     }
 }
 
@@ -132,18 +136,10 @@ pub(super) fn org_metrics_max(layers: &Layers) -> Result<usize, ConfigError> {
 }
 
 pub(super) fn backup(layers: &Layers) -> Result<Option<BackupConfig>, ConfigError> {
-    let to = layers.optional("backup.to", Location::EXPECTED_FORMAT, Location::parse).map_err(|mut error| {
-        // Do not echo credentials that were put into the URL.
-        if let ConfigError::Invalid { got, .. } = &mut error
-            && got.contains('@')
-        {
-            "a URL with a user in it".clone_into(got);
-        }
-        error
-    })?;
+    let to = layers.optional("backup.to", Location::EXPECTED_FORMAT, Location::parse)?;
     let every = layers.duration("backup.every", "1h", SECOND..=YEAR)?;
     let keep = layers.duration("backup.keep", "30d", SECOND..=100 * YEAR)?;
-    let key_file = layers.get("backup.key_file").map(|_| layers.path("backup.key_file", "")).transpose()?;
+    let key_file = layers.get("backup.key_file").map(|_| layers.key_path("backup.key_file")).transpose()?;
     let restore_if_new = layers.boolean("backup.restore_if_new")?;
     if restore_if_new && to.is_none() {
         return Err(layers.invalid_value("backup.restore_if_new", "backup.to beside it, to restore from"));
@@ -188,7 +184,7 @@ fn check_backup_location(layers: &Layers, to: &Location) -> Result<(), ConfigErr
 
 fn socket(layers: &Layers, memory: &MemoryBounds) -> Result<SocketConfig, ConfigError> {
     let path = layers.path("socket.path", "./outrigger.sock")?;
-    if path.starts_with("tcp:") {
+    if ["tcp:", "redis:", "rediss:"].iter().any(|scheme| path.starts_with(scheme)) {
         return Err(layers.invalid_value("socket.path", "a file's path; the TCP port is socket.listen"));
     }
     let bytes = path.as_os_str().len();
@@ -235,7 +231,7 @@ fn peer(layers: &Layers, pod_ip: Option<&str>, seeds: Vec<String>, alone: bool) 
 fn seeds(layers: &Layers) -> Result<Vec<String>, ConfigError> {
     let seeds = layers.list("peer.seeds", SEEDS_MAX)?;
     if let Some(bad) = seeds.iter().find(|seed| !is_host_port(seed)) {
-        let bad = shortened(format!("{bad:?}"));
+        let bad = shortened(format!("{:?}", redacted(bad)));
         return Err(layers.invalid_value("peer.seeds", &format!("host:port in each entry, which {bad} is not")));
     }
     Ok(seeds)
@@ -256,6 +252,11 @@ fn advertise_pod(layers: &Layers, listen: SocketAddr, pod_ip: Option<&str>) -> R
         got: Raw::Text(pod_ip.to_owned()).shown(),
         want: "the pod's IP address".to_owned(),
     })?;
+    if listen.is_ipv4() && ip.to_canonical().is_ipv6() {
+        let want =
+            format!("\"[::]:{}\", as POD_IP is an IPv6 address, which {listen} does not listen on", listen.port());
+        return Err(layers.invalid_value("peer.listen", &want));
+    }
     Ok(SocketAddr::new(ip, listen.port()).to_string())
 }
 
@@ -290,7 +291,7 @@ fn voters(layers: &Layers, me: &NodeId, has_seeds: bool) -> Result<Vec<NodeId>, 
     let mut voters: Vec<NodeId> = Vec::new();
     for name in layers.list("cluster.voters", VOTERS_MAX)? {
         let voter = NodeId::parse(&name).map_err(|_| {
-            let bad = shortened(format!("{name:?}"));
+            let bad = shortened(format!("{:?}", redacted(&name)));
             layers
                 .invalid_value("cluster.voters", &format!("node names (letters, digits, . _ @ -), which {bad} is not"))
         })?;
@@ -326,15 +327,15 @@ fn replication_factor(layers: &Layers) -> Result<Option<usize>, ConfigError> {
 fn identity(layers: &Layers) -> Result<Option<Identity>, ConfigError> {
     const TLS: [&str; 3] = ["cluster.tls.ca", "cluster.tls.cert", "cluster.tls.key"];
     let (here, missing): (Vec<&str>, Vec<&str>) = TLS.iter().partition(|path| layers.get(path).is_some());
-    let key_file = layers.get("cluster.key_file").map(|_| layers.path("cluster.key_file", "")).transpose()?;
+    let key_file = layers.get("cluster.key_file").map(|_| layers.key_path("cluster.key_file")).transpose()?;
     match (key_file, here.len()) {
         (Some(_), 1..) => Err(layers.invalid_value("cluster.key_file", "either it or cluster.tls, not both")),
         (Some(file), _) => Ok(Some(Identity::KeyFile(file))),
         (None, 0) => Ok(None),
         (None, 3) => Ok(Some(Identity::Pem {
-            ca: layers.path("cluster.tls.ca", "")?,
-            cert: layers.path("cluster.tls.cert", "")?,
-            key: layers.path("cluster.tls.key", "")?,
+            ca: layers.key_path("cluster.tls.ca")?,
+            cert: layers.key_path("cluster.tls.cert")?,
+            key: layers.key_path("cluster.tls.key")?,
         })),
         (None, _) => Err(ConfigError::Invalid {
             key: "cluster.tls".to_owned(),
@@ -364,6 +365,15 @@ impl Layers {
         })
     }
 
+    /// The path of a file with a key or a certificate.
+    fn key_path(&self, key: &str) -> Result<PathBuf, ConfigError> {
+        let path = self.path(key, "")?;
+        if looks_secret(&path.to_string_lossy()) && !path.exists() {
+            return Err(self.invalid_value(key, "the path of a file, not its contents"));
+        }
+        Ok(path)
+    }
+
     fn listen(&self, path: &str, default: &str) -> Result<SocketAddr, ConfigError> {
         self.parsed(path, default, "IP:port to listen on, as in \"0.0.0.0:7117\" or \"[::]:7117\"", |text| {
             text.parse().ok()
@@ -386,10 +396,9 @@ impl Layers {
 
     fn size(&self, path: &str, default: &str, max: usize) -> Result<usize, ConfigError> {
         let want = format!("a size from 1B to {}, as in \"{default}\"", size(max));
-        self.parsed(path, default, &want, |text| {
-            let bytes = text.parse::<ByteSize>().ok().and_then(|size| usize::try_from(size.as_u64()).ok());
-            bytes.filter(|bytes| (1..=max).contains(bytes))
-        })
+        let text = self.scalar(path, default.to_owned(), &want)?;
+        let bytes = text.parse::<ByteSize>().ok().and_then(|size| usize::try_from(size.as_u64()).ok());
+        bytes.filter(|bytes| (1..=max).contains(bytes)).ok_or_else(|| self.invalid_value(path, &want))
     }
 
     fn list(&self, path: &str, max: usize) -> Result<Vec<String>, ConfigError> {

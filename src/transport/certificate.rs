@@ -213,6 +213,11 @@ fn common_name(mut subject: &[u8]) -> Option<&str> {
 
 /// When a certificate expires, in Unix seconds: `notAfter` of RFC 5280, section 4.1. `None` if it cannot be read.
 pub(super) fn expiry_of(certificate: &CertificateDer<'_>) -> Option<i64> {
+    validity_of(certificate).map(|(_, not_after)| not_after)
+}
+
+/// The first and the last Unix second in which a certificate is valid.
+pub(super) fn validity_of(certificate: &CertificateDer<'_>) -> Option<(i64, i64)> {
     let (signed, _) = der(certificate, DER_SEQUENCE)?;
     let (fields, _) = der(signed, DER_SEQUENCE)?;
     let (_, fields) = der(fields, DER_VERSION)?;
@@ -220,8 +225,8 @@ pub(super) fn expiry_of(certificate: &CertificateDer<'_>) -> Option<i64> {
     let (_algorithm, fields) = der(fields, DER_SEQUENCE)?;
     let (_issuer, fields) = der(fields, DER_SEQUENCE)?;
     let (validity, _) = der(fields, DER_SEQUENCE)?;
-    let (_not_before, not_after) = time(validity)?;
-    time(not_after).map(|(seconds, _)| seconds)
+    let (not_before, not_after) = time(validity)?;
+    time(not_after).map(|(seconds, _)| (not_before, seconds))
 }
 
 /// Splits a point in time off `bytes`: Unix seconds, and what follows. RFC 5280 wants seconds, no fractions, and UTC.

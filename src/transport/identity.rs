@@ -13,12 +13,14 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::crypto::ring;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::sign::CertifiedKey;
 
-use super::certificate::{NoName, SECRET_BYTES_MAX, SECRET_BYTES_MIN};
+use super::certificate::{NoName, SECRET_BYTES_MAX, SECRET_BYTES_MIN, validity_of};
 use crate::text::{self, Stray};
 use crate::types::NodeId;
+use crate::web::pem;
 
 /// The largest PEM file, in bytes.
 pub const PEM_BYTES_MAX: usize = 1024 * 1024;
@@ -53,7 +55,7 @@ pub enum Identity {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A file could not be read.
-    #[error("cannot read the {what} {}: {source}", path.display())]
+    #[error("cannot read the {what} {}: {source}", text::redacted(path))]
     Read {
         /// What it is for.
         what: &'static str,
@@ -115,7 +117,7 @@ pub enum Error {
         keys: usize,
     },
     /// A PEM file without what it should hold.
-    #[error("the {what} {} holds nothing usable in PEM: {reason}", path.display())]
+    #[error("the {what} {} cannot be used: {reason}", path.display())]
     Pem {
         /// What it is for.
         what: &'static str,
@@ -209,7 +211,7 @@ impl Identity {
             }
             Self::Pem { ca, cert, key } => Ok(IdentityContents::Pem {
                 ca: PemFile::read("CA file", ca, Secrecy::Public)?,
-                cert: PemFile::read("certificate file", cert, Secrecy::Public)?,
+                cert: PemFile::read(CERTIFICATE_FILE, cert, Secrecy::Public)?,
                 key: PemFile::read(PRIVATE_KEY_FILE, key, Secrecy::Secret)?,
             }),
         }
@@ -217,6 +219,7 @@ impl Identity {
 }
 
 const KEY_FILE: &str = "key file";
+pub(super) const CERTIFICATE_FILE: &str = "certificate file";
 pub(super) const PRIVATE_KEY_FILE: &str = "private key file";
 
 /// Splits a key file into secrets. A text file has one on each line that is not blank. Any other file is a single secret.
@@ -292,26 +295,74 @@ fn suspicious_content(secret: &[u8]) -> Option<String> {
     found.or_else(|| Stray::within(line).map(|stray| stray.to_string()))
 }
 
+/// Reads a TLS client's certificates and private key from PEM files of any mode. Errors name file, cause and remedy, and never quote a
+/// file. Blocking.
+pub fn read_key_pair(cert: &Path, key: &Path) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), Error> {
+    let cert = PemFile::read(CERTIFICATE_FILE, cert, Secrecy::Public)?;
+    let (key, chain) = (PemFile::read(PRIVATE_KEY_FILE, key, Secrecy::Public)?, cert.certificates(CERTIFICATE_FILE)?);
+    // A client only passes its certificate on, and Redis takes those of version 1.
+    if matches!(chain.first().map(webpki::EndEntityCert::try_from), Some(Err(webpki::Error::UnsupportedCertVersion))) {
+        let found = pem::private_key(&key.contents).map_err(|why| key.invalid(PRIVATE_KEY_FILE, why.to_owned()))?;
+        return Ok((chain, found));
+    }
+    cert.with_key(&key)
+}
+
 impl PemFile {
     pub(super) fn read(what: &'static str, path: &Path, secrecy: Secrecy) -> Result<Self, Error> {
-        let contents = read(what, path, PEM_BYTES_MAX, secrecy)?;
-        // Convert from UTF-16 and drop a byte order mark. Keep a file that is not valid text as it is: PEM allows any bytes between its
-        // sections.
-        let decoded = text::decode(&contents).map(|text| text.as_bytes().to_vec());
-        Ok(Self { path: path.to_owned(), contents: decoded.unwrap_or(contents) })
+        Ok(Self { path: path.to_owned(), contents: read(what, path, PEM_BYTES_MAX, secrecy)? })
     }
 
     pub(super) fn certificates(&self, what: &'static str) -> Result<Vec<CertificateDer<'static>>, Error> {
-        let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.contents).collect();
-        let found = found.map_err(|error| self.invalid(what, error.to_string()))?;
-        if found.is_empty() {
-            return Err(self.invalid(what, "no CERTIFICATE section".to_owned()));
-        }
-        Ok(found)
+        pem::certificates(&self.contents).map_err(|why| self.invalid(what, why.to_owned()))
     }
 
-    pub(super) fn private_key(&self, what: &'static str) -> Result<PrivateKeyDer<'static>, Error> {
-        PrivateKeyDer::from_pem_slice(&self.contents).map_err(|error| self.invalid(what, error.to_string()))
+    /// This file's certificates and the key of the first, if TLS can use them together.
+    pub(super) fn with_key(
+        &self,
+        file: &Self,
+    ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), Error> {
+        let bad_key = |why: &str| file.invalid(PRIVATE_KEY_FILE, why.to_owned());
+        let (chain, key) = (self.certificates(CERTIFICATE_FILE)?, pem::private_key(&file.contents).map_err(bad_key)?);
+        if let Some(Err(error)) = chain.first().map(webpki::EndEntityCert::try_from) {
+            let why = match error {
+                webpki::Error::UnsupportedCertVersion => {
+                    "it is of X.509 version 1: issue it again with a subjectAltName, which makes it version 3"
+                }
+                webpki::Error::UnsupportedCriticalExtension => "it has an unknown critical extension: issue it without",
+                _ => "its first certificate is damaged: copy it again",
+            };
+            return Err(self.invalid(CERTIFICATE_FILE, why.to_owned()));
+        }
+        match CertifiedKey::from_der(chain, key.clone_key(), &ring::default_provider()) {
+            Ok(certified) => Ok((certified.cert, key)),
+            Err(rustls::Error::InconsistentKeys(_)) => Err(bad_key(&format!(
+                "it is not the key of the first certificate in {}: use files that were made together, and put intermediates last",
+                self.path.display()
+            ))),
+            Err(_) => Err(bad_key(
+                "it is damaged or of another kind: want RSA of 2048 to 4096 bits, ECDSA on P-256 or P-384, or Ed25519",
+            )),
+        }
+    }
+
+    /// Fails unless the first certificate is valid now.
+    pub(super) fn check_dates(&self) -> Result<(), Error> {
+        let now = i64::try_from(UnixTime::now().as_secs()).unwrap_or(i64::MAX);
+        let date = |seconds: i64| {
+            /// The end of the year 9999, beyond which dates cannot be printed.
+            const SECONDS_MAX: i64 = 253_402_300_799;
+            let since = std::time::Duration::from_secs(seconds.clamp(0, SECONDS_MAX).unsigned_abs());
+            humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + since)
+        };
+        let why = match self.certificates(CERTIFICATE_FILE)?.first().and_then(validity_of) {
+            Some((_, last)) if last < now => format!("it expired at {}: renew it", date(last)),
+            Some((first, _)) if now < first => {
+                format!("it is not valid before {}: wait, or set the clock", date(first))
+            }
+            _ => return Ok(()),
+        };
+        Err(self.invalid(CERTIFICATE_FILE, why))
     }
 
     pub(super) fn invalid(&self, what: &'static str, reason: String) -> Error {

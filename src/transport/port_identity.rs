@@ -7,9 +7,7 @@ use rustls::ServerConfig;
 use rustls::crypto::ring;
 
 use super::certificate::expiry_of;
-use super::identity::{Error, PRIVATE_KEY_FILE, PemFile, Secrecy};
-
-const CERTIFICATE_FILE: &str = "certificate file";
+use super::identity::{CERTIFICATE_FILE, Error, PRIVATE_KEY_FILE, PemFile, Secrecy};
 
 /// The paths of the PEM files that the setting `socket.tls` names.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,14 +37,17 @@ impl PortTlsPaths {
 impl PortTlsContents {
     /// A configuration for TLS 1.2 and 1.3, and the certificate's expiry in Unix seconds. Fails if the key does not match the certificate.
     pub(crate) fn configure(&self) -> Result<(ServerConfig, Option<i64>), Error> {
-        let (chain, key) = (self.cert.certificates(CERTIFICATE_FILE)?, self.key.private_key(PRIVATE_KEY_FILE)?);
+        let (chain, key) = self.cert.with_key(&self.key)?;
         let expires = chain.first().and_then(expiry_of);
         let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
-        match builder.with_safe_default_protocol_versions()?.with_no_client_auth().with_single_cert(chain, key) {
-            Err(rustls::Error::InconsistentKeys(_)) => {
-                Err(self.key.invalid(PRIVATE_KEY_FILE, "it is not the key of the first certificate in cert".to_owned()))
-            }
-            config => Ok((config?, expires)),
-        }
+        Ok((
+            builder.with_safe_default_protocol_versions()?.with_no_client_auth().with_single_cert(chain, key)?,
+            expires,
+        ))
+    }
+
+    /// Fails unless the certificate is valid now.
+    pub(crate) fn check_dates(&self) -> Result<(), Error> {
+        self.cert.check_dates()
     }
 }

@@ -18,8 +18,8 @@ use rustls::{
 };
 
 use super::certificate::{self, NoName};
-pub use super::identity::{Error, Identity, KEYS_MAX, Line, PEM_BYTES_MAX};
-use super::identity::{IdentityContents, PRIVATE_KEY_FILE};
+use super::identity::{CERTIFICATE_FILE, IdentityContents};
+pub use super::identity::{Error, Identity, KEYS_MAX, Line, PEM_BYTES_MAX, read_key_pair};
 use crate::types::NodeId;
 
 /// The name of the protocol that both ends must offer in TLS (application-layer protocol negotiation).
@@ -63,9 +63,12 @@ impl IdentityContents {
         let (chain, key) = match self {
             Self::Pem { ca, cert, key } => {
                 for root in ca.certificates("CA file")? {
-                    roots.add(root)?;
+                    roots
+                        .add(root)
+                        .map_err(|_| ca.invalid("CA file", "a certificate is damaged: copy it again".to_owned()))?;
                 }
-                (cert.certificates("certificate file")?, key.private_key(PRIVATE_KEY_FILE)?)
+                cert.check_dates()?;
+                cert.with_key(key)?
             }
             Self::Secrets(secrets) => {
                 // The secrets come from the cluster's key file, and every node derives the same CA from each. All of these CAs are trusted,
@@ -78,7 +81,40 @@ impl IdentityContents {
                 certificate::issue_leaf(first, node)?
             }
         };
-        configure(roots, chain, key, node)
+        configure(roots, chain, key, node).map_err(|error| match (self, error) {
+            (Self::Pem { cert, .. }, Error::Unfit(why)) => cert.invalid(CERTIFICATE_FILE, explain_unfit(&why)),
+            (Self::Pem { cert, .. }, why @ (Error::OtherName { .. } | Error::NoName(_))) => {
+                cert.invalid(CERTIFICATE_FILE, why.to_string())
+            }
+            (_, error) => error,
+        })
+    }
+}
+
+impl Identity {
+    /// Reads and checks the files as a starting `node` does. Blocking.
+    pub(crate) fn check(&self, node: &NodeId) -> Result<(), Error> {
+        self.check_permissions()?;
+        self.read()?.configure(node).map(drop)
+    }
+}
+
+/// Why peers would refuse this node's certificate, and the remedy.
+fn explain_unfit(error: &rustls::Error) -> String {
+    let rustls::Error::InvalidCertificate(why) = error else { return error.to_string() };
+    match why {
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+            "no authority in the CA file has signed it: add its authority there, or its intermediates here".to_owned()
+        }
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+            "a node is both server and client: issue it with extendedKeyUsage=serverAuth,clientAuth".to_owned()
+        }
+        CertificateError::Other(OtherError(other))
+            if matches!(other.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) =>
+        {
+            "it is marked as an authority: issue it with basicConstraints=CA:FALSE".to_owned()
+        }
+        _ => format!("peers would refuse its chain ({why}): issue it again"),
     }
 }
 

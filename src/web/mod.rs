@@ -14,9 +14,8 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use rustls::RootCertStore;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 
+pub(crate) mod pem;
 pub(crate) mod retry_after;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,7 +52,10 @@ impl WebClient {
     /// Trusts the CA certificates in `file`, which `variable` names. Without a file it trusts the system's and Mozilla's. Blocking.
     pub(crate) fn new(variable: &'static str, file: Option<&str>) -> Result<Self, WebError> {
         let unusable = |why: String| {
-            WebError::Authorities(format!("{variable}={}: {why}; want certificates in PEM", file.unwrap_or_default()))
+            WebError::Authorities(format!(
+                "{variable}={}: {why}; want certificates in PEM",
+                crate::text::redacted(file.unwrap_or_default())
+            ))
         };
         let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let tls = tls.with_safe_default_protocol_versions().map_err(|why| WebError::Broken(why.to_string()))?;
@@ -122,10 +124,11 @@ fn timeout_for(bytes: usize) -> Duration {
 
 /// The authorities in `file`, or without one the system's and Mozilla's. Blocking.
 pub fn authorities(file: Option<&str>) -> Result<RootCertStore, String> {
-    let read = |path: &str| CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let read =
+        |path: &str| pem::certificates(&std::fs::read(path).map_err(|why| why.to_string())?).map_err(str::to_owned);
     let mut roots = RootCertStore::empty();
     if let Some(path) = file {
-        roots.add_parsable_certificates(read(path).map_err(|why| why.to_string())?);
+        roots.add_parsable_certificates(read(path)?);
     } else {
         roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
         let mut files = std::env::var("SSL_CERT_FILE").into_iter().chain(SYSTEM_AUTHORITIES.map(str::to_owned));

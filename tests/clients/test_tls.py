@@ -3,6 +3,7 @@
 import contextlib
 import http.client
 import os
+import re
 import socket
 import ssl
 import subprocess
@@ -128,3 +129,19 @@ def test_a_node_does_not_start_without_its_certificate(tmp_path):
     ended = subprocess.run(node.command, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE)
     assert ended.returncode != 0
     assert "[socket] tls: cannot read the certificate file tls.crt" in ended.stderr
+
+
+def alter(source, target, change):
+    """Copies a certificate with other bytes, since not every OpenSSL makes faulty ones."""
+    target.write_text(ssl.DER_cert_to_PEM_cert(change(ssl.PEM_cert_to_DER_cert(source.read_text()))))
+
+
+def expired(der):
+    return re.sub(rb"\d{12}Z", b"200101000000Z", der)
+
+
+def test_an_expired_certificate_does_not_replace_a_valid_one(node):
+    alter(node.home / "first.crt", node.home / "expired.crt", expired)
+    install(node.home, "expired", "crt")
+    node.logs("tls.crt cannot be used: it expired at")
+    assert node.redis().ping()

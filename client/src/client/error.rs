@@ -12,7 +12,7 @@ use crate::types::InvalidInput;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Nothing listens at the socket. Nothing was sent.
-    #[error("no node answers at the socket {}: {reason}", socket.display())]
+    #[error("no node answers at the socket {}: {reason}", crate::text::redacted(socket))]
     NotReachable {
         /// The path that was tried.
         socket: PathBuf,
@@ -23,7 +23,7 @@ pub enum Error {
     #[error("{0}")]
     Problem(Problem),
     /// The request was sent, but no complete answer came: a write may or may not have happened. A retry is safe for `put` and `del`.
-    #[error("{tried} over the socket {}: {reason}; whether it happened is unknown", socket.display())]
+    #[error("{tried} over the socket {}: {reason}; whether it happened is unknown", crate::text::redacted(socket))]
     Broken {
         /// The path.
         socket: PathBuf,
@@ -33,7 +33,7 @@ pub enum Error {
         reason: String,
     },
     /// A watch's connection ended. A watch that resumes from its last id gets all later changes.
-    #[error("the watch over the socket {} ended: {reason}", socket.display())]
+    #[error("the watch over the socket {} ended: {reason}", crate::text::redacted(socket))]
     WatchEnded {
         /// The path.
         socket: PathBuf,

@@ -41,12 +41,22 @@ impl PortTls {
     /// Rereads the certificate files regularly. If they become invalid, the previous certificate stays in use.
     async fn reload_loop(self: Arc<Self>, files: PortTlsPaths, mut used: PortTlsContents) {
         let (outdated, mut last_error) = (metrics::gauge!(telemetry::PORT_CERTIFICATE_OUTDATED), None);
+        let mut was_valid = true;
         loop {
+            // This does not stop the node, whose other clients need no certificate.
+            let dates = used.check_dates();
+            if let (true, Err(why)) = (was_valid, &dates) {
+                tracing::error!(%why, "clients will refuse the certificate of [socket] tls");
+            }
+            was_valid = dates.is_ok();
             tokio::time::sleep(REREAD_EVERY).await;
             let files = files.clone();
             let Ok(read) = blocking::run(move || files.read()).await else { return };
             let renewed = read.and_then(|pem| {
                 if pem != used {
+                    if was_valid {
+                        pem.check_dates()?;
+                    }
                     *self.acceptor.write() = acceptor(&pem)?;
                     used = pem;
                     tracing::info!("the files of [socket] tls have changed: new connections use them");

@@ -4,6 +4,8 @@
 //! gets only the variables named here. No client is built without a complete set of them, unless the metadata service is explicitly
 //! enabled.
 
+use std::error::Error as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +21,7 @@ use parking_lot::Mutex;
 use super::connector::StoreConnector;
 use crate::backup::error::BackupError;
 use crate::clock::{Clock, OsClock};
+use crate::text::looks_secret;
 use crate::web::WebClient;
 
 /// Alternative sets of environment variables, each of which is enough to authenticate. The first complete set is used.
@@ -86,6 +89,10 @@ impl CloudSettings<'_> {
         if !self.is("AWS_REQUEST_CHECKSUM_CALCULATION", "when_required") {
             builder = builder.with_checksum_algorithm(Checksum::SHA256);
         }
+        // The library would ignore the key without this.
+        if (self.variable)("AWS_SSE_KMS_KEY_ID").is_some() {
+            builder = builder.with_config("aws_server_side_encryption".parse().map_err(settings_error)?, "aws:kms");
+        }
         // Our defaults come first, so that the variables override them.
         let own =
             [("endpoint_url_sts".to_owned(), format!("{sts}/")), ("role_session_name".into(), "outrigger".into())];
@@ -110,7 +117,17 @@ impl CloudSettings<'_> {
         for (key, value) in self.options("Google Cloud Storage", GOOGLE_CREDENTIALS, &[])? {
             builder = builder.with_config(key.parse().map_err(settings_error)?, value);
         }
-        Ok(Box::new(builder.build().map_err(settings_error)?))
+        // The library's error may quote the key.
+        let unusable = |error: object_store::Error| {
+            let mut causes = std::iter::successors(error.source(), |cause| (*cause).source());
+            let why = causes.find_map(|cause| cause.downcast_ref::<std::io::Error>()).map(ToString::to_string);
+            let want = "want a service account's JSON as Google made it, without quotes around it; the type external_account is not supported";
+            settings_error(format!(
+                "cannot read the key of GOOGLE_APPLICATION_CREDENTIALS or {GOOGLE_KEY}: {}",
+                why.as_deref().unwrap_or(want)
+            ))
+        };
+        Ok(Box::new(builder.build().map_err(unusable)?))
     }
 
     pub(super) fn azure(&self, container: &str) -> Result<Box<dyn CloudStore>, BackupError> {
@@ -152,9 +169,15 @@ impl CloudSettings<'_> {
             .iter()
             .chain(more)
             .filter_map(|name| Some((*name, (self.variable)(name)?)));
-        set.map(|(name, value)| match name != GOOGLE_KEY && value.contains(char::is_control) {
-            true => Err(settings_error(format!("{name} holds characters that no request can carry"))),
-            false => Ok((name.to_ascii_lowercase(), value)),
+        set.map(|(name, value)| {
+            let is_path = name.ends_with("_FILE") || name == "GOOGLE_APPLICATION_CREDENTIALS";
+            if is_path && looks_secret(&value) && !Path::new(&value).exists() {
+                return Err(settings_error(format!("{name}: want the path of a file, not its contents")));
+            }
+            if name != GOOGLE_KEY && value.contains(char::is_control) {
+                return Err(settings_error(format!("{name} holds characters that no request can carry")));
+            }
+            Ok((name.to_ascii_lowercase(), value))
         })
         .collect()
     }

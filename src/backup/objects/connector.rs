@@ -52,9 +52,9 @@ impl HttpConnector for StoreConnector {
 impl HttpService for StoreConnector {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (head, body) = request.into_parts();
-        let host = head.uri.authority().map(ToString::to_string).unwrap_or_default();
+        let host = head.uri.authority().map(|host| crate::text::redacted(host.as_str())).unwrap_or_default();
         let request = with_token_in_body(Request::from_parts(head, body.collect().await?.to_bytes()));
-        // The library retries any request that fails with this kind of error. All of our requests are idempotent.
+        // The library retries any request that fails with this kind of error. `Repository::put` handles a refused repeat.
         self.exchange(request)
             .await
             .map_err(|why| HttpError::new(HttpErrorKind::Request, HostUnreachable { host, why }))

@@ -138,7 +138,7 @@ impl Resp {
     fn connection_failure(&self, error: &io::Error) -> RequestError {
         RequestError {
             kind: FailureKind::Connection,
-            reason: format!("over the socket {}: {error}", self.socket.display()),
+            reason: format!("over the socket {}: {error}", outrigger_client::text::redacted(&self.socket)),
         }
     }
 }

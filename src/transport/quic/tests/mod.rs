@@ -322,13 +322,13 @@ async fn wrong_certificates_are_found_at_start() {
         Ok(_) => panic!("the transport should have refused to start"),
     };
     // In turn: a certificate for another name, one from an untrusted CA, an empty CA file, and a key that does not match.
-    let other_name = error(ours.config(&harness, "a", "b", &ours.pem));
-    assert!(matches!(&other_name, tls::Error::OtherName { found, .. } if *found == node("b")), "{other_name}");
-    assert!(matches!(error(ours.config(&harness, "a", "a", &others.pem)), tls::Error::Unfit(_)));
+    let other_name = error(ours.config(&harness, "a", "b", &ours.pem)).to_string();
+    assert!(other_name.contains(".pem cannot be used: the certificate is for node b"), "{other_name}");
+    assert!(error(ours.config(&harness, "a", "a", &others.pem)).to_string().contains("no authority in the CA file"));
     assert!(matches!(error(ours.config(&harness, "a", "a", "")), tls::Error::Pem { what: "CA file", .. }));
     let config = ours.config(&harness, "a", "a", &ours.pem);
     harness.file("a-key.pem", ours.sign("a", |_| ()).1.serialize_pem());
-    assert!(matches!(error(config), tls::Error::Tls(rustls::Error::InconsistentKeys(_))));
+    assert!(error(config).to_string().contains("a-key.pem cannot be used: it is not the key"));
 }
 
 #[tokio::test(start_paused = true)]
