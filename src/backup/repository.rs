@@ -134,7 +134,21 @@ impl Repository {
         let (keys, object_name) = (Arc::clone(&self.keyring), name.clone());
         let seal =
             move || keys.seal(&object_name, &rmp_serde::to_vec_named(&content).map_err(BackupError::failed)?, format);
-        self.objects.put(&name, run_blocking(seal).await?).await
+        self.put(name, run_blocking(seal).await?).await
+    }
+
+    /// Stores a sealed object.
+    pub(super) async fn put(&self, name: String, object: bytes::Bytes) -> Result<(), BackupError> {
+        let refusal = match self.objects.put(&name, object.clone()).await {
+            Err(refusal @ BackupError::Failed(_)) => refusal,
+            outcome => return outcome,
+        };
+        // A write-once store refuses to repeat an upload whose answer was lost, each store with another status.
+        let Ok(Some(stored)) = self.objects.get(&name).await else { return Err(refusal) };
+        let keys = Arc::clone(&self.keyring);
+        // Compare the contents, since each encryption has another salt.
+        let is_same = move || Ok(keys.open("", &name, stored)? == keys.open("", &name, object.into())?);
+        if matches!(run_blocking(is_same).await, Ok(true)) { Ok(()) } else { Err(refusal) }
     }
 
     pub(super) fn missing_segment(&self, history: BackupId, id: SegmentId) -> BackupError {

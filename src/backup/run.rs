@@ -167,7 +167,7 @@ impl BackupRun {
     async fn upload(&self, name: ChunkName, spooled: Spooled) -> Result<(), BackupError> {
         let object = run_blocking(move || spooled.read()).await?;
         let bytes = object.len() as u64;
-        self.repository.objects.put(&name.object_name(self.packer_context.history), object).await?;
+        self.repository.put(name.object_name(self.packer_context.history), object).await?;
         self.stats.lock().uploaded_bytes += bytes;
         Ok(())
     }

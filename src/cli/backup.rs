@@ -100,6 +100,11 @@ impl Backup {
         }
         // Options that apply only to a repository are an error with a plain directory.
         self.repository.reject_for_plain_directory()?;
+        if super::repository::key_file_from_env().is_some() {
+            output::print_stderr(
+                "warning: this backup is not encrypted: OUTRIGGER__BACKUP__KEY_FILE applies only to a repository, such as file:///path\n",
+            );
+        }
         self.copy_files(global).await
     }
 

@@ -128,6 +128,10 @@ fn now_ms() -> i64 {
     OsClock::shared().now().wall / 1_000_000
 }
 
+pub(super) fn key_file_from_env() -> Option<PathBuf> {
+    std::env::var_os("OUTRIGGER__BACKUP__KEY_FILE").filter(|path| !path.is_empty()).map(PathBuf::from)
+}
+
 impl RepositoryOptions {
     /// Fails if `--key-file` or `--scratch` was given for a plain directory, which has one SQLite file per shard and is not a repository.
     /// It is never encrypted, so `--key-file` must not be silently ignored. Only the flag is checked, not `OUTRIGGER__BACKUP__KEY_FILE`.
@@ -141,8 +145,6 @@ impl RepositoryOptions {
     /// Opens the repository. Failed requests are retried for `retry_for`. If that is `None`, retries begin only after the store's first
     /// answer. Until then, a wrong address is the likelier cause of a failure.
     pub(super) fn open(&self, location: &Location, retry_for: Option<Duration>) -> Result<Arc<Repository>, Failure> {
-        let key_file_from_env =
-            || std::env::var_os("OUTRIGGER__BACKUP__KEY_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
         let instance_credentials = self.instance_credentials
             || std::env::var("OUTRIGGER__BACKUP__INSTANCE_CREDENTIALS").is_ok_and(|text| text == "true");
         let repository = Repository::open_with(

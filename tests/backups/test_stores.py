@@ -72,6 +72,36 @@ def test_refusals_that_pass_and_those_of_single_objects(site: Site, store: Stand
     assert node.objects("restore", PLACE, "--verify")[0]["rows"] == 2
 
 
+def test_a_write_once_store_that_loses_answers(site: Site, store: StandIn) -> None:
+    """The refusal of a repeated upload counted as a failure."""
+    node = site.lone_node()
+    client(node).set("k", "v")
+
+    def write_once(request: Request) -> Answer | None:
+        if request.command != "PUT":
+            return None
+        if request.name in store.objects:
+            return refusal(409, "BlobImmutableDueToPolicy")
+        store.objects[request.name] = request.body if request.name.startswith("p/") else b"something else"
+        return refusal(504, "GatewayTimeout")
+
+    store.intercept = write_once
+    node.objects("backup", PLACE)
+    assert node.objects("restore", PLACE, "--verify")[0]["rows"] == 1
+    refused(node, 1, "BlobImmutableDueToPolicy", "backup", "s3://b/other")
+
+
+def test_no_key_for_encryption_is_ignored_silently(site: Site, store: StandIn) -> None:
+    node, asked = site.lone_node(), {}
+    client(node).set("k", "v")
+    node.environment["AWS_SSE_KMS_KEY_ID"] = "alias/backups"
+    node.environment["OUTRIGGER__BACKUP__KEY_FILE"] = str(secret(site.directory / "own.key", "k" * 32))
+    store.intercept = lambda request: asked.update({request.command: request.headers})
+    node.objects("backup", PLACE)
+    assert asked["PUT"]["x-amz-server-side-encryption-aws-kms-key-id"] == "alias/backups"
+    refused(node, 0, "not encrypted", "backup", str(site.directory / "plain"))
+
+
 def test_a_lower_keep_makes_room_in_a_full_store(site: Site, store: StandIn) -> None:
     """Only a backup that had succeeded was followed by clearing away."""
     node = site.lone_node(to=PLACE, every="1s")
