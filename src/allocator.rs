@@ -1,21 +1,67 @@
 //! The global allocator: jemalloc. A write makes some fifty allocations on the nodes that vote for it, and costs about a tenth
 //! less processor time than with glibc's allocator. glibc also keeps nearly all the memory that a burst of writes took.
 //!
-//! SQLite uses jemalloc too, see [`install_in_sqlite`]. Only Lua stays with the system's allocator. One allocator for all would need
+//! SQLite uses jemalloc too, see [`install_in_sqlite`]. Other C code, such as zstd, stays with the system's allocator. One allocator for all would need
 //! jemalloc under the name `malloc`, and then a process under libfaketime never starts: each library waits for the other.
 //!
 //! Under a memory limit, `keep_within` makes jemalloc return freed memory to the system sooner.
 
 #![allow(unsafe_code, reason = "jemalloc and SQLite are told of each other in C")]
 
+use std::alloc::{GlobalAlloc, Layout};
+use std::cell::Cell;
 use std::ffi::{CString, c_int, c_void};
+use std::sync::OnceLock;
+use std::thread::Thread;
 use std::time::Duration;
 
 use rusqlite::ffi::{SQLITE_CONFIG_MALLOC, SQLITE_CONFIG_MEMSTATUS, SQLITE_OK, sqlite3_config, sqlite3_mem_methods};
 use tikv_jemallocator::Jemalloc;
 
 #[global_allocator]
-static ALLOCATOR: Jemalloc = Jemalloc;
+static ALLOCATOR: CountingJemalloc = CountingJemalloc;
+/// The thread of [`keep_within`].
+static WATCHER: OnceLock<Thread> = OnceLock::new();
+/// A thread wakes the watcher whenever it has allocated this much.
+const WAKE_EVERY_BYTES: usize = 1 << 20;
+
+struct CountingJemalloc;
+
+// Safety: every call goes to jemalloc unchanged, and `count` neither allocates nor panics.
+unsafe impl GlobalAlloc for CountingJemalloc {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        count(layout.size());
+        unsafe { Jemalloc.alloc(layout) }
+    }
+
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        count(layout.size());
+        unsafe { Jemalloc.alloc_zeroed(layout) }
+    }
+
+    unsafe fn realloc(&self, piece: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        count(size);
+        unsafe { Jemalloc.realloc(piece, layout, size) }
+    }
+
+    unsafe fn dealloc(&self, piece: *mut u8, layout: Layout) {
+        unsafe { Jemalloc.dealloc(piece, layout) }
+    }
+}
+
+#[inline]
+fn count(bytes: usize) {
+    thread_local!(static ALLOCATED: Cell<usize> = const { Cell::new(0) });
+    ALLOCATED.with(|allocated| {
+        let total = allocated.get().wrapping_add(bytes);
+        allocated.set(total % WAKE_EVERY_BYTES);
+        if total >= WAKE_EVERY_BYTES
+            && let Some(watcher) = WATCHER.get()
+        {
+            watcher.unpark();
+        }
+    });
+}
 
 /// The options that jemalloc reads at start-up, before `main`. The environment's `_RJEM_MALLOC_CONF` overrides them. There are few arenas,
 /// so that other threads reuse freed memory. Memory that was free for a second goes back to the system, even while the process is idle.
@@ -36,6 +82,7 @@ const CHECK_EVERY_MIN: Duration = Duration::from_millis(5);
 /// commands, the memory freed within the last second can equal the memory in use.
 pub(crate) fn keep_within(limit: u64) {
     let watch = move || {
+        WATCHER.get_or_init(std::thread::current);
         let mut is_eager = false;
         loop {
             // Reading `/proc` fails while the process has too many open files. The setting then stays as it is.
@@ -44,6 +91,8 @@ pub(crate) fn keep_within(limit: u64) {
                 set_decay(if is_near { Duration::ZERO } else { DECAY });
             }
             std::thread::sleep(next_check_in);
+            // An idle process does not grow. The timeout is for what C code allocates, which is not counted.
+            std::thread::park_timeout(DECAY.saturating_sub(next_check_in));
         }
     };
     if let Err(error) = std::thread::Builder::new().name("allocator".to_owned()).spawn(watch) {
@@ -132,6 +181,18 @@ extern "C" fn start(_: *mut c_void) -> c_int {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn allocations_wake_the_watcher() {
+        let (woken, wakes) = std::sync::mpsc::channel();
+        let watcher = std::thread::spawn(move || {
+            std::thread::park();
+            woken.send(()).unwrap();
+        });
+        WATCHER.set(watcher.thread().clone()).unwrap();
+        (0..1024).for_each(|_| drop(std::hint::black_box(vec![1_u8; WAKE_EVERY_BYTES / 1024])));
+        wakes.recv_timeout(Duration::from_secs(60)).unwrap();
+    }
 
     #[test]
     fn memory_is_checked_more_often_as_the_limit_nears() {

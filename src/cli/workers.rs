@@ -6,6 +6,8 @@ use std::num::NonZeroUsize;
 use super::failure::Failure;
 
 const VARIABLE: &str = "TOKIO_WORKER_THREADS";
+/// Each worker keeps freed memory and a Lua state of its own, which `memory_max` does not count.
+const DEFAULT_COUNT_MAX: usize = 8;
 
 /// The number that the environment sets, or else [`default_count`].
 pub(crate) fn workers() -> Result<usize, Failure> {
@@ -20,7 +22,7 @@ pub(crate) fn workers() -> Result<usize, Failure> {
 /// One of the machine's `cores` is left to the journal, the shard files and the application, because a worker that shares its core with
 /// these delays the tasks that it has taken. A container's CPU limit may lower the number to `allowed`.
 fn default_count(cores: usize, allowed: usize) -> usize {
-    cores.saturating_sub(1).min(allowed).max(1)
+    cores.saturating_sub(1).min(allowed).clamp(1, DEFAULT_COUNT_MAX)
 }
 
 /// Parses the value of the environment variable.
@@ -36,8 +38,8 @@ mod tests {
 
     #[test]
     fn one_core_stays_free_unless_a_cpu_limit_is_lower_anyway() {
-        let machines = [(1, 1), (2, 2), (8, 8), (64, 2), (64, 1)];
-        assert_eq!(machines.map(|(cores, allowed)| default_count(cores, allowed)), [1, 1, 7, 2, 1]);
+        let machines = [(1, 1), (2, 2), (8, 8), (64, 2), (64, 1), (96, 96)];
+        assert_eq!(machines.map(|(cores, allowed)| default_count(cores, allowed)), [1, 1, 7, 2, 1, 8]);
     }
 
     #[test]
