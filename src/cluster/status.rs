@@ -12,6 +12,11 @@ use crate::types::{NodeId, ShardId};
 /// Administrative operations on the cluster, for the listeners of a node that allow them.
 #[async_trait]
 pub trait ClusterAdmin: Send + Sync + 'static {
+    /// Says why this node never makes such a change, whatever the cluster's state. Trying again does not help.
+    fn check_change(&self, _change: &VoterChange) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Begins a change of voters. Returns once it has begun, or at once if nothing needs to change.
     async fn change(&self, change: VoterChange) -> Result<(), ChangeError>;
 

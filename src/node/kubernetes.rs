@@ -10,7 +10,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::{Request, StatusCode, header};
+use hyper::{Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -23,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::cluster::gossip::{Dns, Resolve};
 use crate::cluster::wanted::ordinal;
 use crate::config::StatefulSet;
-use crate::replication::quorum::QuorumStatus;
+use crate::replication::quorum::{QuorumStatus, ReadFailure, ReadFailureCause};
 
 /// The directory with the pod's API credentials. They are read for each request, as the kubelet renews the token.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -34,11 +34,15 @@ const ANSWER_BYTES_MAX: usize = 2 << 20;
 type RequestError = Box<dyn Error + Send + Sync>;
 
 /// The desired number of pods in the set.
-pub(super) async fn replicas(set: &StatefulSet) -> Result<usize, String> {
+pub(super) async fn replicas(set: &StatefulSet) -> Result<usize, ReadFailure> {
     let scale = get(set, "apis/apps/v1", &format!("statefulsets/{}/scale", set.name)).await?;
     // The API leaves a 0 out.
     let replicas = scale.get("spec").and_then(|spec| spec.get("replicas").map_or(Some(0), Value::as_u64));
-    replicas.and_then(|replicas| replicas.try_into().ok()).ok_or_else(|| "the answer is no Scale".to_owned())
+    replicas.and_then(|replicas| replicas.try_into().ok()).ok_or_else(|| denied("the answer is no Scale"))
+}
+
+fn denied(why: &str) -> ReadFailure {
+    ReadFailure { why: why.to_owned(), cause: ReadFailureCause::Denied }
 }
 
 /// Resolves by DNS, and asks the Kubernetes API for a seed `POD.SERVICE:PORT` that DNS lacks. Pods that start together look each other up a
@@ -70,27 +74,42 @@ impl PodResolver {
         // Ask only about pods of this set, which are named `<set>-<number>`.
         ordinal(&set.name, pod)?;
         let found = get(set, "api/v1", &format!("pods/{pod}")).await;
-        let found = found.inspect_err(|why| tracing::debug!(pod, why, "asking Kubernetes for an address")).ok()?;
+        let found =
+            found.inspect_err(|failure| tracing::debug!(pod, failure.why, "asking Kubernetes for an address")).ok()?;
         Some(SocketAddr::new(found.pointer("/status/podIP")?.as_str()?.parse::<IpAddr>().ok()?, port))
     }
 }
 
 /// Fetches an object of this pod's Kubernetes namespace. `group` is the API's path prefix, such as `api/v1`.
-async fn get(set: &StatefulSet, group: &str, object: &str) -> Result<Value, String> {
-    let (host, port) =
-        set.api_server.as_ref().ok_or("KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set")?;
+async fn get(set: &StatefulSet, group: &str, object: &str) -> Result<Value, ReadFailure> {
+    let (host, port) = set
+        .api_server
+        .as_ref()
+        .ok_or_else(|| denied("KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set"))?;
     let answer = tokio::time::timeout(REQUEST_TIMEOUT, Box::pin(request(host, *port, group, object))).await;
+    let cause = if let Ok(Ok(response)) = &answer { failure_cause(response) } else { ReadFailureCause::NoAnswer };
     let why = match answer {
-        Ok(Ok((StatusCode::OK, body))) => return serde_json::from_slice(&body).map_err(|why| why.to_string()),
-        Ok(Ok((StatusCode::FORBIDDEN, _))) => format!("forbidden; let the pod's service account get {object}"),
-        Ok(Ok((status, _))) => format!("{status} for {object}"),
+        Ok(Ok(response)) => match response.status() {
+            StatusCode::OK => return serde_json::from_slice(response.body()).map_err(|why| denied(&why.to_string())),
+            StatusCode::FORBIDDEN => format!("forbidden; let the pod's service account get {object}"),
+            status => format!("{status} for {object}"),
+        },
         Ok(Err(why)) => why.to_string(),
         Err(_) => format!("no answer within {REQUEST_TIMEOUT:?}; does a policy for egress keep this pod from it?"),
     };
-    Err(format!("asking the API server at {host} port {port}: {why}"))
+    Err(ReadFailure { why: format!("asking the API server at {host} port {port}: {why}"), cause })
 }
 
-async fn request(host: &str, port: u16, group: &str, object: &str) -> Result<(StatusCode, Bytes), RequestError> {
+fn failure_cause(response: &Response<Bytes>) -> ReadFailureCause {
+    let status = response.status();
+    if !status.is_server_error() && !matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT) {
+        return ReadFailureCause::Denied;
+    }
+    let seconds = response.headers().get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+    ReadFailureCause::Busy { retry_after: Duration::from_secs(seconds.unwrap_or(0)) }
+}
+
+async fn request(host: &str, port: u16, group: &str, object: &str) -> Result<Response<Bytes>, RequestError> {
     let read = |file| {
         let path = format!("{SERVICE_ACCOUNT}/{file}");
         std::fs::read_to_string(&path).map_err(|why| format!("{path}: {why}"))
@@ -114,5 +133,21 @@ async fn request(host: &str, port: u16, group: &str, object: &str) -> Result<(St
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
     let (head, body) = sender.send_request(request).await?.into_parts();
-    Ok((head.status, Limited::new(body, ANSWER_BYTES_MAX).collect().await?.to_bytes()))
+    Ok(Response::from_parts(head, Limited::new(body, ANSWER_BYTES_MAX).collect().await?.to_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flow_control_and_server_errors_are_worth_waiting_for() {
+        let busy = |seconds| ReadFailureCause::Busy { retry_after: Duration::from_secs(seconds) };
+        for (status, retry_after, cause) in
+            [(429, "4", busy(4)), (503, "soon", busy(0)), (404, "4", ReadFailureCause::Denied)]
+        {
+            let response = Response::builder().status(status).header(header::RETRY_AFTER, retry_after);
+            assert_eq!(failure_cause(&response.body(Bytes::new()).unwrap()), cause);
+        }
+    }
 }

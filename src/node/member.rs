@@ -160,7 +160,7 @@ impl Member {
         } else {
             resolve(config, transport.local_addr()).await?
         };
-        let scaling = stateful_set.clone().map(|set| PodScaling::new(set, node));
+        let scaling = stateful_set.clone().map(|set| PodScaling::new(set, node, &replicator));
         let view = Arc::new(NodeView::new(config, advertise, handshake, store, replicator, transport, scaling));
         if !config.is_alone() {
             let gossip_config = gossip_config(config, advertise, started_at_ms);

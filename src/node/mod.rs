@@ -23,6 +23,8 @@ mod rules;
 mod sampler;
 mod samples;
 mod scaling;
+#[cfg(test)]
+mod scaling_tests;
 mod settings;
 #[cfg(test)]
 mod tests;

@@ -26,9 +26,10 @@ pub(super) struct PodScaling {
 }
 
 impl PodScaling {
-    pub(super) fn new(set: StatefulSet, node: &NodeId) -> Arc<Self> {
+    pub(super) fn new(set: StatefulSet, node: &NodeId, replicator: &QuorumReplicator) -> Arc<Self> {
         let reconciler = Reconciler::new(&set.name, node);
         if reconciler.is_none() {
+            replicator.refuse_votes();
             tracing::info!("{node} is no pod of StatefulSet {}: it is an observer, and needs those pods", set.name);
         }
         Arc::new(Self { set, reconciler })
@@ -45,11 +46,19 @@ impl PodScaling {
     }
 
     /// Refuses to make a node a voter unless it is a pod of the set.
-    pub(super) fn check_change(&self, change: &VoterChange) -> Result<(), ChangeError> {
+    pub(super) fn check_change(&self, change: &VoterChange) -> Result<(), String> {
         let (VoterChange::Add(node) | VoterChange::Replace { with: Some(node), .. }) = change else { return Ok(()) };
         let set = &self.set.name;
         let why = || format!("cannot {change}: only pods of StatefulSet {set} vote; scale that instead");
-        ordinal(set, node.as_str()).map(drop).ok_or_else(|| ChangeError::Unavailable(why()))
+        ordinal(set, node.as_str()).map(drop).ok_or_else(why)
+    }
+
+    /// Refuses a recovery outside the set, which would make this pod the only voter.
+    pub(super) fn check_recovery(&self) -> Result<(), ChangeError> {
+        self.reconciler.as_ref().map(drop).ok_or(ChangeError::NotLost(
+            "only pods of the voters' StatefulSet vote, and this is none: start those, and if need be recover on one of them. \
+             `outrigger backup --consistency local` saves what this pod holds",
+        ))
     }
 
     /// A pod of the set is ready only if it votes, because disruption budgets and rollouts count each ready pod as a vote.

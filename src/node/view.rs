@@ -6,13 +6,13 @@
 //!
 //! - *healthy*: the node can serve an operation that needs a quorum.
 //! - *ready*: it is healthy, has caught up with its peers, accepts connections, and is not shutting down.
-//! - *degraded*: the cluster works, but some voters cannot vote.
+//! - *degraded*: the cluster works, but some voters cannot vote, or some members have a key that does not fit.
 //! - *notes*: warnings that do not keep the node from serving.
 //!
 //! The verdicts come mostly from the driver's `QuorumStatus`. Its fields `barred` (the node is fenced), `no_quorum`, `not_joined` and
 //! `not_replaced` each hold the reason for a problem, or `None` if the node does not have that problem.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,6 +28,7 @@ use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::gossip::{self, Gossip, GossipedState};
 use crate::cluster::hello::PROTOCOL_VERSIONS;
 use crate::cluster::membership::Membership;
+use crate::cluster::recovery::format_names;
 use crate::cluster::status::{
     ClusterAdmin, ClusterStatus, NodeStatus, OutboxFigures, Pin, Role, Scaling, StatusSource, Vitals,
 };
@@ -176,6 +177,27 @@ impl NodeView {
         self.handshake.membership().missing_replicas_warning(|slot| own_slot == Some(slot) || peer_can_vote(slot))
     }
 
+    /// Names the members with which TLS fails: those that live on a connection from before a change of keys, and those that have lost it.
+    fn key_mismatch_note(&self, status: &QuorumStatus) -> Option<String> {
+        let mut nodes = BTreeSet::from_iter(self.transport.key_mismatches());
+        // TLS refuses a peer before it has a name, so go by the address.
+        let refused: Vec<_> = self.transport.refusals().into_iter().filter(|refusal| refusal.node.is_none()).collect();
+        if !refused.is_empty() {
+            let known = self.gossip.read().as_ref().map(|gossip| gossip.peers()).unwrap_or_default();
+            let known =
+                known.into_iter().filter(|peer| refused.iter().any(|refusal| refusal.addr == peer.card.address));
+            let is_away = |node: &NodeId| status.peers.iter().any(|peer| peer.node == *node && !peer.live);
+            nodes.extend(known.map(|peer| peer.node).filter(is_away));
+        }
+        (!nodes.is_empty()).then(|| {
+            format!(
+                "keys or certificates no longer fit between this node and {}, so no new connection can be made: give all the same key \
+                 file or CA, and replace pods that mount an earlier Secret",
+                format_names(nodes)
+            )
+        })
+    }
+
     /// How far the cluster's time, of which versions are made, is behind the date. It falls behind if the system clocks are set forward,
     /// because it does not jump along.
     fn lag_behind_date(&self) -> Option<Duration> {
@@ -261,12 +283,17 @@ fn pin(shard: &ShardId, nodes: Vec<NodeId>) -> Pin {
 
 #[async_trait]
 impl ClusterAdmin for NodeView {
+    fn check_change(&self, change: &VoterChange) -> Result<(), String> {
+        self.scaling.iter().try_for_each(|scaling| scaling.check_change(change))
+    }
+
     async fn change(&self, change: VoterChange) -> Result<(), ChangeError> {
-        self.scaling.iter().try_for_each(|scaling| scaling.check_change(&change))?;
+        self.check_change(&change).map_err(ChangeError::Unavailable)?;
         self.replicator.change(change).await
     }
 
     async fn recover(&self) -> Result<(), ChangeError> {
+        self.scaling.iter().try_for_each(|scaling| scaling.check_recovery())?;
         self.replicator.recover().await
     }
 
@@ -316,6 +343,9 @@ impl StatusSource for NodeView {
         }
         if let (Some(degraded), Some(note)) = (&mut cluster.degraded, self.missing_replicas_note(&status)) {
             *degraded = format!("{degraded}; {note}");
+        }
+        if let Some(note) = self.key_mismatch_note(&status).filter(|_| status.health().is_ok()) {
+            cluster.degraded = Some(cluster.degraded.into_iter().chain([note]).collect::<Vec<_>>().join("; "));
         }
         cluster
     }
@@ -390,6 +420,7 @@ impl StatusSource for NodeView {
         notes.extend(self.replicator.lost_shards_warning());
         notes.extend(self.backups.notes.lock().iter().cloned());
         notes.extend(self.missing_replicas_note(&status).into_iter().chain(self.replicator.scrub_warning()));
+        notes.extend(self.key_mismatch_note(&status));
         if let Some(lag) = self.lag_behind_date() {
             let behind = humantime::format_duration(lag);
             notes.push(format!(

@@ -238,6 +238,11 @@ pub trait Transport: Send + Sync + 'static {
     /// Peers that were refused here, or that refused this node, and have not been connected since; the latest ones.
     fn refusals(&self) -> Vec<Refusal>;
 
+    /// The connected peers to which no new connection could be made, because a key or a certificate has changed since.
+    fn key_mismatches(&self) -> Vec<NodeId> {
+        Vec::new()
+    }
+
     /// Closes all connections after what was queued has been handed to the network, bounded to a second.
     async fn close(&self);
 }

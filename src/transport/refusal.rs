@@ -2,16 +2,21 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use metrics::Counter;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{PEERS_MAX, Refusal};
+use crate::clock::{Clock, OsClock};
 use crate::telemetry::PEERS_REFUSED;
 use crate::types::NodeId;
 
 /// How many refusals are remembered; the oldest goes.
 const REFUSALS_MAX: usize = 64;
+/// How long a peer without a name is remembered after its last try. One that still runs tries every five seconds.
+const NAMELESS_KEPT_FOR: Duration = Duration::from_secs(30);
 /// The longest reason shown, in characters: it may come from the peer.
 const REASON_CHARS_MAX: usize = 1024;
 
@@ -29,7 +34,9 @@ pub(super) enum ConnectionStage {
 pub(super) struct Refusals {
     tls: Counter,
     hello: Counter,
-    recent: Mutex<VecDeque<Refusal>>,
+    clock: Arc<dyn Clock>,
+    /// Each with the time when it last happened.
+    recent: Mutex<VecDeque<(Refusal, Duration)>>,
 }
 
 impl Refusals {
@@ -37,8 +44,15 @@ impl Refusals {
         Self {
             tls: metrics::counter!(PEERS_REFUSED, "reason" => "tls"),
             hello: metrics::counter!(PEERS_REFUSED, "reason" => "hello"),
+            clock: OsClock::shared(),
             recent: Mutex::default(),
         }
+    }
+
+    fn unexpired(&self) -> MutexGuard<'_, VecDeque<(Refusal, Duration)>> {
+        let mut recent = self.recent.lock();
+        recent.retain(|(entry, at)| entry.node.is_some() || self.clock.monotonic() < *at + NAMELESS_KEPT_FOR);
+        recent
     }
 
     /// Counts a refusal, and logs it if it is new.
@@ -51,14 +65,15 @@ impl Refusals {
             reason.chars().map(|c| if c.is_control() { ' ' } else { c }).take(REASON_CHARS_MAX).collect();
         let refusal = Refusal { node: node.cloned(), addr, reason };
         {
-            let mut recent = self.recent.lock();
-            if recent.iter().any(|entry| entry.is_same(&refusal)) {
+            let (mut recent, now) = (self.unexpired(), self.clock.monotonic());
+            if let Some(known) = recent.iter_mut().find(|(entry, _)| entry.is_same(&refusal)) {
+                *known = (refusal, now);
                 return;
             }
             if recent.len() >= REFUSALS_MAX {
                 recent.pop_front();
             }
-            recent.push_back(refusal.clone());
+            recent.push_back((refusal.clone(), now));
         }
         let peer = refusal.node.as_ref().map_or("unknown", NodeId::as_str);
         match stage {
@@ -70,11 +85,11 @@ impl Refusals {
 
     /// Forgets the refusals of `node` and those from `addr`, so that the same refusal would be logged again.
     pub(super) fn clear(&self, node: &NodeId, addr: SocketAddr) {
-        self.recent.lock().retain(|entry| entry.node.as_ref() != Some(node) && entry.addr != addr);
+        self.recent.lock().retain(|(entry, _)| entry.node.as_ref() != Some(node) && entry.addr != addr);
     }
 
     pub(super) fn all(&self) -> Vec<Refusal> {
-        self.recent.lock().iter().cloned().collect()
+        self.unexpired().iter().map(|(entry, _)| entry.clone()).collect()
     }
 }
 
@@ -98,6 +113,19 @@ impl Refusal {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// `status` explained a lost quorum with the certificate of a pod that was long gone.
+    #[tokio::test(start_paused = true)]
+    async fn a_nameless_peer_is_forgotten_once_it_stops_trying() {
+        let refusals = Refusals::new();
+        for _ in 0..3 {
+            refusals.record(ConnectionStage::Tls, SocketAddr::from(([127, 0, 0, 1], 1)), None, "another key");
+            tokio::time::sleep(NAMELESS_KEPT_FOR / 2).await;
+            assert_eq!(refusals.all().len(), 1);
+        }
+        tokio::time::sleep(NAMELESS_KEPT_FOR).await;
+        assert_eq!(refusals.all(), []);
+    }
 
     #[test]
     fn one_reason_is_remembered_once_per_peer_until_the_trouble_is_over() {

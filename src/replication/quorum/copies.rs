@@ -62,6 +62,8 @@ pub(super) struct Copies {
     /// This node has become a replica of more shards and has not caught up since, so most of their rows may still be missing.
     /// A node that has merely fallen behind does not set this. It survives a restart, through the epoch in the node header.
     lacks_new_shards: AtomicBool,
+    /// This node must not become a voter, because its copies end with its pod.
+    pub(super) refuses_votes: AtomicBool,
     /// Held while a copy is being dropped.
     pub(super) drop_lock: tokio::sync::Mutex<()>,
 }

@@ -71,7 +71,7 @@ use self::lag::LagWatch;
 pub use self::startup::DriverParts;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub use self::voters::installed::{InstalledMembership, StartError};
-pub(crate) use self::voters::reconcile::Reconciler;
+pub(crate) use self::voters::reconcile::{ReadFailure, ReadFailureCause, Reconciler};
 use self::voters::{changes, protocol_level};
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
@@ -118,7 +118,7 @@ pub struct QuorumReplicator {
     /// Requests to fetch a shard that this node has begun to use.
     first_copy_tx: mpsc::Sender<used_shards::CopyRequest>,
     scrub_tx: mpsc::Sender<scrub::ScrubRequest>,
-    scrub_status: watch::Receiver<ScrubStatus>,
+    scrub_status: watch::Sender<ScrubStatus>,
     altered_files: Arc<scrub::AlteredFileCount>,
     early_gc_requests: Arc<collect::EarlyRequests>,
     /// The timer with which an idle node does its periodic work rarely.
@@ -202,13 +202,19 @@ impl QuorumReplicator {
     pub fn scrub(&self, shard: Option<ShardId>) -> Result<(), Rejection> {
         let request = shard.map_or(scrub::ScrubRequest::Everything, scrub::ScrubRequest::One);
         let busy = |_| Rejection::Busy("too many scrubs wait already, or this node is shutting down".to_owned());
-        self.scrub_tx.try_send(request).map_err(busy)
+        let place = self.scrub_tx.try_reserve().map_err(busy)?;
+        // Under the lock of the status, so that it says `running` from now until this request is done.
+        self.scrub_status.send_modify(|status| {
+            scrub::mark_running(status, &self.altered_files);
+            place.send(request);
+        });
+        Ok(())
     }
 
     /// Subscribes to the scrub status.
     #[must_use]
     pub fn scrub_status(&self) -> watch::Receiver<ScrubStatus> {
-        self.scrub_status.clone()
+        self.scrub_status.subscribe()
     }
 
     /// A message about those findings of the last scrub that `ScrubStatus` has no field for.

@@ -183,6 +183,10 @@ async fn send_connected_disk(call: &Call, handles: &Handles, node: &NodeId) -> R
 /// Before a change of voters: fetches the shards that the next configuration, given in encoded form, assigns to this node.
 async fn fetch_assigned_shards(handles: &Handles, next_membership: &Value) -> Result<(), HelperError> {
     let next = Membership::decode(next_membership.as_bytes()).map_err(change_failed)?;
+    let gains_vote = handles.own_slot().is_some_and(|me| next.will_vote(me) && !next.old_voters().contains(&me));
+    if gains_vote && handles.copies.refuses_votes.load(std::sync::atomic::Ordering::Relaxed) {
+        return Err(change_failed("it takes no vote, as it is no pod of the voters' StatefulSet; scale that instead"));
+    }
     on_demand::fetch_gained_shards(handles, &next).await.map_err(change_failed)
 }
 

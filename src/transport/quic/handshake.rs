@@ -32,7 +32,7 @@ use crate::types::NodeId;
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 /// A placeholder that quinn requires. It is never sent, and certificates are not checked against it.
-const SERVER_NAME: &str = "node.outrigger";
+pub(super) const SERVER_NAME: &str = "node.outrigger";
 /// The size of the process id before each hello.
 const PROCESS_ID_BYTES: usize = 8;
 /// The size of the report in step 3: the last token that the node received (8 bytes), and whether that connection is still open (1 byte).

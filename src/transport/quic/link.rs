@@ -2,6 +2,7 @@
 //! Also reads (`Messages`) and writes (`write_message`) the length-prefixed messages of a stream.
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -38,6 +39,9 @@ pub(super) struct QuicLink {
     pub(super) flushed: Signal,
     /// Set once the link's end has been reported to the node, as a `Down` event.
     pub(super) down_reported: Signal,
+    /// How often this node had reloaded its keys when they were last tried on this peer, and whether that failed (`key_check.rs`).
+    pub(super) checked_at_reload: AtomicU64,
+    pub(super) has_key_mismatch: AtomicBool,
 }
 
 impl LiveConnection for QuicLink {
@@ -84,6 +88,8 @@ impl QuicLink {
             closed_because: OnceLock::new(),
             flushed: Signal::default(),
             down_reported: Signal::default(),
+            checked_at_reload: AtomicU64::new(0),
+            has_key_mismatch: AtomicBool::new(false),
         }
     }
 

@@ -5,6 +5,7 @@
 //!   lanes.rs     what a link carries    calls.rs    a stream per call
 //!   handshake_limiter.rs                the limit on handshakes in progress
 //!   keep_alive.rs                       the keep-alives of all accepted connections
+//!   key_check.rs                        whether links could be made again after a change of keys
 //!   link.rs, shared.rs                  what all of these use
 //! ```
 //!
@@ -21,6 +22,7 @@ mod endpoint;
 mod handshake;
 mod handshake_limiter;
 mod keep_alive;
+mod key_check;
 mod lanes;
 mod link;
 mod shared;
@@ -94,6 +96,7 @@ impl QuicTransport {
         tokio::spawn(keep_alive::send_together(Arc::downgrade(&shared)));
         shared.metrics.set_certificate_expiry(configs.expires);
         shared.metrics.outdated.set(0.0);
+        tokio::spawn(key_check::check_links(Arc::downgrade(&shared), config.reload_every));
         tokio::spawn(endpoint::reload(Arc::downgrade(&shared), config.identity, sources, config.reload_every));
         Ok((Arc::new(Self { shared }), inbox))
     }
@@ -164,6 +167,11 @@ impl Transport for QuicTransport {
 
     fn refusals(&self) -> Vec<Refusal> {
         self.shared.refusals.all()
+    }
+
+    fn key_mismatches(&self) -> Vec<NodeId> {
+        let links = self.shared.registry.all().into_iter();
+        links.filter(|link| link.has_key_mismatch.load(Ordering::Relaxed)).map(|link| link.node.clone()).collect()
     }
 
     async fn close(&self) {

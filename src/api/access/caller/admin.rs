@@ -65,7 +65,9 @@ impl Caller {
 
     pub(crate) async fn change_voters(&self, change: VoterChange) -> Result<(), ApiError> {
         self.check(Permission::Govern)?;
-        Ok(self.service.cluster_admin()?.change(change).await?)
+        let admin = self.service.cluster_admin()?;
+        admin.check_change(&change).map_err(ApiError::ChangeRefused)?;
+        Ok(admin.change(change).await?)
     }
 
     /// Carries out `outrigger cluster recover`.

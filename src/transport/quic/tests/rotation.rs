@@ -90,6 +90,29 @@ async fn a_key_is_rolled_node_by_node_while_connections_stay_open() {
     }
 }
 
+/// A pod that had missed a rotation looked well until the voters restarted.
+#[tokio::test(start_paused = true)]
+async fn a_peer_that_could_not_connect_again_is_named_until_it_could() {
+    // It does not trust the new key, or still signs with the old one.
+    for outdated in [&[OLD][..], &[OLD, NEW]] {
+        let harness = OverQuic::default();
+        let (mut a, mut late) = (start(&harness, "a", &[OLD]).await, start(&harness, "late", outdated).await);
+        a.connect(&mut late).await;
+        a.rotate_keys(&harness, &[NEW]).await;
+        for (one, other) in [(&a, &late), (&late, &a)] {
+            until("the name", || one.transport.key_mismatches().contains(&other.node).then_some(())).await;
+        }
+        late.rotate_keys(&harness, &[NEW]).await;
+        for transport in [&a.transport, &late.transport] {
+            until("its end", || {
+                (transport.key_mismatches().is_empty() && transport.refusals().is_empty()).then_some(())
+            })
+            .await;
+        }
+        a.assert_delivers(&mut late, "never interrupted").await;
+    }
+}
+
 /// A key file that is empty, truncated or readable by all must neither lock a node out nor let another in.
 #[tokio::test(start_paused = true)]
 async fn a_key_file_that_cannot_be_used_changes_nothing() {
