@@ -34,6 +34,12 @@ impl Signals {
         signals.iter().copied().map(catch).collect::<Result<_, _>>().map(Self).map_err(Failure::other)
     }
 
+    /// Catches those of `signals` that this process does not ignore, as it does SIGHUP under `nohup`.
+    pub(super) fn unless_ignored(signals: &[Signal]) -> Result<Self, Failure> {
+        let mask = ignored_mask().unwrap_or(0);
+        Self::of(&Vec::from_iter(signals.iter().copied().filter(|signal| mask & (1 << (signal.as_raw() - 1)) == 0)))
+    }
+
     /// Catches [`CAUGHT`] before `start` starts the child command, so that no signal ends this process and leaves the child running.
     /// Signals that this process ignores, as under `nohup`, are caught only afterwards, so that the child ignores them too.
     pub(super) fn catch_around_spawn<T>(start: impl FnOnce() -> Result<T, Failure>) -> Result<(T, Self), Failure> {

@@ -65,7 +65,9 @@ class End:
                 for info in ask("XINFO", "GROUPS", key):
                     group = fields(info, [b"name", b"last-delivered-id"] + [b"entries-read"] * counters)
                     consumers = [fields(one, [b"name"]) for one in ask("XINFO", "CONSUMERS", key, group[0])]
-                    pending = [(*one[:2], one[3], one[2] > 10**9) for one in ask("XPENDING", key, group[0], "-", "+", 9999)]
+                    pending = [
+                        (*one[:2], one[3], one[2] > 10**9) for one in ask("XPENDING", key, group[0], "-", "+", 9999)
+                    ]
                     groups.append((group, consumers, pending))
                 names = [b"last-generated-id"] + [b"entries-added", b"max-deleted-entry-id"] * counters
                 return ask("XRANGE", key, "-", "+"), fields(ask("XINFO", "STREAM", key), names), groups
@@ -257,7 +259,12 @@ def test_what_does_not_fit_is_listed_with_the_way_out(server, shard):
     server("RPUSH", "long element", "a", "x" * 5_000_000)
     server("SET", "k" * 2000, 1)
     server("SET", "far", 1, db=17)
-    wanted = {"long value": "store.value_size_max", "long element": "5000000", "k" * 2000: "key_size_max", "far": "16 databases"}
+    wanted = {
+        "long value": "store.value_size_max",
+        "long element": "5000000",
+        "k" * 2000: "key_size_max",
+        "far": "16 databases",
+    }
     server("XADD", "long entry", "*", "a", "x" * 600_000, "b", "x" * 600_000)
     wanted["long entry"] = "1200002"
     server("XGROUP", "CREATE", "long name", "g" * 1025, "$", "MKSTREAM")
@@ -272,7 +279,10 @@ def test_what_does_not_fit_is_listed_with_the_way_out(server, shard):
             server("HSET", key, *itertools.chain(*((n, value) for n in range(6))))
             server("HEXPIRE", key, 9999, "FIELDS", 1, 3)
             wanted[key] = "HPERSIST"
-    for command, words, name in [("VADD", ["VALUES", 2, 1, 1, "a"], "vectorset"), ("ARSET", [5, 1, 1.5, "a", "b" * 20], "array")]:
+    for command, words, name in [
+        ("VADD", ["VALUES", 2, 1, 1, "a"], "vectorset"),
+        ("ARSET", [5, 1, 1.5, "a", "b" * 20], "array"),
+    ]:
         if server.has(command):
             server(command, name, *words)
             wanted[name] = f"the type {name}"
@@ -289,7 +299,11 @@ def test_a_damaged_file_writes_nothing(server, shard):
     fill(server)
     server("SAVE")
     whole = server.file.read_bytes()
-    for damaged, why in [(whole[:-99], "checksum"), (whole.replace(b"m599", b"m5x9"), "checksum"), (b"*1\r\n", "no RDB")]:
+    for damaged, why in [
+        (whole[:-99], "checksum"),
+        (whole.replace(b"m599", b"m5x9"), "checksum"),
+        (b"*1\r\n", "no RDB"),
+    ]:
         server.file.write_bytes(damaged)
         assert why in shard.run("import", server.file, status=1).stderr
     assert shard("DBSIZE") == 0
@@ -482,7 +496,16 @@ def test_a_source_that_comes_back_empty_during_a_comparison_deletes_nothing(serv
 def test_a_replica_that_loads_an_empty_primary_deletes_nothing(server, tmp_path_factory, shard):
     port = str(free_port())
     server("SET", "key", 1)
-    options = ["--bind", "127.0.0.1", "--port", port, "--repl-diskless-sync-delay", "0"]
+    options = [
+        "--bind",
+        "127.0.0.1",
+        "--port",
+        port,
+        "--repl-diskless-sync-delay",
+        "0",
+        "--repl-ping-replica-period",
+        "1",
+    ]
     with serving(tmp_path_factory.mktemp("r"), *options), shard.following("import", server.url) as process:
         server("REPLICAOF", "127.0.0.1", port)
         until(lambda: b"master_link_status:up" in server("INFO", "replication"))

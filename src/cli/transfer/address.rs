@@ -2,21 +2,18 @@
 //! password.
 
 use std::io;
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::path::Path;
 
-use clap::Args;
-use percent_encoding::percent_decode_str;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
+use super::tls::{self, TlsOptions};
+use super::url::{RedisLocation, RedisUrl};
 use crate::cli::failure::Failure;
 use crate::cli::global::Global;
 
-const DEFAULT_PORT: u16 = 6379;
 /// The variable that `redis-cli` reads.
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 const URL_FORM: &str =
@@ -27,35 +24,6 @@ pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
-#[derive(Debug, Args)]
-pub(super) struct TlsFiles {
-    /// For rediss://, the certificate authorities to trust, in PEM [default: the system's and Mozilla's]
-    #[arg(long, value_name = "FILE")]
-    cacert: Option<String>,
-    /// For rediss://, the client certificate, in PEM
-    #[arg(long, value_name = "FILE", requires = "key")]
-    cert: Option<PathBuf>,
-    /// The private key of --cert, in PEM
-    #[arg(long, value_name = "FILE", requires = "cert")]
-    key: Option<PathBuf>,
-}
-
-impl TlsFiles {
-    fn connector(&self) -> Result<TlsConnector, Failure> {
-        let unusable = |option: &str, why: &dyn std::fmt::Display| Failure::Usage(format!("{option}: {why}; want PEM"));
-        let roots = outrigger::authorities(self.cacert.as_deref()).map_err(|why| unusable("--cacert", &why))?;
-        let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let tls = tls.with_safe_default_protocol_versions().map_err(Failure::other)?.with_root_certificates(roots);
-        let Some((cert, key)) = self.cert.as_ref().zip(self.key.as_ref()) else {
-            return Ok(Arc::new(tls.with_no_client_auth()).into());
-        };
-        let chain = CertificateDer::pem_file_iter(cert).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-        let chain = chain.map_err(|why| unusable("--cert", &why))?;
-        let key = PrivateKeyDer::from_pem_file(key).map_err(|why| unusable("--key", &why))?;
-        Ok(Arc::new(tls.with_client_auth_cert(chain, key).map_err(|why| unusable("--cert and --key", &why))?).into())
-    }
-}
-
 /// How the server is reached.
 enum Route {
     /// An Outrigger node, at the value of `--socket`.
@@ -64,7 +32,7 @@ enum Route {
     Tcp {
         host: String,
         port: u16,
-        tls: Option<TlsConnector>,
+        tls: Option<(TlsConnector, ServerName<'static>)>,
     },
 }
 
@@ -86,7 +54,7 @@ impl Address {
         // `AUTH` needs a password even if there is no token. The user name selects the shard.
         let password = token.as_ref().map_or("-", |token| token.reveal());
         Ok(Self {
-            name: format!("the shard {shard} at {}", global.socket()),
+            name: format!("the shard {shard} at {}", shown(&global.socket())),
             route: Route::Node(global.socket()),
             login: vec![shard.into_bytes(), password.into()],
             login_advice: "name the file with a token that the node's rules take (--token-file, OUTRIGGER_TOKEN_FILE)",
@@ -94,26 +62,40 @@ impl Address {
         })
     }
 
-    pub(super) fn of_url(url: &str, files: &TlsFiles) -> Result<Self, Failure> {
-        let malformed = || Failure::Usage(format!("the URL cannot be read: {URL_FORM}"));
-        let (scheme, rest) = url.split_once("://").ok_or_else(malformed)?;
-        // In `unix:///PATH` there is no login, and an `@` is part of the path.
-        let is_path = scheme == "unix" && rest.starts_with('/');
-        let (user_info, location) = rest.rsplit_once('@').filter(|_| !is_path).unwrap_or(("", rest));
-        let (route, database, name) = match scheme {
-            "unix" if location.starts_with('/') && !location.contains('?') => {
-                (Route::Unix(location.to_owned()), None, format!("unix://{location}"))
+    pub(super) fn of_url(url: &str, options: &TlsOptions) -> Result<Self, Failure> {
+        let RedisUrl { location, user, password, database, has_tls, tls } = RedisUrl::parse(url, options.clone())
+            .map_err(|why| Failure::Usage(format!("the URL cannot be read: {why}; {URL_FORM}")))?;
+        let (route, name) = match location {
+            RedisLocation::Tcp { host, port } => {
+                let name = format!("{}://{host}:{port}", if has_tls { "rediss" } else { "redis" });
+                let host = host.trim_matches(['[', ']']).to_owned();
+                (Route::Tcp { tls: has_tls.then(|| tls.connector(&host)).transpose()?, host, port }, name)
             }
-            "redis" | "rediss" => {
-                let (host, port, database) = host_port_database(location).ok_or_else(malformed)?;
-                let name = format!("{scheme}://{host}:{port}");
-                let tls = (scheme == "rediss").then(|| files.connector()).transpose()?;
-                (Route::Tcp { host: host.trim_matches(['[', ']']).to_owned(), port, tls }, database, name)
-            }
-            _ => return Err(malformed()),
+            RedisLocation::Unix(path) => (Route::Unix(path.clone()), format!("unix://{}", shown(&path))),
         };
+        if !matches!(route, Route::Tcp { tls: Some(_), .. })
+            && (*options != TlsOptions::default() || tls.cacert.or(tls.cert).is_some())
+        {
+            let why = "--cacert, --cert, --key, --sni and --insecure need rediss://; with this URL nothing would be encrypted";
+            return Err(Failure::Usage(why.to_owned()));
+        }
         let login_advice = "give user and password in the URL, or the password in REDISCLI_AUTH";
-        Ok(Self { route, login: login(user_info), login_advice, database, name })
+        Ok(Self { route, login: login(user, password), login_advice, database, name })
+    }
+
+    /// Why no connection came about, with advice.
+    pub(super) fn explain(&self, error: &io::Error) -> String {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, InvalidData, TimedOut, UnexpectedEof};
+        let advice = match (&self.route, error.kind()) {
+            (Route::Tcp { tls: None, .. }, ConnectionReset | UnexpectedEof | InvalidData) => {
+                "; if it wants TLS, use rediss://"
+            }
+            (Route::Tcp { tls: Some(_), .. }, ConnectionReset | UnexpectedEof | BrokenPipe | TimedOut) => {
+                "; it may want a client certificate (--cert, --key), or no TLS (redis://)"
+            }
+            _ => "",
+        };
+        tls::explain(error).unwrap_or_else(|| format!("{error}{advice}"))
     }
 
     pub(super) async fn connect(&self) -> io::Result<Box<dyn Duplex>> {
@@ -124,32 +106,18 @@ impl Address {
         };
         let stream = TcpStream::connect((host.as_str(), port)).await?;
         stream.set_nodelay(true)?;
-        let Some(tls) = tls else { return Ok(Box::new(stream)) };
-        let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
-        match tls.connect(name, stream).await {
-            Ok(stream) => Ok(Box::new(stream)),
-            Err(why) => Err(io::Error::other(format!("TLS: {why}; --cacert names the file of a private authority"))),
-        }
+        let Some((tls, name)) = tls else { return Ok(Box::new(stream)) };
+        Ok(Box::new(tls.connect(name.clone(), stream).await?))
     }
 }
 
-/// Parses `HOST[:PORT][/DATABASE]`. An IPv6 host keeps its brackets.
-fn host_port_database(location: &str) -> Option<(&str, u16, Option<u64>)> {
-    let (authority, path) = location.split_once('/').unwrap_or((location, ""));
-    let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
-        Some((host, port)) => (host, port.parse().ok()?),
-        None => (authority, DEFAULT_PORT),
-    };
-    let database = if path.is_empty() { None } else { Some(path.parse().ok()?) };
-    let is_host =
-        |c: char| c.is_ascii_alphanumeric() || "-._".contains(c) || host.starts_with('[') && "[:]".contains(c);
-    (!host.is_empty() && host.chars().all(is_host)).then_some((host, port, database))
+/// A socket's address for messages, unless a password may have slipped into it.
+fn shown(socket: &str) -> &str {
+    if socket.contains(['@', '=']) && !Path::new(socket).exists() { "…" } else { socket }
 }
 
-/// The arguments of `AUTH` for a URL's `USER:PASSWORD`. As for `redis-cli`, a word without a colon is the password.
-fn login(user_info: &str) -> Vec<Vec<u8>> {
-    let (user, password) = user_info.split_once(':').unwrap_or(("", user_info));
-    let [user, mut password] = [user, password].map(|text| percent_decode_str(text).collect::<Vec<u8>>());
+/// The arguments of `AUTH`.
+fn login(user: Vec<u8>, mut password: Vec<u8>) -> Vec<Vec<u8>> {
     if password.is_empty() {
         password = std::env::var_os(PASSWORD_VARIABLE).unwrap_or_default().into_encoded_bytes();
     }

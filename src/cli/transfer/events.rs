@@ -56,6 +56,8 @@ pub(super) struct NotifySetting {
     former: RefCell<Option<Vec<u8>>>,
     /// The source does not allow `CONFIG GET`.
     is_hidden: Cell<bool>,
+    /// `--check`: the change is only rehearsed.
+    is_dry_run: bool,
 }
 
 impl NotifySetting {
@@ -75,10 +77,19 @@ impl NotifySetting {
         if has(b"EA") || has(b"Eg$lshzxet") {
             return Ok(false);
         }
-        if link.ask(&[b"CONFIG", b"SET", SETTING, &[flags, b"EA"].concat()]).await?.error().is_some() {
+        let command: [&[u8]; 4] = [b"CONFIG", b"SET", SETTING, &[flags, b"EA"].concat()];
+        if self.is_dry_run {
+            let rehearsed = link.rehearse_all(&Pipeline::of(&command)).await;
+            return rehearsed.map(|()| true).map_err(|_| notifications_off_error(source));
+        }
+        if link.ask(&command).await?.error().is_some() {
             return Err(notifications_off_error(source));
         }
-        print_error(&format!("added EA to notify-keyspace-events on {} until this ends", source.name()));
+        print_error(&format!(
+            "added EA to notify-keyspace-events on {} until this ends; it was \"{}\"",
+            source.name(),
+            flags.escape_ascii()
+        ));
         *self.former.borrow_mut() = Some(flags.to_vec());
         Ok(true)
     }
@@ -113,6 +124,16 @@ impl<'a> Subscription<'a> {
             Box::pin(this.probe()).await?;
         }
         Ok(this)
+    }
+
+    /// For `--check`: fails as `open` would, but leaves the setting alone. `may_probe` allows the test of a hidden one, which writes.
+    pub(super) async fn rehearse(endpoints: &'a Endpoints, may_probe: bool) -> Result<(), Failure> {
+        let setting = NotifySetting { is_dry_run: true, ..NotifySetting::default() };
+        if may_probe {
+            return Self::open(endpoints, &setting).await.map(drop);
+        }
+        subscribe(endpoints).await.map_err(StepFailure::into_failure)?;
+        setting.turn_on(&endpoints.source, &mut endpoints.source.link()).await.map(drop)
     }
 
     /// Tests a setting that cannot be read: creates and deletes a key of each type in one transaction, and expects the events.
@@ -181,6 +202,16 @@ async fn subscribe(endpoints: &Endpoints) -> Result<RespConnection, StepFailure>
         None if endpoints.source.is_outrigger => (0..NODE_DATABASES).map(|database| database.to_string()).collect(),
         None => vec!["*".to_owned()],
     };
+    match Box::pin(subscribe_to(endpoints, &databases)).await {
+        // Redis allows a pattern only if the user's rights have that very pattern.
+        Err(StepFailure::Fatal(_)) if endpoints.database.is_some() && !endpoints.source.is_outrigger => {
+            Box::pin(subscribe_to(endpoints, &["*".to_owned()])).await
+        }
+        other => other,
+    }
+}
+
+async fn subscribe_to(endpoints: &Endpoints, databases: &[String]) -> Result<RespConnection, StepFailure> {
     let link = endpoints.source.link();
     let broken = |why| StepFailure::Transient(format!("cannot subscribe to {}: {why}", endpoints.source.name()));
     let mut wire = link.dial().await?;
@@ -197,7 +228,7 @@ async fn subscribe(endpoints: &Endpoints) -> Result<RespConnection, StepFailure>
         match reply.error() {
             // A database that the caller may not read is not listed either.
             Some(line) if index > 0 && line.starts_with("NOPERM") => {}
-            Some(line) => return Err(link.step_failure(line)),
+            Some(line) => return Err(link.step_failure(&format!("{line} (PSUBSCRIBE __keyevent@{database}__:*)"))),
             None => {}
         }
     }
@@ -225,6 +256,7 @@ async fn note_changes(
         let (heard, now) = (next_event(replies).await?, endpoints.clock.monotonic());
         match heard {
             SourceEvent::Change { key, .. } if key.starts_with(OWN_PREFIX.as_bytes()) => {}
+            SourceEvent::Change { database, .. } if !endpoints.includes_database(database) => {}
             SourceEvent::Change { database, key, .. } => backlog.borrow_mut().enqueue(database, key, now),
             SourceEvent::Pong(asked) => backlog.borrow_mut().notified_until = asked,
             SourceEvent::Other => backlog.borrow_mut().note_gap(now, "a notification could not be read"),

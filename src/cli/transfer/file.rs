@@ -2,20 +2,19 @@
 
 use std::cell::Cell;
 use std::fs::File;
-use std::io::{self, BufRead as _, Read as _};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::future::try_join_all;
-use outrigger::collections::rdb::file::{
-    CHECKSUM, CHECKSUM_VERSION_MIN, DecodeError, END_OF_FILE, FileEntry, RdbReader,
-};
+use outrigger::collections::rdb::file::{DecodeError, FileEntry, RdbReader};
 use tokio::sync::Mutex;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 
 use super::checkpoint::Checkpoints;
 use super::fetch::DUMPS_BYTES_MAX;
+use super::inspection::inspect;
 use super::record::{Encoded, OffsetReader, PartSink, Record};
 use super::server::local_millis;
 use super::writer::{BATCH_KEYS_MAX, Destination, WORKERS, Writer};
@@ -62,8 +61,8 @@ impl RecordBatch {
 }
 
 impl RdbFile {
-    /// Verifies the file's checksum first, so that nothing is imported from a damaged file. Blocking.
-    pub(super) fn open(path: &Path) -> Result<Self, Failure> {
+    /// Inspects the file first, so that nothing is imported from a damaged file. Blocking.
+    pub(super) fn open(path: &Path, allows_stale: bool) -> Result<Self, Failure> {
         let unreadable = |why: io::Error| cannot("read", path, why);
         // Check before opening, because opening a pipe would block.
         if !std::fs::metadata(path).map_err(unreadable)?.is_file() {
@@ -73,13 +72,7 @@ impl RdbFile {
         // Ask the open file, since the path may name a newer one by now.
         let metadata = file.metadata().map_err(unreadable)?;
         let bytes = metadata.len();
-        let Some(version) = RdbReader::of_file(&*file).map(|reader| reader.version()) else {
-            return Err(cannot("read", path, "it is no RDB file, as SAVE and `redis-cli --rdb` write them"));
-        };
-        if version >= CHECKSUM_VERSION_MIN && !has_valid_checksum(&file, bytes).map_err(unreadable)? {
-            let why = "its checksum is wrong: it is damaged, cut short, or an append-only file. Nothing was written";
-            return Err(cannot("import", path, why));
-        }
+        inspect(path, &file, bytes, allows_stale)?;
         let identity = format!("file of {bytes} bytes, {}.{:09}", metadata.mtime(), metadata.mtime_nsec());
         Ok(Self { path: path.into(), file, bytes, identity, offset: Cell::new(0) })
     }
@@ -92,8 +85,7 @@ impl RdbFile {
         let batches = &Mutex::new(receiver);
         try_join_all((0..WORKERS).map(|_| Box::pin(self.run_worker(target, checkpoints, batches)))).await?;
         reading.await.map_err(Failure::other)?.map_err(|(offset, why)| {
-            let advice = "load it into a server of its version, and import from that";
-            cannot("read all of", &self.path, format!("at byte {offset}, {why}; {advice}"))
+            cannot("read all of", &self.path, format!("at byte {offset}, {why}; has it changed meanwhile?"))
         })
     }
 
@@ -126,24 +118,6 @@ impl RdbFile {
             checkpoints.end(batch, &mut writer.link).await?;
         }
     }
-}
-
-/// Whether the file ends with its end marker and the right checksum. Zeros pass too: a server with `rdbchecksum no` writes those.
-fn has_valid_checksum(file: &Arc<File>, bytes: u64) -> io::Result<bool> {
-    // The end-of-file marker, and a checksum of 8 bytes.
-    let mut tail = [0; 9];
-    file.read_exact_at(&mut tail, bytes.saturating_sub(9))?;
-    let [last, sum @ ..] = tail;
-    if last != END_OF_FILE || sum == [0; 8] {
-        return Ok(last == END_OF_FILE);
-    }
-    let (mut reader, mut digest) = (OffsetReader::buffered(file, 0).take(bytes.saturating_sub(8)), CHECKSUM.digest());
-    while let chunk @ [_, ..] = reader.fill_buf()? {
-        let length = chunk.len();
-        digest.update(chunk);
-        reader.consume(length);
-    }
-    Ok(digest.finalize() == u64::from_le_bytes(sum))
 }
 
 /// Sends the file's records in batches. An error comes with its offset in the file.

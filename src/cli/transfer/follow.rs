@@ -18,9 +18,9 @@ use tokio::time::sleep;
 use super::backlog::Backlog;
 use super::checkpoint::Checkpoints;
 use super::events::{NotifySetting, Subscription};
+use super::health::ServerHealth;
 use super::link::Link;
 use super::pass::{self, Task};
-use super::server::Info;
 use super::worker::{Endpoints, Worker};
 use super::writer::BATCH_KEYS_MAX;
 use crate::cli::failure::{Failure, print_error};
@@ -35,6 +35,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// How many times the last comparison is tried, if notifications are missed while it runs.
 const LAST_COMPARISONS_MAX: usize = 3;
+const ABORTED: &str = "stopped before both sides were compared";
 
 #[derive(Clone, Copy, Default)]
 enum Phase {
@@ -44,26 +45,6 @@ enum Phase {
     /// Comparing all keys after a *gap*, a period in which notifications may have been missed. The gap began at this time.
     Reconciling(Duration),
     LastComparison,
-}
-
-/// Values from the source's `INFO`. If one of them changes, keys may have changed without notifications.
-#[derive(PartialEq, Eq)]
-struct SourceFingerprint {
-    run_id: Option<String>,
-    /// It changes when a replica loads another history.
-    replication_id: Option<String>,
-    /// The calls of `FLUSHDB`, `FLUSHALL` and `SWAPDB`.
-    calls: [Option<u64>; 3],
-}
-
-impl SourceFingerprint {
-    async fn read(link: &mut Link<'_>) -> Result<Self, Failure> {
-        let run_id = Info::ask(link, "server").await?.get("run_id").map(str::to_owned);
-        let replication_id = Info::ask(link, "replication").await?.get("master_replid").map(str::to_owned);
-        let commands = Info::ask(link, "commandstats").await?;
-        let calls = ["cmdstat_flushdb", "cmdstat_flushall", "cmdstat_swapdb"].map(|name| commands.first_number(name));
-        Ok(Self { run_id, replication_id, calls })
-    }
 }
 
 /// What a sweep does with the surplus keys that it may not delete.
@@ -83,6 +64,8 @@ pub(super) struct Follow<'a> {
     /// Turns on the source's keyspace notifications, and restores the former setting at the end.
     notify_setting: NotifySetting,
     phase: Cell<Phase>,
+    /// Since when the source itself is out of date, and why.
+    stale: Cell<Option<(Duration, &'static str)>>,
     /// The first signal has arrived.
     is_stop_requested: Cell<bool>,
     /// The workers copy the changes up to this time, and leave later ones to the last comparison.
@@ -96,7 +79,7 @@ impl<'a> Follow<'a> {
         checkpoints: &'a Checkpoints<'a>,
         deletes_foreign_keys: bool,
     ) -> Self {
-        let (notify_setting, phase, is_stop_requested, copy_until) = Default::default();
+        let (notify_setting, phase, stale, is_stop_requested, copy_until) = Default::default();
         Self {
             endpoints,
             backlog,
@@ -104,6 +87,7 @@ impl<'a> Follow<'a> {
             deletes_foreign_keys,
             notify_setting,
             phase,
+            stale,
             is_stop_requested,
             copy_until,
         }
@@ -122,6 +106,9 @@ impl<'a> Follow<'a> {
         }
         let behind = |since| format!("{:.1} s behind", self.now().saturating_sub(since).as_secs_f64());
         let waiting = count(backlog.len() as u64, "changed key");
+        if let Some((since, why)) = self.stale.get() {
+            return format!("following: at least {}, as the source {why}", behind(current_until.min(since)));
+        }
         match self.phase.get() {
             Phase::FirstPass => format!("{}; {waiting} to copy", first_pass()),
             Phase::Following => format!("following: {}, {waiting} to copy", behind(current_until)),
@@ -137,11 +124,13 @@ impl<'a> Follow<'a> {
     /// Runs the transfer, while it listens for notifications and signals.
     pub(super) async fn run(&self) -> Result<(), Failure> {
         let signals = Signals::of(&[Signal::INT, Signal::TERM])?;
+        let mut aborts = Signals::unless_ignored(&[Signal::HUP, Signal::QUIT])?;
         let subscription = Box::pin(Subscription::open(self.endpoints, &self.notify_setting)).await?;
         let result = tokio::select! {
             result = Box::pin(self.transfer()) => result,
             Err(failure) = Box::pin(subscription.listen(self.backlog)) => Err(failure),
             Err(failure) = self.handle_signals(signals) => Err(failure),
+            _ = aborts.next() => Err(Failure::Other(ABORTED.to_owned())),
         };
         self.notify_setting.restore(&self.endpoints.source).await;
         result
@@ -153,26 +142,31 @@ impl<'a> Follow<'a> {
         self.is_stop_requested.set(true);
         print_error("ending: what is left is copied, then both sides are compared. Another signal stops at once");
         signals.next().await;
-        Err(Failure::Other("stopped before both sides were compared".to_owned()))
+        Err(Failure::Other(ABORTED.to_owned()))
     }
 
     /// Copies and follows until the first signal, and then compares both sides a last time.
     async fn transfer(&self) -> Result<(), Failure> {
-        let mut link = self.endpoints.source.link();
-        let mut fingerprint = SourceFingerprint::read(&mut link).await?;
+        let (source, target) = (&self.endpoints.source, &self.endpoints.target.server);
+        let mut link = source.link();
+        let mut health = ServerHealth::read(&mut link).await?;
         let followers = try_join_all((0..FOLLOWERS).map(|_| Box::pin(self.drain_backlog())));
-        tokio::try_join!(followers, Box::pin(self.supervise(&mut link, &mut fingerprint)))?;
+        tokio::try_join!(followers, Box::pin(self.supervise(&mut link, &mut health)))?;
         self.phase.set(Phase::LastComparison);
         // A comparison counts only if it leaves no gap: a time in which notifications may have been missed.
         for _ in 0..LAST_COMPARISONS_MAX {
+            let target_before = target.health().await?;
+            target.fail_if(target_before.is_replica().then_some("has become a replica"))?;
             self.backlog.borrow_mut().gap = None;
             self.endpoints.target.report.begin_comparison();
             // Copy the keys that differ, and report those that still differ. Then look for keys that only the target has.
             pass::run(self.endpoints, Task::Verify, None).await?;
             self.sweep(UndeletedKeys::ReportAsProblems).await?;
             self.await_notifications().await;
-            self.detect_gap(&mut link, &mut fingerprint).await?;
+            self.detect_gap(&mut link, &mut health).await?;
+            source.fail_if(source.staleness(&health))?;
             if self.backlog.borrow().gap.is_none() {
+                target.confirm_kept(&target_before).await?;
                 return Box::pin(self.report_late_changes()).await;
             }
         }
@@ -201,7 +195,7 @@ impl<'a> Follow<'a> {
     }
 
     /// Runs the first pass. Then, until a signal comes, compares all keys whenever notifications may have been missed.
-    async fn supervise(&self, link: &mut Link<'_>, fingerprint: &mut SourceFingerprint) -> Result<(), Failure> {
+    async fn supervise(&self, link: &mut Link<'_>, health: &mut ServerHealth) -> Result<(), Failure> {
         // An empty target gets every key. Otherwise copy only the keys that differ, and look for keys that only the target has.
         if self.checkpoints.is_target_empty {
             pass::run(self.endpoints, Task::Copy, Some(self.checkpoints)).await?;
@@ -214,7 +208,7 @@ impl<'a> Follow<'a> {
         print_error(&format!("all keys are copied; {}", self.status(String::new)));
         print_error("to end this, stop the source's writers, then press Ctrl-C or send SIGTERM");
         while !self.is_stop_requested.get() {
-            self.detect_gap(link, fingerprint).await?;
+            self.detect_gap(link, health).await?;
             let gap = self.backlog.borrow_mut().gap.take();
             if let Some((since, why)) = gap {
                 print_error(&format!("{why}; comparing all keys"));
@@ -226,27 +220,36 @@ impl<'a> Follow<'a> {
             self.phase.set(Phase::Following);
             sleep(CHECK_EVERY).await;
         }
+        self.endpoints.source.confirm_current().await?;
         self.await_notifications().await;
         self.copy_until.set(Some(self.now()));
         Ok(())
     }
 
-    /// Notes a gap if the source has done something that sends no notification: see `SourceFingerprint`. An Outrigger node as the source
+    /// Notes a gap if the source has done something that sends no notification, or is up to date again. An Outrigger node as the source
     /// needs no such check, because it sends notifications for those things too.
-    async fn detect_gap(&self, link: &mut Link<'_>, fingerprint: &mut SourceFingerprint) -> Result<(), Failure> {
+    async fn detect_gap(&self, link: &mut Link<'_>, health: &mut ServerHealth) -> Result<(), Failure> {
         if self.endpoints.source.is_outrigger {
             return Ok(());
         }
-        let before = std::mem::replace(fingerprint, SourceFingerprint::read(link).await?);
-        let why = if before.run_id != fingerprint.run_id {
-            "the source has restarted, or another server has taken its place"
-        } else if before.calls != fingerprint.calls {
-            "a database of the source was flushed or swapped"
-        } else {
-            "the source has another history of replication"
-        };
-        if before != *fingerprint {
-            self.backlog.borrow_mut().note_gap(self.now(), why);
+        let before = std::mem::replace(health, ServerHealth::read(link).await?);
+        let (staleness, was_stale) = (self.endpoints.source.staleness(health), self.stale.get());
+        if let (Some(why), None) = (staleness, was_stale) {
+            print_error(&format!("the source {why}; nothing is deleted until it is up to date"));
+        }
+        let silence = Duration::from_secs(staleness.and(health.info.number("master_last_io_seconds_ago")).unwrap_or(0));
+        let since = was_stale.map_or(self.now().saturating_sub(silence), |(since, _)| since);
+        self.stale.set(staleness.map(|why| (since, why)));
+        if staleness.is_some() {
+            return Ok(());
+        }
+        let gaps = [
+            (health.replacement_since(&before).is_some(), "the source has restarted, failed over or loaded a new copy"),
+            (health.was_flushed_since(&before), "a database of the source was flushed or swapped"),
+            (was_stale.is_some(), "the source is up to date again"),
+        ];
+        if let Some((_, why)) = gaps.into_iter().find(|(is_found, _)| *is_found) {
+            self.backlog.borrow_mut().note_gap(since, why);
         }
         let were_notifications_off = Box::pin(self.notify_setting.turn_on(&self.endpoints.source, link)).await?;
         if were_notifications_off {

@@ -85,9 +85,8 @@ pub(super) struct Link<'a> {
     wire: Option<(RespConnection, u64)>,
     /// The database of the next commands.
     pub(super) database: u64,
-    /// Set only if the server is an Outrigger node. The link then sends `READWRITE` when it connects. On Outrigger that turns on quorum
-    /// reads, so that lists and counts include what other nodes have acknowledged.
-    pub(super) reads_quorum: bool,
+    /// The command that follows the login on each new connection.
+    pub(super) greeting: &'static [u8],
     /// How many connections it has made. A `WATCH` is lost when its connection breaks.
     pub(super) connection_count: u64,
 }
@@ -95,7 +94,7 @@ pub(super) struct Link<'a> {
 impl<'a> Link<'a> {
     /// A link that is not connected yet. It connects with its first command.
     pub(super) fn new(address: &'a Address) -> Self {
-        Self { address, wire: None, database: 0, reads_quorum: false, connection_count: 0 }
+        Self { address, wire: None, database: 0, greeting: b"PING", connection_count: 0 }
     }
 
     /// Classifies an error reply.
@@ -105,6 +104,12 @@ impl<'a> Link<'a> {
         match first_word(line) {
             _ if is_transient(line) => StepFailure::Transient(message),
             "ERR" | "WRONGTYPE" | "REJECTED" => StepFailure::KeyError(message),
+            "NOPERM" if line.contains("permissions to access") && line.contains(" key") => {
+                StepFailure::KeyError(message)
+            }
+            "MOVED" | "ASK" => {
+                Failure::Other(format!("{message}: another member of its Redis Cluster has the key")).into()
+            }
             "NOAUTH" => Failure::Other(format!("{name} wants a login: {login_advice}")).into(),
             _ => Failure::Other(message).into(),
         }
@@ -120,7 +125,7 @@ impl<'a> Link<'a> {
         }
     }
 
-    fn broken(&self, why: &io::Error) -> StepFailure {
+    fn broken(&self, why: &impl std::fmt::Display) -> StepFailure {
         StepFailure::Transient(format!("cannot talk to {}: {why}", self.address.name))
     }
 
@@ -130,12 +135,12 @@ impl<'a> Link<'a> {
         if !login.is_empty() {
             greeting.push(&[&b"AUTH"[..]].into_iter().chain(login.iter().map(Vec::as_slice)).collect::<Vec<_>>());
         }
-        greeting.push(&[if self.reads_quorum { b"READWRITE" } else { b"PING" }]);
+        greeting.push(&[self.greeting]);
         let dialled = with_timeout(CONNECT_TIMEOUT, async {
             let mut wire = RespConnection::new(self.address.connect().await?);
             wire.exchange(&greeting, 0).await.map(|replies| (wire, replies))
         });
-        let (wire, replies) = Box::pin(dialled).await.map_err(|why| self.broken(&why))?;
+        let (wire, replies) = Box::pin(dialled).await.map_err(|why| self.broken(&self.address.explain(&why)))?;
         match replies.iter().enumerate().find_map(|(index, reply)| Some((index, reply.error()?))) {
             None => Ok(wire),
             // Only the first word is shown: the rest of the line may repeat the password.
@@ -143,6 +148,10 @@ impl<'a> Link<'a> {
                 let message = format!("{} refuses the login ({})", self.address.name, first_word(line));
                 Err(match is_transient(line) || line.starts_with("ERR max number of clients") {
                     true => StepFailure::Transient(message),
+                    false if line.contains("without any password configured") => {
+                        Failure::Other(format!("{message}: it has no password; is it the right server? Then give none"))
+                            .into()
+                    }
                     false => Failure::Other(format!("{message}: {}", self.address.login_advice)).into(),
                 })
             }
@@ -215,6 +224,26 @@ impl<'a> Link<'a> {
     /// `ask_all` for one command.
     pub(super) async fn ask(&mut self, words: &[&[u8]]) -> Result<Frame, Failure> {
         Ok(self.ask_all(&Pipeline::of(words), REPLY_BYTES_MAX).await?.pop().unwrap_or_default())
+    }
+
+    /// Has a Redis queue the commands in a transaction, and discards that. The replies show which ones it would refuse: for lack of
+    /// rights, memory or replicas, or because it does not know them.
+    pub(super) async fn rehearse(&mut self, commands: &Pipeline) -> Result<Vec<Frame>, StepFailure> {
+        // `MULTI` is not pipelined, and nothing after it is retried: outside the transaction the commands would run.
+        let begun = Box::pin(self.ask(&[b"MULTI"])).await?;
+        if begun.text() != Some(b"OK") {
+            return Err(self.unexpected("MULTI", &begun).into_failure().into());
+        }
+        let replies = Box::pin(self.exchange(commands, 0)).await?;
+        if !matches!(Box::pin(self.exchange(&Pipeline::of(&[b"DISCARD"]), 0)).await.as_deref(), Ok([Frame::Text(_)])) {
+            self.wire = None;
+        }
+        Ok(replies)
+    }
+
+    /// `rehearse`, which fails at the first refusal.
+    pub(super) async fn rehearse_all(&mut self, commands: &Pipeline) -> Result<(), StepFailure> {
+        self.rehearse(commands).await?.iter().find_map(Frame::error).map_or(Ok(()), |line| Err(self.step_failure(line)))
     }
 
     /// Sends a pipeline from `MULTI` to `EXEC`, which is retried only if it is known to have had no effect. Returns the reply to `EXEC`.

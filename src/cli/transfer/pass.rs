@@ -6,6 +6,7 @@ use futures_util::future::try_join_all;
 use tokio::sync::Mutex;
 
 use super::checkpoint::Checkpoints;
+use super::health::Info;
 use super::link::Link;
 use super::pages::cursor_and_texts;
 use super::server::OWN_PREFIX;
@@ -22,6 +23,8 @@ const SCAN_COUNT: usize = BATCH_KEYS_MAX - 12;
 #[derive(Clone, Copy)]
 pub(super) enum Task<'a> {
     Copy,
+    /// For `--check --follow`: rehearses its copy, its comparison and its deletion.
+    Rehearse,
     /// Copies it if it differs.
     Reconcile,
     /// Copies it if it differs, and reports it as a problem if it still differs.
@@ -32,7 +35,7 @@ pub(super) enum Task<'a> {
         spared_databases: &'a BTreeSet<u64>,
         /// Whether a key that is not deleted is listed as a problem.
         reports_undeleted: bool,
-        /// Whether it deletes after the source has restarted. The target may have the only copy then.
+        /// Whether it deletes after the source has restarted with data, which may be older than the target's.
         deletes_after_restart: bool,
     },
 }
@@ -51,6 +54,8 @@ struct Scanner<'a> {
     databases: VecDeque<(u64, u64)>,
     /// The keys of the last page that have not been handed out yet.
     page: KeyBatch,
+    /// How many keys the server has listed.
+    listed: u64,
 }
 
 impl Scanner<'_> {
@@ -68,6 +73,7 @@ impl Scanner<'_> {
             if next != 0 {
                 self.databases.push_front((database, next));
             }
+            self.listed += keys.len() as u64;
             // Skip the keys that the transfer itself keeps while it runs.
             keys.retain(|key| !key.starts_with(OWN_PREFIX.as_bytes()));
             self.page = KeyBatch { database, position, keys };
@@ -94,8 +100,25 @@ pub(super) async fn run(
         }
     }
     let page = KeyBatch { database: 0, position: 0, keys: Vec::new() };
-    let scanner = &Mutex::new(Scanner { link: server.listing_link(), databases, page });
-    try_join_all((0..WORKERS).map(|_| Box::pin(work(endpoints, scanner, task, checkpoints)))).await.map(drop)
+    let mut link = server.listing_link();
+    let before = if server.is_outrigger {
+        Info::default()
+    } else {
+        Info::ask(&mut link, &["server", "persistence", "keyspace"]).await?
+    };
+    let from_start = databases.iter().filter(|(_, cursor)| *cursor == 0);
+    let counted: u64 = from_start.filter_map(|(database, _)| before.keys_without_expiry(*database)).sum();
+    let scanner = Mutex::new(Scanner { link, databases, page, listed: 0 });
+    try_join_all((0..WORKERS).map(|_| Box::pin(work(endpoints, &scanner, task, checkpoints)))).await?;
+    let Scanner { mut link, listed, .. } = scanner.into_inner();
+    if listed < counted && Info::ask(&mut link, &["server", "persistence"]).await?.is_unwritten_since(&before) {
+        let advice = "name the server itself instead of a proxy, and a user who may see all keys";
+        return Err(Failure::Other(format!(
+            "{} has at least {counted} keys, but SCAN lists {listed}; {advice}",
+            server.name()
+        )));
+    }
+    Ok(())
 }
 
 /// One worker's loop: takes batches from the shared scanner until none is left.
@@ -129,6 +152,13 @@ async fn carry_out(
     let (tally, count) = (&endpoints.target.report, keys.len());
     match task {
         Task::Copy => worker.copy(keys).await?,
+        Task::Rehearse => {
+            let mut keys = keys;
+            worker.copy(keys.clone()).await?;
+            keys.retain(|key| !tally.has_problem(database, key));
+            worker.writer.rehearse_deletion(&keys).await?;
+            worker.differing(keys).await?;
+        }
         Task::Reconcile => {
             let differing = worker.differing(keys).await?;
             worker.copy(differing).await?;
@@ -149,15 +179,22 @@ async fn carry_out(
             if extra.is_empty() {
                 return Ok(());
             }
-            // Asked for each batch, and after the keys were found missing: the source can restart at any moment.
-            let is_kept = spared_databases.contains(&database)
-                || !deletes_after_restart && Box::pin(worker.has_source_restarted()).await?;
-            if !is_kept {
+            let is_kept = spared_databases.contains(&database) || !worker.may_delete(deletes_after_restart).await?;
+            if !is_kept && endpoints.target.is_dry_run {
+                worker.writer.rehearse_deletion(&extra).await?;
+                tally.deleted.add(extra.len());
+            } else if !is_kept {
                 // Copying a key that the source lacks deletes it on the target. If the source has it again by now, it is copied instead.
                 worker.copy(extra).await?;
             } else if reports_undeleted {
+                let why = match spared_databases.contains(&database) {
+                    true => "only the target has it; --delete removes it",
+                    false => {
+                        "only the target has it, but the source may have lost it; a new run with --delete removes it"
+                    }
+                };
                 for key in &extra {
-                    tally.problem(database, key, "only the target has it; --delete removes it");
+                    tally.problem(database, key, why);
                 }
             }
         }

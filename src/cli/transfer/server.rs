@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use outrigger::clock::OsClock;
 
 use super::address::Address;
+use super::health::{self, Info, PING_PERIOD_SECONDS, ServerHealth};
 use super::link::{Link, StepFailure};
 use super::wire::{Frame, Pipeline};
 use crate::cli::failure::Failure;
@@ -13,39 +14,21 @@ use crate::cli::failure::Failure;
 pub(super) const OWN_PREFIX: &str = "outrigger-transfer:";
 /// The number of databases of an Outrigger node.
 pub(super) const NODE_DATABASES: u64 = 16;
-
-/// The lines of `INFO`.
-#[derive(Default)]
-pub(super) struct Info(BTreeMap<String, String>);
-
-impl Info {
-    fn of(reply: &Frame) -> Option<Self> {
-        let text = String::from_utf8_lossy(reply.text()?);
-        let pairs = text.lines().filter_map(|line| line.split_once(':'));
-        Some(Self(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()))
-    }
-
-    /// Empty if the server refuses.
-    pub(super) async fn ask(link: &mut Link<'_>, section: &str) -> Result<Self, Failure> {
-        Ok(Self::of(&link.ask(&[b"INFO", section.as_bytes()]).await?).unwrap_or_default())
-    }
-
-    pub(super) fn get(&self, name: &str) -> Option<&str> {
-        self.0.get(name).map(String::as_str)
-    }
-
-    /// The number that a line such as `db0:keys=3,expires=0` begins with.
-    pub(super) fn first_number(&self, name: &str) -> Option<u64> {
-        self.get(name)?.split(['=', ',']).nth(1)?.parse().ok()
-    }
-}
+/// How many databases are searched for keys that a server does not count.
+const SEARCHED_DATABASES_MAX: u64 = 256;
 
 pub(super) struct Server {
     pub(super) address: Address,
     /// It is an Outrigger node.
     pub(super) is_outrigger: bool,
-    /// It is part of a Redis Cluster.
-    pub(super) is_in_cluster: bool,
+    /// Its state when it was opened.
+    pub(super) at_start: ServerHealth,
+    /// How often it can expect a ping, if it is a replica.
+    pub(super) ping_period_seconds: u64,
+    /// It evicts keys when it is full.
+    pub(super) evicts: bool,
+    /// For a Redis with `maxmemory`: that limit, and how much of it was free, in bytes.
+    pub(super) memory: Option<(u64, u64)>,
     /// It is Redis 7 or later, so it has `PEXPIRETIME` and the counters of streams.
     pub(super) is_version_7: bool,
     /// It can expire single fields of a hash.
@@ -64,9 +47,8 @@ pub(super) struct Server {
 impl Server {
     /// Fails at once if the server is out of reach.
     pub(super) async fn open(address: Address) -> Result<Self, Failure> {
-        let mut queries = Pipeline::of(&[b"INFO", b"server"]);
-        queries.push(&[b"INFO", b"cluster"]);
-        queries.push(&[b"INFO", b"replication"]);
+        let mut queries = Pipeline::of(&[b"INFO", b"memory"]);
+        queries.push(&[b"CONFIG", b"GET", b"repl-ping-replica-period"]);
         queries.push(&[b"CONFIG", b"GET", b"databases"]);
         queries.push(&[b"CONFIG", b"GET", b"proto-max-bulk-len"]);
         // This only probes whether the server knows the commands for expiring hash fields.
@@ -74,28 +56,38 @@ impl Server {
         queries.push(&[b"TIME"]);
         let mut link = Link::new(&address);
         let replies = Box::pin(link.exchange(&queries, 1024 * 1024)).await.map_err(StepFailure::into_failure)?;
-        let [server, cluster, replication, databases, bulk, field_times, time] = &*replies else {
+        let [memory, ping_period, databases, bulk, field_times, time] = &*replies else {
             return Err(link.unexpected("INFO", &Frame::Nil).into_failure());
         };
-        let server = Info::of(server).ok_or_else(|| link.unexpected("INFO", server).into_failure())?;
-        let millis = time.millis().ok_or_else(|| link.unexpected("TIME", time).into_failure())?;
+        let clock_offset_millis = time.millis().map_or(0, |millis| millis - local_millis());
+        let at_start = ServerHealth::read(&mut link).await?;
+        let (server, memory) = (&at_start.info, Info::of(memory).unwrap_or_default());
+        if server.get("redis_mode").or(server.get("server_mode")) == Some("sentinel") {
+            return Err(sentinel_error(&address, &Info::ask(&mut link, &["sentinel"]).await?));
+        }
         drop(link);
-        let [cluster, replication] = [cluster, replication].map(|reply| Info::of(reply).unwrap_or_default());
         let is_node = server.get("outrigger_version").is_some();
         let major = server.get("redis_version").and_then(|version| version.split('.').next()?.parse::<u32>().ok());
         // `login` holds the arguments of `AUTH`. If there are two, the first is the user name, which on a node names the shard.
         let shard = address.login.first().filter(|_| address.login.len() > 1).map(|user| user.escape_ascii());
-        let of_node = cluster.get("outrigger_cluster").zip(shard).map(|(name, shard)| format!("{name} {shard}"));
+        let of_node = server.get("outrigger_cluster").zip(shard).map(|(name, shard)| format!("{name} {shard}"));
+        let memory_max = memory.number("maxmemory").filter(|max| *max > 0 && !is_node);
+        let ping_period = ping_period.field("repl-ping-replica-period").and_then(Frame::number::<u32>);
         Ok(Self {
             is_outrigger: is_node,
-            is_in_cluster: cluster.get("cluster_enabled") == Some("1"),
+            // The primary's setting counts, which is likely the same or the default.
+            ping_period_seconds: PING_PERIOD_SECONDS.max(ping_period.unwrap_or(0).into()),
+            evicts: (is_node || memory.get("maxmemory") != Some("0"))
+                && memory.get("maxmemory_policy").is_some_and(|policy| policy != "noeviction"),
+            memory: memory_max.map(|max| (max, max.saturating_sub(memory.number("used_memory").unwrap_or(0)))),
             is_version_7: major >= Some(7),
             // `MOVED` and `NOPERM` come from a server that has the command.
             has_expiring_fields: !is_node && field_times.error().is_none_or(|line| !line.starts_with("ERR")),
-            identity: generation(&server, &replication).or(of_node),
+            identity: at_start.generation().or(of_node),
             databases: databases.field("databases").and_then(Frame::number).or(is_node.then_some(NODE_DATABASES)),
             element_bytes_max: bulk.field("proto-max-bulk-len").and_then(Frame::number),
-            clock_offset_millis: millis - local_millis(),
+            clock_offset_millis,
+            at_start,
             address,
         })
     }
@@ -105,14 +97,21 @@ impl Server {
     }
 
     pub(super) fn link(&self) -> Link<'_> {
-        Link::new(&self.address)
+        let mut link = Link::new(&self.address);
+        if self.at_start.is_in_cluster() && self.at_start.is_replica() {
+            // Otherwise it redirects all reads to its primary.
+            link.greeting = b"READONLY";
+        }
+        link
     }
 
     /// A connection for `SCAN` and `INFO keyspace`. On a node it uses quorum reads, with which these commands bring the node's copy up to
     /// date, so later local reads are current too.
     pub(super) fn listing_link(&self) -> Link<'_> {
         let mut link = self.link();
-        link.reads_quorum = self.is_outrigger;
+        if self.is_outrigger {
+            link.greeting = b"READWRITE";
+        }
         link
     }
 
@@ -120,38 +119,99 @@ impl Server {
         self.databases.is_none_or(|count| database < count)
     }
 
-    /// Whether it may have lost keys and cursors since it was opened. A node keeps both through a restart.
-    pub(super) async fn has_restarted(&self, link: &mut Link<'_>) -> Result<bool, Failure> {
-        if self.is_outrigger {
-            return Ok(false);
-        }
-        let server = Info::ask(link, "server").await?;
-        let replication = Info::ask(link, "replication").await?;
-        Ok(generation(&server, &replication) != self.identity)
+    pub(super) async fn health(&self) -> Result<ServerHealth, Failure> {
+        ServerHealth::read(&mut self.link()).await
     }
 
-    /// Whether it evicts keys when it is full.
-    pub(super) async fn evicts(&self) -> Result<bool, Failure> {
-        let memory = Info::ask(&mut self.link(), "memory").await?;
-        let has_bound = self.is_outrigger || memory.get("maxmemory") != Some("0");
-        Ok(has_bound && memory.get("maxmemory_policy").is_some_and(|policy| policy != "noeviction"))
+    /// Why it may lack keys or changes, in the state `now`.
+    pub(super) fn staleness(&self, now: &ServerHealth) -> Option<&'static str> {
+        let has_lost_slots = now.is_partial() && !self.at_start.is_partial();
+        now.staleness(self.ping_period_seconds)
+            .or(has_lost_slots.then_some("no longer has all slots of its Redis Cluster"))
     }
 
-    /// The number of keys in each database that is not empty.
+    /// Fails unless it is up to date. On an idle replica that takes until the primary's next ping.
+    pub(super) async fn confirm_current(&self) -> Result<(), Failure> {
+        self.fail_if(Box::pin(health::await_primary(&mut self.link(), self.ping_period_seconds)).await?)
+    }
+
+    /// Fails if there is a reason to doubt that it has all keys.
+    pub(super) fn fail_if(&self, doubt: Option<&str>) -> Result<(), Failure> {
+        let advice = if self.at_start.is_replica() { "name the primary, or run this again" } else { "run this again" };
+        doubt.map_or(Ok(()), |why| {
+            Err(Failure::Other(format!("{} {why}, so keys may be missing; {advice}", self.name())))
+        })
+    }
+
+    /// For a target: fails if it may have lost some of what was written since `before`.
+    pub(super) async fn confirm_kept(&self, before: &ServerHealth) -> Result<(), Failure> {
+        let now = self.health().await?;
+        let has_evicted = self.evicts && now.info.number("evicted_keys") > before.info.number("evicted_keys");
+        self.fail_if(has_evicted.then_some("is full and has evicted keys"))
+            .map_err(|why| why.with(" when it has more room"))?;
+        // If the URL names a database, the flush may have been of another.
+        let was_flushed = self.address.database.is_none() && now.was_flushed_since(before);
+        self.fail_if(now.replacement_since(before).or(was_flushed.then_some("has had a database flushed or swapped")))
+    }
+
+    /// The number of keys in each database that is not empty. It is 1 if the server lists keys but does not count them, as Kvrocks does.
     pub(super) async fn key_counts(&self) -> Result<BTreeMap<u64, u64>, Failure> {
         let mut link = self.listing_link();
-        let reply = link.ask(&[b"INFO", b"keyspace"]).await?;
-        let info = Info::of(&reply).ok_or_else(|| link.unexpected("INFO keyspace", &reply).into_failure())?;
-        let counts =
-            info.0.keys().filter_map(|name| name.strip_prefix("db")?.parse().ok().zip(info.first_number(name)));
-        Ok(counts.filter(|(_, keys)| *keys > 0).collect())
+        let info = Info::ask(&mut link, &["keyspace"]).await?;
+        let line = |name: &String| Some((name.strip_prefix("db")?.parse().ok()?, info.first_number(name).unwrap_or(0)));
+        let mut counts: BTreeMap<u64, u64> = info.0.keys().filter_map(line).collect();
+        if !self.is_outrigger {
+            let is_counting = counts.values().any(|keys| *keys > 0);
+            let searched = self.databases.filter(|_| !is_counting).unwrap_or(0).min(SEARCHED_DATABASES_MAX);
+            for database in (0..searched).chain([self.address.database.unwrap_or(0)]) {
+                counts.entry(database).or_default();
+            }
+            for (database, keys) in counts.iter_mut().filter(|(_, keys)| **keys == 0) {
+                link.database = *database;
+                match has_keys(&mut link).await {
+                    // It refuses `SELECT` or `SCAN`, which a target need not allow. So its count stands.
+                    Err(Failure::Other(_)) => {}
+                    found => *keys = found?.into(),
+                }
+            }
+        }
+        counts.retain(|_, keys| *keys > 0);
+        Ok(counts)
+    }
+
+    /// Whether a database has keys that can be moved. Counts include expired keys, and those of a transfer.
+    pub(super) async fn has_keys(&self, database: u64) -> Result<bool, Failure> {
+        let mut link = self.listing_link();
+        link.database = database;
+        has_keys(&mut link).await
     }
 }
 
-/// An id that changes when a Redis restarts or fails over, and for a replica also when its primary does.
-fn generation(server: &Info, replication: &Info) -> Option<String> {
-    let history = replication.get("master_replid").filter(|_| replication.get("role") == Some("slave"));
-    server.get("run_id").map(|run| format!("{run}{}", history.unwrap_or_default()))
+async fn has_keys(link: &mut Link<'_>) -> Result<bool, Failure> {
+    let mut cursor = b"0".to_vec();
+    loop {
+        let reply = Box::pin(link.ask(&[b"SCAN", &cursor, b"COUNT", b"100"])).await?;
+        let [Frame::Text(next), keys] = reply.items() else {
+            return Err(link.unexpected("SCAN", &reply).into_failure());
+        };
+        let is_found = keys.items().iter().filter_map(Frame::text).any(|key| !key.starts_with(OWN_PREFIX.as_bytes()));
+        if is_found || next == b"0" {
+            return Ok(is_found);
+        }
+        cursor.clone_from(next);
+    }
+}
+
+fn sentinel_error(address: &Address, sentinel: &Info) -> Failure {
+    let primaries = sentinel.0.values().filter_map(|line| {
+        let field = |name: &str| line.split(',').find_map(|field| field.strip_prefix(name));
+        Some(format!("; {} is at {}", field("name=")?, field("address=")?))
+    });
+    Failure::Other(format!(
+        "{} is a Sentinel, which has no keys: name the primary{}",
+        address.name,
+        primaries.collect::<String>()
+    ))
 }
 
 pub(super) fn local_millis() -> i64 {

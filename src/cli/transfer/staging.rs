@@ -21,14 +21,15 @@ pub(super) struct Staging {
     name: Vec<u8>,
     /// The temporary key may exist on the target.
     pub(super) may_exist: bool,
+    is_dry_run: bool,
     stream: StreamBuilder,
 }
 
 impl Staging {
-    pub(super) fn new(server: &Server) -> Self {
+    pub(super) fn new(server: &Server, is_dry_run: bool) -> Self {
         let name = format!("{OWN_PREFIX}{:016x}", rand::random::<u64>()).into_bytes();
         let stream = StreamBuilder { has_counters: server.is_version_7, ..StreamBuilder::default() };
-        Self { name, may_exist: false, stream }
+        Self { name, may_exist: false, is_dry_run, stream }
     }
 
     /// Appends a chunk to the temporary key. A *part* is a string, one element of a collection, or one piece of a stream's state.
@@ -47,6 +48,9 @@ impl Staging {
         commands.push(&[b"EXISTS", &self.name]);
         self.commands(parts, &mut commands);
         commands.push(&[b"PEXPIRE", &self.name, TTL_MILLIS]);
+        if self.is_dry_run {
+            return rehearse(link, &commands).await;
+        }
         commands.push(&[b"EXEC"]);
         let was_begun = std::mem::replace(&mut self.may_exist, true);
         // `EXISTS` must find the key for every chunk but the first. Otherwise it has expired or was evicted.
@@ -90,6 +94,11 @@ impl Staging {
             Some(millis) => commands.push(&[b"PEXPIREAT", key, &decimal_arg(&millis)]),
             None => commands.push(&[b"PERSIST", key]),
         }
+        if self.is_dry_run {
+            rehearse(link, &commands).await?;
+            // An empty transaction shows whether `EXEC` is allowed.
+            commands = Pipeline::of(&[b"MULTI"]);
+        }
         commands.push(&[b"EXEC"]);
         match link.transact(&commands).await? {
             Frame::Array(_) => Ok(()),
@@ -103,6 +112,11 @@ impl Staging {
         }
         Ok(())
     }
+}
+
+/// Rehearses the commands after the `MULTI` of a transaction that has no `EXEC` yet.
+async fn rehearse(link: &mut Link<'_>, transaction: &Pipeline) -> Result<(), StepFailure> {
+    link.rehearse_all(&transaction.select(&Vec::from_iter(1..transaction.len()))).await
 }
 
 /// Turns the parts of a stream into commands. They come in this order: its consumer groups, its entries, and its end (last id, counters).

@@ -134,7 +134,7 @@ fn reason(omission: &UnsupportedPart) -> String {
     }
 }
 
-fn describe_key(database: u64, key: &[u8]) -> String {
+pub(super) fn describe_key(database: u64, key: &[u8]) -> String {
     let (shown, rest) = key.split_at(key.len().min(SHOWN_KEY_BYTES_MAX));
     format!("database {database}, key \"{}{}\"", shown.escape_ascii(), if rest.is_empty() { "" } else { "…" })
 }

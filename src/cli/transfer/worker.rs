@@ -11,9 +11,11 @@ use outrigger::collections::rdb::file::read_dump;
 
 use super::backlog::Backlog;
 use super::fetch::{DUMPS_BYTES_MAX, Fetched, Fetcher};
-use super::link::Link;
+use super::health::ServerHealth;
+use super::link::{Link, StepFailure};
 use super::record::{Encoded, PartSink, Record};
 use super::server::Server;
+use super::tally::describe_key;
 use super::wire::{Frame, Pipeline};
 use super::writer::{Destination, Writer};
 use super::{fingerprint, pages};
@@ -28,6 +30,10 @@ pub(super) struct Endpoints {
     pub(super) target: Destination,
     /// The one database that is moved, if not all are.
     pub(super) database: Option<u64>,
+    /// `--allow-empty`.
+    pub(super) allows_empty: bool,
+    /// `--allow-stale`.
+    pub(super) allows_stale: bool,
     /// Only with `--follow`.
     pub(super) backlog: Option<RefCell<Backlog>>,
     pub(super) clock: Arc<dyn Clock>,
@@ -36,6 +42,36 @@ pub(super) struct Endpoints {
 impl Endpoints {
     pub(super) fn includes_database(&self, database: u64) -> bool {
         self.database.is_none_or(|only| only == database)
+    }
+
+    /// Without `--follow`: fails if the source is out of date, or no longer the one whose keys were scanned.
+    pub(super) fn confirm_source(&self, now: &ServerHealth) -> Result<(), Failure> {
+        let staleness = self.source.staleness(now).filter(|_| !self.allows_stale);
+        self.source.fail_if(now.replacement_since(&self.source.at_start).or(staleness))
+    }
+
+    /// Whether keys that the source was just found to lack may be deleted on the target, which may have the only copy. It is asked each
+    /// time, and afterwards, as the source can lose its data at any moment. `link` leads to the source.
+    async fn may_delete(&self, link: &mut Link<'_>, after_restart: bool) -> Result<bool, Failure> {
+        // A node keeps its keys through a restart.
+        if self.source.is_outrigger {
+            return Ok(true);
+        }
+        let now = ServerHealth::read(link).await?;
+        if self.backlog.is_none() {
+            self.confirm_source(&now)?;
+        }
+        if self.source.staleness(&now).is_some() {
+            return Ok(false);
+        }
+        if now.generation() == self.source.at_start.generation() || self.allows_empty {
+            return Ok(true);
+        }
+        // One that came back empty may have been written since. One that has only changed its role has loaded nothing, and lost nothing.
+        let history = self.source.at_start.info.get("master_replid");
+        let is_continued = ["master_replid", "master_replid2"].iter().any(|name| now.info.get(name) == history);
+        let has_loaded = now.info.number("rdb_last_load_keys_loaded") > Some(0);
+        Ok(after_restart && (is_continued || has_loaded) && self.source.has_keys(link.database).await?)
     }
 }
 
@@ -110,7 +146,9 @@ impl<'a> Worker<'a> {
                 }
             }
             self.writer.write(records).await?;
-            self.writer.delete(&absent).await?;
+            if !absent.is_empty() && self.may_delete(true).await? {
+                self.writer.delete(&absent).await?;
+            }
         }
         Ok(large)
     }
@@ -119,7 +157,13 @@ impl<'a> Worker<'a> {
     async fn copy_large(&mut self, key: &[u8]) -> Result<(), Failure> {
         let Self { endpoints, source, writer } = self;
         for _ in 0..LARGE_READS_MAX {
-            let read = async |chunks| pages::read(&endpoints.source, source, key, chunks).await;
+            let read = async |chunks| {
+                let metadata = pages::read(&endpoints.source, source, key, chunks).await?;
+                if metadata.is_absent && !Box::pin(endpoints.may_delete(source, true)).await? {
+                    return Err(StepFailure::KeyError("the source has lost it while it was read".to_owned()));
+                }
+                Ok(metadata)
+            };
             let has_changed = writer.write_chunks(key, read).await?;
             if !has_changed || endpoints.backlog.is_some() || endpoints.target.is_dry_run {
                 return Ok(());
@@ -146,8 +190,8 @@ impl<'a> Worker<'a> {
         Ok(keys.into_iter().zip(are_same).filter_map(|(key, is_same)| (!is_same).then_some(key)).collect())
     }
 
-    pub(super) async fn has_source_restarted(&mut self) -> Result<bool, Failure> {
-        self.endpoints.source.has_restarted(&mut self.source).await
+    pub(super) async fn may_delete(&mut self, after_restart: bool) -> Result<bool, Failure> {
+        Box::pin(self.endpoints.may_delete(&mut self.source, after_restart)).await
     }
 
     /// Those of the keys that the source does not have, and the target still has.
@@ -170,7 +214,10 @@ async fn keys_where(link: &mut Link<'_>, keys: Vec<Vec<u8>>, exists: bool) -> Re
             Frame::Integer(left) => left != -2,
             // A node has no key with a name that it refuses.
             Frame::Error(line) if line.contains("key_size_max") => false,
-            other => return Err(link.unexpected("PTTL", &other).into_failure()),
+            other => {
+                let key = describe_key(link.database, &key);
+                return Err(link.unexpected("PTTL", &other).into_failure().map(|why| format!("{key}: {why}")));
+            }
         };
         kept.extend((is_there == exists).then_some(key));
     }

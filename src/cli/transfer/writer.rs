@@ -1,5 +1,5 @@
 //! The target's side of an import or export: checks values against the target's limits, and writes or deletes keys there. With `--check`,
-//! nothing is changed.
+//! the writes are rehearsed, and nothing is changed.
 //!
 //! Small values are written many to a pipeline, each by one `SET` or `RESTORE` (`Writer::write`). A large value is *staged*: built in
 //! chunks under a temporary key, and then renamed, so that no client sees a part of it (`Writer::write_chunks`).
@@ -16,7 +16,7 @@ use tokio::sync::mpsc::{self, Receiver, Sender};
 use super::link::{Backoff, Link, StepFailure};
 use super::pages::ValueMetadata;
 use super::record::{Encoded, Payload, Record};
-use super::server::Server;
+use super::server::{OWN_PREFIX, Server};
 use super::staging::Staging;
 use super::tally::TransferReport;
 use super::wire::{Frame, Pipeline, decimal_arg};
@@ -35,6 +35,13 @@ pub(super) struct Destination {
     pub(super) report: TransferReport,
     /// `--check`: nothing is written.
     pub(super) is_dry_run: bool,
+}
+
+impl Destination {
+    /// Whether values are sent, if only to be discarded. A node judges no command while it queues it, so `--check` sends it none.
+    fn gets_values(&self) -> bool {
+        !(self.is_dry_run && self.server.is_outrigger)
+    }
 }
 
 /// One worker's connection to the target.
@@ -95,7 +102,10 @@ impl<'a> Writer<'a> {
         records.iter().for_each(|record| self.push_command(record, &mut commands));
         // These commands return no long strings, so the replies need no memory budget. `ask_all` retries transient errors.
         let reply_bytes_max = 0;
-        let replies = self.link.ask_all(&commands, reply_bytes_max).await?;
+        let replies = match self.destination.is_dry_run {
+            true => Box::pin(self.rehearse(&commands, records.iter().map(|record| &*record.key))).await?,
+            false => self.link.ask_all(&commands, reply_bytes_max).await?,
+        };
         drop(commands);
         for (record, reply) in records.into_iter().zip(replies) {
             // An error that concerns only this key is a refusal. Any other ends the transfer.
@@ -106,11 +116,11 @@ impl<'a> Writer<'a> {
             };
             match (record.payload, refusal) {
                 // The pipeline only probed this key. Its value is written now.
-                (Payload::Chunked(value), None) if !self.destination.is_dry_run => {
+                (Payload::Chunked(value), None) if self.destination.gets_values() => {
                     Box::pin(self.write_encoded(&record.key, record.expires_at, value)).await?;
                 }
                 // `RESTORE` was refused: the target cannot read this encoding, or not so much at once. Ordinary commands may still work.
-                (Payload::Dump(dump), Some(_)) if !self.destination.is_dry_run => {
+                (Payload::Dump(dump), Some(_)) if self.destination.gets_values() => {
                     Box::pin(self.write_encoded(&record.key, record.expires_at, Encoded::Dump(dump))).await?;
                 }
                 (_, Some(why)) => self.report_problem(&record.key, &why),
@@ -120,6 +130,49 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
+    /// For `--check`. `commands` has one for each key. Returns its refusal, or else the key's `TYPE`.
+    async fn rehearse(
+        &mut self,
+        commands: &Pipeline,
+        keys: impl Iterator<Item = &[u8]>,
+    ) -> Result<Vec<Frame>, Failure> {
+        let mut queries = Pipeline::default();
+        keys.for_each(|key| queries.push(&[b"TYPE", key]));
+        let types = self.link.ask_all(&queries, 0).await?;
+        if types.is_empty() {
+            return Ok(types);
+        }
+        if !self.destination.gets_values() {
+            return self.probe_node(b"SET", &[b"-", b"XX"]).await.map(|()| types);
+        }
+        let queued = self.link.rehearse(commands).await.map_err(StepFailure::into_failure)?;
+        Ok(queued
+            .into_iter()
+            .zip(types)
+            .map(|(queued, found)| if queued.error().is_some() { queued } else { found })
+            .collect())
+    }
+
+    /// Sends a node a write that does nothing to a missing key. Like any other it needs the right, a quorum, and room in the quota.
+    async fn probe_node(&mut self, command: &[u8], arguments: &[&[u8]]) -> Result<(), Failure> {
+        let key = format!("{OWN_PREFIX}{:08x}", rand::random::<u32>());
+        let reply = Box::pin(self.link.ask(&[&[command, key.as_bytes()], arguments].concat())).await?;
+        reply.error().map_or(Ok(()), |line| Err(self.link.step_failure(line).into_failure()))
+    }
+
+    /// For `--check`: fails if the target would not delete these keys.
+    pub(super) async fn rehearse_deletion(&mut self, keys: &[Vec<u8>]) -> Result<(), Failure> {
+        if keys.is_empty() || self.check_database().is_err() {
+            return Ok(());
+        }
+        if !self.destination.gets_values() {
+            return self.probe_node(b"UNLINK", &[]).await;
+        }
+        let mut commands = Pipeline::default();
+        keys.iter().for_each(|key| commands.push(&[b"UNLINK", key]));
+        self.link.rehearse_all(&commands).await.map_err(StepFailure::into_failure)
+    }
+
     /// Counts a copied key. With `--check`, `reply` is that of `TYPE`, and shows whether the key would be replaced.
     fn count_copied(&self, bytes: usize, reply: &Frame) {
         self.destination.report.copied.add(1);
@@ -127,12 +180,12 @@ impl<'a> Writer<'a> {
         self.destination.report.existing.add((self.destination.is_dry_run && reply.text() != Some(b"none")).into());
     }
 
-    /// Adds the command that writes a record. For `--check` and large values it is `TYPE`, which shows whether the target accepts the key.
+    /// Adds the command that writes a record. For large values it is `TYPE`, which shows whether the target accepts the key.
     fn push_command(&self, Record { key, expires_at, payload, .. }: &Record, out: &mut Pipeline) {
         // For `RESTORE`, 0 means no expiry.
         let at = expires_at.map(|millis| decimal_arg(&millis.max(1)));
         match (payload, at.as_deref()) {
-            _ if self.destination.is_dry_run => out.push(&[b"TYPE", key]),
+            _ if !self.destination.gets_values() => {}
             (Payload::Chunked(_), _) => out.push(&[b"TYPE", key]),
             (Payload::String(text), None) => out.push(&[b"SET", key, text]),
             (Payload::String(text), Some(at)) => out.push(&[b"SET", key, text, b"PXAT", at]),
@@ -187,7 +240,7 @@ impl<'a> Writer<'a> {
         let mut backoff = Backoff::default();
         loop {
             // Each attempt has a new temporary key, which is deleted afterwards unless it was renamed.
-            let mut staging = Staging::new(&self.destination.server);
+            let mut staging = Staging::new(&self.destination.server, self.destination.is_dry_run);
             match self.try_write_chunks(key, &mut staging, &mut read).await {
                 Ok(metadata) => {
                     staging.discard(&mut self.link).await?;
@@ -234,7 +287,7 @@ impl<'a> Writer<'a> {
         while let Some(parts) = chunks.recv().await {
             bytes += parts.iter().flat_map(ValuePart::strings).map(<[u8]>::len).sum::<usize>();
             longest = parts.iter().map(ValuePart::element_bytes).fold(longest, usize::max);
-            if !self.destination.is_dry_run && self.check_limits(longest).is_ok() {
+            if self.destination.gets_values() && self.check_limits(longest).is_ok() {
                 staging.add(&mut self.link, &parts).await?;
                 self.destination.report.chunks.add(1);
             }
@@ -263,10 +316,12 @@ impl<'a> Writer<'a> {
         if let Some(line) = reply.error() {
             return Err(self.link.step_failure(line));
         }
-        if !self.destination.is_dry_run {
+        if self.destination.gets_values() {
             staging.commit(&mut self.link, key, metadata.expires_at).await?;
             // The temporary key is gone, so there is nothing to discard.
             staging.may_exist = false;
+        } else {
+            self.probe_node(b"SET", &[b"-", b"XX"]).await?;
         }
         self.count_copied(bytes, &reply);
         Ok(())

@@ -35,6 +35,11 @@ const DUMP_VERSION_MAX: u16 = 11;
 
 // The opcodes with which a file's entries begin.
 
+/// No type comes near this. What lies above is an opcode, which no key follows.
+const OPCODE_MIN: u8 = 64;
+/// Redis Enterprise's notes of when a key was last used, and of its slot.
+const RAM_LRU: u8 = 107;
+const SLOT_NUMBER: u8 = 121;
 /// In Valkey's files, 243 has another meaning, and only a cluster writes it.
 const KEY_METADATA: u8 = 243;
 const SLOT_INFO: u8 = 244;
@@ -81,7 +86,20 @@ pub enum FileEntry {
     End,
 }
 
+/// What a file says of where it comes from.
+#[derive(Debug, Default, Clone, Copy)]
+#[non_exhaustive]
+pub struct FileOrigin {
+    /// In Unix seconds.
+    pub created_at: Option<i64>,
+    /// It is the first of the files that make up an append-only file.
+    pub is_aof_base: bool,
+    /// A member of a Redis Cluster wrote it. Older servers do not say so.
+    pub is_of_cluster: bool,
+}
+
 pub struct RdbReader<R> {
+    origin: FileOrigin,
     input: FileInput<R>,
     version: u16,
     database: u64,
@@ -91,7 +109,8 @@ pub struct RdbReader<R> {
 impl<R: Read> RdbReader<R> {
     /// A reader for input that begins with an object, and has no file header.
     pub fn new(reader: R) -> Self {
-        Self { input: FileInput::new(reader), version: 0, database: 0, has_key_metadata: false }
+        let origin = FileOrigin::default();
+        Self { origin, input: FileInput::new(reader), version: 0, database: 0, has_key_metadata: false }
     }
 
     /// Reads the header of a file. None if there is no such header.
@@ -104,6 +123,11 @@ impl<R: Read> RdbReader<R> {
 
     pub fn version(&self) -> u16 {
         self.version
+    }
+
+    /// According to the entries that were read so far.
+    pub fn origin(&self) -> FileOrigin {
+        self.origin
     }
 
     /// How many bytes were read.
@@ -120,20 +144,29 @@ impl<R: Read> RdbReader<R> {
                 [EXPIRY_SECONDS] => expires_at = Some(i64::from(u32::from_le_bytes(input.array()?)) * 1000),
                 [EXPIRY_MILLIS] => expires_at = Some(input.millis()?),
                 [TABLE_SIZES] => input.skip_numbers(2)?,
-                [PROPERTY] => _ = (input.string()?, input.string()?),
+                [PROPERTY] => match (input.string()?.as_slice(), input.string()?) {
+                    (b"ctime", seconds) => self.origin.created_at = object::parsed(&seconds).ok(),
+                    (b"aof-base", flag) => self.origin.is_aof_base = flag == b"1",
+                    (b"slot-info", _) => self.origin.is_of_cluster = true,
+                    _ => {}
+                },
                 [FREQUENCY] => _ = input.array::<1>()?,
-                [IDLE_TIME] => input.skip_numbers(1)?,
+                [IDLE_TIME | RAM_LRU | SLOT_NUMBER] => input.skip_numbers(1)?,
                 [MODULE_DATA] => {
                     // The module's id.
                     input.number()?;
                     return input.skip_module_values().map(|()| FileEntry::ModuleData);
                 }
                 [FUNCTIONS] => return input.string().map(|_| FileEntry::Functions),
-                [SLOT_INFO] => input.skip_numbers(3)?,
+                [SLOT_INFO] => {
+                    input.skip_numbers(3)?;
+                    self.origin.is_of_cluster = true;
+                }
                 [KEY_METADATA] if self.version < object::VALKEY_VERSION_MIN => {
                     input.skip_key_metadata()?;
                     self.has_key_metadata = true;
                 }
+                [opcode @ OPCODE_MIN..=u8::MAX] => return Err(DecodeError::UnknownType(opcode)),
                 [type_byte] => {
                     input.longest_skipped_bytes = 0;
                     let (key, form) = (input.string()?, ObjectForm { type_byte, version: self.version });
