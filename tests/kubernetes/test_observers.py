@@ -28,7 +28,7 @@ def test_a_deployment_scales_and_rolls_out_and_no_vote_is_touched(app: Installat
         app.nothing_is_lost(pods)
         until("each hears all", lambda: all(app.recorded(f"heard-{pod}") >= set(pods) for pod in pods))
 
-    app.install({**writing(pause=3), "observers": {"enabled": True}})
+    app.install({**writing(pause=3), "observers": {"enabled": True, "replicas": 2}})
     all_hear_each_other(2)
     app.scale(20, DEPLOYMENT)
     all_hear_each_other(20)
@@ -64,6 +64,7 @@ def test_includes_a_label_and_tls_under_rules_of_access(app: Installation, tmp_p
         "redisPort": 6379,
         "redisService": {"enabled": True, "tlsSecret": "tls"},
         "access": {"tokensSecret": "tokens", "rules": rules},
+        "redisUrl": {"user": "acme/orders", "tokenKey": "acme"},
         "injection": {"enabled": can_inject},
         # Observers have to wait for it without access to the backups.
         "backup": {"to": "/records/backups", "restoreIfNew": True},
@@ -115,4 +116,4 @@ def test_includes_a_label_and_tls_under_rules_of_access(app: Installation, tmp_p
     assert create("other", "--dry-run=server") == ["first"]
     assert create("app") == ["outrigger", "first"]
     until("the pod has ended well", lambda: app.get("pod/labelled")["status"]["phase"] == "Succeeded")
-    assert (read("first"), read("second")) == ("redis://127.0.0.1:6379", "its own")
+    assert (read("first"), read("second")) == (f"redis://acme%2Forders:{token}@127.0.0.1:6379", "its own")
