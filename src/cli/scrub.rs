@@ -41,16 +41,15 @@ impl Scrub {
         let before = client.scrubbing().await?;
         let mut now = client.scrub(everything).await?;
         let mut shown = None;
-        // The scrub may not start at once.
-        let mut is_begun = now.running;
-        while !self.no_wait && (now.running || !is_begun) {
-            if now.running && shown != Some(now.done) {
+        // Up to 0.3.0, a node's first answer does not show the requested scrub yet.
+        let mut is_first_answer = true;
+        while !self.no_wait && (std::mem::take(&mut is_first_answer) || now.running) {
+            if now.running && now.shards > 0 && shown != Some(now.done) {
                 output::print_stderr(&format!("{} of {} shards read\n", now.done, now.shards));
                 shown = Some(now.done);
             }
             tokio::time::sleep(POLL).await;
             now = client.scrubbing().await?;
-            is_begun |= now.running || now.done > 0 || now.failed > before.failed;
         }
         let text = if json {
             format!("{}\n", serde_json::to_string(&now).map_err(Failure::other)?)

@@ -157,7 +157,7 @@ impl QuorumReplicator {
             copies: handles.copies.clone(),
             first_copy_tx,
             scrub_tx,
-            scrub_status: scrub_status_tx.subscribe(),
+            scrub_status: scrub_status_tx.clone(),
             altered_files: Arc::default(),
             early_gc_requests: Arc::default(),
             idle: handles.idle.clone(),

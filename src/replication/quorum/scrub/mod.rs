@@ -88,6 +88,14 @@ pub(super) enum ScrubRequest {
     One(ShardId),
 }
 
+/// Begins a run in the status, unless one is going on.
+pub(super) fn mark_running(status: &mut ScrubStatus, altered_files: &AlteredFileCount) {
+    if !status.running {
+        (status.running, status.shards, status.done) = (true, 0, 0);
+        altered_files.reset();
+    }
+}
+
 /// Scrubs the shards that are due or requested, until the driver ends.
 pub(super) async fn run(
     handles: Handles,
@@ -124,7 +132,7 @@ pub(super) async fn run(
                 scrubber.enqueue(request).await;
             }
         }
-        scrubber.mark_idle().await;
+        scrubber.mark_idle(&requests).await;
         check_timer.set(tokio::time::sleep(check_interval));
     }
 }
@@ -246,6 +254,7 @@ impl Scrubber {
         });
         let mut shards = shards.await.unwrap_or_else(|error| {
             tracing::warn!(%error, "the shards to scrub could not be listed");
+            self.update_status(|status| status.failed += 1);
             Vec::new()
         });
         let holders = self.handles.shard_holders();
@@ -257,13 +266,9 @@ impl Scrubber {
     fn update_progress(&self) {
         let remaining = (self.requested.len() + self.due.len()) as u64;
         self.update_status(|status| {
-            if !status.running {
-                status.done = 0;
+            if remaining > 0 {
+                mark_running(status, &self.altered_files);
             }
-            if !status.running && remaining > 0 {
-                self.altered_files.reset();
-            }
-            status.running = remaining > 0;
             status.shards = status.done + remaining;
         });
     }
@@ -273,13 +278,13 @@ impl Scrubber {
     }
 
     /// Updates the status when the queue is empty.
-    async fn mark_idle(&self) {
+    async fn mark_idle(&self, requests: &mpsc::Receiver<ScrubRequest>) {
         let held_shards = self.held_shards().await;
         let oldest =
             held_shards.iter().map(|shard| self.last_scrubbed.get(shard).copied().unwrap_or(0)).min().unwrap_or(0);
         gauge!(telemetry::SCRUB_PASS).set(oldest as f64);
         self.update_status(|status| {
-            status.running = false;
+            status.running = !requests.is_empty();
             status.last_pass = Some(oldest).filter(|oldest| *oldest > 0);
         });
     }

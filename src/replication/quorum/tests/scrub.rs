@@ -23,13 +23,8 @@ impl Node {
     /// Scrubs one shard, and waits until that is done.
     async fn scrub(&self, shard: &ShardId) {
         let mut status = self.replicator.scrub_status();
-        let done = |status: &ScrubStatus| status.done > 0 && !status.running;
-        let before = status.borrow_and_update().bytes;
         self.replicator.scrub(Some(shard.clone())).unwrap();
-        let ended = tokio::time::timeout(TEST_TIMEOUT, async {
-            status.wait_for(|status| status.running || status.bytes > before).await.unwrap();
-            status.wait_for(done).await.unwrap();
-        });
+        let ended = tokio::time::timeout(TEST_TIMEOUT, status.wait_for(|status| !status.running));
         assert!(ended.await.is_ok(), "never done: {:?}", self.scrub_status());
         assert_eq!(self.scrub_status().failed, 0);
     }
@@ -234,4 +229,18 @@ async fn a_damaged_file_that_is_discarded_is_counted() {
     let is_counted = || recorder.handle().render().contains("outrigger_scrub_found_total{kind=\"damage\"} 1\n");
     wait_until("the damage is counted", async || is_counted()).await;
     assert_eq!(node.scrub_status().damaged, 0, "the file must be discarded, not kept");
+}
+
+/// Regression: until its shards were listed, a scrub showed the status of the one before, and so seemed to be over.
+#[tokio::test(start_paused = true)]
+async fn a_scrub_is_running_from_its_request_to_its_end() {
+    let cluster = Cluster::start().await;
+    cluster.put_everywhere("k", "v").await;
+    let node = &cluster.nodes[0];
+    for _ in 0..2 {
+        let (mut status, before) = (node.replicator.scrub_status(), node.scrub_status().rows);
+        node.replicator.scrub(None).unwrap();
+        let ended = tokio::time::timeout(TEST_TIMEOUT, status.wait_for(|status| !status.running));
+        assert!(ended.await.unwrap().unwrap().rows > before);
+    }
 }
