@@ -38,6 +38,7 @@ macro_rules! metrics_table {
 metrics_table! {
     DECISIONS, Counter, "outrigger_decisions_total", "Finished proposals, by decision: accept, reject, timeout.";
     PROPOSE_SECONDS, Histogram, "outrigger_propose_seconds", "Time from a proposal's arrival to its decision, by kind: write, read.";
+    CHECKED_READS, Counter, "outrigger_checked_reads_total", "Keys read from this node's copy for a majority to confirm, by the outcome of their read: confirmed, outdated, unavailable.";
     ROUNDS, Counter, "outrigger_rounds_total", "Rounds started, by kind: prepared, direct.";
     ROUNDS_REFUSED, Counter, "outrigger_rounds_refused_total", "Rounds that lost to another round and were retried.";
     FORWARDED, Counter, "outrigger_forwarded_total", "Updates forwarded to the home of a contended key.";

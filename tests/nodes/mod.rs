@@ -5,6 +5,7 @@ mod behind;
 mod bench;
 mod by_hand;
 mod caches;
+mod checked_reads;
 mod cleaning;
 mod cli;
 mod client;

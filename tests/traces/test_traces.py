@@ -191,7 +191,7 @@ def test_transactions_reads_and_local_writes_show_their_own_steps(three: Cluster
         assert list(collector.votes(collector.child(transact, phase)).values()).count("yes") >= 2
     read = collector.root(three.ask("GET", "/v1/kv/acme/shop/private-none?consistency=quorum"))
     assert (attributes(read)["http.response.status_code"], read.status.code) == (404, Status.STATUS_CODE_UNSET)
-    assert set(collector.votes(collector.child(collector.child(read, "propose"), "read"))) == {"a", "b", "c"}
+    collector.child(read, "check")
     local = collector.root(three.ask("PUT", "/v1/kv/acme/shop/private-3?consistency=local"))
     collector.child(collector.child(local, "write locally"), "wait for journal")
 

@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 
-use super::command::{Address, Batch, BatchOp, Get, Write};
+use super::command::{Address, Batch, BatchOp, Consistency, Get, Write};
 use super::service::Service;
 use crate::api::admission::budget::{READ_STEPS, TimeSlice};
 use crate::api::admission::pool::Reservation;
@@ -53,6 +53,9 @@ impl Service {
         reservation: &mut Reservation,
         replaced: Replaced,
     ) -> Vec<Result<Outcome, ApiError>> {
+        if let Some(results) = Box::pin(self.read_batch_checked(&mut batch, reservation)).await {
+            return results;
+        }
         let mut results: Vec<Option<Result<Outcome, ApiError>>> = batch.ops.iter().map(|_| None).collect();
         let mut by_key: HashMap<Key, Vec<(usize, BatchOp)>> = HashMap::new();
         for (index, op) in std::mem::take(&mut batch.ops).into_iter().enumerate() {
@@ -84,6 +87,28 @@ impl Service {
         }
         let lost = || Err(ApiError::Internal { detail: "a result was lost".to_owned(), written: Written::Unknown });
         results.into_iter().map(|result| result.unwrap_or_else(lost)).collect()
+    }
+
+    /// The results of a batch that has only quorum reads, if one check confirms them all, and none needs pages.
+    async fn read_batch_checked(
+        &self,
+        batch: &mut Batch,
+        reservation: &mut Reservation,
+    ) -> Option<Vec<Result<Outcome, ApiError>>> {
+        if batch.reads != Consistency::Quorum || !batch.ops.iter().all(|op| matches!(op, BatchOp::Get(_))) {
+            return None;
+        }
+        let keys: Vec<_> = batch.ops.iter().map(|op| op.key().clone()).collect();
+        let deadline = self.deadline(self.timeout(batch.timeout));
+        let rows = self.read_checked(&batch.shard, &keys, &deadline).await;
+        batch.timeout = batch.timeout.map(|_| deadline.replication_timeout());
+        let rows = rows.filter(|rows| !rows.iter().flatten().any(|row| row.value.is_paged()))?;
+        reservation.resize(rows.iter().map(|row| value_bytes(row.as_ref())).sum()).ok()?;
+        Some(
+            rows.into_iter()
+                .map(|row| Ok(Outcome { verdict: Verdict::Unchanged, before: row.clone(), after: row }))
+                .collect(),
+        )
     }
 }
 

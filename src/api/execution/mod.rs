@@ -4,6 +4,7 @@
 //! | for | files |
 //! | --- | --- |
 //! | one key | `reads.rs`, `writes.rs` |
+//! | quorum reads without a round | `checked.rs` |
 //! | transactions | `transact.rs` commits one. `attempts/` runs commands on a `transaction_buffer/`, again if their rows have changed |
 //! | many keys, not atomically | `batch.rs`, `list/`, `scan.rs`, `clear.rs` |
 //! | waiting for changes | `watch.rs`; `locks.rs`, whose waiters queue in `key_locks.rs` |
@@ -18,6 +19,7 @@ pub(super) mod backup;
 pub(super) mod batch;
 mod behind;
 mod catalog;
+pub(super) mod checked;
 mod clear;
 pub mod command;
 pub(super) mod key_locks;

@@ -1,6 +1,6 @@
 //! Reads of one key.
 //!
-//! - `get` is a client's read, local or by a quorum.
+//! - `get` is a client's read, local or by a quorum. The latter tries a check first (`checked.rs`).
 //! - The `read_quorum…` methods ask a majority. They differ in whether they wait for *admission*, the limit on the bytes that are being
 //!   replicated (`admission/load.rs`), and in what they do after a lost round.
 //! - The `peek_row…` methods return whatever this node has at hand, as a guess that a transaction checks later.
@@ -11,6 +11,7 @@ use super::behind::BehindRead;
 use super::command::{Address, Consistency, Get};
 use super::service::Service;
 use super::writes::demand;
+use crate::api::admission::budget::Deadline;
 use crate::api::admission::load::LoadPermit;
 use crate::api::error::{ApiError, Written};
 use crate::replication::writes::AckBy;
@@ -24,7 +25,12 @@ impl Service {
     pub async fn get(&self, get: Get) -> Result<Option<Row>, ApiError> {
         if get.consistency == Consistency::Quorum {
             // Not counted as in flight: quorum reads continue until the replicator stops, and would keep a drain from ever ending.
-            return self.read_quorum(get.at, get.timeout).await;
+            let deadline = self.deadline(self.timeout(get.timeout));
+            if let Some(mut rows) = self.read_checked(&get.at.shard, std::slice::from_ref(&get.at.key), &deadline).await
+            {
+                return Ok(rows.pop().flatten());
+            }
+            return Box::pin(self.read_quorum_within(get.at, get.timeout, &deadline)).await;
         }
         // A node that is behind asks a majority first.
         if self.replicator.is_behind()
@@ -59,6 +65,21 @@ impl Service {
         }
         let Some(shard) = self.store().find(&at.shard).await? else { return Ok(None) };
         shard.read_without_blocking(&at.key).await
+    }
+
+    /// `read_quorum` in the time that a check has left of the `deadline`. `requested` is the client's own timeout, if it has named one.
+    async fn read_quorum_within(
+        &self,
+        at: Address,
+        requested: Option<Duration>,
+        deadline: &Deadline,
+    ) -> Result<Option<Row>, ApiError> {
+        let left = deadline.replication_timeout();
+        let load_permit =
+            self.load.admit(demand(&at, &Update::read(), Consistency::Quorum, requested.map(|_| left))).await?;
+        // The default timeout starts anew after the wait for admission, less what the check has taken.
+        let spent = if requested.is_some() { Duration::ZERO } else { deadline.timeout.saturating_sub(left) };
+        self.read_quorum_admitted(&load_permit, at, load_permit.timeout.saturating_sub(spent)).await
     }
 
     /// A quorum read that first waits for admission. It retries lost rounds until the timeout.

@@ -50,12 +50,20 @@ impl Service {
         &self,
         shard: &ShardId,
         transaction: Transaction,
-        timeout: Option<Duration>,
+        mut timeout: Option<Duration>,
     ) -> Result<TransactionOutcome, ApiError> {
+        if transaction.is_read() {
+            check(&transaction)?;
+            let deadline = self.deadline(self.timeout(timeout));
+            if let Some(outcome) = Box::pin(self.evaluate_checked(shard, &transaction, &deadline)).await {
+                return Ok(outcome);
+            }
+            timeout = timeout.map(|_| deadline.replication_timeout());
+        }
         self.transact_with_conflict_policy(shard, transaction, timeout, OnConflict::Retry).await
     }
 
-    /// Like `transact`. `on_conflict` says whether to retry or to return an error if the round keeps losing to other nodes.
+    /// Like `transact`, but always by a round. `on_conflict` says whether to retry or to return an error if the round keeps losing to other nodes.
     pub(in crate::api) async fn transact_with_conflict_policy(
         &self,
         shard: &ShardId,

@@ -23,6 +23,7 @@
 mod admission;
 mod args;
 mod atomic;
+mod checked_reads;
 mod clients;
 mod commands;
 mod connection;

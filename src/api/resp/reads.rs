@@ -1,4 +1,4 @@
-//! Reads from this node's copy, answered on the connection's own task.
+//! Reads from this node's copy, answered on the connection's own task. Quorum reads go on in `checked_reads.rs`.
 //!
 //! Consecutive reads of one shard form a *run*, and share one access to the shard. A read that cannot be answered at once becomes an
 //! asynchronous *job*, for which the connection's later commands on that key wait (`Order::Key`).
@@ -47,10 +47,11 @@ impl Connection {
         read_command: Box<dyn ReadCommand>,
         bytes: usize,
     ) {
+        if self.caller.read_consistency(&shard, self.session.read_consistency) == Consistency::Quorum {
+            return self.begin_checked_reads(Address { shard, key }, read_command, bytes);
+        }
         let mut unanswered = Some(PendingRead { key, read_command, bytes });
-        if self.session.read_consistency == Consistency::Local
-            && let Err(error) = self.answer_run_locally(&shard, &mut unanswered)
-        {
+        if let Err(error) = self.answer_run_locally(&shard, &mut unanswered) {
             return self.fail(&error);
         }
         // This read has to wait for a quorum or a file. It may be a later read of the run, with another key.
@@ -181,7 +182,7 @@ impl Connection {
                     Order::Key(address.clone()),
                     Class::Read,
                     cost,
-                    context.reply_from_pages(address, head, read_command),
+                    context.reply_from_pages(address, head, read_command, || ()),
                 );
             }
             Deferred::NoMemory(length) => {
@@ -201,7 +202,7 @@ impl Connection {
     }
 
     /// True if `key` lives in `shard`, and no command on it is in flight.
-    fn is_idle_key_of_shard(&self, shard: &ShardId, key: &Key) -> bool {
+    pub(super) fn is_idle_key_of_shard(&self, shard: &ShardId, key: &Key) -> bool {
         self.session.keyspace.shard_of(key.as_str()).is_ok_and(|key_shard| *key_shard == *shard)
             && (self.busy_keys.is_empty()
                 || !self.busy_keys.contains(&Address { shard: shard.clone(), key: key.clone() }))

@@ -7,6 +7,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 
 use super::context::{CommandResponse, Context};
+use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{ITEM_STEPS, TimeSlice};
 use crate::api::admission::pool::Reservation;
@@ -49,7 +50,7 @@ pub(super) type SharedWatched = Arc<Mutex<Watched>>;
 impl Context {
     /// `WATCH`. `is_pipelined` is true if the client has sent more without waiting for the reply.
     pub(super) async fn watch(
-        self,
+        mut self,
         keys: Vec<Key>,
         watched: SharedWatched,
         is_pipelined: bool,
@@ -91,9 +92,22 @@ impl Context {
     }
 
     /// Reads the keys, and records their current versions in `watched`.
-    async fn record_versions(&self, keys: HashSet<Address>, watched: &SharedWatched) -> Result<(), ApiError> {
+    async fn record_versions(&mut self, keys: HashSet<Address>, watched: &SharedWatched) -> Result<(), ApiError> {
+        let names: Vec<_> = keys.iter().map(|address| address.key.clone()).collect();
+        if let Some(shard) = self.shard_of_quorum_read(&names) {
+            self.caller.check(Permission::Read(&shard))?;
+            self.caller.prepay(&shard, names.len())?;
+            let deadline = self.caller.deadline(self.caller.timeout(None));
+            if let Some(rows) = self.caller.service().read_checked(&shard, &names, &deadline).await {
+                let mut watched = watched.lock();
+                return names.into_iter().zip(rows).try_for_each(|(key, row)| {
+                    watched.add(Address { shard: shard.clone(), key }, row.map(|row| row.upd), &self.caller)
+                });
+            }
+        }
+        let context = &*self;
         let look_up = |address: Address| async move {
-            let row = self.get(address.key.clone()).await?;
+            let row = context.get(address.key.clone()).await?;
             let value_bytes = row.as_ref().map_or(0, |row| row.value.as_bytes().len());
             Ok::<_, ApiError>((address, row.map(|row| row.upd), value_bytes))
         };

@@ -9,6 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
+use super::register::{CheckOutcome, ReadVersion};
 use crate::cluster::protocol::ProtocolLevel;
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Outcome, Update};
@@ -71,6 +72,12 @@ pub trait Replicator: Send + Sync + 'static {
         timeout: Option<Duration>,
     ) -> Decision<TransactionOutcome> {
         self.transact(shard, transaction, timeout).await
+    }
+
+    /// Asks a majority whether rows that were read from this node's copy are current. Unless they are confirmed, the caller reads them
+    /// by a proposal or a transaction.
+    async fn check_read(&self, _shard: &ShardId, _versions: Vec<ReadVersion>, _timeout: Duration) -> CheckOutcome {
+        CheckOutcome::Unavailable
     }
 
     /// Makes a local write: accepts a blind update ([`Update::blind`]), one that does not depend on the key's current value, on this node

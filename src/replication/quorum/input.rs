@@ -16,7 +16,7 @@ use super::traced::TracedUpdate;
 use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::register::OnConflict;
-use crate::replication::register::{Address, Record};
+use crate::replication::register::{Address, CheckOutcome, ReadVersion, Record};
 use crate::replication::wire::Batch;
 use crate::replication::{Decision, Proposal};
 use crate::store;
@@ -42,6 +42,8 @@ pub(super) enum Input {
     WriteLocally { proposal: Proposal, reply: oneshot::Sender<Decision> },
     /// One of the three above, for a request that is traced.
     Traced(Box<(Input, TracedUpdate)>),
+    /// Versions that a client has read from this node's copy, for a majority to confirm.
+    Check { shard: ShardId, versions: Vec<ReadVersion>, timeout: Duration, reply: oneshot::Sender<CheckOutcome> },
     /// The rows that parked work needs were read from the shard's file on another thread, or that failed.
     ReadAheadDone { shard: ShardId, result: Result<(), store::Error> },
     /// Commits rows that were fetched from a peer. `done` is dropped if some could not be stored.

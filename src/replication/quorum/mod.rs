@@ -77,7 +77,7 @@ use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{ChangeStatus, ScrubStatus};
-use crate::replication::register::OnConflict;
+use crate::replication::register::{CheckOutcome, OnConflict, ReadVersion};
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::digest::Root;
 use crate::store::transaction::{Transaction, TransactionOutcome};
@@ -317,6 +317,13 @@ impl Replicator for QuorumReplicator {
         timeout: Option<Duration>,
     ) -> Decision<TransactionOutcome> {
         self.submit_transaction(shard, transaction, timeout, OnConflict::ReturnToCaller).await
+    }
+
+    async fn check_read(&self, shard: &ShardId, versions: Vec<ReadVersion>, timeout: Duration) -> CheckOutcome {
+        let (reply, outcome) = oneshot::channel();
+        // A full or closed inbox drops `reply`.
+        let _ = self.inputs.try_send(Input::Check { shard: shard.clone(), versions, timeout, reply });
+        outcome.await.unwrap_or(CheckOutcome::Unavailable)
     }
 
     async fn accept(&self, proposal: Proposal) -> Decision {

@@ -191,6 +191,12 @@ impl<'a> Reads<'a> {
         Ok(visit(visible.filter(|(value, _)| !self.shard.context().has_expired(value))))
     }
 
+    /// What [`Shard::committed_row`] would return at this moment.
+    pub(crate) fn committed_row(&mut self, key: &Key) -> Result<Stored, Error> {
+        let row = self.shard.row_with(Visibility::Committed, key, |file_version| self.read_file(file_version, key))?;
+        Ok(Stored { row, floor: self.shard.gc_floor() })
+    }
+
     /// The number of file reads since the last call.
     pub(crate) fn take_file_reads(&mut self) -> usize {
         std::mem::take(&mut self.file_reads)

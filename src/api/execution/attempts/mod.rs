@@ -348,6 +348,13 @@ impl Attempts<'_> {
             return Err(give_up_error(self.proposals, &self.deadline));
         }
         self.proposals += 1;
+        if transaction.then.is_empty() {
+            let read: Vec<_> =
+                transaction.when.iter().map(|(key, _)| (key.clone(), buffer.loaded_version(key))).collect();
+            if Box::pin(self.service.check_versions(&self.copy.shard, &read, self.deadline.left())).await {
+                return Ok(CommitResult::Done { version: Ballot::ZERO, changed_by_others: Vec::new() });
+            }
+        }
         // The first few lost rounds are returned to the caller, as a contention error. Later ones are retried by the driver.
         let on_conflict =
             if self.lost_rounds < LOST_ROUNDS_MAX { OnConflict::ReturnToCaller } else { OnConflict::Retry };

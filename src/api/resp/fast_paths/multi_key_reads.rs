@@ -1,4 +1,5 @@
-//! Fast paths for reads of several keys. Each key is read separately, without a transaction.
+//! Fast paths for reads of several keys. Local reads take each key separately. Quorum reads of one shard see one moment, unless that
+//! needs a larger transaction than the protocol level allows.
 //!
 //! - A *query*, such as `LCS`, reads its few rows first, and then runs its `CommandFn` (the closure that implements it) on them.
 //! - `MGET` and `EXISTS` handle each row as it arrives.
@@ -17,12 +18,17 @@ use crate::api::admission::budget::{Budget, READ_STEPS, SMALL_STEPS_MAX, TimeSli
 use crate::api::admission::pool::Reservation;
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
+use crate::api::execution::checked::FoundRows;
+use crate::api::execution::command::Consistency;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
+use crate::api::resp::atomic::AtomicGroup;
 use crate::api::resp::context::{CommandResponse, Context};
-use crate::api::resp::operation::MultiReadReply;
+use crate::api::resp::operation::{MultiKeyOp, MultiReadReply};
 use crate::api::resp::reply::{Reply, check_reply_bytes};
 use crate::api::resp::views::string_or_nil;
+use crate::api::resp::watched::Watched;
 use crate::api::resp::workspace::{CommandFn, Workspace};
+use crate::replication::register::contention_error;
 use crate::store::update::Row;
 use crate::types::{Key, ShardId};
 
@@ -46,7 +52,7 @@ impl ValuesMemory {
 impl Context {
     /// Reads the rows of `keys`, which are all in one shard, and runs the read-only `program` on them.
     pub(in crate::api::resp) async fn query(
-        self,
+        mut self,
         keys: Vec<Key>,
         program: CommandFn,
     ) -> Result<CommandResponse, ApiError> {
@@ -54,12 +60,54 @@ impl Context {
             Some(key) => self.keyspace.shard_of(key.as_str())?.into_owned(),
             None => self.keyspace.shard.clone(),
         };
-        let rows = self.read_rows(&keys).await?;
-        keys.iter().for_each(|key| self.shared.statistics.record_lookup(rows.contains_key(key)));
-        self.query_rows(shard, keys, rows, program).await
+        if self.shard_of_quorum_read(&keys).is_some() {
+            self.caller.prepay(&shard, keys.len())?;
+        }
+        let program = Arc::new(program);
+        let answer = async {
+            let rows = self.read_rows(&keys).await?;
+            keys.iter().for_each(|key| self.shared.statistics.record_lookup(rows.contains_key(key)));
+            self.clone().query_rows(shard, &keys, rows, &program, || ()).await
+        };
+        match answer.await {
+            Err(why) if why == contention_error().into() && self.fits_transaction(&keys) => {
+                self.read_in_executor(MultiKeyOp::Query(
+                    keys,
+                    Box::new(move |workspace, reply| program(workspace, reply)),
+                ))
+                .await
+            }
+            result => result,
+        }
+    }
+
+    /// The rows of a quorum read at one moment. `None` if the keys are to be read separately. After a contention error the caller goes on
+    /// with `read_in_executor`.
+    async fn read_together(&self, keys: &[Key]) -> Result<Option<FoundRows>, ApiError> {
+        let Some(shard) = self.shard_of_quorum_read(keys) else { return Ok(None) };
+        match Box::pin(self.read_snapshot(&shard, keys, None)).await {
+            Err(why) if why == contention_error().into() && !self.fits_transaction(keys) => Ok(None),
+            result => result,
+        }
+    }
+
+    /// Whether a transaction on these keys leaves the protocol level as it is.
+    fn fits_transaction(&self, keys: &[Key]) -> bool {
+        keys.len() <= self.caller.service().transaction_bounds().0
+    }
+
+    /// Has a read whose rounds keep losing to writers join their batches.
+    async fn read_in_executor(self, read: MultiKeyOp) -> Result<CommandResponse, ApiError> {
+        // It writes nothing, so it may run on a connection with local writes too.
+        let context = Self { write_consistency: Consistency::Quorum, ..self };
+        Box::pin(context.atomically(AtomicGroup::of(read), Watched::default(), None)).await
     }
 
     async fn read_rows(&self, keys: &[Key]) -> Result<BTreeMap<Key, Row>, ApiError> {
+        if let Some(rows) = self.read_together(keys).await? {
+            check_reply_bytes(rows.iter().map(|row| length_of(row.as_ref())).sum())?;
+            return Ok(keys.iter().zip(rows).filter_map(|(key, row)| Some((key.clone(), row?))).collect());
+        }
         let (mut rows, mut bytes) = (BTreeMap::new(), 0);
         for chunk in keys.chunks(CONCURRENT_READS_MAX) {
             let read = try_join_all(chunk.iter().map(|key| self.get(key.clone()))).await?;
@@ -79,22 +127,23 @@ impl Context {
         )
     }
 
-    /// Runs a read on the `rows` of `keys`. If a page is missing, runs it again on newer rows. May take until the node's longest timeout.
+    /// Runs a read on the `rows` of `keys`. If a page is missing, calls `on_newer_rows` and runs it again on those. May take
+    /// until the node's longest timeout.
     pub(super) async fn query_rows(
         mut self,
         shard: ShardId,
-        keys: Vec<Key>,
+        keys: &[Key],
         mut rows: BTreeMap<Key, Row>,
-        program: CommandFn,
+        program: &Arc<CommandFn>,
+        mut on_newer_rows: impl FnMut(),
     ) -> Result<CommandResponse, ApiError> {
-        let program = Arc::new(program);
         let deadline = self.caller.deadline(self.caller.config().timeout_max);
         // Provides the pages of large collections, without a limit on their number, and accounts for memory.
         let mut resources = self.caller.service().resources_without_page_limit(&shard);
         loop {
             // The attempt may move to another thread, so it owns all that it uses.
             let (buffer, program, attempt_resources) =
-                (self.new_buffer(&rows), Arc::clone(&program), Arc::clone(&resources));
+                (self.new_buffer(&rows), Arc::clone(program), Arc::clone(&resources));
             let (version, keyspace) = (self.version, self.keyspace.clone());
             let attempt = move |budget: &Budget| {
                 attempt_resources.memory.reserve(MemoryUse::Rows, buffer.bytes())?;
@@ -110,11 +159,12 @@ impl Context {
                         .await?;
                 }
             }
-            rows = Box::pin(self.read_rows(&keys)).await?;
+            on_newer_rows();
+            rows = Box::pin(self.read_rows(keys)).await?;
         }
     }
 
-    /// Reads each key separately. Replies with the values, or with the number of keys that have one, as `reply_kind` says.
+    /// Replies with the values, or with the number of keys that have one, as `reply_kind` says.
     pub(in crate::api::resp) async fn read_each(
         mut self,
         keys: Vec<Key>,
@@ -122,17 +172,24 @@ impl Context {
     ) -> Result<CommandResponse, ApiError> {
         // Charge all keys to the org's rate limit at once.
         self.caller.prepay(&self.keyspace.shard, keys.len())?;
+        let rows = match self.read_together(&keys).await {
+            Err(why) if why == contention_error().into() => {
+                return self.read_in_executor(MultiKeyOp::ReadEach(keys, reply_kind)).await;
+            }
+            result => result?,
+        };
         match reply_kind {
-            MultiReadReply::Values => self.read_values(keys).await,
+            MultiReadReply::Values => self.read_values(keys, rows).await,
             MultiReadReply::Count => {
                 let mut count = 0;
-                self.read_in_order(keys, |row| Ok(usize::from(row.is_some())), |present| count += present).await?;
+                self.read_in_order(keys, rows, |row| Ok(usize::from(row.is_some())), |present| count += present)
+                    .await?;
                 Ok(self.answer(|reply| reply.count(count)))
             }
         }
     }
 
-    async fn read_values(&self, keys: Vec<Key>) -> Result<CommandResponse, ApiError> {
+    async fn read_values(&self, keys: Vec<Key>, rows: Option<FoundRows>) -> Result<CommandResponse, ApiError> {
         let mut out = BytesMut::new();
         let mut reply = Reply::new(&mut out, self.version);
         reply.array(keys.len());
@@ -140,7 +197,7 @@ impl Context {
         let reservation = self.caller.reply_reservation(&self.keyspace.shard.org);
         let memory = parking_lot::Mutex::new(ValuesMemory { bytes: 0, reservation });
         let reserve_for = |row: Option<Row>| memory.lock().add(length_of(row.as_ref())).map(|()| row);
-        self.read_in_order(keys, reserve_for, |row| string_or_nil(value_of(row.as_ref()), &mut reply)).await?;
+        self.read_in_order(keys, rows, reserve_for, |row| string_or_nil(value_of(row.as_ref()), &mut reply)).await?;
         Ok(CommandResponse {
             encoded_reply: out,
             reservation: Some(memory.into_inner().reservation),
@@ -148,21 +205,25 @@ impl Context {
         })
     }
 
-    /// Reads keys. Each row is passed to `on_read` as soon as it is read. The results of `on_read` are passed to `in_key_order` in the
-    /// order of the keys.
+    /// Reads keys, unless their `rows` are given. Each row is passed to `on_read` as soon as it is read. The results of `on_read` are
+    /// passed to `in_key_order` in the order of the keys.
     async fn read_in_order<T>(
         &self,
         keys: Vec<Key>,
+        rows: Option<FoundRows>,
         on_read: impl Fn(Option<Row>) -> Result<T, ApiError>,
         mut in_key_order: impl FnMut(T),
     ) -> Result<(), ApiError> {
         let on_read = &on_read;
-        let read = |key| async move {
-            let row = self.get(key).await?;
+        let take = &|row: Option<Row>| {
             self.shared.statistics.record_lookup(row.is_some());
             Ok::<_, ApiError>((length_of(row.as_ref()), on_read(row)?))
         };
-        let mut reads = stream::iter(keys).map(read).buffered(FAN_OUT_MAX);
+        let read = |key| async move { take(self.get(key).await?) };
+        let mut reads = match rows {
+            Some(rows) => stream::iter(rows).map(take).left_stream(),
+            None => stream::iter(keys).map(read).buffered(FAN_OUT_MAX).right_stream(),
+        };
         let mut slice = TimeSlice::default();
         while let Some((bytes, item)) = reads.try_next().await? {
             in_key_order(item);

@@ -5,6 +5,7 @@
 //! - CPU work is counted in *steps* of about a nanosecond. Work of more than `SMALL_STEPS_MAX` runs on another thread.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::value_of;
 use crate::api::admission::budget::{Budget, SMALL_STEPS_MAX};
@@ -15,6 +16,7 @@ use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::invalid_arguments::InvalidArguments;
 use crate::api::resp::operation::SingleKeyOp;
 use crate::api::resp::views::{OutcomeReply, ReadCommand, needs_pages, value_before};
+use crate::api::resp::workspace::CommandFn;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Key, Value};
 
@@ -35,7 +37,7 @@ impl Context {
         match row.map(|row| row.value) {
             Some(head) if needs_pages(&*read_command, Some(&head)) => {
                 drop(reservation);
-                Box::pin(self.reply_from_pages(address, head, read_command)).await
+                Box::pin(self.reply_from_pages(address, head, read_command, || ())).await
             }
             Some(value) if read_command.steps(value.as_bytes().len()) > SMALL_STEPS_MAX => {
                 drop(reservation);
@@ -47,19 +49,21 @@ impl Context {
         }
     }
 
-    /// Answers from a collection with pages, whose head has been read.
+    /// Answers from a collection with pages, whose head has been read. Calls `on_newer_head` if it has to read the head again.
     pub(in crate::api::resp) async fn reply_from_pages(
         self,
         address: Address,
         head: Value,
         read_command: Box<dyn ReadCommand>,
+        on_newer_head: impl FnMut(),
     ) -> Result<CommandResponse, ApiError> {
         let Address { shard, key } = address;
         let read = SingleKeyOp::Read(read_command);
         let keys = vec![key.clone()];
         // The row's version does not matter: nothing is written, so no version is compared.
         let rows = BTreeMap::from([(key.clone(), Row { value: head, upd: Ballot::ZERO })]);
-        self.query_rows(shard, keys, rows, Box::new(move |workspace, reply| read.apply(&key, workspace, reply))).await
+        let program: CommandFn = Box::new(move |workspace, reply| read.apply(&key, workspace, reply));
+        self.query_rows(shard, &keys, rows, &Arc::new(program), on_newer_head).await
     }
 
     /// Computes the reply from a value that has been read, if that is too much work for the connection's task.

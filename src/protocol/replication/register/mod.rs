@@ -25,6 +25,7 @@
 //!   hold only part of one (rule 17).
 //! * `direct.rs` skips the Prepare if this node wrote the key last (rule 5), and `settling.rs` completes open votes (rule 7).
 //! * `refusals.rs` refuses old ballots for garbage collection (rule 10), and `lost.rs` all ballots of a shard whose file is lost (rule 13).
+//! * `checks/` has a majority confirm rows that a node has read from its own copy (rule 19).
 //! * `versions.rs` issues the versions of local writes (rule 9).
 //! * `packed/` encodes messages and journal entries, `rules.rs` checks invariants at run time, and `model/` has the model checks.
 
@@ -32,6 +33,7 @@ mod acceptor;
 mod action;
 mod base;
 mod bundles;
+mod checks;
 mod contention;
 mod direct;
 mod gaps;
@@ -62,6 +64,9 @@ pub use action::Action;
 pub use bundles::LEGACY_ROUND_KEYS_MAX;
 pub use bundles::{Bundle, BundleBody, BundleMessage};
 pub use bundles::{Claims, check_transaction_size};
+pub use checks::{
+    CHECK_KEYS_MAX, Check, CheckAction, CheckAnswer, CheckMessage, CheckOutcome, CheckTargets, Checker, ReadVersion,
+};
 pub use contention::{OnConflict, REFUSED_AS_AHEAD, contention_error, no_answer_error};
 pub use gaps::{GapSet, GapTracker};
 pub(super) use lost::ALL_BALLOTS;

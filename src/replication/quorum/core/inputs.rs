@@ -12,6 +12,7 @@
 
 use tokio::sync::oneshot;
 
+use super::checks::CheckClient;
 use super::{Core, Task, block_in_place_if_costly};
 use crate::clock::Now;
 use crate::replication::Decision;
@@ -46,6 +47,10 @@ impl Core {
                 let previous_op = requests.latest_op_id();
                 self.on_input(now, update_input);
                 self.trace_admitted(previous_op, trace);
+            }
+            Input::Check { shard, versions, timeout, reply } => {
+                let client = CheckClient { reply, started: now.monotonic, keys: versions.len() };
+                self.checker.add(now.monotonic, shard, versions, timeout, client);
             }
 
             // The results of file work on other threads.

@@ -35,6 +35,7 @@ impl Core {
                 // Updates that were forwarded to this peer end as unknown. Commits that it was sending to observers may be lost.
                 self.requests.on_home_lost(now, slot, &mut self.members, &mut self.rounds, &mut self.files);
                 self.members.update_reachable(&mut self.rounds);
+                self.checker.on_replica_lost(now.monotonic, slot);
                 self.members.recover_commits_after_disconnect(now, slot);
             }
             Event::Message { node, message } => self.on_peer_message(now, &node, &message),
@@ -65,10 +66,14 @@ impl Core {
         }
     }
 
-    /// Handles a *trailer*, a second value that may follow an empty batch. It is either an observer's announcements of commits, which this
-    /// node relays to the shard's other subscribers, or a clock reading.
+    /// Handles a *trailer*, a second value that may follow an empty batch. It is an observer's announcements of commits, which this
+    /// node relays to the shard's other subscribers, or a check or its answer, or a clock reading.
     fn on_trailer(&mut self, now: Now, node: &NodeId, bytes: &[u8]) {
-        if let Some(to_relay) = messagepack::decode_second::<Batch>(bytes)
+        if let Some(message) = messagepack::decode_second(bytes) {
+            if let Some(from) = self.members.slot_of(node) {
+                self.on_check_message(now, from, message);
+            }
+        } else if let Some(to_relay) = messagepack::decode_second::<Batch>(bytes)
             && let Some(from) = self.members.slot_of(node)
         {
             self.members.relay_for_observer(now, from, to_relay);

@@ -17,7 +17,7 @@
 //!
 //! [`Core`] routes between the parts: `inputs` handles this node's requests, `messages` and `bundles` the members' messages,
 //! `tasks` work that needs a stored row, and `commits` chosen records and effects that waited for the journal. `patches`
-//! delta-encodes messages, and `traces` only observes.
+//! delta-encodes messages, `checks` drives checked reads, and `traces` only observes.
 //!
 //! - A *register* is the Paxos state of one key.
 //! - A *sealed* effect is held back until the journal entries that it depends on are on disk.
@@ -27,6 +27,7 @@
 //! - The *peer-disk record* is this node's durable record of its peers' disks, by which it detects one that has lost data.
 
 mod bundles;
+mod checks;
 mod commits;
 mod effect;
 mod files;
@@ -44,6 +45,7 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram};
 
+use self::checks::{CheckClient, CheckMetrics};
 use self::effect::Effect;
 pub(super) use self::files::Appender;
 use self::files::{Files, Task};
@@ -60,13 +62,13 @@ use crate::replication::Decision;
 use crate::replication::journal::WriterEvent;
 use crate::replication::patch::Patcher;
 use crate::replication::register::{
-    Acceptor, Action, Address, BrokenRule, Commit, LocalWrite, OpId, Proposer, Record, no_answer_error,
+    Acceptor, Action, Address, BrokenRule, Checker, Commit, LocalWrite, OpId, Proposer, Record, no_answer_error,
 };
 use crate::store::Rejection;
 use crate::telemetry;
 use crate::types::{Ballot, ShardId};
 
-/// The numbers of frames (`files`) and of updates (`requests`) must keep rising across restarts. So they start at the node's boot count,
+/// The numbers of frames (`files`), updates (`requests`) and checks must keep rising across restarts. So they start at the node's boot count,
 /// shifted left by this many bits.
 const BOOT_SHIFT: u32 = 40;
 
@@ -87,6 +89,7 @@ pub(super) struct Core {
     rounds: Rounds,
     members: Members,
     requests: Requests,
+    checker: Checker<CheckClient>,
     patcher: Patcher,
     traced: TracedRounds,
     /// A peer's batch with messages has arrived since the last slow tick.
@@ -99,6 +102,7 @@ struct CoreMetrics {
     synced_rows: Counter,
     folded: Histogram,
     inbox: Gauge,
+    checks: CheckMetrics,
 }
 
 impl Core {
@@ -117,6 +121,7 @@ impl Core {
             members: Members::new(config, installed, time, handles.clone()),
             rounds: Rounds::new(acceptor, proposer),
             files: Files::new(appender, &handles),
+            checker: Checker::new(handles.handshake.boot() << BOOT_SHIFT),
             patcher: Patcher::default(),
             traced: TracedRounds::default(),
             has_received_messages: false,
@@ -125,6 +130,7 @@ impl Core {
                 synced_rows: metrics::counter!(telemetry::SYNCED_ROWS),
                 folded: metrics::histogram!(telemetry::FOLDED_UPDATES),
                 inbox: metrics::gauge!(telemetry::INBOX_DEPTH),
+                checks: CheckMetrics::new(),
             },
             handles,
         }
@@ -166,17 +172,17 @@ impl Core {
 
     /// True once the node is closing and all requests from before that have ended.
     pub(super) fn is_finished(&self) -> bool {
-        self.requests.is_finished()
+        self.requests.is_finished() && self.checker.waiting_reads() == 0
     }
 
-    /// The number of updates in flight.
+    /// The number of updates and checked reads in flight.
     pub(super) fn in_flight(&self) -> usize {
-        self.requests.in_flight()
+        self.requests.in_flight() + self.checker.waiting_reads()
     }
 
-    /// Whether the driver's fast timer is needed: the proposer has work in flight, or messages are held back that must leave soon.
+    /// Whether the driver's fast timer is needed: rounds or checks are in flight, or messages are held back that must leave soon.
     pub(super) fn is_busy(&self) -> bool {
-        self.rounds.proposer().is_busy() || self.members.has_delayed_messages()
+        self.rounds.proposer().is_busy() || self.checker.waiting_reads() > 0 || self.members.has_delayed_messages()
     }
 
     /// The interval of the slow tick while this node is idle.
@@ -276,6 +282,7 @@ impl Core {
     /// Runs the timers of the rounds in flight.
     pub(super) fn on_tick(&mut self, now: Now) {
         self.rounds.on_tick(now);
+        self.checker.on_tick(now.monotonic);
     }
 
     /// Periodic work that runs ten times a second, and less often on an idle node.
@@ -285,6 +292,7 @@ impl Core {
         self.run_timeouts(now, &reachable);
         self.fetch_missing_rows(now, &reachable);
         self.maintain_parts(now);
+        self.checker.forget_fastest();
         for (shard, failure) in self.handles.store.failures() {
             self.on_file_failed(&shard, &failure);
         }
@@ -350,6 +358,7 @@ impl Core {
             }
         }
         self.end_answered_traces();
+        self.pump_checks(now);
         let Self { files, rounds, members, requests, handles, .. } = self;
         // Submit the new journal entries. The ceiling advances with the clock only if the clock is trusted.
         let trusted_now = (!handles.clock.is_in_doubt()).then_some(now);

@@ -8,6 +8,7 @@
 mod basics;
 mod catch_up;
 mod changes;
+mod checks;
 mod departures;
 mod expiry;
 mod faults;

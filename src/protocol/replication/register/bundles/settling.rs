@@ -29,9 +29,17 @@ impl Acceptor {
 
     /// The value with this version, if this node has voted for it, either for the single key or in a bundle.
     pub fn voted_for(&self, address: &Address, upd: Ballot) -> Option<&Value> {
+        self.voted_records(address).find(|record| record.upd == upd)?.op.value()
+    }
+
+    /// The key's pending record and the record of its write intent, as far as it has them.
+    pub(in crate::replication::register) fn voted_records(
+        &self,
+        address: &Address,
+    ) -> impl Iterator<Item = &Record> + use<'_> {
         let single = self.pending_vote(address).map(|pending| &pending.record);
         let bundled = self.bundles.with_intent_on(address).and_then(|unsettled| unsettled.bundle.record(&address.key));
-        single.into_iter().chain(bundled).find(|record| record.upd == upd)?.op.value()
+        single.into_iter().chain(bundled)
     }
 
     /// The bundle with an intent on this key, if a chosen record of the key at `ballot` proves that bundle to be settled.

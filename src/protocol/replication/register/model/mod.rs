@@ -12,6 +12,7 @@
 //!   voter_change     a change of voters                restart              what survives a crash
 //!   local            local writes                      lost_file            a disk that loses a shard file
 //!   gc               collection of tombstones          node_set             sets of nodes
+//!   checked_reads    readers that ask in every state
 //! ```
 //!
 //! Not modelled: several keys (registers of different keys share only the floor and the ceiling), clocks that are set while a node runs,
@@ -21,6 +22,7 @@
 //! `cargo test model:: -- --nocapture` prints the tables. `--ignored` searches further scenarios, the large ones too. `MODEL_FAULT`
 //! selects the faults whose name contains its value.
 
+mod checked_reads;
 mod dead_messages;
 mod driver;
 mod fault_scenarios;

@@ -271,7 +271,7 @@ impl Oracle {
         self.chosen_records().map(|record| record.ballot).collect()
     }
 
-    fn chosen_records(&self) -> impl Iterator<Item = &Record> {
+    pub(super) fn chosen_records(&self) -> impl Iterator<Item = &Record> {
         self.proposals.iter().filter(|proposal| self.has_quorum(proposal)).map(|proposal| &*proposal.record)
     }
 

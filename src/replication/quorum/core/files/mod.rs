@@ -26,6 +26,8 @@ use crate::types::{Ballot, Key, KeyMap, ShardId};
 
 /// A transaction may read its own keys, and those of one conflicting bundle.
 const READ_BYTES_MAX: usize = 2 * FOUND_BYTES_MAX;
+/// The most bytes of values that the driver loads from a file for one check.
+const CHECK_LOADED_BYTES_MAX: usize = 8 << 20;
 
 pub(super) struct Files {
     store: Arc<Store>,
@@ -81,6 +83,38 @@ impl Files {
     /// The key's committed row and its shard's GC floor. `None` if the shard's file would have to be opened first.
     pub(crate) fn stored(&self, address: &Address) -> Result<Option<Stored>, store::Error> {
         self.store.committed_row_without_opening(&address.shard, &address.key)
+    }
+
+    /// The first of these keys whose row cannot be read without opening the shard's file.
+    pub(crate) fn first_in_closed_file<'a>(
+        &self,
+        shard: &ShardId,
+        mut keys: impl Iterator<Item = &'a Key>,
+    ) -> Option<&'a Key> {
+        if self.store.get_if_open(shard).is_some() {
+            return None;
+        }
+        keys.find(|key| matches!(self.store.committed_row_without_opening(shard, key), Ok(None)))
+    }
+
+    /// Lends `work` a cheaper [`Files::stored`] for the keys of a check. That returns `None` for a row that cannot be read now.
+    pub(crate) fn with_rows<T>(
+        &self,
+        shard: &ShardId,
+        work: impl FnOnce(&mut dyn FnMut(&Key) -> Option<Stored>) -> T,
+    ) -> Option<T> {
+        let Some(open) = self.store.get_if_open(shard) else {
+            return Some(work(&mut |key| self.store.committed_row_without_opening(shard, key).ok()?));
+        };
+        let mut loaded_bytes = 0;
+        let result = open.with_reads(|reader| {
+            work(&mut |key| {
+                let stored = reader.committed_row(key).ok()?;
+                loaded_bytes += reader.take_file_reads() * stored.row.as_ref().map_or(0, |row| row.op.value_bytes());
+                (loaded_bytes <= CHECK_LOADED_BYTES_MAX).then_some(stored)
+            })
+        });
+        result.ok()
     }
 
     /// The key's row, if it can be read without waiting for a closed or slow file.

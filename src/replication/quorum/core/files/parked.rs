@@ -1,12 +1,13 @@
 //! The queue of *parked* tasks, which wait while another thread opens a shard's file or reads a slow one.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Files;
 use crate::replication::Decision;
 use crate::replication::quorum::input::Input;
 use crate::replication::register::{
-    Address, Body, Bundle, BundleBody, BundleMessage, LEGACY_ROUND_KEYS_MAX, Message, OpId, Record,
+    Address, Body, Bundle, BundleBody, BundleMessage, Check, LEGACY_ROUND_KEYS_MAX, Message, OpId, Record,
 };
 use crate::store::transaction::TransactionOutcome;
 use crate::store::update::Op;
@@ -31,6 +32,8 @@ pub(crate) enum Task {
     Install(Address, Record),
     /// A message to this node's acceptor about several keys; the address is that of the first.
     Bundle { from: usize, epoch: u64, address: Address, message: BundleMessage },
+    /// A member's check of the versions that it has read; the address is that of one of its keys.
+    Check { from: usize, address: Address, check: Arc<Check> },
     /// A settled bundle to commit. If it is a transaction of this node, `completed` has the id and the result for its client.
     CommitBundle { address: Address, bundle: Bundle, completed: Option<(OpId, TransactionOutcome)> },
     /// A local write: journalled and answered here, and proposed later.
@@ -45,6 +48,7 @@ impl Task {
             | Self::Chosen { address, .. }
             | Self::LocalWrite { address, .. }
             | Self::Bundle { address, .. }
+            | Self::Check { address, .. }
             | Self::CommitBundle { address, .. }
             | Self::Install(address, _) => address,
         }
@@ -54,6 +58,7 @@ impl Task {
     fn keys(&self) -> Vec<Key> {
         match self {
             Self::Bundle { message, .. } => message.keys(),
+            Self::Check { check, .. } => check.versions.iter().map(|read| read.key().clone()).collect(),
             Self::CommitBundle { bundle, .. } => bundle.keys().cloned().collect(),
             _ => vec![self.address().key.clone()],
         }
@@ -71,7 +76,7 @@ impl Task {
         match self {
             Self::Message { message, .. } => matches!(message.body, Body::Commit { .. } | Body::Chosen { .. }),
             Self::Chosen { .. } | Self::Install(..) | Self::CommitBundle { .. } => true,
-            Self::Start(_) | Self::LocalWrite { .. } | Self::Bundle { .. } => false,
+            Self::Start(_) | Self::LocalWrite { .. } | Self::Bundle { .. } | Self::Check { .. } => false,
         }
     }
 }

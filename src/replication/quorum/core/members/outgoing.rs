@@ -9,8 +9,9 @@ use std::sync::Arc;
 use super::Members;
 use super::batch_queue::BatchHeader;
 use crate::clock::Now;
+use crate::cluster::hello::VERSION_WITH_CHECKS;
 use crate::replication::patch::{AnyMessage, PatchedMessage};
-use crate::replication::register::{BundleMessage, Message, Record};
+use crate::replication::register::{BundleMessage, CheckMessage, Message, Record};
 use crate::store::update::Op;
 use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, NodeId, Value, ValueType};
@@ -58,6 +59,23 @@ impl Members {
             // The member was removed in the meantime.
             None => {}
         }
+    }
+
+    /// Whether the member, which may be this node, can vote now and knows checks.
+    pub(crate) fn answers_checks(&self, member: usize) -> bool {
+        self.active_slot() == Some(member)
+            || self.peers.get(&member).is_some_and(|peer| peer.can_vote() && peer.version >= VERSION_WITH_CHECKS)
+    }
+
+    /// Sends a check or its answer at once, behind an empty batch. Returns false if it has not left.
+    pub(crate) fn send_check_message(&self, now: Now, to: usize, message: &CheckMessage) -> bool {
+        const USUAL_BYTES: usize = 256;
+        let Some(peer) = self.peers.get(&to) else { return false };
+        let Ok(mut bytes) = self.batch_header(now).batch(Vec::new()).encode(USUAL_BYTES).map(Vec::from) else {
+            return false;
+        };
+        rmp_serde::encode::write_named(&mut bytes, message).is_ok()
+            && self.handles.transport.send(&peer.node, bytes.into()).is_ok()
     }
 
     pub(crate) fn supports_patches(&self, member: usize) -> bool {

@@ -130,6 +130,11 @@ impl Requests {
             .or_else(peers_full)
     }
 
+    /// Whether this node would take a quorum read of the shard now.
+    pub(crate) fn may_read(&self, shard: &ShardId, members: &Members, rounds: &Rounds, files: &Files) -> bool {
+        self.rejection_of_proposal(shard, Writes::Nothing, members, rounds, files).is_none()
+    }
+
     /// Why this node cannot take this transaction. Beyond `rejection_of_proposal`: it is too large, or is for the cluster's own shard.
     pub(crate) fn rejection_of_transaction(
         &self,

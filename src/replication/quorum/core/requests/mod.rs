@@ -145,6 +145,12 @@ impl Requests {
         self.send_reply(reply, decision);
     }
 
+    /// Counts a read that a check has confirmed, like one that a round has decided.
+    pub(crate) fn count_confirmed_read(&mut self, took: Duration) {
+        self.metrics.count(&Decision::Accept(()));
+        self.metrics.record_latency(true, took);
+    }
+
     /// When a client's request came, by the monotonic clock.
     pub(crate) fn started(&self, id: OpId) -> Option<Duration> {
         self.clients.get(id).map(|client| client.started)

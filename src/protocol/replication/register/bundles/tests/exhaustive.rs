@@ -11,9 +11,11 @@ use std::hash::Hash;
 use std::time::Duration;
 
 use super::messages::{Packet, Payload};
-use super::world::{Answer, Fault, VOTERS, World, key};
+use super::world::{Answer, Fault, VOTERS, World, address, key};
+use crate::cluster::membership::Quorums;
+use crate::replication::register::checks::model::{NodeView, Shortcut, Writers, search};
 use crate::replication::register::model::fingerprint::{self, Fingerprint};
-use crate::replication::register::{BundleBody, OnConflict, OpId};
+use crate::replication::register::{Address, BundleBody, OnConflict, OpId, Record};
 use crate::store::StoredRow;
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Op, Outcome, Row, Update};
@@ -466,5 +468,60 @@ fn faults_in_the_rule_of_bundles_are_caught_in_small_scenarios() {
         let why = explore(&Scenario { fault: Some(fault), ..scenario }, STATES_MAX)
             .expect_err("a check must catch the fault");
         println!("{fault:?}, in {name:?}: {why}");
+    }
+}
+
+impl Writers for (&Scenario, State) {
+    fn successors(&self) -> Vec<Self> {
+        self.1.steps().into_iter().map(|step| (self.0, self.1.after(self.0, step).unwrap())).collect()
+    }
+
+    fn state_hash(&self) -> u128 {
+        self.1.fingerprint()
+    }
+
+    fn views(&self, address: &Address) -> Vec<NodeView<'_>> {
+        let views = self.1.world.nodes.iter().map(|node| NodeView {
+            acceptor: &node.acceptor,
+            stored: node.table.get(&address.key),
+            local_write: node.outbox.get(address).cloned(),
+            epoch: 1,
+            time: self.1.world.now.wall,
+        });
+        views.collect()
+    }
+
+    /// All disks are synced between steps, so a record is chosen as soon as two nodes hold a vote for it.
+    fn chosen(&self, address: &Address) -> Option<Record> {
+        let World { nodes, latest_chosen, .. } = &self.1.world;
+        let votes = |n: usize| nodes[n].acceptor.voted_records(address);
+        let has_majority =
+            |record: &&Record| (0..VOTERS).filter(|n| votes(*n).any(|vote| vote.ballot == record.ballot)).count() >= 2;
+        let chosen = (0..VOTERS).flat_map(votes).filter(has_majority).chain(latest_chosen.get(&address.key));
+        chosen.max_by_key(|record| record.ballot).cloned()
+    }
+
+    fn quorums(&self, _: u8) -> Quorums {
+        Quorums::majority_of(0..VOTERS)
+    }
+}
+
+fn search_checked_reads(scenario: &Scenario, name: &str, shortcut: Option<Shortcut>) -> Result<usize, String> {
+    search((scenario, State::new(scenario)), &address(&key(name)), shortcut)
+}
+
+#[test]
+fn checked_reads_beside_a_transaction_are_right_only_if_intents_count() {
+    let scenario = Scenario { clients: vec![(0, adds(&["x", "y"]))], ..scenarios().remove(0) };
+    search_checked_reads(&scenario, "y", None).unwrap();
+    search_checked_reads(&scenario, "y", Some(Shortcut::OnlyRowsCompared)).unwrap_err();
+}
+
+#[test]
+#[ignore = "long"]
+fn checked_reads_are_right_beside_the_rivals_of_a_transaction() {
+    let has_rival = |scenario: &&Scenario| scenario.name.starts_with("beside") || scenario.name.ends_with("is absent");
+    for scenario in scenarios().iter().filter(has_rival) {
+        println!("| {} | {} |", scenario.name, search_checked_reads(scenario, "x", None).unwrap());
     }
 }

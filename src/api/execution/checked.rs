@@ -1,0 +1,229 @@
+//! Checked reads (rule 19 of docs/protocol.md): rows come from this node's copy, and a majority then confirms their versions.
+//!
+//! A check moves no values, so it needs no admission. It never fails with an error: the read goes on with a round, which has the reason.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::command::Address;
+use super::service::Service;
+use crate::api::admission::budget::{Deadline, READ_STEPS, TimeSlice, copy_steps};
+use crate::api::admission::pool::Reservation;
+use crate::api::error::ApiError;
+use crate::replication::register::{CHECK_KEYS_MAX, CheckOutcome, OnConflict, ReadVersion};
+use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction, TransactionOutcome};
+use crate::store::update::{Condition, Row};
+use crate::store::{Stored, StoredRow};
+use crate::types::{Ballot, Key, ShardId};
+
+/// The most bytes of values that one read has checked. Replicas load a row to see its version, so more must wait for admission.
+const CHECKED_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// After this many failed checks, a read takes all its keys to a round.
+const CHECKS_MAX: usize = 3;
+
+/// One entry for each key of a read, in order: its row, or `None` if it has no value.
+pub(in crate::api) type FoundRows = Vec<Option<Row>>;
+
+/// Committed rows of this node's copy, which nothing has confirmed yet.
+pub(in crate::api) struct ReadSet {
+    rows: FoundRows,
+    /// `None` for a key that has to be read by a round.
+    versions: Vec<Option<ReadVersion>>,
+    /// The time by which the values expire.
+    time: i64,
+    bytes: usize,
+    reservation: Option<Reservation>,
+}
+
+impl ReadSet {
+    pub(in crate::api) fn new(service: &Service) -> Self {
+        Self { rows: Vec::new(), versions: Vec::new(), time: service.store().time(), bytes: 0, reservation: None }
+    }
+
+    /// Adds the next key. `None` if the set has outgrown a check, or the memory for replies.
+    pub(in crate::api) fn add(&mut self, service: &Service, shard: &ShardId, key: &Key, stored: Stored) -> Option<()> {
+        self.bytes += stored.row.as_ref().map_or(0, |row| row.op.value_bytes());
+        self.versions.push(ReadVersion::of(key, &stored, self.time));
+        self.rows.push(stored.row.and_then(StoredRow::into_row));
+        let pool = &service.pools.large_responses;
+        if self.bytes > pool.allowance() {
+            self.reservation.get_or_insert_with(|| pool.reservation_for(&shard.org)).resize(self.bytes).ok()?;
+        }
+        (self.bytes <= CHECKED_BYTES_MAX).then_some(())
+    }
+}
+
+impl Service {
+    /// What the keys held at one moment during the call, if one check confirms this node's copy of them.
+    pub(in crate::api) async fn read_checked(
+        &self,
+        shard: &ShardId,
+        keys: &[Key],
+        deadline: &Deadline,
+    ) -> Option<FoundRows> {
+        self.confirm(shard, self.read_copy(shard, keys, deadline).await?, deadline).await
+    }
+
+    /// True only if, at one moment during the call, each key had exactly this version, or no value for `None`. False when in doubt.
+    pub(in crate::api) async fn check_versions(
+        &self,
+        shard: &ShardId,
+        rows: &[(Key, Option<Ballot>)],
+        timeout: Duration,
+    ) -> bool {
+        // The caller may have seen a local write, or taken an expired or unreadable row for absent. So the committed rows are read.
+        let (keys, deadline): (Vec<_>, _) = (rows.iter().map(|(key, _)| key.clone()).collect(), self.deadline(timeout));
+        let Some(set) = self.read_copy(shard, &keys, &deadline).await else { return false };
+        set.rows.iter().zip(rows).all(|(row, (_, version))| row.as_ref().map(|row| row.upd) == *version)
+            && self.confirm(shard, set, &deadline).await.is_some()
+    }
+
+    /// The outcome of a transaction that only reads, if one check confirms its rows.
+    pub(super) async fn evaluate_checked(
+        &self,
+        shard: &ShardId,
+        transaction: &Transaction,
+        deadline: &Deadline,
+    ) -> Option<TransactionOutcome> {
+        // Only this condition looks at the version of a deletion, which a check does not confirm.
+        if transaction.when.iter().any(|(_, condition)| matches!(condition, Condition::Below(_))) {
+            return None;
+        }
+        let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
+        let rows = self.read_checked(shard, &keys, deadline).await?;
+        let before = keys.into_iter().zip(rows).map(|(key, row)| (key, (row, Ballot::ZERO))).collect();
+        Some(transaction.evaluate(&before, Ballot::ZERO, self.config().value_bytes_max))
+    }
+
+    /// What the keys held at one moment since `at_hand`, the caller's own read of them, or else since the call. `None` if that takes
+    /// a larger transaction than the protocol level allows. Fails with a contention error if it keeps losing rounds to other nodes.
+    ///
+    /// Only the keys that have failed a check go to a round. The others are read before that round and checked after it, so they
+    /// were unchanged when it took effect.
+    pub(in crate::api) async fn read_snapshot(
+        &self,
+        shard: &ShardId,
+        keys: &[Key],
+        mut at_hand: Option<ReadSet>,
+        timeout: Option<Duration>,
+    ) -> Result<Option<FoundRows>, ApiError> {
+        let deadline = self.deadline(timeout.unwrap_or_else(|| self.default_transaction_timeout(keys.len(), 0)));
+        let time_left = || timeout.map(|_| deadline.replication_timeout());
+        let mut needs_round = vec![false; keys.len()];
+        for _ in 0..CHECKS_MAX {
+            if at_hand.is_none() {
+                at_hand = self.read_copy(shard, keys, &deadline).await;
+            }
+            let Some(mut set) = at_hand.take() else { break };
+            let mut versions = Vec::with_capacity(keys.len());
+            for (version, needs_round) in set.versions.drain(..).zip(&mut needs_round) {
+                *needs_round |= version.is_none();
+                versions.extend(version.filter(|_| !*needs_round));
+            }
+            if versions.len() < keys.len() {
+                let wanted = keys.iter().zip(&needs_round).filter(|(_, needs_round)| **needs_round);
+                let wanted: Vec<_> = wanted.map(|(key, _)| key.clone()).collect();
+                let Some(found) = Box::pin(self.read_by_round(shard, &wanted, time_left())).await? else {
+                    return Ok(None);
+                };
+                let stale = set.rows.iter_mut().zip(&needs_round).filter(|(_, needs_round)| **needs_round);
+                stale.zip(found).for_each(|((row, _), found)| *row = found);
+            }
+            match self.check(shard, versions, &deadline).await {
+                CheckOutcome::Confirmed => return Ok(Some(set.rows)),
+                CheckOutcome::Unavailable => break,
+                CheckOutcome::Outdated(mut outdated) => {
+                    outdated.sort_unstable();
+                    let checked = needs_round.iter_mut().filter(|needs_round| !**needs_round).enumerate();
+                    checked.for_each(|(at, needs_round)| *needs_round = outdated.binary_search(&at).is_ok());
+                }
+            }
+        }
+        Box::pin(self.read_by_round(shard, keys, time_left())).await
+    }
+
+    /// Reads one key by rule 6, and several by a transaction. `None` if they do not fit one, or none can be voted on.
+    async fn read_by_round(
+        &self,
+        shard: &ShardId,
+        keys: &[Key],
+        timeout: Option<Duration>,
+    ) -> Result<Option<FoundRows>, ApiError> {
+        if keys.len() > TRANSACTION_KEYS_MAX {
+            return Ok(None);
+        }
+        let mut rows: BTreeMap<_, Option<Row>> = keys.iter().map(|key| (key, None)).collect();
+        if let (1, Some(key)) = (rows.len(), keys.first()) {
+            let address = Address { shard: shard.clone(), key: key.clone() };
+            return Ok(Some(vec![self.read_quorum_unless_contended(address, timeout).await?; keys.len()]));
+        }
+        if rows.len() > self.transaction_bounds().0 {
+            return Ok(None);
+        }
+        let read = Transaction::read(rows.keys().copied().cloned());
+        match self.transact_with_conflict_policy(shard, read, timeout, OnConflict::ReturnToCaller).await {
+            Ok(result) => rows.values_mut().zip(result.outcomes).for_each(|(row, outcome)| *row = outcome.after),
+            Err(ApiError::TooLarge(_) | ApiError::Rejected(_) | ApiError::DiskFull(_)) => return Ok(None),
+            Err(why) => return Err(why),
+        }
+        Ok(Some(keys.iter().map(|key| rows.get(key).cloned().flatten()).collect()))
+    }
+
+    /// `None` if the rows are too many or too large, or cannot be read in time. Also without a copy, when a check would only fail.
+    async fn read_copy(&self, shard: &ShardId, keys: &[Key], deadline: &Deadline) -> Option<ReadSet> {
+        if keys.len() > TRANSACTION_KEYS_MAX || !self.replicator.has_copy(shard) {
+            return None;
+        }
+        let copy = match self.store().get_if_open(shard) {
+            None => Box::pin(tokio::time::timeout(deadline.left(), self.store().find(shard))).await.ok()?.ok()?,
+            open => open,
+        };
+        let (mut set, mut slice) = (ReadSet::new(self), TimeSlice::default());
+        for key in keys {
+            let stored = match &copy {
+                None => Stored::default(),
+                Some(copy) if copy.would_block(key) => {
+                    let (copy, key) = (Arc::clone(copy), key.clone());
+                    let read = crate::blocking::run(move || copy.committed_row(&key));
+                    Box::pin(tokio::time::timeout(deadline.left(), read)).await.ok()?.ok()?.ok()?
+                }
+                Some(copy) => copy.committed_row(key).ok()?,
+            };
+            let bytes_before = set.bytes;
+            set.add(self, shard, key, stored)?;
+            slice.spend_and_yield(READ_STEPS + copy_steps(set.bytes - bytes_before)).await;
+        }
+        Some(set)
+    }
+
+    async fn confirm(&self, shard: &ShardId, set: ReadSet, deadline: &Deadline) -> Option<FoundRows> {
+        let versions = set.versions.into_iter().collect::<Option<_>>()?;
+        (self.check(shard, versions, deadline).await == CheckOutcome::Confirmed).then_some(set.rows)
+    }
+
+    /// Has any number of versions checked. All were read before the first part leaves, so the parts confirm the same moment.
+    async fn check(&self, shard: &ShardId, versions: Vec<ReadVersion>, deadline: &Deadline) -> CheckOutcome {
+        if versions.is_empty() {
+            return CheckOutcome::Confirmed;
+        }
+        // The other half of the time is for the round that may have to follow.
+        let (_span, timeout) = (crate::traces::span("check"), deadline.left() / 2);
+        if versions.len() <= CHECK_KEYS_MAX {
+            return self.replicator.check_read(shard, versions, timeout).await;
+        }
+        let parts =
+            versions.chunks(CHECK_KEYS_MAX).map(|part| self.replicator.check_read(shard, part.to_vec(), timeout));
+        let mut outdated = Vec::new();
+        for (part, outcome) in join_all(parts).await.into_iter().enumerate() {
+            match outcome {
+                CheckOutcome::Confirmed => {}
+                CheckOutcome::Outdated(found) => outdated.extend(found.iter().map(|at| part * CHECK_KEYS_MAX + at)),
+                CheckOutcome::Unavailable => return outcome,
+            }
+        }
+        if outdated.is_empty() { CheckOutcome::Confirmed } else { CheckOutcome::Outdated(outdated) }
+    }
+}
