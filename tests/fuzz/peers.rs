@@ -338,6 +338,10 @@ impl World {
                 batch.bundles.iter().map(|several| format!("several {:?}", std::mem::discriminant(&several.body))),
             );
             self.send(batch, rng);
+            // A check or its answer follows its batch, and is lost when that is encoded anew.
+            if input.windows(5).any(|word| word == b"Check") {
+                self.tell(Bytes::copy_from_slice(input), rng);
+            }
         } else if input.starts_with(&[PATCHES]) || rng.random_ratio(1, 16) {
             self.tell(Bytes::copy_from_slice(input), rng);
         }

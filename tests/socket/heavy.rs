@@ -230,7 +230,7 @@ async fn a_pipeline_is_read_no_further_than_its_rows_allow() {
     let all = |text| (0..KEYS).flat_map(typed(text)).collect::<Vec<_>>();
     node.send(&all("STRLEN k#")).await.rest().await;
     let _unread = node.send(&[&b"READWRITE\r\n"[..], &all("GET k#"), b"CLIENT SETNAME through\r\n"].concat()).await;
-    node.dam.until(AT_ONCE).await;
+    node.dam.until(1).await;
     let clients = node.send(b"CLIENT LIST\r\n").await.rest_text().await;
     assert!(clients.contains("cmd=get") && !clients.contains("through"), "{clients}");
 }
