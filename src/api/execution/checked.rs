@@ -112,6 +112,10 @@ impl Service {
     ) -> Result<Option<FoundRows>, ApiError> {
         let deadline = self.deadline(timeout.unwrap_or_else(|| self.default_transaction_timeout(keys.len(), 0)));
         let time_left = || timeout.map(|_| deadline.replication_timeout());
+        if keys.len() > self.transaction_bounds().0 {
+            // No round can take so many keys, so a first copy is worth waiting for.
+            let _ = Box::pin(tokio::time::timeout(deadline.left() / 2, self.fetch_copy(shard))).await;
+        }
         let mut needs_round = vec![false; keys.len()];
         for _ in 0..CHECKS_MAX {
             if at_hand.is_none() {

@@ -5,67 +5,26 @@
 
 #[cfg(test)]
 pub(super) mod model;
+mod read_version;
 mod reader;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
-pub use self::reader::{CheckAction, CheckOutcome, CheckTargets, Checker};
+pub use self::read_version::{CheckOutcome, ReadVersion};
+pub use self::reader::{CheckAction, CheckTargets, Checker};
 use super::acceptor::Acceptor;
 use super::message::Address;
 use crate::messagepack::at_most;
 use crate::store::Stored;
 use crate::store::update::Op;
-use crate::types::{Ballot, Key, ShardId};
+use crate::types::{Key, ShardId};
 
 /// The most keys of one check. A replica looks them up in one go, and handles no votes meanwhile.
 pub const CHECK_KEYS_MAX: usize = 512;
-
-/// What a reader has found of one key in its copy.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
-pub struct ReadVersion {
-    key: Key,
-    /// The version of the row, which may be a tombstone. Zero without a row.
-    upd: Ballot,
-    /// If the key had no value, the copy's GC floor: every deletion up to there was chosen before the read. Otherwise zero.
-    absent_as_of: Ballot,
-}
-
-/// As a list, without field names, because a check has many.
-impl Serialize for ReadVersion {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        (&self.key, self.upd, self.absent_as_of).serialize(serializer)
-    }
-}
-
-impl ReadVersion {
-    /// The version of a committed row. `None` if its value has expired at `time`, in Unix nanoseconds: only a round may report that
-    /// (rule 15).
-    #[must_use]
-    pub fn of(key: &Key, stored: &Stored, time: i64) -> Option<Self> {
-        let absent_as_of = match stored.row.as_ref().and_then(|row| row.op.value()) {
-            Some(value) if value.has_expired(time) => return None,
-            Some(_) => Ballot::ZERO,
-            None => stored.floor,
-        };
-        Some(Self { key: key.clone(), upd: stored.row.as_ref().map_or(Ballot::ZERO, |row| row.upd), absent_as_of })
-    }
-
-    /// The key that was read.
-    #[must_use]
-    pub fn key(&self) -> &Key {
-        &self.key
-    }
-
-    /// Whether this record is no news to the reader. A deletion is compared with the floor by its ballot, because a late local write
-    /// has an old version.
-    fn covers(&self, ballot: Ballot, upd: Ballot, op: &Op) -> bool {
-        upd <= self.upd || (*op == Op::Del && ballot <= self.absent_as_of)
-    }
-}
 
 /// Asks a replica to vouch for versions that were all read before this message was made.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -15,6 +15,7 @@ use crate::cluster::membership::Quorums;
 use crate::replication::register::model::fingerprint::Fingerprint;
 use crate::replication::register::{AcceptorConfig, LocalWrite, Record, Restored};
 use crate::store::StoredRow;
+use crate::types::Ballot;
 
 /// More states than any world has.
 const STATES_MAX: usize = 1_500_000;
@@ -37,7 +38,7 @@ pub(in crate::replication::register) enum Shortcut {
 }
 
 /// What one node has of the key.
-pub(in crate::replication::register) struct NodeView<'a> {
+pub(in crate::replication::register) struct KeyOnNode<'a> {
     pub(crate) acceptor: &'a Acceptor,
     pub(crate) stored: Stored,
     pub(crate) local_write: Option<LocalWrite>,
@@ -49,14 +50,14 @@ pub(in crate::replication::register) struct NodeView<'a> {
 pub(in crate::replication::register) trait Writers: Sized {
     fn successors(&self) -> Vec<Self>;
     fn state_hash(&self) -> u128;
-    fn views(&self, address: &Address) -> Vec<NodeView<'_>>;
+    fn views(&self, address: &Address) -> Vec<KeyOnNode<'_>>;
     /// The key's highest record that is seen to be chosen in this state, whether or not a node knows that.
     fn chosen(&self, address: &Address) -> Option<Record>;
     fn quorums(&self, epoch: u8) -> Quorums;
 }
 
 #[derive(Clone, Default, Hash)]
-struct Readers {
+struct UnluckyReaders {
     /// The ballot of the key's latest chosen record, and its version if it has a value.
     truth: (Ballot, Option<Ballot>),
     /// What readers may have read, each with the version of the value that they would answer.
@@ -65,7 +66,7 @@ struct Readers {
     wrong: BTreeMap<ReadVersion, BTreeSet<(u8, usize)>>,
 }
 
-impl NodeView<'_> {
+impl KeyOnNode<'_> {
     /// What a reader finds in this copy, and in an empty one with the same GC floor.
     fn reads(
         &self,
@@ -128,7 +129,7 @@ fn is_confirmed(
     checker.take_actions().iter().any(|action| matches!(action, CheckAction::End((), CheckOutcome::Confirmed)))
 }
 
-impl Readers {
+impl UnluckyReaders {
     /// Reads and asks in one more state. Fails if a wrong read is confirmed.
     fn observe(&mut self, world: &impl Writers, address: &Address, shortcut: Option<Shortcut>) -> Result<(), String> {
         if let Some(record) = world.chosen(address) {
@@ -177,7 +178,7 @@ pub(in crate::replication::register) fn search<W: Writers>(
     address: &Address,
     shortcut: Option<Shortcut>,
 ) -> Result<usize, String> {
-    let (mut visited, mut frontier, mut can_read) = (HashSet::new(), vec![(first, Readers::default())], false);
+    let (mut visited, mut frontier, mut can_read) = (HashSet::new(), vec![(first, UnluckyReaders::default())], false);
     while let Some((world, mut readers)) = frontier.pop() {
         readers.observe(&world, address, shortcut)?;
         if visited.insert(Fingerprint::of(&(world.state_hash(), &readers))) {

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{CHECK_KEYS_MAX, Check, CheckAnswer, ReadVersion};
+use super::{CHECK_KEYS_MAX, Check, CheckAnswer, CheckOutcome, ReadVersion};
 use crate::cluster::placement::ReplicaSet;
 use crate::types::ShardId;
 
@@ -17,17 +17,6 @@ const HEDGE_ROUND_TRIPS: u32 = 4;
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(5);
 /// A check is never sent again. After this long its reads go on with a round, which is.
 const CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(1);
-
-/// How the check of one read has ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CheckOutcome {
-    /// The keys held what was read, from the moment when the last was read until the check began.
-    Confirmed,
-    /// A replica has something newer for the keys at these positions. Nothing is known of the others.
-    Outdated(Vec<usize>),
-    /// No majority has answered, or none can.
-    Unavailable,
-}
 
 /// What the driver has to do for a [`Checker`].
 #[derive(Debug, Clone)]

@@ -6,6 +6,7 @@ use super::*;
 use crate::cluster::membership::Quorums;
 use crate::replication::register::{AcceptorConfig, Restored};
 use crate::store::StoredRow;
+use crate::types::Ballot;
 
 const NOW: Duration = Duration::ZERO;
 const VOUCHES: &CheckAnswer = &CheckAnswer::VouchesExcept(Vec::new());

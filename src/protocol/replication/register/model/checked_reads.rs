@@ -9,7 +9,7 @@ use super::scenario::{Scenario, del, delete_if_expired, increment, local_put};
 use super::voter_change::{self, NEW_EPOCH, OLD_EPOCH};
 use super::world::World;
 use crate::cluster::membership::Quorums;
-use crate::replication::register::checks::model::{NodeView, Shortcut, Writers, search};
+use crate::replication::register::checks::model::{KeyOnNode, Shortcut, Writers, search};
 use crate::replication::register::{Address, Record};
 
 impl Writers for World {
@@ -21,8 +21,8 @@ impl Writers for World {
         self.fingerprint()
     }
 
-    fn views(&self, address: &Address) -> Vec<NodeView<'_>> {
-        let views = self.nodes.iter().map(|node| NodeView {
+    fn views(&self, address: &Address) -> Vec<KeyOnNode<'_>> {
+        let views = self.nodes.iter().map(|node| KeyOnNode {
             acceptor: &node.acceptor,
             stored: node.stored_state(),
             local_write: node.outbox.get(address).cloned(),

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::messages::{Packet, Payload};
 use super::world::{Answer, Fault, VOTERS, World, address, key};
 use crate::cluster::membership::Quorums;
-use crate::replication::register::checks::model::{NodeView, Shortcut, Writers, search};
+use crate::replication::register::checks::model::{KeyOnNode, Shortcut, Writers, search};
 use crate::replication::register::model::fingerprint::{self, Fingerprint};
 use crate::replication::register::{Address, BundleBody, OnConflict, OpId, Record};
 use crate::store::StoredRow;
@@ -480,8 +480,8 @@ impl Writers for (&Scenario, State) {
         self.1.fingerprint()
     }
 
-    fn views(&self, address: &Address) -> Vec<NodeView<'_>> {
-        let views = self.1.world.nodes.iter().map(|node| NodeView {
+    fn views(&self, address: &Address) -> Vec<KeyOnNode<'_>> {
+        let views = self.1.world.nodes.iter().map(|node| KeyOnNode {
             acceptor: &node.acceptor,
             stored: node.table.get(&address.key),
             local_write: node.outbox.get(address).cloned(),
