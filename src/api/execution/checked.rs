@@ -43,6 +43,11 @@ impl ReadSet {
         Self { rows: Vec::new(), versions: Vec::new(), time: service.store().time(), bytes: 0, reservation: None }
     }
 
+    /// The size of its values.
+    pub(in crate::api) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Adds the next key. `None` if the set has outgrown a check, or the memory for replies.
     pub(in crate::api) fn add(&mut self, service: &Service, shard: &ShardId, key: &Key, stored: Stored) -> Option<()> {
         self.bytes += stored.row.as_ref().map_or(0, |row| row.op.value_bytes());

@@ -73,6 +73,8 @@ impl Connection {
         if copy.is_none_or(|copy| copy.with_reads(|reader| self.gather(&mut run, Some(reader))).is_err()) {
             self.gather(&mut run, None);
         }
+        // The job may never yield. Its work is charged only now, because the end of a time slice would cut the run short.
+        self.time_slice.spend(run.keys.len() * READ_STEPS + copy_steps(run.rows.as_ref().map_or(0, ReadSet::bytes)));
         let _ = gathered.send(run);
     }
 
