@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | the way of a write | `executor/`: batches, hot keys and their home |
 //! | one key | `reads.rs`, `writes.rs` |
+//! | quorum reads without a round | `checked.rs` |
 //! | transactions | `transact.rs` commits one. `attempts/` runs commands on a `transaction_buffer/`, again if their rows have changed |
 //! | many keys, not atomically | `batch.rs`, `list/`, `scan.rs`, `clear.rs` |
 //! | waiting for changes | `watch.rs`; `locks.rs`, whose waiters queue in `key_locks.rs` |
@@ -19,6 +20,7 @@ pub(super) mod backup;
 pub(super) mod batch;
 mod behind;
 mod catalog;
+pub(super) mod checked;
 mod clear;
 pub mod command;
 pub(super) mod executor;

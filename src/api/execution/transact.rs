@@ -41,12 +41,20 @@ impl Service {
         &self,
         shard: &ShardId,
         transaction: Transaction,
-        timeout: Option<Duration>,
+        mut timeout: Option<Duration>,
     ) -> Result<TransactionOutcome, ApiError> {
+        if transaction.is_read() {
+            check(&transaction)?;
+            let deadline = self.deadline(self.timeout(timeout));
+            if let Some(outcome) = Box::pin(self.evaluate_checked(shard, &transaction, &deadline)).await {
+                return Ok(outcome);
+            }
+            timeout = timeout.map(|_| deadline.replication_timeout());
+        }
         Ok(self.try_transact(shard, transaction, timeout, OnConflict::Retry).await??)
     }
 
-    /// Like `transact`. `on_conflict` says whether to retry or to return if the round keeps losing to other nodes.
+    /// Like `transact`, but always by a round. `on_conflict` says whether to retry or to return if the round keeps losing to other nodes.
     pub(in crate::api) async fn try_transact(
         &self,
         shard: &ShardId,

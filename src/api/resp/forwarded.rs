@@ -20,7 +20,7 @@ use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::execution::executor::{
-    BlockedPop, CommandKind, Dialect, ForwardedCommand, ForwardedItem, ForwardedWork, QueuedCommand, UnpackError,
+    BlockedPop, CommandKind, DialectHooks, ForwardedCommand, ForwardedItem, ForwardedWork, QueuedCommand, UnpackError,
 };
 use crate::types::{Org, ShardId, ValueType};
 
@@ -30,7 +30,7 @@ impl From<Refusal> for UnpackError {
     }
 }
 
-impl Dialect for Shared {
+impl DialectHooks for Shared {
     fn unpack(
         self: Arc<Self>,
         ForwardedCommand { keyspace, is_resp3, may_write, keys, work }: ForwardedCommand,

@@ -21,6 +21,7 @@ mod admission;
 mod args;
 mod atomic;
 mod blocking;
+mod checked_reads;
 mod clients;
 mod commands;
 mod connection;

@@ -217,7 +217,7 @@ mod tests {
     async fn a_long_reply_is_handed_on_in_parts() {
         let (backlog, mut output) = (WaitingReplies::standalone(1, 1).backlog(), BytesMut::zeroed(WRITE_BYTES_MAX + 7));
         for part in [WRITE_BYTES_MAX, 7] {
-            assert_eq!(send_replies(&mut Vec::new(), &mut output, &backlog).await.unwrap(), part);
+            assert_eq!(send_replies(&mut Vec::new(), &mut output, &backlog, false).await.unwrap(), part);
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
-use super::register::Contended;
+use super::register::{CheckOutcome, ReadVersion};
 use crate::cluster::protocol::ProtocolLevel;
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Outcome, Update};
@@ -39,6 +39,10 @@ pub enum Decision<T = Outcome> {
     /// Unknown: it may yet be accepted, or already be.
     Timeout,
 }
+
+/// A request has lost to the rounds of other nodes, and goes back to its caller. It has written nothing, and never will.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Contended;
 
 /// Gets updates agreed on by the nodes, and manages this node's copies of shards. The default methods suit a node without peers.
 #[async_trait]
@@ -88,6 +92,12 @@ pub trait Replicator: Send + Sync + 'static {
         self.try_transact(shard, transaction, timeout)
             .await
             .unwrap_or_else(|contended| Decision::Reject(contended.into()))
+    }
+
+    /// Asks a majority whether rows that were read from this node's copy are current. Unless they are confirmed, the caller reads them
+    /// by a proposal or a transaction.
+    async fn check_read(&self, _shard: &ShardId, _versions: Vec<ReadVersion>, _timeout: Duration) -> CheckOutcome {
+        CheckOutcome::Unavailable
     }
 
     /// Makes a local write: accepts a blind update ([`Update::blind`]), one that does not depend on the key's current value, on this node

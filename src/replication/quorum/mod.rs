@@ -80,7 +80,7 @@ use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{ChangeStatus, ScrubStatus};
-use crate::replication::register::Contended;
+use crate::replication::register::{CheckOutcome, Contended, ReadVersion};
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::digest::Root;
 use crate::store::transaction::{Transaction, TransactionOutcome};
@@ -336,6 +336,13 @@ impl Replicator for QuorumReplicator {
         let (reply, decision) = oneshot::channel();
         let reply = DecisionSender::UnlessContended(reply);
         self.try_submit(Input::Transact { shard: shard.clone(), transaction, timeout, reply }, decision).await
+    }
+
+    async fn check_read(&self, shard: &ShardId, versions: Vec<ReadVersion>, timeout: Duration) -> CheckOutcome {
+        let (reply, outcome) = oneshot::channel();
+        // A full or closed inbox drops `reply`.
+        let _ = self.inputs.try_send(Input::Check { shard: shard.clone(), versions, timeout, reply });
+        outcome.await.unwrap_or(CheckOutcome::Unavailable)
     }
 
     async fn accept(&self, proposal: Proposal) -> Decision {

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::command::{CommandResult, QueuedCommand};
-use super::dialect::{BlockedPop, Dialect};
+use super::dialect::{BlockedPop, DialectHooks};
 use super::queue_entry::{EntrySource, ForwardError};
 use super::response::CommandResponse;
 use super::state::RunningBatch;
@@ -77,7 +77,7 @@ pub(super) struct BatchEvaluator<'a, 'b> {
     /// What all attempts of the batch share. It loads rows, and has the batch's deadline.
     pub(super) shared_state: &'a Attempts<'b>,
     pub(super) execution: BatchExecution,
-    dialect: Option<Arc<dyn Dialect>>,
+    dialect: Option<Arc<dyn DialectHooks>>,
     /// The index of the entry that is being executed.
     pub(super) entry_index: usize,
     /// Whether the command of any entry has succeeded in this attempt.

@@ -12,7 +12,7 @@ use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::types::{Org, ShardId, ValueType};
 
-pub(in crate::api) trait Dialect: Send + Sync {
+pub(in crate::api) trait DialectHooks: Send + Sync {
     /// Rebuilds a command that another node has forwarded.
     fn unpack(
         self: Arc<Self>,

@@ -17,7 +17,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::Executor;
 use super::command::{CommandResult, CommandWork, QueuedCommand};
-use super::dialect::Dialect;
+use super::dialect::DialectHooks;
 use super::forwarded_batch::{ForwardedBatch, ForwardedWork, HomeAnswer, PeerRequest, UnpackError};
 use super::liveness::{HEARTBEAT, unless_silent};
 use super::queue_entry::{EntrySource, ForwardError, LatchName, QueueEntry, ReceivedBatch};
@@ -35,7 +35,7 @@ use crate::types::{Key, NodeId, ShardId};
 /// What serving a call needs. The `caller` has all rights, because the origin has checked those of its clients.
 struct HomeContext {
     executor: Arc<Executor>,
-    dialect: Arc<dyn Dialect>,
+    dialect: Arc<dyn DialectHooks>,
     caller: Caller,
 }
 

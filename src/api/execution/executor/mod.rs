@@ -1,5 +1,5 @@
 //! The executor. It runs every write but a lone one that meets no contention (`router.rs`): pipelines, read-modify-write commands such as
-//! `HSET` (*edits*), pops, transactions and scripts. It knows a dialect's commands only through [`DialectCommand`] and [`Dialect`].
+//! `HSET` (*edits*), pops, transactions and scripts. It knows a dialect's commands only through [`DialectCommand`] and [`DialectHooks`].
 //!
 //! ```text
 //!   command ─► schedule ─► runner ─┬─► batch: attempt ─► one conditional write ─► replies
@@ -56,7 +56,7 @@ pub(in crate::api) use self::args::OwnedArgs;
 pub(in crate::api) use self::command::{
     CommandKind, CommandResult, CommandWork, DialectCommand, QueuedCommand, missing_outcome_error,
 };
-pub(in crate::api) use self::dialect::{BlockedPop, Dialect};
+pub(in crate::api) use self::dialect::{BlockedPop, DialectHooks};
 pub(in crate::api) use self::forwarded_batch::{
     FORWARDED_BYTES_MAX, ForwardedCommand, ForwardedItem, ForwardedKeyspace, ForwardedWork, UnpackError,
 };
@@ -76,7 +76,7 @@ use super::service::Service;
 /// What the writes of all connections share, in both dialects.
 pub(crate) struct Executor {
     service: Arc<Service>,
-    dialect: Weak<dyn Dialect>,
+    dialect: Weak<dyn DialectHooks>,
     schedule: Mutex<LatchTable<LatchName, QueueEntry>>,
     hot_keys: Mutex<HotKeys>,
     outbound: Outbound,
@@ -99,7 +99,7 @@ impl fmt::Debug for Executor {
 
 impl Executor {
     /// From now on the node also runs commands that other nodes forward to it.
-    pub(in crate::api) fn start(service: &Arc<Service>, dialect: Weak<dyn Dialect>) -> Arc<Self> {
+    pub(in crate::api) fn start(service: &Arc<Service>, dialect: Weak<dyn DialectHooks>) -> Arc<Self> {
         let executor = Arc::new(Self {
             service: Arc::clone(service),
             dialect,

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::message::Refusal;
 use crate::cluster::placement::ReplicaLookup;
+use crate::replication::replicator::Contended;
 use crate::store::Rejection;
 use crate::types::ShardId;
 
@@ -20,10 +21,6 @@ pub enum OnConflict {
     /// for votes and may still take effect: that is retried.
     ReturnToCaller,
 }
-
-/// A request has lost to the rounds of other nodes, and goes back to its caller. It has written nothing, and never will.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Contended;
 
 impl From<Contended> for Rejection {
     fn from(Contended: Contended) -> Self {
