@@ -120,6 +120,35 @@ async fn clients_of_other_nodes_get_their_true_answers_when_the_home_is_paused_o
     jobs.check(others[0]).await;
 }
 
+/// They went to a home of their own, without a receipt, and ended as unknown if that failed.
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_writes_of_hot_keys_get_their_true_answers_whichever_node_is_killed() {
+    for victim in 0..3 {
+        let cluster = Cluster::start(3).await;
+        let mut others: Vec<_> = cluster.nodes.iter().collect();
+        let (victim, counts, is_over) = (others.remove(victim), RefCell::new(Vec::new()), Cell::new(false));
+        let write = async |node: &&Node| {
+            let (mut redis, client) = (Redis::at(&node.socket()).await, node.client());
+            while !is_over.get() {
+                let count = redis.number("INCR count").await;
+                counts.borrow_mut().push(count);
+                assert_eq!(redis.ask("SET text 1").await, ["OK"]);
+                client.put("text", "2").await.unwrap();
+            }
+        };
+        tokio::join!(join_all(others.iter().cycle().take(8).map(write)), async {
+            all_ship(&others[1..]).await;
+            victim.signal(Signal::KILL);
+            let before = counts.borrow().len();
+            until("writes go on", async || counts.borrow().len() >= before + 50).await;
+            is_over.set(true);
+        });
+        let mut counts = counts.into_inner();
+        counts.sort_unstable();
+        assert_eq!(counts, (1..=counts.len()).collect::<Vec<_>>());
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_over_http_run_at_the_home_and_tell_the_versions_that_were_stored() {
     let cluster = Cluster::start(3).await;

@@ -20,7 +20,7 @@ const KEYS: usize = 2_500;
 async fn fill(node: &Node, shard: &str, keys: usize) {
     let sets: String = (0..keys).map(|n| format!("; SET k{n} v")).collect();
     // With an empty password.
-    assert_eq!(node.piped(&format!("AUTH {shard} {sets}")).await, "+OK\r\n".repeat(keys + 1));
+    assert_eq!(node.piped(&format!("AUTH {shard}~local {sets}")).await, "+OK\r\n".repeat(keys + 1));
 }
 
 async fn stored(node: &Node) -> (serde_json::Value, Vec<String>) {
@@ -120,4 +120,13 @@ async fn rules_and_limits_are_asked_as_for_any_write() {
     assert_eq!(node.http("DELETE /v1/shards/acme/pay", b"").await.json(), json!({ "deleted": 40 }));
     assert_eq!(node.http("DELETE /v1/shards/read/x", b"").await.status, 403);
     assert!(node.resp(&[&["AUTH", "read/x", ""], &["FLUSHDB"]]).await.contains("-NOPERM"));
+}
+
+#[tokio::test]
+async fn a_command_that_fails_half_way_says_so() {
+    // This replicator takes no transactions, as a cluster with an old member takes no large ones.
+    let left = Arc::new(AtomicUsize::new(70));
+    let node = Node::replicated(|store| Arc::new(Tiring { inner: local(store), left: left.clone() })).await;
+    let reply = node.piped(&(0..200).fold("MSET".to_owned(), |words, n| format!("{words} k{n} v"))).await;
+    assert!(reply.contains("in part: it changed at least 70 keys"), "{reply}");
 }

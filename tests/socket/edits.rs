@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outrigger::store::replicator::{Decision, Proposal, Replicator, Subscriber};
+use outrigger::store::replicator::{Decision, Proposal, Rejection, Replicator, Subscriber};
 use outrigger::store::transaction::{Transaction, TransactionOutcome};
 use outrigger::types::ShardId;
 use tokio::sync::Notify;
 
-use crate::socket::support::{Client, Node, Scripted, local, until};
+use crate::socket::support::{Client, Node, Scripted, command, local, until};
 
 #[derive(Default)]
 struct Gate {
@@ -65,15 +65,15 @@ async fn at_the_gate(commands: &str) -> (Node, Arc<Gate>, Client) {
 
 /// Returns once the node has begun the edit.
 async fn edit_behind(node: &Node, client: &mut Client, command: &str) {
-    client.send(format!("{command}\r\nCLIENT SETNAME behind\r\n").as_bytes()).await;
-    until("begun", async || node.typed("CLIENT LIST").await.contains("name=behind")).await;
+    client.send(format!("{command}\r\nUNWATCH\r\n").as_bytes()).await;
+    until("begun", async || node.typed("CLIENT LIST").await.contains("cmd=unwatch")).await;
 }
 
 #[tokio::test]
 async fn an_edit_that_is_overtaken_stays_before_those_behind_it() {
     let (node, gate, mut client) = at_the_gate("SETRANGE k 0 first\r\n").await;
     edit_behind(&node, &mut client, "SETRANGE k 0 2").await;
-    assert_eq!(node.http("PUT /v1/kv/_/default/k", b"overtaken").await.status, 204);
+    assert_eq!(node.http("PUT /v1/kv/_/default/k?consistency=local", b"overtaken").await.status, 204);
     gate.opened.notify_one();
     client.expect(":9\r\n:9\r\n+OK\r\n").await;
     assert_eq!(node.typed("GET k").await, "$9 2irstaken");
@@ -248,7 +248,8 @@ async fn crowded() -> (Node, Arc<Scripted>, Vec<Client>) {
 }
 
 fn edits(prefix: &str) -> String {
-    (0..200).map(|key| format!("SETRANGE {prefix}:{key} 0 v\r\n")).collect()
+    // In order by key alone, each is proposed as soon as it has begun.
+    (0..200).fold("READONLY\r\n".to_owned(), |commands, key| commands + &format!("APPEND {prefix}:{key} v\r\n"))
 }
 
 /// 500 pipelines had 125,000 edits under way, behind which other orgs waited for five seconds.
@@ -271,4 +272,69 @@ async fn a_subscriber_whose_edits_wait_in_a_crowd_gets_its_messages() {
     // It stands behind the replies that are not there yet.
     let has_it = |client: &str| client.contains(" sub=1 ") && !client.contains(" omem=0 ");
     until("taken from the mailbox", async || node.typed("CLIENT LIST").await.split("\\n").any(has_it)).await;
+}
+
+#[tokio::test]
+async fn what_waits_on_a_connection_is_one_write_whatever_its_commands() {
+    let (node, gate, mut client) = at_the_gate("HSET h f 1\r\n").await;
+    let mix = "SET a 1; GET a; INCR h; PUBLISH news a; EXPIRE a 90; HSET g f 2; GETSET b 3; DEL a b; GET a";
+    edit_behind(&node, &mut client, &mix.replace("; ", "\r\n")).await;
+    assert_eq!(node.typed("EXISTS a g").await, ":0", "nothing overtakes the first command");
+    gate.opened.notify_one();
+    let wrong_type = "-WRONGTYPE Operation against a key holding the wrong kind of value";
+    client
+        .expect(&format!(":1\r\n+OK\r\n$1\r\n1\r\n{wrong_type}\r\n:0\r\n:1\r\n:1\r\n$-1\r\n:2\r\n$-1\r\n+OK\r\n"))
+        .await;
+    // A batch that has computed for long ends early, as it may on a busy machine.
+    assert!(gate.proposals.load(Ordering::SeqCst) <= 4);
+}
+
+#[tokio::test]
+async fn no_write_overtakes_one_whose_outcome_is_unknown() {
+    for first in ["SET a 1\r\n", "HSET a f 1\r\n"] {
+        let (node, scripted) = Node::scripted(Decision::Timeout, 0).await;
+        let mut client = node.sent(first.as_bytes()).await;
+        until("proposed", async || scripted.asked.lock().len() == 1).await;
+        client.send(b"APPEND b 2\r\nGET b\r\nQUIT\r\n").await;
+        let is_received =
+            |clients: String| ["append", "get", "quit"].iter().any(|name| clients.contains(&format!("cmd={name}")));
+        until("received", async || is_received(node.typed("CLIENT LIST").await)).await;
+        scripted.turns.add_permits(2);
+        let replies = client.rest_text().await;
+        let words: Vec<_> = replies.lines().filter_map(|line| line.split(' ').next()).collect();
+        assert_eq!((words, scripted.asked.lock().len()), (vec!["-TIMEOUT", "-BUSY", "$-1", "+OK"], 1));
+    }
+}
+
+#[tokio::test]
+async fn a_local_read_and_a_message_need_no_majority_among_writes_that_do() {
+    let (node, _) = Node::scripted(Decision::Reject(Rejection::NoQuorum("none".to_owned())), 9).await;
+    let _open = node.shard("", "default").await;
+    let replies = node.piped("SET a 1; GET a; PUBLISH news a; SET b 2").await;
+    let words: Vec<_> = replies.lines().filter_map(|line| line.split(' ').next()).collect();
+    assert_eq!(words, ["-NOQUORUM", "$-1", ":0", "-NOQUORUM"]);
+}
+
+#[tokio::test]
+async fn all_that_a_client_has_sent_before_it_closed_is_carried_out() {
+    let node = Node::start().await;
+    // The node has this thread, so its first reply meets a closed socket. The commands take it several reads.
+    let mut gone = std::os::unix::net::UnixStream::connect(node.path()).unwrap();
+    let commands = format!("SELECT 0\r\nINCR n\r\nECHO {}\r\nEXPIRE n 600\r\n", "x".repeat(900)).repeat(60);
+    std::io::Write::write_all(&mut gone, commands.as_bytes()).unwrap();
+    gone.shutdown(std::net::Shutdown::Both).unwrap();
+    until("carried out", async || node.typed("GET n").await == "$2 60").await;
+}
+
+#[tokio::test]
+async fn a_string_that_is_written_together_with_its_expiry_has_both_events() {
+    let node = Node::start().await;
+    let mut client = node.connect().await;
+    client.say(&["SUBSCRIBE", "__keyspace@0__:n"], "*3\r\n$9\r\nsubscribe\r\n$16\r\n__keyspace@0__:n\r\n:1\r\n").await;
+    for (commands, events) in [("INCR n; EXPIRE n 90", &["set", "expire"][..]), ("PERSIST n; GET n", &["persist"])] {
+        node.piped(commands).await;
+        for event in events {
+            client.expect(&String::from_utf8(command(&["message", "__keyspace@0__:n", event])).unwrap()).await;
+        }
+    }
 }

@@ -220,7 +220,9 @@ async fn writes_that_wait_keep_their_order_and_outlast_their_client() {
     client.expect("+PONG\r\n").await;
     node.dam.is_open.send_replace(true);
     client.expect(":0\r\n+OK\r\n$5\r\nsmall\r\n").await;
-    node.dam.until(KEYS + 3).await;
+    while node.send(b"EXISTS left\r\n").await.rest_text().await != ":1\r\n" {
+        tokio::task::yield_now().await;
+    }
 }
 
 /// 128 replies of a megabyte were made for each connection that read none of them.

@@ -211,7 +211,8 @@ async fn costly_patterns_are_told_of_a_change_in_their_order() {
         client.say(&["PSUBSCRIBE", pattern], &reply).await;
     }
     let key = "a".repeat(1_000) + "b";
-    node.resp(&[&["SET", &key, "1"], &["DEL", &key]]).await;
+    node.resp(&[&["SET", &key, "1"]]).await;
+    node.resp(&[&["DEL", &key]]).await;
     for what in ["set", "del"] {
         for pattern in &patterns {
             let message = command(&["pmessage", pattern, &format!("__keyspace@0__:{key}"), what]);

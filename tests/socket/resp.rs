@@ -291,16 +291,16 @@ async fn a_pipeline_is_answered_in_order_and_sees_its_own_writes() {
 }
 
 #[tokio::test]
-async fn different_keys_wait_together_and_the_same_key_waits_in_turn() {
+async fn in_order_by_key_different_keys_wait_together_and_the_same_key_waits_in_turn() {
     let row = Row { value: Value::from("1"), upd: Ballot(9) };
     let outcome = Outcome { verdict: Verdict::Written, before: None, after: Some(row) };
     let (node, slow) = Node::scripted(Decision::Accept(outcome), 0).await;
-    let mut client = node.sent(&pipeline("INCR a; INCR b; PING; INCR b; INCR c")).await;
+    let mut client = node.sent(&pipeline("AUTH default~local x; INCR a; INCR b; PING; INCR b; INCR c")).await;
     while slow.asked.lock().len() < 2 {
         tokio::task::yield_now().await;
     }
     slow.turns.add_permits(2);
-    client.expect(":1\r\n:1\r\n+PONG\r\n").await;
+    client.expect("+OK\r\n:1\r\n:1\r\n+PONG\r\n").await;
     while slow.asked.lock().len() < 4 {
         tokio::task::yield_now().await;
     }

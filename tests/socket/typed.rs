@@ -209,10 +209,14 @@ async fn an_edit_is_not_answered_from_what_the_replicas_told_before_it_came() {
     let (mut early, mut late) = (node.connect().await, node.connect().await);
     early.send(b"SREM s other\r\n").await;
     stop.wait().await;
-    assert_eq!(node.http("PUT /v1/kv/_/default/s?type=set", br#"["m"]"#).await.status, 204);
+    // Past the socket, where it would wait for the edit.
+    assert_eq!(node.typed("SADD model m").await, ":1");
+    let (shard, key) = (node.shard("", "default").await, |name| outrigger::types::Key::parse(name).unwrap());
+    let put = outrigger::store::update::Update::put(shard.read(&key("model")).unwrap().unwrap().value);
+    shard.update(&key("s"), put, None).await.unwrap();
     stop.wait().await;
     stop.wait().await;
-    assert_eq!(node.http("DELETE /v1/kv/_/default/s", b"").await.status, 204);
+    assert!(shard.del("s").await.unwrap());
     // Both are begun before the first reply leaves.
     late.send(b"PING\r\nSADD s m\r\n").await;
     late.expect("+PONG\r\n").await;

@@ -143,7 +143,7 @@ pub(super) struct Connection {
     pub(super) worker: Option<CountGuard>,
     /// A command was refused with `LOADING`. So is the rest of its pipeline, because clients resend the whole pipeline.
     pub(super) is_loading: bool,
-    /// A command's outcome is unknown. The writes that were received by then are refused, because they could overtake it.
+    /// A command's outcome is unknown. The writes in the rest of its pipeline are refused, because they could overtake it.
     pub(super) is_after_unknown: bool,
 
     // ---- The command that was read last ----

@@ -12,6 +12,7 @@ use super::context::{CommandResponse, Context};
 use super::keyspace::Keyspace;
 use super::operation::{MultiKeyOp, SingleKeyOp};
 use super::order::{Order, ReplySize};
+use super::pubsub::Publish;
 use super::reply::Reply;
 use super::request::{Exclusive, HandlerContext, Immediate, Job, Login, Queue, Request};
 use super::script::ScriptCall;
@@ -24,7 +25,7 @@ use crate::api::access::caller::RESTORING_MESSAGE;
 use crate::api::admission::budget::{LARGE_ITEM_STEPS, READ_STEPS};
 use crate::api::admission::connection_in_flight::CommandCost;
 use crate::api::error::ApiError;
-use crate::api::execution::command::{Address, Consistency};
+use crate::api::execution::command::Address;
 use crate::api::execution::executor::{CommandKind, after_unknown_error};
 use crate::api::metrics::Class;
 
@@ -56,17 +57,7 @@ impl Connection {
             Request::Immediate(immediate) => self.answer_immediately(immediate),
             Request::SubscriptionChange(change) => return self.change_subscriptions(change),
             Request::Publish(publish) if way == Way::Alone => self.publish(publish),
-            Request::Publish(publish) => {
-                let (group, shard) =
-                    (AtomicGroup::of(AtomicItem::Publish(publish)), self.session.keyspace.shard.clone());
-                let job = self.context().queue_group(
-                    CommandKind::Publish,
-                    group,
-                    Watched::default(),
-                    Some(&mut self.sequence),
-                );
-                self.start(Order::Sequence(shard, ReplySize::Known), Class::Write, bytes, job);
-            }
+            Request::Publish(publish) => self.queue_publish(publish, bytes),
             Request::Exclusive(exclusive) => self.begin_exclusive(exclusive, bytes, way),
         }
         StartResult::Started
@@ -115,6 +106,17 @@ impl Connection {
         }
     }
 
+    fn queue_publish(&mut self, publish: Publish, bytes: usize) {
+        let (mut context, shard) = (self.context(), self.session.keyspace.shard.clone());
+        // It is charged once, however often its batch runs.
+        if let Err(why) = context.caller.prepay(&shard, 1) {
+            return self.fail(&why);
+        }
+        let group = AtomicGroup::of(AtomicItem::Publish(publish));
+        let job = context.queue_group(CommandKind::Publish, group, Watched::default(), Some(&mut self.sequence));
+        self.start(Order::Sequence(shard, ReplySize::Known), Class::Write, bytes, job);
+    }
+
     fn queue_on_key(&mut self, address: Address, single_key_op: SingleKeyOp, bytes: usize) {
         let (class, sends_value) = match &single_key_op {
             SingleKeyOp::Read(_) => (Class::Read, true),
@@ -124,7 +126,7 @@ impl Connection {
         // A sequence runs one batch at a time, and a batch bounds its rows. So a row counts only if a reply may hold it.
         let stored_bytes = if sends_value || self.order.is_idle() { self.caller.value_bytes(&address) } else { None };
         let cost = if sends_value {
-            CommandCost::of_row(bytes, stored_bytes, None).at_least(self.order.largest_bytes)
+            CommandCost::of_row(bytes, stored_bytes, Some(self.value_bytes_max)).at_least(self.order.largest_bytes)
         } else {
             // A short command may still create a large value.
             CommandCost::from(bytes).at_least(single_key_op.growth().min(self.value_bytes_max))
@@ -220,8 +222,7 @@ impl Connection {
         (self.caller, self.session.keyspace) = logged_in?;
         self.reapply_tracking();
         if let Some(consistency) = login.consistency {
-            self.session.read_consistency = consistency;
-            self.session.is_ordered_by_key = consistency == Consistency::Local;
+            self.session.set_consistency(consistency);
         }
         Ok(())
     }

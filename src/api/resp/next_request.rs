@@ -45,12 +45,11 @@ impl Connection {
                     (bytes, Some(inline_args))
                 }
                 Ok(Step::Incomplete) => {
-                    // After one `LOADING` error, the rest of the client's pipeline is refused too. The pipeline ends here, if the input
-                    // is used up outside a transaction.
+                    // After `LOADING` or an unknown outcome, the rest of the client's pipeline is refused. It ends here, if the
+                    // input is used up outside a transaction.
                     if self.input.is_empty() && !self.multi_and_login.is_in_multi() {
-                        self.is_loading = false;
+                        (self.is_loading, self.is_after_unknown) = (false, false);
                     }
-                    self.is_after_unknown = false;
                     self.needs_input = true;
                     return None;
                 }

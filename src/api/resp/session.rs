@@ -52,6 +52,12 @@ impl Session {
         }
     }
 
+    /// A client that asks for local reads cannot see an order across keys, and does not pay for one.
+    pub(super) fn set_consistency(&mut self, consistency: Consistency) {
+        self.read_consistency = consistency;
+        self.is_ordered_by_key = consistency == Consistency::Local;
+    }
+
     /// Resets the settings. The library's name and version stay.
     pub(super) fn reset(&mut self) {
         let library_name = std::mem::take(&mut self.library_name);

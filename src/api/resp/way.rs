@@ -90,8 +90,12 @@ impl Connection {
             && !self.shared.executor.must_queue(address)
     }
 
+    fn known_bytes(&self, address: &Address) -> Option<usize> {
+        self.caller.value_bytes(address).filter(|_| self.caller.service().replicator.has_copy(&address.shard))
+    }
+
     fn is_small_read(&self, address: &Address, read: &dyn ReadCommand) -> bool {
-        let Some(bytes) = self.caller.value_bytes(address) else { return true };
+        let Some(bytes) = self.known_bytes(address) else { return false };
         let paged_bytes = read.as_paged().filter(|_| bytes > 0).and_then(|paged| {
             let head = self.caller.service().peek_row(&address.shard, &address.key)?.value;
             head.is_paged().then(|| paged.reply_bytes(&head))
@@ -115,7 +119,7 @@ impl Connection {
 
     /// Whether the keys are few, and known to hold no more than this.
     fn hold_at_most(&self, keys: &[Key], bytes_max: usize) -> bool {
-        let bytes_of = |key: &Key| self.caller.value_bytes(&self.session.keyspace.address(key.clone()).ok()?);
+        let bytes_of = |key: &Key| self.known_bytes(&self.session.keyspace.address(key.clone()).ok()?);
         keys.len() <= SMALL_KEYS_MAX
             && keys.iter().map(bytes_of).sum::<Option<usize>>().is_some_and(|bytes| bytes <= bytes_max)
     }

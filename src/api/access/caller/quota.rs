@@ -46,7 +46,7 @@ impl Caller {
 
     /// Charges the operations and bytes that a command turned out to use when it ran on another node.
     pub(crate) fn charge_forwarded_usage(&self, shard: &ShardId, operations: usize, growth: Option<u64>) {
-        if operations > 0 {
+        if operations > 0 && !self.is_prepaid {
             self.authorizer.record_operations(&shard.org, operations, || self.monotonic());
         }
         if let Some(added_bytes) = growth.filter(|_| !self.is_cache(shard)) {

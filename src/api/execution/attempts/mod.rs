@@ -371,6 +371,19 @@ impl Attempts<'_> {
                 return Ok(CommitResult::Done { version: Ballot::ZERO, changed_by_others: Vec::new() });
             }
         }
+        if keys.len() > self.first_keys.len() {
+            // The replicas send the old values of all keys, and only those of the first command are admitted so far.
+            let (bytes, writes) = (buffer.loaded_bytes(), transaction.may_write());
+            let demand = Demand {
+                shard: &self.copy.shard,
+                keys: &[],
+                bytes,
+                writes,
+                consistency: Consistency::Quorum,
+                timeout: None,
+            };
+            self.service.load.readmit_if_larger(&mut self.load_permit, demand).await?;
+        }
         // The first few lost rounds are returned to the caller. Later ones are retried by the driver.
         let on_conflict =
             if self.lost_rounds < LOST_ROUNDS_MAX { OnConflict::ReturnToCaller } else { OnConflict::Retry };

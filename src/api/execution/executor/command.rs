@@ -234,7 +234,7 @@ impl QueuedCommand {
             CommandWork::Transaction { transaction, .. } if transaction.is_read() => self.caller.check(may_read),
             // Whether it writes is known only after it has run. `admit_effect` checks and charges that.
             CommandWork::Dialect(CommandKind::Atomic, _) => self.caller.check(may_read),
-            // Its run checks and charges.
+            // It is prepaid, and its run checks the right.
             CommandWork::Dialect(CommandKind::Publish, _) => Ok(()),
             CommandWork::Dialect(CommandKind::LocalRead | CommandKind::Read, _) => {
                 self.charge(may_read, self.keys.len(), None).await

@@ -35,7 +35,7 @@ pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("quit", -1, "fast", NO_KEY, |_, _| Ok(Request::setting(|session| session.is_closing = true)))
         .about("connection", "1.0.0", O_1, "Ends the connection"),
     Spec::new("readonly", 1, "fast", NO_KEY, |_, _| Ok(read_from(Consistency::Local)))
-        .about("cluster", "3.0.0", O_1, "Reads are of this node's copy, as they are by default"),
+        .about("cluster", "3.0.0", O_1, "Reads are of this node's copy, and writes keep their order by key alone"),
     Spec::new("readwrite", 1, "fast", NO_KEY, |_, _| Ok(read_from(Consistency::Quorum)))
         .about("cluster", "3.0.0", O_1, "Reads are linearizable, through a quorum"),
 ];
@@ -54,7 +54,7 @@ fn echo(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 
 /// A request that sets the consistency of the connection's reads, and answers `OK`.
 fn read_from(consistency: Consistency) -> Request {
-    Request::setting(move |session| session.read_consistency = consistency)
+    Request::setting(move |session| session.set_consistency(consistency))
 }
 
 /// The suffixes of a user name. No name contains a `~`, and a URL need not escape one.
