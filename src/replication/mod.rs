@@ -11,6 +11,7 @@
 //!   repair      PURE: which rows to fetch from a peer
 //!   patch       PURE: messages as differences to values that their receiver has
 //!   outbox      PURE: local writes that have yet to be proposed to a quorum
+//!   forwarding  PURE: commands that another node runs, exactly once
 //!   collection  PURE: which tombstones to garbage-collect
 //!   scrub       PURE: which replica is right if rows differ that should be equal
 //! ```
@@ -25,6 +26,7 @@ pub mod quorum;
 pub(crate) mod writes;
 
 pub use local::LocalReplicator;
+pub(crate) use outrigger_protocol::replication::forwarding;
 pub use outrigger_protocol::replication::{
     Decision, Proposal, Replicator, collection, outbox, register, repair, scrub, tombstone_gc, wire,
 };

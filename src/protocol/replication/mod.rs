@@ -7,10 +7,12 @@
 //!   wire          the messages between drivers
 //!   repair        which rows to fetch from a peer
 //!   outbox        local writes that have yet to be proposed to a quorum
+//!   forwarding    commands that another node runs, exactly once
 //!   tombstone_gc  garbage collection: which tombstones may be removed
 //!   scrub         which replica is right if rows differ that should be equal
 //! ```
 
+pub mod forwarding;
 pub mod journal;
 pub mod outbox;
 pub mod register;

@@ -37,7 +37,6 @@ use std::sync::{Arc, Weak};
 use futures_util::FutureExt;
 
 use self::propose::ProposalResult;
-pub(in crate::api) use self::propose::is_refused;
 use super::command::{Address, Consistency, Get};
 use super::local_copy::{Listable, LocalCopy, too_many_keys};
 use super::pages::RequestResources;

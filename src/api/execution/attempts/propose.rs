@@ -142,7 +142,7 @@ impl Attempts<'_> {
 }
 
 /// Whether a single-key write found another row than it expected.
-pub(in crate::api) fn is_refused(outcome: &Outcome) -> bool {
+fn is_refused(outcome: &Outcome) -> bool {
     match outcome.verdict {
         Verdict::Written => false,
         // Deleting an absent key writes nothing, but still succeeds.

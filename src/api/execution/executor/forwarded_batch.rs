@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::args::OwnedArgs;
 use super::receipt::RecordedReply;
 use crate::api::execution::transaction_buffer::RowVersion;
+use crate::replication::forwarding;
 use crate::store::transaction::Transaction;
 use crate::types::{Key, ShardId};
 
@@ -60,32 +61,7 @@ pub(super) struct ForwardedBatch {
     pub(super) commands: Vec<ForwardedCommand>,
 }
 
-/// The answers of a call. The replies themselves come with the receipt.
-///
-/// Every answer but `Working` is the last of its call. Every last answer but `Granted` and `SeeReceipt` means that the request has written
-/// nothing, and never will.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) enum HomeAnswer {
-    /// A heartbeat: the home is alive, and still working on the request.
-    Working,
-    /// The lease has begun. The call stays open for as long as the lease lasts.
-    Granted,
-    /// The outcome of the forwarded batch is in the receipt.
-    SeeReceipt,
-    /// The home does not know one of the scripts.
-    NeedsScripts,
-    /// The reply to the first command, which has failed.
-    Failed(RecordedReply),
-    /// The origin has to run the first command itself.
-    #[serde(rename = "Returned")]
-    RunAtOrigin,
-    /// The receipt has expired, or already has this batch's number or a later one.
-    #[serde(rename = "Closed")]
-    ReceiptUnusable,
-    /// The node cannot serve as a home at the moment, for example because it is stopping or is no replica of the shard.
-    #[serde(rename = "Unfit")]
-    CannotBeHome,
-}
+pub(super) type HomeAnswer = forwarding::HomeAnswer<RecordedReply>;
 
 /// One command, with the settings of its connection that the home needs to run it and to encode its reply.
 #[derive(Serialize, Deserialize)]

@@ -11,11 +11,12 @@ use std::collections::BTreeSet;
 use super::batch_execution::{BatchEvaluator, CommandRun, EntryResult};
 use super::command::QueuedCommand;
 use super::queue_entry::{EntrySource, ForwardError};
-use super::receipt::{ForwardOutcome, Receipt, RecordedReply};
+use super::receipt::RecordedReply;
 use super::response::CommandResponse;
 use crate::api::admission::budget::Stop;
 use crate::api::execution::transaction_buffer::CommandEffect;
 use crate::api::messages::Publication;
+use crate::replication::forwarding::RunPermit;
 use crate::store::transaction::SMALL_KEYS_MAX;
 
 /// A forwarded command whose reply and messages are larger than this has to run at its origin.
@@ -46,11 +47,10 @@ impl BatchEvaluator<'_, '_> {
         self.execution.buffer.begin_command();
         // Reading the receipt makes its version a condition of the write. So the commands take effect only if the origin has not
         // cancelled them, and at most once.
-        if Receipt::outcome(self.execution.buffer.get(&receipt_key).as_ref(), sequence_number)
-            != ForwardOutcome::NotYetRun
-        {
+        let row = self.execution.buffer.get(&receipt_key);
+        let Some(permit) = RunPermit::check::<RecordedReply>(row.as_ref(), sequence_number) else {
             return Ok(Some(EntryResult::Forwarded(Err(ForwardError::ReceiptUnusable))));
-        }
+        };
 
         let (mut replies, mut used_keys, mut error) = (Vec::new(), BTreeSet::new(), None);
         for command in &commands {
@@ -93,9 +93,10 @@ impl BatchEvaluator<'_, '_> {
 
         // The receipt also names the keys that are still hot (written by several nodes), so that the origin keeps forwarding on them.
         let still_hot = self.batch.executor.hot_among(&self.batch.shard, &hot_at_origin);
-        let receipt = Receipt { number: sequence_number, replies, keys: used_keys.into_iter().collect(), still_hot };
+        let receipt =
+            permit.into_row(replies, used_keys.into_iter().collect(), still_hot, self.execution.buffer.time());
         self.execution.buffer.begin_command();
-        self.execution.buffer.put(&receipt_key, Some(receipt.value(self.execution.buffer.time())));
+        self.execution.buffer.put(&receipt_key, Some(receipt));
         Ok(Some(EntryResult::Forwarded(Ok(()))))
     }
 }

@@ -2,11 +2,8 @@
 //! merges the batches that wait into one *request*, sends that, and finds out its outcome (rule 18 of `docs/protocol.md`).
 //!
 //! The replies arrive in the *receipt*, a row that the home writes together with the commands' effects. It is read from this node's own
-//! copy of the shard, so a client that has its reply can read its own write. `Receipt` is the row's content, and `ReceiptHandle` its key
-//! with the number of the last request that has used it.
-//!
-//! Each request has a number, which is written to the receipt exactly once. If the home falls silent, this node tries to write that
-//! number itself, with no replies. Either that write wins, and the commands can never run, or the home's has won, and lists what ran.
+//! copy of the shard, so a client that has its reply can read its own write. `ReceiptHandle` decides what has run, and when a request
+//! has to be cancelled. This file does the sending, waiting and writing for it.
 //!
 //! A command that has not run stays in its batch. After `ForwardResult::try_again` that batch may forward it again, and after
 //! `ForwardResult::run_locally` it runs the first such command on this node.
@@ -25,19 +22,18 @@ use super::Executor;
 use super::command::{CommandResult, QueuedCommand};
 use super::forwarded_batch::{FORWARDED_BYTES_MAX, ForwardedBatch, HomeAnswer, PeerRequest};
 use super::liveness::unless_silent;
-use super::outbound::{ForwardResult, OutboundBatch, ReceiptHandle};
-use super::receipt::{ForwardOutcome, Receipt, RecordedReply};
+use super::outbound::{ForwardResult, OutboundBatch};
+use super::receipt::RecordedReply;
 use super::response::CommandResponse;
 use super::workers::{is_outage, retry_in_outage};
 use crate::api::error::{ApiError, LABELS, Written};
-use crate::api::execution::attempts::is_refused;
 use crate::api::execution::command::{Address, Consistency, Get};
 use crate::api::execution::peers::Home;
 use crate::api::execution::service::Service;
-use crate::api::execution::transaction_buffer::unchanged_since;
 use crate::api::listening::presence::ClientProbe;
 use crate::cluster::protocol::ProtocolLevel;
-use crate::store::update::{Change, Row, Update};
+use crate::replication::forwarding::{AfterCall, CancelStep, EndedBatch, Receipt, ReceiptHandle};
+use crate::store::update::Row;
 use crate::types::{Ballot, Key, ShardId};
 use crate::{messagepack, telemetry};
 
@@ -69,8 +65,8 @@ impl Drop for ForwarderTask {
 
 /// How a call to the home has ended.
 enum CallEnd {
-    /// This node's copy has the request's receipt, with this version.
-    Received(Receipt, Ballot),
+    /// This node's copy has the request's receipt.
+    Received(EndedBatch<RecordedReply>),
     /// The home's last answer. It is `Working` if a client has left while its pop still waits at the home.
     Answered(HomeAnswer),
     Silent,
@@ -118,8 +114,6 @@ impl Forwarder {
                 match self.forward(&commands, hot, &mut receipt).await {
                     Ok(forwarded) => forwarded,
                     Err(why) => {
-                        // The receipt's state is not known, so it is not used again.
-                        receipt = None;
                         batches.into_iter().for_each(|batch| drop(batch.result_tx.send(Err(why.clone()))));
                         continue;
                     }
@@ -144,7 +138,7 @@ impl Forwarder {
     ) -> Result<ForwardResult, ApiError> {
         // Count as a request in flight, or fail if the node is stopping.
         let _in_flight = self.service.track_request_unless_draining()?;
-        // Step 1: get a receipt. The home never creates the row, so a late request cannot run once the row has expired.
+        // Step 1: get a receipt.
         if receipt_handle.is_none() {
             *receipt_handle = match self.create_receipt().await {
                 // A full disk may refuse the receipt and still accept the commands.
@@ -164,19 +158,17 @@ impl Forwarder {
         };
 
         // Step 2: send the commands under the receipt's next number.
-        receipt.number += 1;
-        let (key, number) = (&receipt.key.clone(), receipt.number);
         let batch = ForwardedBatch {
             // What is left of the quota. The home hands back a command that would exceed it.
             quota_bytes_left: first.caller.bytes_left(&self.shard).await?,
             shard: self.shard.clone(),
-            receipt_key: key.clone(),
-            sequence_number: number,
+            receipt_key: receipt.key().clone(),
+            sequence_number: receipt.begin(),
             hot_keys: hot,
             scripts: Vec::new(),
             commands: forwarded,
         };
-        let end = self.call_with_scripts_if_asked(&home, batch, commands, key).await;
+        let end = self.call_with_scripts_if_asked(&home, batch, commands, receipt).await;
         let now = self.service.monotonic();
         match end {
             CallEnd::Silent => self.executor.on_home_silent(&home.node),
@@ -186,34 +178,28 @@ impl Forwarder {
             _ => {}
         }
 
-        // Step 3: find out what has run. Only a receipt reports effects; after the answers that return early here, nothing has run.
-        let (content, version) = match end {
-            CallEnd::Received(content, version) => (content, version),
-            // The outcome is not known here. Cancelling the request either succeeds, or finds the home's receipt. (`Granted` answers only
-            // requests for a lease, so it does not occur here.)
-            CallEnd::Silent
-            | CallEnd::Lost
-            | CallEnd::Answered(HomeAnswer::SeeReceipt | HomeAnswer::Working | HomeAnswer::Granted) => {
+        // Step 3: find out what has run.
+        let received = match end {
+            CallEnd::Received(ended) => Ok(ended),
+            CallEnd::Answered(answer) => Err(receipt.on_call_end(Some(answer))),
+            CallEnd::Silent | CallEnd::Lost => Err(receipt.on_call_end(None)),
+        };
+        let ended = match received {
+            Ok(ended) => ended,
+            Err(AfterCall::Cancel) => {
                 counter!(telemetry::SHIPMENTS_TAKEN_BACK).increment(1);
-                self.with_outage_retry(|| self.cancel(key, number))
+                let receipt = &*receipt;
+                self.with_outage_retry(|| self.cancel(receipt))
                     .await
                     .map_err(|_| ApiError::Timeout(Written::Unknown))?
             }
-            // The first command was refused. Its error is its reply.
-            CallEnd::Answered(HomeAnswer::Failed(reply)) => {
+            Err(AfterCall::FailFirst(reply)) => {
                 return Ok(ForwardResult::of(vec![self.result_of_reply(first, reply).await]));
             }
-            CallEnd::Answered(HomeAnswer::RunAtOrigin | HomeAnswer::NeedsScripts) => {
-                return Ok(ForwardResult::run_locally());
-            }
-            CallEnd::Answered(HomeAnswer::CannotBeHome) => return Ok(ForwardResult::try_again()),
-            CallEnd::Answered(HomeAnswer::ReceiptUnusable) => {
-                // The next request creates a new receipt.
-                *receipt_handle = None;
-                return Ok(ForwardResult::try_again());
-            }
+            Err(AfterCall::RunLocally) => return Ok(ForwardResult::run_locally()),
+            Err(AfterCall::TryAgain) => return Ok(ForwardResult::try_again()),
         };
-        receipt.written_at = now;
+        let (content, version) = receipt.finish(ended, now);
         Ok(self.results_from_receipt(commands, content, version).await)
     }
 
@@ -223,14 +209,15 @@ impl Forwarder {
         home: &Home,
         batch: ForwardedBatch,
         commands: &[&Arc<QueuedCommand>],
-        receipt_key: &Key,
+        receipt: &ReceiptHandle,
     ) -> CallEnd {
-        let number = batch.sequence_number;
         let mut request = PeerRequest::Run(batch);
-        let end = self.call_once(home, &request, commands, receipt_key, number).await;
-        if let (CallEnd::Answered(HomeAnswer::NeedsScripts), PeerRequest::Run(batch)) = (&end, &mut request) {
+        let end = self.call_once(home, &request, commands, receipt).await;
+        if let (CallEnd::Answered(answer), PeerRequest::Run(batch)) = (&end, &mut request)
+            && answer.allows_resend()
+        {
             batch.scripts = script_texts(commands);
-            return self.call_once(home, &request, commands, receipt_key, number).await;
+            return self.call_once(home, &request, commands, receipt).await;
         }
         end
     }
@@ -258,26 +245,25 @@ impl Forwarder {
         if self.service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
             return Ok(None);
         }
-        let (key, value) =
-            (Receipt::key(rand::random()), Receipt::without_replies(0).value(self.service.store().time()));
-        match self.service.write_internal_row(self.address(&key), Update::put(value)).await {
-            Ok(_) => Ok(Some(ReceiptHandle { key, number: 0, written_at: self.service.monotonic() })),
+        let (receipt, update) =
+            ReceiptHandle::create(rand::random(), self.service.monotonic(), self.service.store().time());
+        match self.service.write_internal_row(self.address(receipt.key()), update).await {
+            Ok(_) => Ok(Some(receipt)),
             // None of the commands has left this node.
             Err(ApiError::Timeout(_)) => Err(ApiError::Timeout(Written::No)),
             Err(why) => Err(why),
         }
     }
 
-    /// Sends the request, and waits for its `number` to show in the receipt `key`, for a final answer, or until the home falls silent.
+    /// Sends the request, and waits for its number to show in the receipt, for a final answer, or until the home falls silent.
     async fn call_once(
         &self,
         home: &Home,
         request: &PeerRequest,
         commands: &[&Arc<QueuedCommand>],
-        key: &Key,
-        number: u64,
+        receipt: &ReceiptHandle,
     ) -> CallEnd {
-        let receipt_watch = self.executor.outbound.receipt_watches.listen(key);
+        let receipt_watch = self.executor.outbound.receipt_watches.listen(receipt.key());
         let Some(peers) = self.service.peers.get() else { return CallEnd::Lost };
         let mut answers = match unless_silent(home.round_trip, peers.call(&home.node, request)).await {
             Some(Ok(answers)) => answers,
@@ -292,10 +278,10 @@ impl Forwarder {
             tokio::select! {
                 biased;
                 () = receipt_watch.notifier.notified() => {
-                    if let Some(row) = self.local_row(key).await
-                        && let ForwardOutcome::Ended(receipt) = Receipt::outcome(Some(&row.value), number)
+                    if let Some(row) = self.local_row(receipt.key()).await
+                        && let Some(ended) = receipt.end_in(&row)
                     {
-                        return CallEnd::Received(receipt, row.upd);
+                        return CallEnd::Received(ended);
                     }
                 }
                 answer = answers.recv(), if !is_receipt_due => {
@@ -317,27 +303,17 @@ impl Forwarder {
     }
 
     /// Cancels a request, unless the home has already ended it. The resulting receipt lists exactly what took effect.
-    async fn cancel(&self, key: &Key, number: u64) -> Result<(Receipt, Ballot), ApiError> {
-        let mut row = self.local_row(key).await;
-        // Whether `row` comes from a majority, and not just from the local copy.
-        let mut is_from_majority = false;
+    async fn cancel(&self, receipt: &ReceiptHandle) -> Result<EndedBatch<RecordedReply>, ApiError> {
+        let local_row = self.local_row(receipt.key()).await;
+        let mut step = receipt.cancel(local_row.as_ref(), self.service.store().time());
         loop {
-            let change = match (Receipt::outcome(row.as_ref().map(|row| &row.value), number), &row) {
-                (ForwardOutcome::Ended(receipt), Some(row)) => return Ok((receipt, row.upd)),
-                // A receipt without replies cancels the request.
-                (ForwardOutcome::NotYetRun, _) => {
-                    Change::Put(Receipt::without_replies(number).value(self.service.store().time()))
-                }
-                // The row is missing, or has a later number. If a majority says so too, the outcome cannot be known.
-                _ if is_from_majority => return Err(ApiError::Timeout(Written::Unknown)),
-                _ => Change::Read,
+            let update = match step {
+                CancelStep::Propose(update) => update,
+                CancelStep::Ended(ended) => return Ok(ended),
+                CancelStep::Unknown => return Err(ApiError::Timeout(Written::Unknown)),
             };
-            let is_write = change != Change::Read;
-            let update = Update { condition: unchanged_since(row.map(|row| row.upd)), change };
-            let outcome = self.service.write_internal_row(self.address(key), update).await?;
-            // Go on with the row as it is now: the one just written, or else the one that the majority has.
-            row = if is_write && !is_refused(&outcome) { outcome.after } else { outcome.before };
-            is_from_majority = true;
+            let outcome = self.service.write_internal_row(self.address(receipt.key()), update).await?;
+            step = receipt.on_cancel_outcome(&outcome, self.service.store().time());
         }
     }
 
@@ -346,7 +322,7 @@ impl Forwarder {
     async fn results_from_receipt(
         &self,
         commands: &[&Arc<QueuedCommand>],
-        Receipt { replies, keys, still_hot, .. }: Receipt,
+        Receipt { replies, keys, still_hot, .. }: Receipt<RecordedReply>,
         version: Ballot,
     ) -> ForwardResult {
         let copy = self.service.store().loaded_shard(&self.shard);

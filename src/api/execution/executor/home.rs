@@ -104,8 +104,7 @@ fn final_answer(context: &HomeContext, result: Result<(), ForwardError>, has_res
         }
         Err(ForwardError::BatchFailed(why)) => {
             // No command is at fault, so the trouble lies with this node, and the origin should avoid it for a while.
-            let has_written_nothing = why.row().written == Written::No;
-            return has_written_nothing.then_some(HomeAnswer::CannotBeHome);
+            return HomeAnswer::after_failed_write(why.row().written != Written::No);
         }
     })
 }

@@ -10,13 +10,12 @@ use tokio::sync::{Notify, oneshot};
 
 use super::command::{CommandResult, QueuedCommand};
 use crate::api::error::ApiError;
+use crate::replication::forwarding::ReceiptHandle;
 use crate::store::{Frame, Subscriber};
 use crate::types::{Key, KeyMap, ShardId};
 
 /// The most forwarded batches in flight for one shard. More than one, so that a slow script does not delay other keys.
 const FORWARDS_MAX: usize = 3;
-/// A receipt that has not been written for this long is no longer used, and left to expire.
-const RECEIPT_IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// The forwarding state of all shards. Times are by the monotonic clock.
 #[derive(Default)]
@@ -68,21 +67,6 @@ impl ForwardResult {
     }
 }
 
-/// A receipt whose row this node has created.
-pub(super) struct ReceiptHandle {
-    pub(super) key: Key,
-    /// The number of the last batch that was forwarded with this receipt.
-    pub(super) number: u64,
-    /// When its row was last known to be written.
-    pub(super) written_at: Duration,
-}
-
-impl ReceiptHandle {
-    fn is_fresh(&self, now: Duration) -> bool {
-        now < self.written_at + RECEIPT_IDLE_MAX
-    }
-}
-
 impl Outbound {
     /// Queues a batch. Returns true if the caller has to start a forwarder task.
     pub(super) fn push(&self, shard: &ShardId, batch: OutboundBatch) -> bool {
@@ -112,7 +96,7 @@ impl Outbound {
             batches.push(batch);
         }
         outbound.idle.extend(receipt.take());
-        outbound.idle.retain(|receipt| receipt.is_fresh(now));
+        outbound.idle.retain(|receipt| receipt.is_usable(now));
         if batches.is_empty() {
             outbound.forwarders -= 1;
         } else {
@@ -120,7 +104,7 @@ impl Outbound {
         }
         // A new receipt is about to be created, which is rare: a good moment to drop the state of shards that no longer forward.
         if receipt.is_none() && !batches.is_empty() {
-            by_shard.retain(|_, other| other.forwarders > 0 || other.idle.iter().any(|receipt| receipt.is_fresh(now)));
+            by_shard.retain(|_, other| other.forwarders > 0 || other.idle.iter().any(|receipt| receipt.is_usable(now)));
         }
         batches
     }

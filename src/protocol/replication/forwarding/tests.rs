@@ -1,0 +1,427 @@
+//! Runs [`ReceiptHandle`] and [`RunPermit`] through every order of events, for a pipeline of two commands.
+//!
+//! A row is a register with conditional writes, which the model checks of `register` justify. A node's copy shows any version that the
+//! row has had, or none. Requests and writes arrive at any later time or never, answers get lost, and a row may expire at any moment.
+
+use std::collections::{HashSet, VecDeque};
+
+use super::*;
+
+const COMMANDS: usize = 2;
+const NOW: Duration = Duration::ZERO;
+
+/// A command's reply is its index.
+type Reply = usize;
+
+/// A part of the rule that is broken, by misleading the real code or by disobeying it.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Fault {
+    NumberUsedAgain,
+    TwoInFlight,
+    HomeIgnoresNumber,
+    HomeCreatesRow,
+    HomeWritesBlindly,
+    ReceiptApartFromEffects,
+    UnknownWriteIsRefusal,
+    ResendAfterSilence,
+    SilenceIsRefusal,
+    CancelWritesBlindly,
+    CancelNotAwaited,
+    LocalRowIsMajority,
+    ExpiredIsNotRun,
+    /// The origin hears a refusal of one copy of a request that was delivered twice.
+    DuplicateIsAnswered,
+}
+
+/// A request on its way, or at a home.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct Request {
+    receipt: usize,
+    number: u64,
+    /// It has the commands from this one on.
+    first: usize,
+    /// The origin listens to its call.
+    is_heard: bool,
+    /// The proposed write of the receipt, with the effects of the commands before this index.
+    bundle: Option<(Update, usize)>,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Origin {
+    Idle,
+    Calling(u64),
+    Cancelling,
+    Proposing(Update),
+    /// The remaining commands have ended as unknown.
+    GaveUp,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct World {
+    /// All that each receipt's row has been. The origin uses the last receipt.
+    rows: Vec<Vec<Option<Row>>>,
+    handle: Option<ReceiptHandle>,
+    origin: Origin,
+    requests: Vec<Request>,
+    /// A cancellation whose proposer has given up, with its receipt.
+    late_write: Option<(usize, Update)>,
+    sends_left: u8,
+    runs: [u8; COMMANDS],
+    /// How often each answered command has run, according to its reply.
+    told: Vec<u8>,
+    harm: Option<&'static str>,
+}
+
+impl World {
+    fn receipt(&self) -> usize {
+        self.rows.len() - 1
+    }
+
+    fn handle(&mut self) -> &mut ReceiptHandle {
+        self.handle.as_mut().unwrap()
+    }
+
+    fn row(&self, receipt: usize) -> Option<Row> {
+        self.rows[receipt].last().cloned().flatten()
+    }
+
+    fn write(&mut self, receipt: usize, update: &Update) -> Outcome {
+        let version = Ballot((self.rows[receipt].len() as i64) << 16);
+        let outcome = update.evaluate(self.row(receipt), Ballot::ZERO, version, usize::MAX);
+        if outcome.verdict == Verdict::Written {
+            self.rows[receipt].push(outcome.after.clone());
+        }
+        outcome
+    }
+
+    fn hang_up(&mut self) {
+        self.requests.iter_mut().for_each(|request| request.is_heard = false);
+    }
+
+    fn send(&mut self, number: u64) {
+        self.sends_left -= 1;
+        self.origin = Origin::Calling(number);
+        self.requests.push(Request {
+            receipt: self.receipt(),
+            number,
+            first: self.told.len(),
+            is_heard: true,
+            bundle: None,
+        });
+    }
+
+    fn forward(&mut self, fault: Option<Fault>) {
+        if !self.handle.as_ref().is_some_and(|handle| handle.is_usable(NOW)) {
+            let (handle, update) = ReceiptHandle::create(0, NOW, 0);
+            self.handle = Some(handle);
+            self.rows.push(vec![None]);
+            self.write(self.receipt(), &update);
+        }
+        if fault == Some(Fault::NumberUsedAgain) {
+            self.handle().number = 0;
+        }
+        let number = self.handle().begin();
+        self.send(number);
+    }
+
+    fn end_call(&mut self, mut answer: Option<HomeAnswer<Reply>>, fault: Option<Fault>) {
+        self.hang_up();
+        let resends = answer.as_ref().map_or(fault == Some(Fault::ResendAfterSilence), HomeAnswer::allows_resend);
+        if let Origin::Calling(number) = self.origin
+            && resends
+            && self.sends_left > 0
+        {
+            return self.send(number);
+        }
+        if fault == Some(Fault::SilenceIsRefusal) {
+            answer.get_or_insert(HomeAnswer::CannotBeHome);
+        }
+        self.origin = Origin::Idle;
+        match self.handle().on_call_end(answer) {
+            AfterCall::Cancel => self.origin = Origin::Cancelling,
+            AfterCall::FailFirst(_) => self.told.push(0),
+            AfterCall::RunLocally => {
+                self.run(self.told.len());
+                self.told.push(1);
+            }
+            AfterCall::TryAgain => {}
+        }
+    }
+
+    fn run(&mut self, command: usize) {
+        if self.runs[command..].iter().any(|runs| *runs > 0) {
+            self.harm = Some("a command runs twice, or after a later one");
+        }
+        self.runs[command] += 1;
+    }
+
+    fn finish(&mut self, ended: EndedBatch<Reply>) {
+        self.hang_up();
+        self.origin = Origin::Idle;
+        for reply in self.handle().finish(ended, NOW).0.replies {
+            if reply != self.told.len() {
+                self.harm = Some("a command gets another's reply");
+            }
+            self.told.push(1);
+        }
+    }
+
+    fn follow(&mut self, step: CancelStep<Reply>, fault: Option<Fault>) {
+        match step {
+            CancelStep::Propose(update) if fault == Some(Fault::CancelWritesBlindly) => {
+                self.origin = Origin::Proposing(Update::always(update.change));
+            }
+            CancelStep::Propose(update) => self.origin = Origin::Proposing(update),
+            CancelStep::Ended(ended) => self.finish(ended),
+            CancelStep::Unknown if fault == Some(Fault::ExpiredIsNotRun) => self.origin = Origin::Idle,
+            CancelStep::Unknown if self.row(self.receipt()).is_none() => self.origin = Origin::GaveUp,
+            CancelStep::Unknown => self.harm = Some("an outcome is unknown although a majority has the row"),
+        }
+    }
+
+    /// The home is done with a request.
+    fn answer(&mut self, index: usize, answer: HomeAnswer<Reply>, fault: Option<Fault>) {
+        if self.requests.remove(index).is_heard {
+            self.end_call(Some(answer), fault);
+        }
+    }
+
+    /// The home executes the commands before `end`, with this `row` in its copy.
+    fn execute(&mut self, index: usize, row: Option<&Row>, end: usize, fault: Option<Fault>) {
+        let Request { number, first, .. } = self.requests[index];
+        let shown = match (fault, row) {
+            (Some(Fault::HomeCreatesRow), None) | (Some(Fault::HomeIgnoresNumber), Some(_)) => {
+                Some(without_replies(0, 0))
+            }
+            _ => row.map(|row| row.value.clone()),
+        };
+        let Some(permit) = RunPermit::check::<Reply>(shown.as_ref(), number) else {
+            return self.answer(index, HomeAnswer::ReceiptUnusable, fault);
+        };
+        let condition = match fault {
+            Some(Fault::HomeWritesBlindly) => Condition::Always,
+            _ => row.map_or(Condition::Absent, |row| Condition::UpdIs(row.upd)),
+        };
+        let change = Change::Put(permit.into_row((first..end).collect(), Vec::new(), Vec::new(), 0));
+        self.requests[index].bundle = Some((Update { condition, change }, end));
+    }
+
+    /// The bundle is decided. If it is refused, the home executes the commands again.
+    fn decide(&mut self, index: usize, fault: Option<Fault>) {
+        let Request { receipt, first, .. } = self.requests[index];
+        let (update, end) = self.requests[index].bundle.take().unwrap();
+        if self.write(receipt, &update).verdict == Verdict::Written || fault == Some(Fault::ReceiptApartFromEffects) {
+            (first..end).for_each(|command| self.run(command));
+            self.requests.remove(index);
+        }
+    }
+
+    fn violation(&self) -> Option<&'static str> {
+        let has_hidden_run =
+            self.origin == Origin::Idle && self.runs.iter().skip(self.told.len()).any(|runs| *runs > 0);
+        let is_mistaken = has_hidden_run || !self.runs.starts_with(&self.told);
+        self.harm.or(is_mistaken.then_some("the origin is wrong about what has run"))
+    }
+}
+
+/// The worlds that are one event after `world`.
+struct Successors<'a> {
+    world: &'a World,
+    fault: Option<Fault>,
+    found: Vec<World>,
+}
+
+impl Successors<'_> {
+    fn add(&mut self, event: impl FnOnce(&mut World)) {
+        let mut next = self.world.clone();
+        event(&mut next);
+        self.found.push(next);
+    }
+
+    fn of_origin(&mut self) {
+        let (world, fault) = (self.world, self.fault);
+        if world.origin == Origin::Idle && world.told.len() < COMMANDS && world.sends_left > 0 {
+            self.add(|next| next.forward(fault));
+        }
+        let (Some(handle), Some(local_rows)) = (&world.handle, world.rows.last()) else { return };
+        match &world.origin {
+            Origin::Idle | Origin::GaveUp => {}
+            Origin::Calling(_) => {
+                for ended in local_rows.iter().flatten().filter_map(|row| handle.end_in(row)) {
+                    self.add(|next| next.finish(ended));
+                }
+                // None of these promises anything, so they may come at any time.
+                for answer in [None, Some(HomeAnswer::Working), Some(HomeAnswer::Granted), Some(HomeAnswer::SeeReceipt)]
+                {
+                    self.add(|next| next.end_call(answer, fault));
+                }
+                // Other clients' batch takes the receipt if it may, and ends first.
+                if handle.is_usable(NOW) || fault == Some(Fault::TwoInFlight) {
+                    let mut other = handle.clone();
+                    other.begin();
+                    if let CancelStep::<Reply>::Propose(update) = other.cancel(world.row(world.receipt()).as_ref(), 0) {
+                        self.add(|next| drop(next.write(world.receipt(), &update)));
+                    }
+                }
+            }
+            Origin::Cancelling => {
+                for row in local_rows {
+                    let step = if fault == Some(Fault::LocalRowIsMajority) {
+                        handle
+                            .on_cancel_outcome(&Update::read().evaluate(row.clone(), Ballot::ZERO, Ballot::ZERO, 0), 0)
+                    } else {
+                        handle.cancel(row.as_ref(), 0)
+                    };
+                    self.add(|next| next.follow(step, fault));
+                }
+                // No majority is within reach.
+                self.add(|next| next.origin = Origin::GaveUp);
+            }
+            Origin::Proposing(update) => {
+                self.add(|next| {
+                    let outcome = next.write(world.receipt(), update);
+                    next.follow(handle.on_cancel_outcome(&outcome, 0), fault);
+                });
+                self.add(|next| {
+                    next.late_write = Some((world.receipt(), update.clone()));
+                    next.origin =
+                        if fault == Some(Fault::CancelNotAwaited) { Origin::Idle } else { Origin::Cancelling };
+                });
+            }
+        }
+    }
+
+    fn of_home(&mut self, index: usize) {
+        use HomeAnswer::{CannotBeHome, Failed, NeedsScripts, RunAtOrigin};
+        let (world, fault, request) = (self.world, self.fault, &self.world.requests[index]);
+        if request.bundle.is_some() {
+            self.add(|next| next.decide(index, fault));
+            // The write fails for good, or the home gives up on one that is still under way.
+            self.add(|next| next.answer(index, HomeAnswer::after_failed_write(false).unwrap(), fault));
+            if request.is_heard {
+                let answer = HomeAnswer::after_failed_write(fault != Some(Fault::UnknownWriteIsRefusal));
+                self.add(|next| next.end_call(answer, fault));
+            }
+            return;
+        }
+        for refusal in [NeedsScripts, Failed(request.first), RunAtOrigin, CannotBeHome] {
+            self.add(|next| next.answer(index, refusal, fault));
+        }
+        for row in &world.rows[request.receipt] {
+            for end in request.first + 1..=COMMANDS {
+                self.add(|next| next.execute(index, row.as_ref(), end, fault));
+            }
+        }
+        // The receipt alone keeps a duplicate from running. A refusal speaks only for its own copy.
+        if world.sends_left > 0 {
+            self.add(|next| {
+                next.sends_left -= 1;
+                next.requests[index].is_heard &= fault == Some(Fault::DuplicateIsAnswered);
+                next.requests.push(Request { is_heard: false, ..request.clone() });
+            });
+        }
+    }
+
+    fn of_rows(&mut self) {
+        let world = self.world;
+        if let Some((receipt, update)) = &world.late_write {
+            self.add(|next| {
+                next.late_write = None;
+                next.write(*receipt, update);
+            });
+        }
+        for receipt in (0..world.rows.len()).filter(|receipt| world.row(*receipt).is_some()) {
+            self.add(|next| next.rows[receipt].push(None));
+        }
+    }
+}
+
+/// All worlds that so many requests can lead to, or what is wrong in one of them.
+fn explore(sends_left: u8, fault: Option<Fault>) -> Result<HashSet<World>, &'static str> {
+    let first = World {
+        rows: Vec::new(),
+        handle: None,
+        origin: Origin::Idle,
+        requests: Vec::new(),
+        late_write: None,
+        sends_left,
+        runs: [0; COMMANDS],
+        told: Vec::new(),
+        harm: None,
+    };
+    let (mut seen, mut open) = (HashSet::new(), VecDeque::from([first]));
+    while let Some(world) = open.pop_front() {
+        if let Some(why) = world.violation() {
+            return Err(why);
+        }
+        let mut successors = Successors { world: &world, fault, found: Vec::new() };
+        successors.of_origin();
+        successors.of_rows();
+        (0..world.requests.len()).for_each(|index| successors.of_home(index));
+        open.extend(successors.found.into_iter().filter(|next| !seen.contains(next) && seen.insert(next.clone())));
+    }
+    Ok(seen)
+}
+
+fn assert_safe(sends: u8) {
+    let worlds = explore(sends, None).unwrap();
+    println!("{} states", worlds.len());
+    // In one world a receipt has served all batches, and in another it was replaced.
+    let done = || worlds.iter().filter(|world| world.told == [1, 1]);
+    assert!(done().any(|world| world.rows[0].iter().flatten().count() > usize::from(sends)));
+    assert!(done().any(|world| world.rows.len() > 1));
+}
+
+#[test]
+fn commands_run_in_order_once_at_most_and_their_origin_knows_which() {
+    assert_safe(2);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_third_request_does_no_harm() {
+    assert_safe(3);
+}
+
+#[test]
+fn each_part_of_the_rule_is_needed() {
+    for fault in [
+        Fault::NumberUsedAgain,
+        Fault::TwoInFlight,
+        Fault::HomeIgnoresNumber,
+        Fault::HomeCreatesRow,
+        Fault::HomeWritesBlindly,
+        Fault::ReceiptApartFromEffects,
+        Fault::UnknownWriteIsRefusal,
+        Fault::ResendAfterSilence,
+        Fault::SilenceIsRefusal,
+        Fault::CancelWritesBlindly,
+        Fault::CancelNotAwaited,
+        Fault::LocalRowIsMajority,
+        Fault::ExpiredIsNotRun,
+        Fault::DuplicateIsAnswered,
+    ] {
+        let harm = explore(2, Some(fault)).err().unwrap_or_else(|| panic!("{fault:?} goes unnoticed"));
+        println!("{fault:?}: {harm}");
+    }
+}
+
+#[test]
+fn a_receipt_is_used_again_only_soon_after_its_last_write() {
+    let (mut handle, _) = ReceiptHandle::create(0, NOW, 0);
+    handle.begin();
+    handle.on_call_end(Some(HomeAnswer::<Reply>::CannotBeHome));
+    assert!(handle.is_usable(IDLE_MAX / 2) && !handle.is_usable(IDLE_MAX));
+    let row = Row { value: without_replies(handle.begin(), 0), upd: Ballot::ZERO };
+    handle.finish(handle.end_in::<Reply>(&row).unwrap(), IDLE_MAX / 2);
+    assert!(handle.is_usable(IDLE_MAX));
+}
+
+#[test]
+fn rows_and_answers_are_encoded_as_released() {
+    let row = RunPermit { number: 7 }.into_row(vec![5], vec![Key::parse("k").unwrap()], Vec::new(), 0);
+    assert_eq!(row.as_bytes(), b"\x94\x07\x91\x05\x91\xa1k\x90");
+    assert_eq!(without_replies(7, 0).as_bytes(), b"\x94\x07\x90\x90\x90");
+    let answers = [HomeAnswer::<Reply>::RunAtOrigin, HomeAnswer::ReceiptUnusable, HomeAnswer::CannotBeHome];
+    assert_eq!(rmp_serde::to_vec(&answers).unwrap(), b"\x93\xa8Returned\xa6Closed\xa5Unfit");
+}
