@@ -1,6 +1,7 @@
 //! The clients: what they ask of the node beside them, and what they are told, in the order of real time; and watchers,
 //! which ask for nothing.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +29,7 @@ use crate::invariants::{forgotten, monotone, watch};
 use crate::job_queue::{self, JobQueue};
 use crate::linearizable::is_shared;
 use crate::monotone::Monotone;
+use crate::pipelines::{self, Pipelines};
 use crate::program::Handle;
 use crate::sometimes::sometimes;
 use crate::story::{self, tell};
@@ -80,6 +82,7 @@ pub(crate) struct Inner {
     pub(crate) bank: Bank,
     pub(crate) depot: JobQueue,
     pub(crate) events: Events,
+    pub(crate) pipelines: Pipelines,
     /// Whether there are leases.
     pub(crate) leases: bool,
     /// Nobody asks for anything more.
@@ -175,8 +178,15 @@ pub(crate) fn start(
         clients.push(tokio::spawn(after(late, bank::run(number, service.clone(), log.clone(), stream()))));
         clients.push(tokio::spawn(bank::list(service.clone(), log.clone())));
     }
+    let resp = LazyCell::new(|| RespInMemory::new(service.clone()));
+    if log.with(|log| log.pipelines.is_open) {
+        for suffix in pipelines::USER_SUFFIXES {
+            let client = pipelines::run(suffix, resp.clone(), handle.clone(), log.clone(), stream());
+            clients.push(tokio::spawn(after(late, client)));
+        }
+    }
     if log.with(|log| log.depot.is_open) {
-        let node = RespInMemory::new(service.clone());
+        let node = resp.clone();
         for _ in 0..job_queue::WORKERS {
             let worker = job_queue::work(node.clone(), log.clone(), stream());
             clients.push(tokio::spawn(after(late, worker)));

@@ -43,6 +43,9 @@ mod linearizable;
 #[path = "../common/monotone.rs"]
 mod monotone;
 mod network;
+#[path = "../common/one_redis.rs"]
+mod one_redis;
+mod pipelines;
 mod prices;
 mod program;
 #[path = "../common/queues.rs"]

@@ -22,19 +22,25 @@ pub(crate) enum Said {
 pub(crate) struct Redis {
     stream: DuplexStream,
     input: BytesMut,
+    /// The word that stands for a nil, if it is not to be left out.
+    pub(crate) nil: Option<String>,
 }
 
 impl Redis {
     pub(crate) fn connect(node: RespInMemory) -> Self {
         let (stream, theirs) = tokio::io::duplex(BUFFER_BYTES);
         tokio::spawn(node.serve(theirs));
-        Self { stream, input: BytesMut::new() }
+        Self { stream, input: BytesMut::new(), nil: None }
     }
 
     /// Sends one line of words, and waits for the reply.
     pub(crate) async fn ask(&mut self, command: &str) -> Said {
-        self.stream.write_all(format!("{command}\r\n").as_bytes()).await.expect("the node reads");
+        self.send(command).await;
         self.hear(command).await
+    }
+
+    pub(crate) async fn send(&mut self, command: &str) {
+        self.stream.write_all(format!("{command}\r\n").as_bytes()).await.expect("the node reads");
     }
 
     /// The next reply or message.
@@ -42,7 +48,7 @@ impl Redis {
         loop {
             match decode_bytes_mut(&mut self.input).expect("RESP") {
                 Some((BytesFrame::Error(why), ..)) => return failure(command, &why),
-                Some((reply, ..)) => return Said::Words(words(&reply)),
+                Some((reply, ..)) => return Said::Words(words(&reply, self.nil.as_deref())),
                 None if self.stream.read_buf(&mut self.input).await.expect("a reply") > 0 => {}
                 // A node that leaves closes on blocked clients. They end with its process.
                 None if blocks(command) => std::future::pending().await,
@@ -63,12 +69,12 @@ fn failure(command: &str, why: &str) -> Said {
     if REFUSALS.contains(&kind) { Said::Refused(why.to_owned()) } else { Said::Unknown(why.to_owned()) }
 }
 
-fn words(reply: &BytesFrame) -> Vec<String> {
+fn words(reply: &BytesFrame, nil: Option<&str>) -> Vec<String> {
     match reply {
         BytesFrame::SimpleString(text) | BytesFrame::BulkString(text) => vec![String::from_utf8_lossy(text).into()],
         BytesFrame::Integer(number) => vec![number.to_string()],
-        BytesFrame::Array(replies) => replies.iter().flat_map(words).collect(),
-        BytesFrame::Null => Vec::new(),
+        BytesFrame::Array(replies) => replies.iter().flat_map(|reply| words(reply, nil)).collect(),
+        BytesFrame::Null => nil.into_iter().map(str::to_owned).collect(),
         BytesFrame::Error(why) => panic!("an error within a reply: {why}"),
     }
 }

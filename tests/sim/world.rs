@@ -23,6 +23,7 @@ use crate::job_queue;
 use crate::leases;
 use crate::linearizable::Finals;
 use crate::network::{IDLE_LIMIT, SeededWeather};
+use crate::pipelines;
 use crate::program::{Handle, Program, STARTS_OVER, Shared};
 use crate::random;
 use crate::report::Report;
@@ -216,6 +217,7 @@ impl World {
         let is_bulky = random::stream(seed, "bulky").random_bool(0.5);
         log.with(|log| (log.depot.is_open, log.depot.is_bulky) = (depot, is_bulky));
         log.with(|log| log.depot.has_rushes = random::stream(seed, "rushes").random_bool(0.5));
+        log.with(|log| log.pipelines.is_open = bug.is_none() && pipelines::is_meant(seed));
         job_queue::count_forwards();
         log.with(|log| (log.bug, log.hot, log.local) = (bug, hot, local.unwrap_or(0.0)));
         let mut versions = random::stream(seed, "versions");
@@ -577,6 +579,7 @@ impl World {
                 self.log.with(|log| job_queue::close(&self.sound_nodes(), &log.depot));
                 self.log.with(|log| events::close(&self.sound_nodes(), &log.events));
                 self.undecided = !self.log.with(|log| linearizable::hold(&log.history, &finals));
+                self.undecided |= !self.log.with(|log| pipelines::close(&self.sound_nodes(), log));
                 self.scrub(&finals);
             }
         }

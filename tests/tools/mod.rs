@@ -11,6 +11,9 @@ mod linearizable;
 mod lists;
 #[path = "../common/monotone.rs"]
 mod monotone;
+#[path = "../common/one_redis.rs"]
+mod one_redis;
+mod pipelines;
 #[path = "../common/queues.rs"]
 mod queues;
 #[path = "../common/serializable.rs"]
