@@ -61,7 +61,7 @@ pub(super) struct ForwardedBatch {
     pub(super) commands: Vec<ForwardedCommand>,
 }
 
-pub(super) type HomeAnswer = forwarding::HomeAnswer<RecordedReply>;
+pub(super) type HomeAnswer = forwarding::CallAnswer<RecordedReply>;
 
 /// One command, with the settings of its connection that the home needs to run it and to encode its reply.
 #[derive(Serialize, Deserialize)]

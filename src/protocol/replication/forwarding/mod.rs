@@ -83,7 +83,7 @@ impl RunPermit {
 /// Every answer but `Working` is the last of its call. Every last answer but `Granted` and `SeeReceipt` means that the request has written
 /// nothing, and never will. That holds because a call delivers its request once at most.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum HomeAnswer<R> {
+pub enum CallAnswer<R> {
     /// A heartbeat: the home is alive, and still working on the request.
     Working,
     /// A lease has begun. The call stays open for as long as the lease lasts.
@@ -105,7 +105,7 @@ pub enum HomeAnswer<R> {
     CannotBeHome,
 }
 
-impl<R> HomeAnswer<R> {
+impl<R> CallAnswer<R> {
     /// The answer of a home whose write has failed. There is none if the write may yet take effect, so the origin has to cancel.
     #[must_use]
     pub fn after_failed_write(may_take_effect: bool) -> Option<Self> {
@@ -195,15 +195,15 @@ impl ReceiptHandle {
     }
 
     /// The call is over, with this last answer or without any.
-    pub fn on_call_end<R>(&mut self, answer: Option<HomeAnswer<R>>) -> AfterCall<R> {
+    pub fn on_call_end<R>(&mut self, answer: Option<CallAnswer<R>>) -> AfterCall<R> {
         let not_run = match answer {
             None => return AfterCall::Cancel,
-            Some(HomeAnswer::Working | HomeAnswer::Granted | HomeAnswer::SeeReceipt) => return AfterCall::Cancel,
+            Some(CallAnswer::Working | CallAnswer::Granted | CallAnswer::SeeReceipt) => return AfterCall::Cancel,
             // The next batch needs a new receipt.
-            Some(HomeAnswer::ReceiptUnusable) => return AfterCall::TryAgain,
-            Some(HomeAnswer::CannotBeHome) => AfterCall::TryAgain,
-            Some(HomeAnswer::RunAtOrigin | HomeAnswer::NeedsScripts) => AfterCall::RunLocally,
-            Some(HomeAnswer::Failed(reply)) => AfterCall::FailFirst(reply),
+            Some(CallAnswer::ReceiptUnusable) => return AfterCall::TryAgain,
+            Some(CallAnswer::CannotBeHome) => AfterCall::TryAgain,
+            Some(CallAnswer::RunAtOrigin | CallAnswer::NeedsScripts) => AfterCall::RunLocally,
+            Some(CallAnswer::Failed(reply)) => AfterCall::FailFirst(reply),
         };
         self.is_idle = true;
         not_run

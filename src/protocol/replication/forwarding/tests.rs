@@ -124,9 +124,9 @@ impl World {
         self.send(number);
     }
 
-    fn end_call(&mut self, mut answer: Option<HomeAnswer<Reply>>, fault: Option<Fault>) {
+    fn end_call(&mut self, mut answer: Option<CallAnswer<Reply>>, fault: Option<Fault>) {
         self.hang_up();
-        let resends = answer.as_ref().map_or(fault == Some(Fault::ResendAfterSilence), HomeAnswer::allows_resend);
+        let resends = answer.as_ref().map_or(fault == Some(Fault::ResendAfterSilence), CallAnswer::allows_resend);
         if let Origin::Calling(number) = self.origin
             && resends
             && self.sends_left > 0
@@ -134,7 +134,7 @@ impl World {
             return self.send(number);
         }
         if fault == Some(Fault::SilenceIsRefusal) {
-            answer.get_or_insert(HomeAnswer::CannotBeHome);
+            answer.get_or_insert(CallAnswer::CannotBeHome);
         }
         self.origin = Origin::Idle;
         match self.handle().on_call_end(answer) {
@@ -180,7 +180,7 @@ impl World {
     }
 
     /// The home is done with a request.
-    fn answer(&mut self, index: usize, answer: HomeAnswer<Reply>, fault: Option<Fault>) {
+    fn answer(&mut self, index: usize, answer: CallAnswer<Reply>, fault: Option<Fault>) {
         if self.requests.remove(index).is_heard {
             self.end_call(Some(answer), fault);
         }
@@ -196,7 +196,7 @@ impl World {
             _ => row.map(|row| row.value.clone()),
         };
         let Some(permit) = RunPermit::check::<Reply>(shown.as_ref(), number) else {
-            return self.answer(index, HomeAnswer::ReceiptUnusable, fault);
+            return self.answer(index, CallAnswer::ReceiptUnusable, fault);
         };
         let condition = match fault {
             Some(Fault::HomeWritesBlindly) => Condition::Always,
@@ -251,7 +251,7 @@ impl Successors<'_> {
                     self.add(|next| next.finish(ended));
                 }
                 // None of these promises anything, so they may come at any time.
-                for answer in [None, Some(HomeAnswer::Working), Some(HomeAnswer::Granted), Some(HomeAnswer::SeeReceipt)]
+                for answer in [None, Some(CallAnswer::Working), Some(CallAnswer::Granted), Some(CallAnswer::SeeReceipt)]
                 {
                     self.add(|next| next.end_call(answer, fault));
                 }
@@ -292,14 +292,14 @@ impl Successors<'_> {
     }
 
     fn of_home(&mut self, index: usize) {
-        use HomeAnswer::{CannotBeHome, Failed, NeedsScripts, RunAtOrigin};
+        use CallAnswer::{CannotBeHome, Failed, NeedsScripts, RunAtOrigin};
         let (world, fault, request) = (self.world, self.fault, &self.world.requests[index]);
         if request.bundle.is_some() {
             self.add(|next| next.decide(index, fault));
             // The write fails for good, or the home gives up on one that is still under way.
-            self.add(|next| next.answer(index, HomeAnswer::after_failed_write(false).unwrap(), fault));
+            self.add(|next| next.answer(index, CallAnswer::after_failed_write(false).unwrap(), fault));
             if request.is_heard {
-                let answer = HomeAnswer::after_failed_write(fault != Some(Fault::UnknownWriteIsRefusal));
+                let answer = CallAnswer::after_failed_write(fault != Some(Fault::UnknownWriteIsRefusal));
                 self.add(|next| next.end_call(answer, fault));
             }
             return;
@@ -410,7 +410,7 @@ fn each_part_of_the_rule_is_needed() {
 fn a_receipt_is_used_again_only_soon_after_its_last_write() {
     let (mut handle, _) = ReceiptHandle::create(0, NOW, 0);
     handle.begin();
-    handle.on_call_end(Some(HomeAnswer::<Reply>::CannotBeHome));
+    handle.on_call_end(Some(CallAnswer::<Reply>::CannotBeHome));
     assert!(handle.is_usable(IDLE_MAX / 2) && !handle.is_usable(IDLE_MAX));
     let row = Row { value: without_replies(handle.begin(), 0), upd: Ballot::ZERO };
     handle.finish(handle.end_in::<Reply>(&row).unwrap(), IDLE_MAX / 2);
@@ -422,6 +422,6 @@ fn rows_and_answers_are_encoded_as_released() {
     let row = RunPermit { number: 7 }.into_row(vec![5], vec![Key::parse("k").unwrap()], Vec::new(), 0);
     assert_eq!(row.as_bytes(), b"\x94\x07\x91\x05\x91\xa1k\x90");
     assert_eq!(without_replies(7, 0).as_bytes(), b"\x94\x07\x90\x90\x90");
-    let answers = [HomeAnswer::<Reply>::RunAtOrigin, HomeAnswer::ReceiptUnusable, HomeAnswer::CannotBeHome];
+    let answers = [CallAnswer::<Reply>::RunAtOrigin, CallAnswer::ReceiptUnusable, CallAnswer::CannotBeHome];
     assert_eq!(rmp_serde::to_vec(&answers).unwrap(), b"\x93\xa8Returned\xa6Closed\xa5Unfit");
 }
