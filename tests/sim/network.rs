@@ -70,6 +70,11 @@ impl SeededWeather {
         self.inner.lock().cuts.clear();
     }
 
+    /// From now on delays are those within a data centre.
+    pub(crate) fn quicken(&self) {
+        self.inner.lock().delay_ms_max = 2;
+    }
+
     /// From now on nothing is lost or doubled by chance.
     pub(crate) fn calm(&self) {
         let mut inner = self.inner.lock();

@@ -17,6 +17,7 @@ pub(crate) const DECLARED: &[&str] = &[
     "a host was killed and its peers were told",
     "a host was killed in silence",
     "a host was started again",
+    "a node died for good, and a copy lacked writes",
     "a node left in good order",
     "the power failed",
     "the power failed everywhere",

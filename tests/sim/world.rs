@@ -18,7 +18,7 @@ use crate::disk::{SimDisk, Snapshot, seed_sqlite};
 use crate::events;
 use crate::faults;
 use crate::host::Host;
-use crate::invariants::{converged, linearizable, progress, scrubbed, votes};
+use crate::invariants::{converged, linearizable, progress, scrubbed, survivors, votes};
 use crate::job_queue;
 use crate::leases;
 use crate::linearizable::Finals;
@@ -154,6 +154,7 @@ pub(crate) fn live(seed: u64, bug: Option<Bug>, aloud: bool) -> Report {
         ahead::befall(&mut world, seed);
     }
     world.recovery();
+    survivors::hold(&mut world);
     let operations = world.log.with(|log| log.history.entries().len()) as u64;
     let (simulated_ms, faults, undecided) = (world.now.as_millis() as u64, world.faults, u64::from(world.undecided));
     world.end();
@@ -626,7 +627,7 @@ impl World {
         }
     }
 
-    fn sound_nodes(&self) -> BTreeMap<String, Handle> {
+    pub(crate) fn sound_nodes(&self) -> BTreeMap<String, Handle> {
         let sound = self.machines.iter().filter(|machine| !machine.harmed);
         let node = |machine: &Machine| Some((machine.host.name.to_string(), machine.shared.handle.lock().clone()?));
         sound.filter_map(node).collect()

@@ -21,7 +21,7 @@ pub const HELLO_BYTES_MAX: usize = 64 * 1024;
 pub const CLUSTER_ID_BYTES_MAX: usize = 256;
 /// The protocol versions that this program speaks. The constants below name the version that introduced a feature, and the rules that they
 /// cite are those of docs/protocol.md.
-pub const PROTOCOL_VERSIONS: Versions = Versions { min: ProtocolLevel::BASE.0, max: ProtocolLevel::STREAMS.0 };
+pub const PROTOCOL_VERSIONS: Versions = Versions { min: ProtocolLevel::BASE.0, max: 11 };
 /// From this version on, a ballot shows the kind of its round and a row comes with its lineage, so a copy can detect a *gap*, a part of a
 /// transaction that it lacks (rule 17).
 pub const VERSION_WITH_GAPS: u16 = 2;
@@ -31,6 +31,8 @@ pub const VERSION_WITH_STEADY_TIME: u16 = 3;
 pub const VERSION_WITH_PATCHES: u16 = 7;
 /// From this version on a node forwards commands on hot keys to their home, and can be a home (rule 18).
 pub const VERSION_WITH_FORWARDING: u16 = 8;
+/// From this version on, a voter that is told to compare rows stays ready meanwhile (rule 8).
+pub const VERSION_WITH_VOTER_REPAIR: u16 = 11;
 /// From this version on, a node whose promise floor is ahead of the clock still answers Prepares on keys with undecided votes (rule 7).
 pub const VERSION_WITH_PROMISES_BELOW_FLOOR: u16 = 8;
 /// From this version on an observer that subscribes to a shard is sent its small records without asking for them, and an observer chooses

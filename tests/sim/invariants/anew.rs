@@ -17,7 +17,7 @@ type Versions = BTreeMap<String, i64>;
 /// What was acknowledged, now and as each disk was first started.
 #[derive(Default)]
 pub(crate) struct Anew {
-    acknowledged: Versions,
+    pub(crate) acknowledged: Versions,
     before: BTreeMap<NodeId, Versions>,
     /// Some writes need one node alone. What that has written it shows, of whatever version: a sum is never written so.
     pub(crate) sums_alone: bool,

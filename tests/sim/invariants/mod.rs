@@ -13,6 +13,7 @@
 //! | [`progress`] | after everything was put right: every node serves again, within a bound |
 //! | [`converged`] | after that: all nodes hold the same rows, within a bound, and nothing is left waiting |
 //! | [`scrubbed`] | after that, in some worlds: a value changed in one node's file is again what it was, within a bound |
+//! | [`survivors`] | last: a node dies for good, and five seconds later every copy has what was acknowledged |
 
 pub(crate) mod anew;
 pub(crate) mod converged;
@@ -22,6 +23,7 @@ pub(crate) mod monotone;
 pub(crate) mod outbox;
 pub(crate) mod progress;
 pub(crate) mod scrubbed;
+pub(crate) mod survivors;
 pub(crate) mod visible;
 pub(crate) mod votes;
 pub(crate) mod watch;

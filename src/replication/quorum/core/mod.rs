@@ -310,7 +310,7 @@ impl Core {
         if rounds.can_store_records(files) && files.take_refetch_due() {
             members.restart_comparisons(files);
         }
-        members.compare_if_commits_missed(files);
+        members.compare_if_commits_missed(now);
     }
 
     /// Runs each part's own periodic work.

@@ -157,7 +157,7 @@ impl Core {
         members.resend_in_full(now, from, failed_at_peer);
         // The member reports that commits for this node were lost, so rows have to be compared.
         if prefix.must_compare_rows {
-            members.on_missed_commits(files);
+            members.on_missed_commits();
         }
     }
 }

@@ -38,6 +38,29 @@ impl Cluster {
     }
 }
 
+/// Regression: after a node had died, a ready voter lacked its last writes for two minutes.
+#[tokio::test(start_paused = true)]
+async fn a_voter_gets_the_writes_of_a_dead_node_that_never_reached_it() {
+    for writer in ["a", "d"] {
+        let mut cluster = Cluster::start().await;
+        let dying = if writer == "a" { 0 } else { cluster.join(writer, &NAMES).await };
+        cluster.all_in_sync().await;
+        cluster.cut(writer, "c");
+        // The comparisons that this causes find nothing yet.
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        cluster.nodes[dying].update_ok("k", put("v")).await;
+        cluster.nodes[1].wait_for_value("k", "v").await;
+        assert!(cluster.nodes[2].stored("k").await.is_none());
+        cluster.nodes[dying].transport.close().await;
+        tokio::select! {
+            () = cluster.nodes[2].wait_for_value("k", "v") => {}
+            () = cluster.nodes[2].wait_for_status("unready", |status| status.ready().is_err()) => panic!("c must stay ready"),
+            // Noticing a silent death takes up to four of the five seconds.
+            () = tokio::time::sleep(Duration::from_secs(1)) => panic!("c lacks the write of {writer}"),
+        }
+    }
+}
+
 /// Regression: a node missed a commit, as when a queue was full, and kept the old row until it reconnected.
 #[tokio::test(start_paused = true)]
 async fn a_missed_commit_is_found_by_comparing_root_digests() {

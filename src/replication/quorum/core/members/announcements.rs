@@ -126,9 +126,7 @@ impl Members {
 
     /// Sends the other observers what `from` has handed to this node.
     pub(crate) fn relay_for_observer(&mut self, now: Now, from: usize, batch: Batch) {
-        if let Some(peer) = self.peers.get_mut(&from) {
-            peer.relayed_at = Some(now.monotonic);
-        }
+        self.note_writes(now, from, &batch);
         for message in
             batch.messages.iter().filter(|message| matches!(message.body, Body::Commit { .. } | Body::Chosen { .. }))
         {

@@ -19,14 +19,19 @@ use tokio::task::Id;
 use super::peer::{CaughtUp, PeerState};
 use super::{Files, Members};
 use crate::clock::Now;
+use crate::cluster::hello::VERSION_WITH_VOTER_REPAIR;
 use crate::cluster::membership::Member;
 use crate::replication::quorum::catch_up::rows::catch_up;
+use crate::replication::register::{Body, Message};
 use crate::replication::repair::RootVerdict;
+use crate::replication::wire::Batch;
 use crate::store::digest::Root;
 use crate::types::NodeId;
 
 /// A connection that has fallen silent ends well within this time.
 const DISCONNECT_NOTICED_WITHIN: Duration = Duration::from_secs(10);
+/// The least time between two comparisons with one peer that missed commits cause.
+const REPAIR_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
 impl Members {
     /// Starts a comparison with a peer, replacing the one in progress.
@@ -36,8 +41,7 @@ impl Members {
         let Some(peer) = self.peers.get_mut(&slot).filter(|peer| peer.can_be_compared()) else {
             return;
         };
-        peer.stop_comparing();
-        peer.comparison = Some(tokio::spawn(catch_up(slot, node, self.handles.clone(), starts_later)).abort_handle());
+        peer.compare(catch_up(slot, node, self.handles.clone(), starts_later));
     }
 
     /// Whether this node has a quorum and free space, has settled the votes from before its restart, and has caught up.
@@ -62,42 +66,55 @@ impl Members {
         }
     }
 
-    /// Makes up for commits that a disconnected peer may not have delivered to the observers. The remaining voters have them.
+    /// Notes whether the peer's batch is about writes.
+    pub(super) fn note_writes(&mut self, now: Now, from: usize, batch: &Batch) {
+        let is_write =
+            |message: &Message| matches!(message.body, Body::Accept { .. } | Body::Commit { .. } | Body::Chosen { .. });
+        if (!batch.bundles.is_empty() || batch.messages.iter().any(is_write))
+            && let Some(peer) = self.peers.get_mut(&from)
+        {
+            peer.wrote_at = Some(now.monotonic);
+        }
+    }
+
+    /// Makes up for commits that a disconnected peer has delivered to some nodes only (rule 8 of docs/protocol.md).
     ///
-    /// - If this node is an observer and the peer was a voter, this node compares rows.
-    /// - If this node has just *relayed* a write of the peer (passed it on to the observers), it asks the observers to compare rows.
+    /// This node compares its rows with the voters. If it is a voter and has seen the peer write, it has the other nodes do so too: they
+    /// may have lost the peer before its last write, or never have been connected to it.
     pub(crate) fn recover_commits_after_disconnect(&mut self, now: Now, lost_slot: usize) {
-        if self.is_observer() {
-            self.needs_catch_up |= self.membership().is_voter(lost_slot);
-            return;
+        let wrote_at = self.peers.get_mut(&lost_slot).and_then(|peer| peer.wrote_at.take());
+        if !self.is_observer() || self.membership().is_voter(lost_slot) {
+            self.on_missed_commits();
         }
-        let relayed_at = self.peers.get(&lost_slot).and_then(|peer| peer.relayed_at);
-        if relayed_at.is_some_and(|at| at + DISCONNECT_NOTICED_WITHIN >= now.monotonic) {
-            // The queues of voters ignore this.
-            self.peers.values_mut().for_each(|peer| peer.queue.report_missed_commits());
-        }
-    }
-
-    /// A peer says that commits for this node were lost.
-    pub(crate) fn on_missed_commits(&mut self, files: &mut Files) {
-        if self.is_observer() {
-            (self.needs_catch_up, self.readiness_changed) = (true, true);
-        } else {
-            // As after a record that was dropped here, a later slow tick compares rows with every peer.
-            files.mark_record_dropped();
+        let Some(wrote_at) = wrote_at.filter(|_| !self.is_observer()) else { return };
+        // Observers are many, and earlier writes were relayed to them.
+        let is_recent = wrote_at + DISCONNECT_NOTICED_WITHIN >= now.monotonic;
+        for peer in self.peers.values_mut().filter(|peer| peer.is_connected()) {
+            let is_told = if peer.is_observer { is_recent } else { peer.version >= VERSION_WITH_VOTER_REPAIR };
+            if is_told {
+                peer.queue.patches.require_row_comparison();
+            }
         }
     }
 
-    /// Compares an observer with the voters if it has missed commits. It stays ready meanwhile, because a whole fleet may be
-    /// affected at once. Comparisons in progress finish first.
-    pub(crate) fn compare_if_commits_missed(&mut self, files: &Files) {
-        if !self.needs_catch_up || self.other_voters().any(|(_, peer)| peer.is_comparing()) {
-            return;
+    /// Commits for this node may have been lost. Schedules a comparison with each voter.
+    pub(crate) fn on_missed_commits(&mut self) {
+        for peer in self.peers.values_mut().filter(|peer| !peer.is_observer) {
+            peer.repair_due = Some(peer.repaired_at.map_or(Duration::ZERO, |at| at + REPAIR_INTERVAL_MIN));
         }
-        self.needs_catch_up = false;
-        let voters: Vec<_> = self.other_voters().map(|(slot, peer)| (slot, peer.node.clone())).collect();
-        for (slot, node) in voters {
-            self.start_comparison(slot, node, files);
+        // This wakes an idle driver.
+        self.readiness_changed = true;
+    }
+
+    /// Starts those comparisons. The node stays ready meanwhile, because all nodes may be affected at once. A comparison that is still
+    /// fetching goes on first, or frequent losses would let none finish.
+    pub(crate) fn compare_if_commits_missed(&mut self, now: Now) {
+        for (slot, peer) in &mut self.peers {
+            let is_due = peer.repair_due.is_some_and(|due| due <= now.monotonic);
+            if is_due && peer.can_be_compared() && !(peer.is_fetching && peer.is_comparing()) {
+                peer.repaired_at = Some(now.monotonic);
+                peer.compare(catch_up(*slot, peer.node.clone(), self.handles.clone(), false));
+            }
         }
     }
 
@@ -112,6 +129,7 @@ impl Members {
             tracing::info!(peer = %peer.node, rows, "caught up");
         }
         peer.caught_up = CaughtUp::Yes;
+        peer.is_fetching = false;
         self.readiness_changed = true;
         self.check_caught_up(files);
     }

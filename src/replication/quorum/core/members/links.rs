@@ -181,6 +181,7 @@ impl Members {
             peer.clock.record_reading(self.time.wall_clock.at(now.monotonic), batch.wall, batch.correction);
             peer.epoch = batch.epoch;
         }
+        self.note_writes(now, from, batch);
         self.correct_wall_time(now, rounds);
     }
 

@@ -67,13 +67,11 @@ pub(super) struct Members {
     peers_live: Gauge,
     /// The node's readiness may have changed, so the status has to be published again.
     readiness_changed: bool,
-    /// This node is an observer that may have missed commits, so it has to compare rows with the voters.
-    needs_catch_up: bool,
 }
 
 impl Members {
     pub(crate) fn new(config: QuorumConfig, installed: InstalledMembership, time: Time, handles: Handles) -> Self {
-        let InstalledMembership { membership, row } = installed;
+        let InstalledMembership { membership, row, .. } = installed;
         let others = membership.members().iter().filter(|member| member.node != config.node);
         let new_peer = |member: &Member| {
             let mut peer = PeerState::new(member.node.clone());
@@ -96,7 +94,6 @@ impl Members {
             time,
             peers_live: metrics::gauge!(telemetry::PEERS_LIVE),
             readiness_changed: false,
-            needs_catch_up: false,
             config,
             handles,
         }

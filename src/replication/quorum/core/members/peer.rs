@@ -38,13 +38,19 @@ pub(super) struct PeerState {
     pub(super) connected_at: Duration,
     /// When the peer last answered a round of this node.
     pub(super) answered_at: Option<Duration>,
-    /// When this node last relayed a write for the peer.
-    pub(super) relayed_at: Option<Duration>,
+    /// When this node last heard of a write from the peer, on its current connection.
+    pub(super) wrote_at: Option<Duration>,
     /// Until when the peer's disk counts as full.
     pub(super) disk_full_until: Option<Duration>,
 
     /// The task that compares rows with the peer, or that did so last.
     pub(super) comparison: Option<AbortHandle>,
+    /// That task has yet to end its first pass, which fetches the rows.
+    pub(super) is_fetching: bool,
+    /// If the peer may have commits that this node has missed: when to compare rows for that, at the earliest.
+    pub(super) repair_due: Option<Duration>,
+    /// When such a comparison last began.
+    pub(super) repaired_at: Option<Duration>,
     pub(super) caught_up: CaughtUp,
     /// The last comparison found the same rows on both nodes.
     pub(super) is_in_sync: bool,
@@ -97,9 +103,12 @@ impl PeerState {
             queue: BatchQueue::new(node.clone()),
             connected_at: Duration::ZERO,
             answered_at: None,
-            relayed_at: None,
+            wrote_at: None,
             disk_full_until: None,
             comparison: None,
+            is_fetching: false,
+            repair_due: None,
+            repaired_at: None,
             caught_up: CaughtUp::No,
             is_in_sync: false,
             recompare: ComparisonScheduler::default(),
@@ -148,6 +157,13 @@ impl PeerState {
         self.reset_comparison();
         self.clock.clear();
         self.queue.clear();
+    }
+
+    /// Runs this comparison in place of the one in progress. It also finds the commits that were missed so far.
+    pub(super) fn compare(&mut self, comparison: impl Future<Output = ()> + Send + 'static) {
+        self.stop_comparing();
+        (self.is_fetching, self.repair_due) = (true, None);
+        self.comparison = Some(tokio::spawn(comparison).abort_handle());
     }
 
     pub(super) fn is_comparing(&self) -> bool {
