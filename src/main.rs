@@ -82,7 +82,7 @@ async fn serve_until_stopped(setup: Setup, reader: SetupReader, exit_with_parent
 enum StopCause {
     /// A signal came, or the parent process has gone.
     Requested,
-    /// Its disk must not vote any more. It restarts with a new disk id, which the other voters can put in place of the old one.
+    /// Its disk must not vote any more, or belongs to an earlier founding of the cluster. It restarts with a new disk id.
     StartsOver,
 }
 
@@ -123,7 +123,6 @@ async fn serve(
                 info!(node = %name, "ready");
             }
             () = node.member().wait_until_restart_needed() => {
-                warn!(node = %name, "this disk must not vote any more: it starts over as another one");
                 ended = StopCause::StartsOver;
                 break None;
             }

@@ -12,5 +12,7 @@
 pub mod gossip;
 pub mod status;
 
-pub use outrigger_protocol::cluster::{change, founding, hello, horizon, membership, memory, placement, protocol};
+pub use outrigger_protocol::cluster::{
+    change, founding, hello, horizon, identity, membership, memory, placement, protocol,
+};
 pub(crate) use outrigger_protocol::cluster::{observers, recovery, timekeeping, wanted};

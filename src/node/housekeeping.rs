@@ -58,6 +58,7 @@ pub(super) fn spawn_tasks(
         tasks.spawn(peers.serve(calls, to_next_stage).boxed());
     }
     if let Some(gossip) = view.gossip.read().clone() {
+        tasks.spawn(view.replicator.clone().ensure_founding_id().boxed());
         tasks.spawn(report_leaving_peers(gossip.clone(), view.replicator.clone()).boxed());
         tasks.spawn(report_voters(view.node.clone(), gossip, service.clone(), view.replicator.clone()).boxed());
     }

@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use super::Error;
 use super::directory::{has_owner_file, reset_key, write_owner_file};
 use super::files::{self, FileBudget};
+use super::former;
 use super::housekeeping::{self, CallStage};
 use super::kubernetes::PodResolver;
 use super::scaling::PodScaling;
@@ -90,6 +91,7 @@ pub(super) enum StartKind {
 pub struct Member {
     pub(super) view: Arc<NodeView>,
     service: Arc<Service>,
+    disk: Arc<dyn Disk>,
     /// Ends with the node.
     _housekeeping: JoinSet<()>,
 }
@@ -119,6 +121,9 @@ impl Member {
 
         // 1. The journal and the store. The reserved disk space is released first, if the start needs it.
         free_space_to_start(&*disk, data_dir);
+        let former_files_note = set_former_files_aside(config, &disk).await?;
+        // The journal has not vanished then.
+        let start_kind = if former_files_note.is_some() { StartKind::First } else { start_kind };
         let (journal, recovered) = open_journal(start_kind, config, &disk, segment_bytes).await?;
         // This fails if the directory belongs to another node.
         let has_owner_file = has_owner_file(&*disk, data_dir, node)?;
@@ -128,6 +133,7 @@ impl Member {
 
         // 2. The transport.
         let handshake = new_handshake(config, &installed.membership, &journal, &recovered, clock.clone());
+        handshake.set_founding_id(installed.founding);
         let is_in_process = matches!(network, Network::Memory(_));
         let (transport, inbox) = connect(config, &memory, network, &handshake)?;
         store.feed().set_storage_id(handshake.disk_id());
@@ -162,6 +168,9 @@ impl Member {
         };
         let scaling = stateful_set.clone().map(|set| PodScaling::new(set, node));
         let view = Arc::new(NodeView::new(config, advertise, handshake, store, replicator, transport, scaling));
+        if let Some(note) = former_files_note {
+            view.former_files_note.get_or_init(|| note);
+        }
         if !config.is_alone() {
             let gossip_config = gossip_config(config, advertise, started_at_ms);
             let pods = PodResolver::new(stateful_set, view.replicator.watch());
@@ -174,12 +183,18 @@ impl Member {
         let service =
             Service::new(service_config(config, &memory), view.store.clone(), view.clone(), Some(view.clone()));
         let tasks = housekeeping::spawn_tasks(&view, &service, relay_stage, command_stage);
-        Ok(Self { view, service, _housekeeping: tasks })
+        Ok(Self { view, service, disk, _housekeeping: tasks })
     }
 
     /// From now on, this node is not ready while `socket_error` reports why clients cannot connect.
     pub(crate) fn watch_socket_error(&self, socket_error: watch::Receiver<Option<String>>) {
         *self.view.socket_error.write() = Some(socket_error);
+    }
+
+    /// Takes part in the cluster's scheduled backups, as a [`Node`](super::Node) does, until the result is dropped. Call it before the
+    /// first write, or `restore_if_new` restores nothing.
+    pub async fn schedule_backups(&self, config: BackupConfig) -> impl Send + use<> {
+        self.start_backups(config).await
     }
 
     /// Starts this node's backup scheduler.
@@ -237,16 +252,28 @@ impl Member {
         let _ = self.view.backups.not_ready_reason.subscribe().wait_for(Option::is_none).await;
     }
 
-    /// Waits until this node's disk is fenced from voting while the other nodes have a quorum to replace it. The node must then be started
-    /// again, and joins as a new disk.
+    /// Waits until this node's disk is fenced from voting while the other nodes have a quorum to replace it, or until this node is an
+    /// observer whose cluster was founded anew. The node must then be closed and started again, and joins as a new disk.
     pub async fn wait_until_restart_needed(&self) {
         let mut status = self.view.replicator.watch();
         // Each field holds a reason: `barred` why the disk is fenced, and `no_quorum` why there is no quorum.
         let is_fenced_with_quorum = |status: &QuorumStatus| status.barred.is_some() && status.no_quorum.is_none();
-        if status.wait_for(is_fenced_with_quorum).await.is_err() {
-            // The driver has ended, which `failed` reports.
-            std::future::pending::<()>().await;
+        let mut superseded = self.view.handshake.superseded();
+        // If the driver ends, `failed` reports that.
+        tokio::select! {
+            biased;
+            true = async { status.wait_for(is_fenced_with_quorum).await.is_ok() } => {
+                tracing::warn!(node = %self.view.node, "this disk must not vote any more: it starts over as another one");
+            }
+            () = async { drop(superseded.wait_for(|is_superseded| *is_superseded).await) } => {
+                tracing::warn!(node = %self.view.node, "the cluster was founded anew: this observer sets its files aside, and joins afresh");
+            }
         }
+    }
+
+    /// Whether this is an observer whose cluster was founded anew.
+    pub(super) fn is_superseded(&self) -> bool {
+        *self.view.handshake.superseded().borrow()
     }
 
     /// Ends when the node can serve nothing any more, with the reason.
@@ -314,7 +341,31 @@ impl Member {
         if let Err(error) = self.view.store.close().await {
             tracing::warn!(%error, "closing the shards; the next start replays the journal");
         }
+        if self.is_superseded() {
+            let (disk, data_dir) = (self.disk.clone(), self.view.store.root_dir().to_owned());
+            if let Ok(Err(error)) = blocking::run(move || former::schedule(&*disk, &data_dir)).await {
+                tracing::warn!(%error, "cannot set the files of the earlier founding aside; it is tried again");
+            }
+        }
     }
+}
+
+/// Sets the files of an earlier founding aside, if the last run has asked for that. Returns a note for the status.
+async fn set_former_files_aside(config: &Config, disk: &Arc<dyn Disk>) -> Result<Option<String>, Error> {
+    let (disk, path) = (disk.clone(), config.node.data_dir.clone());
+    let set_aside = move || {
+        let doing = "set aside the files of an earlier founding in";
+        former::set_aside_if_scheduled(&*disk, &path).map_err(|error| journal::JournalError::Io {
+            doing,
+            path,
+            source: Arc::new(error),
+        })
+    };
+    let aside = blocking::run(set_aside).await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
+    let note = aside.map(|aside| {
+        format!("the cluster was founded anew; this node's earlier files were set aside in {}", aside.display())
+    });
+    Ok(note.inspect(|note| tracing::warn!("{note}")))
 }
 
 async fn open_journal(

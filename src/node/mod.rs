@@ -16,6 +16,7 @@
 mod builder;
 mod directory;
 mod files;
+mod former;
 mod housekeeping;
 mod kubernetes;
 mod member;
@@ -338,7 +339,9 @@ impl Node {
     /// that this node has acknowledged.
     pub async fn begin_shutdown_and_finish_backups(&mut self) -> Result<(), String> {
         self.begin_shutdown().await;
-        let Some(backup_scheduler) = self.backup_scheduler.take() else { return Ok(()) };
+        // The repository now belongs to the new founding, which a last backup of this node's old rows must not outrank.
+        let backup_scheduler = self.backup_scheduler.take().filter(|_| !self.member.is_superseded());
+        let Some(backup_scheduler) = backup_scheduler else { return Ok(()) };
         self.member.refuse_writes();
         backup_scheduler.stop().await
     }

@@ -52,6 +52,8 @@ pub(super) struct NodeView {
     /// The latest measurements of resource usage.
     pub(super) samples: parking_lot::Mutex<Samples>,
     replay: ReplayProgress,
+    /// Says where this start has put the files of an earlier founding.
+    pub(super) former_files_note: std::sync::OnceLock<String>,
     /// Set once the node is shutting down.
     pub(super) draining: AtomicBool,
     pub(super) backups: Arc<BackupHealth>,
@@ -103,6 +105,7 @@ impl NodeView {
             gossip: parking_lot::RwLock::new(None),
             samples: parking_lot::Mutex::default(),
             replay: ReplayProgress::default(),
+            former_files_note: std::sync::OnceLock::new(),
             draining: AtomicBool::new(false),
             backups: Arc::default(),
             scaling,
@@ -387,6 +390,7 @@ impl StatusSource for NodeView {
     fn notes(&self) -> Vec<String> {
         let status = self.replicator.status();
         let mut notes = status.notes();
+        notes.extend(self.former_files_note.get().cloned());
         notes.extend(self.replicator.lost_shards_warning());
         notes.extend(self.backups.notes.lock().iter().cloned());
         notes.extend(self.missing_replicas_note(&status).into_iter().chain(self.replicator.scrub_warning()));

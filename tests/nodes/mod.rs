@@ -12,6 +12,7 @@ mod clocks;
 mod crash_consistency;
 mod dev;
 mod fake;
+mod foundings;
 mod full_disks;
 mod hot_keys;
 mod identity;

@@ -5,10 +5,13 @@ use std::ops::Range;
 use crate::children::{CHILD, Until};
 
 /// What `cargo test` does.
-const SHORT: Tier = Tier { seeds: 6, seeds_twice: 1, checks: &[Check::Determinism, Check::Seeds] };
+const SHORT: Tier = Tier { seeds: 6, seeds_twice: 1, checks: &[Check::Determinism, Check::Seeds, Check::Refounding] };
 /// What `--ignored` and `--include-ignored` do.
-const LONG: Tier =
-    Tier { seeds: 40, seeds_twice: 6, checks: &[Check::Determinism, Check::Bugs, Check::Seeds, Check::Fleet] };
+const LONG: Tier = Tier {
+    seeds: 40,
+    seeds_twice: 6,
+    checks: &[Check::Determinism, Check::Bugs, Check::Seeds, Check::Refounding, Check::Fleet],
+};
 /// The harness's flags that mean nothing here, and those of them that take a value.
 const FLAGS: &[&str] = &["--nocapture", "--no-capture", "--show-output", "--report-time", "-q", "--quiet"];
 const VALUED: &[&str] = &["--test-threads", "--format", "--color", "--logfile", "-Z"];
@@ -18,7 +21,8 @@ pub(crate) enum Check {
     Seeds,
     Determinism,
     Bugs,
-    /// In this very process, so it comes last.
+    /// This and the next run in this very process, so they come last.
+    Refounding,
     Fleet,
 }
 
@@ -28,6 +32,7 @@ impl Check {
             Self::Seeds => "seeds",
             Self::Determinism => "determinism",
             Self::Bugs => "bugs",
+            Self::Refounding => "refounding",
             Self::Fleet => "fleet",
         }
     }

@@ -6,8 +6,10 @@
 
 use bytes::Bytes;
 use outrigger::cluster::hello::{Hello, PROTOCOL_VERSIONS};
+use outrigger::cluster::identity::IdentifiedHello;
 use outrigger::replication::wire::{self, Answer, Batch, Request};
 use outrigger::transport::memory::Words;
+use outrigger::types::StorageId;
 use rmpv::Value;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -91,7 +93,7 @@ fn hello(bytes: &[u8]) -> Result<Bytes, String> {
         return Err(format!("it speaks {}, of which {common:?} is taken", hello.versions));
     }
     hello.versions.max = PROTOCOL_VERSIONS.max;
-    Ok(hello.encode())
+    Ok(IdentifiedHello::read(hello, bytes, StorageId(0)).encode())
 }
 
 fn speak_one_more(hello: &mut Value) {

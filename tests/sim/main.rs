@@ -6,6 +6,7 @@
 //! cargo test --test sim -- --ignored                   # 40 seeds or more, every rare state, and that planted bugs are found
 //! cargo test --test sim -- seeds --seeds 5000 --from 1000    # --until-failure: no further than the first that fails
 //! OBSERVERS=500 cargo test --test sim -- fleet         # a Deployment of that size, with rollouts
+//! cargo test --test sim -- refounding --seeds 100      # all voters lose their disks under running observers
 //! SEED=7 cargo test --test sim                         # one world, with its story
 //! BUG=local-reads SEED=7 cargo test --test sim         # one with something wrong in it (bugs.rs)
 //! ```
@@ -49,6 +50,7 @@ mod program;
 mod queues;
 mod random;
 mod redis;
+mod refounding;
 mod report;
 #[path = "../common/serializable.rs"]
 mod serializable;
@@ -113,6 +115,7 @@ fn check_one(check: Check, arguments: &Arguments, known: &mut Vec<Report>) -> bo
         Check::Seeds => seeds(arguments, std::mem::take(known)),
         Check::Determinism => determinism(arguments, known),
         Check::Bugs => every_bug_is_found(),
+        Check::Refounding => arguments.seeds(check).all(refounding::holds),
         Check::Fleet => fleet::holds(arguments.from),
     });
     println!("test {} ... {} ({:.1} s)\n", check.name(), if passed { "ok" } else { "FAILED" }, took.as_secs_f64());

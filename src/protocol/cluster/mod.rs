@@ -8,6 +8,7 @@
 //!   observers    members without a vote, which come and go
 //!   recovery     a change of voters without disks that are lost for good
 //!   founding     whether the initial voters, all on new disks, found a new cluster
+//!   identity     whether two nodes belong to the same founding
 //!   wanted       the changes that make the voters match the pods of a StatefulSet
 //!   placement    which voters replicate which shard
 //!   hello        the first message between two nodes, and whether they may go on
@@ -21,6 +22,7 @@ pub mod change;
 pub mod founding;
 pub mod hello;
 pub mod horizon;
+pub mod identity;
 mod member_list;
 pub mod membership;
 pub mod memory;

@@ -31,6 +31,8 @@ use crate::types::NodeId;
 /// How long the TLS handshake may take, and then the hellos.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a refused dialler gets to read the hello, unless it closes first.
+const REFUSAL_LINGER: Duration = Duration::from_millis(250);
 /// A placeholder that quinn requires. It is never sent, and certificates are not checked against it.
 const SERVER_NAME: &str = "node.outrigger";
 /// The size of the process id before each hello.
@@ -145,7 +147,7 @@ impl QuicState {
             Err(_) => HandshakeStop::Malformed(format!("no hello within {HELLO_TIMEOUT:?}")),
         };
         // The handshake has failed. If the connection is closed already, its reason says more than the local error.
-        if let Some(error) = connection.close_reason() {
+        if let Some(error) = connection.close_reason().filter(|_| !matches!(stop, HandshakeStop::Refuse(_))) {
             return self.outcome_of_close(&CloseCause::of(&error), addr, Some(&node));
         }
         match stop {
@@ -223,7 +225,13 @@ impl QuicState {
                 "two nodes are called {node}: give each node its own [node] name, and run it once"
             )));
         }
-        self.handshake.check(node, &hello).map_err(HandshakeStop::Refuse)?;
+        if let Err(reason) = self.handshake.check(node, &hello) {
+            if !is_dialler {
+                // Closing discards what is not delivered. The dialler needs this node's hello to learn that its own cluster is gone.
+                let _ = timeout(REFUSAL_LINGER, connection.closed()).await;
+            }
+            return Err(HandshakeStop::Refuse(reason));
+        }
         if !self.registry.has_capacity(node) {
             return Err(HandshakeStop::TooMany);
         }

@@ -111,6 +111,7 @@ impl Core {
     fn notify_waiters(&mut self, now: Now, commit: &Commit) {
         let Commit { address, record } = commit;
         self.rounds.on_visible(commit);
+        self.members.adopt_founding_id(address, record);
         if let Some(membership) = self.members.adopt_configuration_row(address, record) {
             self.switch_configuration(now, membership);
         }

@@ -32,7 +32,7 @@ impl Core {
                 tracing::debug!(peer = %node, reason, "peer lost");
                 self.rounds.on_peer_down(&node);
                 let Some(slot) = self.members.on_down(&node) else { return };
-                // Updates that were forwarded to this peer end as unknown. Commits that it was sending to observers may be lost.
+                // Updates that were forwarded to this peer end as unknown. Commits that it was sending may be lost.
                 self.requests.on_home_lost(now, slot, &mut self.members, &mut self.rounds, &mut self.files);
                 self.members.update_reachable(&mut self.rounds);
                 self.members.recover_commits_after_disconnect(now, slot);
@@ -109,6 +109,13 @@ impl Core {
             if let Body::Chosen { record } = body
                 && self.members.is_configuration(&address)
             {
+                if record
+                    .op
+                    .value()
+                    .is_some_and(|value| self.handles.handshake.has_diverged_from(node, value.as_bytes()))
+                {
+                    return self.handles.transport.greet_again(node);
+                }
                 self.run_task(now, Task::Install(address, record));
             }
         }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::{HandshakeState, NodeHandshake};
 use crate::cluster::hello::{self, Hello, Refusal};
+use crate::cluster::identity::{FoundingMatch, IdentifiedHello};
 use crate::cluster::memory::{VoteEligibility, own_vote_eligibility};
 use crate::replication::wire;
 use crate::transport;
@@ -13,23 +14,7 @@ impl transport::Handshake for NodeHandshake {
     fn hello(&self, peer: &NodeId) -> Bytes {
         let state = self.state.lock();
         let now = self.clock.now();
-        let hello = Hello {
-            versions: state.local.versions,
-            cluster: state.local.cluster.clone(),
-            node: state.local.node.clone(),
-            boot: self.boot,
-            slot: state.slot(),
-            epoch: state.local.membership.epoch(),
-            voters: state.local.membership.old_voter_names(),
-            replication_factor: state.local.membership.current_placement().replication_factor,
-            wall: now.wall,
-            storage_id: state.own_disk.storage_id,
-            run: state.own_disk.run,
-            ceiling: state.own_disk.ceiling,
-            position: state.own_disk.position,
-            is_new: state.is_new_founder(),
-            remembered: state.memory.remembered(peer),
-        };
+        let hello = state.hello_for(peer, self.boot, now.wall);
         match state.reading {
             Some((reading, at)) => wire::with_reading(&hello.encode(), reading.after(now.monotonic.saturating_sub(at))),
             None => hello.encode(),
@@ -39,14 +24,50 @@ impl transport::Handshake for NodeHandshake {
     fn check(&self, peer: &NodeId, hello: &[u8]) -> Result<(), String> {
         let theirs = Hello::decode(hello).map_err(|bad| bad.to_string())?;
         let mut state = self.state.lock();
-        state.admit(peer, &theirs)?;
-        state.check_own_disk(peer, &theirs);
-        state.check_peer_disk(peer, &theirs);
+        let now = self.clock.now();
+        let ours = state.hello_for(peer, self.boot, now.wall);
+        let theirs = IdentifiedHello::read(theirs, hello, state.own_disk.storage_id);
+        // Another founding explains other voters, slots and disks, so it is looked for first. `admit` refuses other clusters and names.
+        let founding = (theirs.hello.cluster == ours.hello.cluster && theirs.hello.node == *peer)
+            .then(|| state.check_founding(now.monotonic, &ours, &theirs).map_err(|mismatch| mismatch.to_string()))
+            .transpose()?;
+        state.admit(peer, &theirs.hello)?;
+        if founding == Some(FoundingMatch::Same) {
+            state.founding.undecided.remove(peer);
+        } else {
+            state.founding.undecided.insert(peer.clone());
+        }
+        // An observer that has yet to join may remember a disk of another founding.
+        if founding == Some(FoundingMatch::Same) || theirs.has_voters_name(&ours) {
+            state.check_own_disk(peer, &theirs.hello);
+        }
+        state.check_peer_disk(peer, &theirs.hello);
         Ok(())
     }
 }
 
 impl HandshakeState {
+    fn hello_for(&self, peer: &NodeId, boot: u64, wall: i64) -> IdentifiedHello {
+        let hello = Hello {
+            versions: self.local.versions,
+            cluster: self.local.cluster.clone(),
+            node: self.local.node.clone(),
+            boot,
+            slot: self.slot(),
+            epoch: self.local.membership.epoch(),
+            voters: self.local.membership.old_voter_names(),
+            replication_factor: self.local.membership.current_placement().replication_factor,
+            wall,
+            storage_id: self.own_disk.storage_id,
+            run: self.own_disk.run,
+            ceiling: self.own_disk.ceiling,
+            position: self.own_disk.position,
+            is_new: self.is_new_founder(),
+            remembered: self.memory.remembered(peer),
+        };
+        IdentifiedHello { hello, knows_cluster: self.local.membership.is_stored(), founding: self.founding.id }
+    }
+
     /// Fails, with the reason, if the peer must not connect.
     fn admit(&self, peer: &NodeId, theirs: &Hello) -> Result<(), String> {
         if let Some(level) = self.memory.required.if_raised().filter(|level| theirs.versions.max < level.0) {

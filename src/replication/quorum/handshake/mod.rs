@@ -8,8 +8,10 @@
 //!   disk ids. Until then it is made from the settings, and knows the voters only by name.
 //!
 //! This state is separate from the driver's `Core` because connections are made on other tasks, and a hello must report what is durable
-//! at that moment. `versions.rs` has the part about protocol versions, and `observers.rs` the limits on observers.
+//! at that moment. `versions.rs` has the part about protocol versions, `foundings.rs` that about foundings, and `observers.rs` the limits
+//! on observers.
 
+mod foundings;
 mod hello_exchange;
 mod observers;
 #[cfg(test)]
@@ -55,6 +57,7 @@ struct HandshakeState {
     local: LocalNode,
     /// The state of this node's own disk, as its hellos report it.
     own_disk: DiskReport,
+    founding: foundings::FoundingState,
     memory: PeerDiskRecords,
     /// The peer memory has a change that must reach the disk before that peer's votes count.
     must_save_memory: bool,
@@ -98,7 +101,9 @@ impl HandshakeState {
         self.expect_member_disks(&membership);
         self.record_connected_versions(&membership);
         self.require_protocol_level(membership.protocol_level());
+        self.founding.undecided.retain(|node| self.connected.contains_key(node) || !self.local.membership.is_stored());
         self.local.membership = membership;
+        self.stay_if_voter_is_left();
     }
 
     /// Makes the peer memory expect each member on the disk that `membership` names for it. Skips observers that this node has not met.
@@ -186,6 +191,7 @@ impl NodeHandshake {
         let mut state = HandshakeState {
             local,
             own_disk,
+            founding: foundings::FoundingState::default(),
             memory,
             must_save_memory: false,
             connected,
@@ -350,6 +356,7 @@ impl NodeHandshake {
         let (disk, version) = (hello.storage_id, SeenVersion(hello.boot, hello.versions.max));
         let mut state = self.state.lock();
         state.connected.insert(peer.clone(), ConnectedPeer { disk, version });
+        state.stay_if_voter_is_left();
         let is_new_version = state.memory.record_version(peer, disk, version);
         state.must_save_memory |= is_new_version && state.local.membership.has_vote(peer);
         if hello.is_new {

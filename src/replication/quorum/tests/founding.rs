@@ -91,3 +91,29 @@ async fn a_new_cluster_begins_without_an_initial_voter_after_recover() {
     a.wait_for_voters(&["a", "b"]).await;
     a.update_ok("k", put("v")).await;
 }
+
+/// Regression: an observer that had outlived all voters' disks kept the new voters from founding a cluster.
+#[tokio::test(start_paused = true)]
+async fn an_old_observer_does_not_stop_a_founding_even_through_a_new_observer() {
+    let mut cluster = Cluster::start().await;
+    let old = cluster.join("d", &NAMES).await;
+    cluster.nodes[old].wait_ready().await;
+    cluster.nodes[old].update_ok("k", put("old")).await;
+    cluster.stop_all().await;
+    cluster.dirs[..3].fill_with(|| tempfile::tempdir().unwrap());
+    cluster.start_node(0).await;
+    let dir = tempfile::tempdir().unwrap();
+    let new = Node::start(&cluster.network, dir.path(), "e", &NAMES).await;
+    new.dial([&cluster.nodes[0]]);
+    wait_until("it is connected", async || new.replicator.handshake.connected_disk(&node("a")).is_some()).await;
+    new.dial([&cluster.nodes[old]]);
+    new.wait_for_config(Membership::is_stored).await;
+    for n in [1, 2] {
+        cluster.start_node(n).await;
+    }
+    cluster.nodes[0].wait_ready().await;
+    for observer in [&cluster.nodes[old], &new] {
+        wait_until("it gives way", async || *observer.replicator.handshake.superseded().borrow()).await;
+    }
+    assert!(cluster.nodes[0].update_ok("k", Update::read()).await.before.is_none());
+}

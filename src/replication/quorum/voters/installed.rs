@@ -1,11 +1,20 @@
 //! The configuration that a node starts with: the one on its disk, or the one from the configuration file if the cluster
 //! has never written one.
 
+use crate::cluster::identity::FoundingId;
 use crate::cluster::membership::{InvalidMembership, Membership};
 use crate::replication::journal::{JournalError, Recovered};
 use crate::replication::register::Address;
+use crate::store::update::Op;
 use crate::store::{self, Store, StoredRow};
 use crate::types::{Key, ShardId};
+
+/// The key of the founding's id in the system shard.
+pub(in crate::replication::quorum) const FOUNDING_KEY: &str = "founding";
+
+pub(in crate::replication::quorum) fn founding_id_in(op: &Op) -> Option<FoundingId> {
+    FoundingId::parse(op.value()?.as_bytes())
+}
 
 /// The register that holds the configuration.
 pub(in crate::replication::quorum) fn configuration_address() -> Address {
@@ -18,6 +27,7 @@ pub struct InstalledMembership {
     pub membership: Membership,
     /// `None` if no configuration has been written yet.
     pub(in crate::replication::quorum) row: Option<StoredRow>,
+    pub(crate) founding: Option<FoundingId>,
 }
 
 impl InstalledMembership {
@@ -25,22 +35,35 @@ impl InstalledMembership {
     /// `initial`, the membership that the configuration file names.
     pub async fn read(store: &Store, recovered: &Recovered, initial: Membership) -> Result<Self, StartError> {
         let Address { shard, key } = configuration_address();
-        let stored = match store.find(&shard).await? {
-            Some(open) => open.stored(&key)?,
-            None => None,
+        let founding = match Key::parse(FOUNDING_KEY) {
+            Ok(key) => newest_row(store, recovered, &shard, &key).await?.and_then(|row| founding_id_in(&row.op)),
+            Err(_) => None,
         };
-        let replayed = recovered.chosen.iter().filter(|(address, _)| address.shard == shard && address.key == key);
-        let replayed =
-            replayed.map(|(_, record)| StoredRow { op: record.op.clone(), upd: record.upd, ballot: record.ballot });
-        let Some(row) = replayed.chain(stored).max_by_key(|row| row.ballot) else {
-            return Ok(Self { membership: initial, row: None });
+        let Some(row) = newest_row(store, recovered, &shard, &key).await? else {
+            return Ok(Self { membership: initial, row: None, founding });
         };
         let value = row.op.value().map(|value| Membership::decode(value.as_bytes()));
         match value.unwrap_or(Err(InvalidMembership::NoVoters)) {
-            Ok(membership) => Ok(Self { membership, row: Some(row) }),
+            Ok(membership) => Ok(Self { membership, row: Some(row), founding }),
             Err(why) => Err(StartError::Configuration { shard, why }),
         }
     }
+}
+
+async fn newest_row(
+    store: &Store,
+    recovered: &Recovered,
+    shard: &ShardId,
+    key: &Key,
+) -> Result<Option<StoredRow>, store::Error> {
+    let stored = match store.find(shard).await? {
+        Some(open) => open.stored(key)?,
+        None => None,
+    };
+    let replayed = recovered.chosen.iter().filter(|(address, _)| address.shard == *shard && address.key == *key);
+    let replayed =
+        replayed.map(|(_, record)| StoredRow { op: record.op.clone(), upd: record.upd, ballot: record.ballot });
+    Ok(replayed.chain(stored).max_by_key(|row| row.ballot))
 }
 
 /// Why the driver did not start.

@@ -35,10 +35,11 @@ const FOUNDING_TIME: i64 = 0;
 /// configuration, so the first one is installed without a vote.
 pub(super) async fn found_cluster(handles: &Handles, membership: &Membership) {
     let (state_before, me) = (handles.handshake.founding(), handles.handshake.node());
-    let voters = match &state_before {
+    let voters: Vec<_> = match &state_before {
         // Ask all other initial voters, even one that disconnected a moment ago.
         Some(Founding::Found(initial)) => initial.voter_names().into_iter().filter(|voter| *voter != me).collect(),
-        _ => connected_voters(handles, membership),
+        // An observer may have outlived its cluster. Later voters send their configuration unasked.
+        _ => connected_voters(handles, membership).into_iter().filter(|peer| membership.has_vote(peer)).collect(),
     };
     let fetches = voters.into_iter().map(async |peer| {
         let mut fetcher = RowFetcher::new(&peer, handles);

@@ -2,7 +2,7 @@
 //!
 //! - `installed`: the configuration that a node starts with.
 //! - `register`: reads and writes the configuration.
-//! - `joining`: founds a cluster, or makes a node a member.
+//! - `joining`: founds a cluster, or makes a node a member. `founding_id` gives the cluster its identity.
 //! - `changes`: adds, removes and replaces voters on request. `progress` reports how far a change is.
 //! - `maintenance`: finishes changes and replaces lost disks, without a request.
 //! - `scan`: the comparison of rows that every change waits for.
@@ -11,6 +11,7 @@
 //! - `reconcile`: requests the changes in Kubernetes.
 
 pub(super) mod changes;
+mod founding_id;
 pub(super) mod installed;
 pub(super) mod joining;
 mod maintenance;

@@ -17,7 +17,7 @@ use super::peer::{CaughtUp, LinkCause, LinkState, PeerState};
 use super::{Files, Members, Rounds};
 use crate::clock::Now;
 use crate::cluster::membership::Membership;
-use crate::replication::quorum::voters::installed::configuration_address;
+use crate::replication::quorum::voters::installed::{FOUNDING_KEY, configuration_address, founding_id_in};
 use crate::replication::register::{Address, Body, Lineage, Message, Record};
 use crate::replication::wire::{self, Batch};
 use crate::store::StoredRow;
@@ -120,6 +120,13 @@ impl Members {
     /// Whether this is the register that holds the configuration.
     pub(crate) fn is_configuration(&self, address: &Address) -> bool {
         *address == self.configuration.address
+    }
+
+    /// If the committed record holds the id of the cluster's founding, passes that to the handshake.
+    pub(crate) fn adopt_founding_id(&self, address: &Address, record: &Record) {
+        if address.key.as_str() == FOUNDING_KEY && address.shard.is_system() {
+            self.handles.handshake.set_founding_id(founding_id_in(&record.op));
+        }
     }
 
     /// If the committed record holds a newer configuration, keeps its row, and returns the configuration to switch to.
