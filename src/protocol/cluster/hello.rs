@@ -31,6 +31,8 @@ pub const VERSION_WITH_STEADY_TIME: u16 = 3;
 pub const VERSION_WITH_PATCHES: u16 = 7;
 /// From this version on a node forwards commands on hot keys to their home, and can be a home (rule 18).
 pub const VERSION_WITH_FORWARDING: u16 = 8;
+/// From this version on, a voter that is told to compare rows stays ready meanwhile (rule 8).
+pub const VERSION_WITH_VOTER_REPAIR: u16 = 11;
 /// From this version on, a node whose promise floor is ahead of the clock still answers Prepares on keys with undecided votes (rule 7).
 pub const VERSION_WITH_PROMISES_BELOW_FLOOR: u16 = 8;
 /// From this version on an observer that subscribes to a shard is sent its small records without asking for them, and an observer chooses
