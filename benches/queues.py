@@ -7,17 +7,17 @@
 
 Prints the medians of the rounds' rates and p99, and the longest wait and the errors of all rounds.
 Checks what each run left behind, and ends with status 1 if that is not what was acknowledged.
-Needs redis-server and cargo; for Bull and BullMQ, node and npm. These may be set, and lists are parted by commas:
+Needs redis-server and cargo; for Bull, BullMQ and ioredis, node and npm. These may be set, and lists are parted by commas:
 
     BINARY        target/release/outrigger
     ROWS          all. `hot` is limiter,limiters,multi,enqueue,lmove. `plain` is set,hset,hincrby,get,own,mset,sets.
-                  `streams` is xadd,xreadgroup,bullmq. And there is bull.
+                  `streams` is xadd,xreadgroup,bullmq. `pipelines` is incr,sets16,mixed,ioredis. And there is bull.
     TARGETS       redis,one,three: Redis, Outrigger through one node, and through all three
     ROUNDS        3
     SECONDS_EACH  3
     CLIENTS       48, each with one call under way. Bull and BullMQ have half as many producers.
     BACKLOG       30000: the entries that xreadgroup finds in its stream, for each second of the run
-    PIPELINED     1 puts all clients of a node on one connection. Bull and BullMQ keep their own.
+    PIPELINED     1 puts all clients of a node on one connection. ioredis always does that, Bull and BullMQ never.
     DISTURB       kill:NODE or pause:NODE, where NODE is a, b, c or each. Halfway through a run on three nodes, that node
                   gets SIGKILL or SIGSTOP. Waits and errors are then those of the other nodes' clients.
                   Each such run has a new cluster, and TARGETS is three unless set.
@@ -78,9 +78,14 @@ CALLS = {
     "xadd": "XADD @stream * job JOB",
     "xreadgroup": "XREADGROUP GROUP workers worker-{client} COUNT 1 STREAMS @stream > then XACK @stream workers {2}",
     "bullmq": "",
+    "incr": "INCR @n",
+    "sets16": " ; ".join(f"SET @{n}:{{client}} JOB" for n in range(16)),
+    "mixed": "HSET @{key} field JOB ; EXPIRE @{key} 3600 ; PUBLISH changed @{key}",
+    "ioredis": "",
 }
-GROUPS = {"all": list(CALLS), "hot": list(CALLS)[:5], "plain": list(CALLS)[6:13], "streams": list(CALLS)[13:]}
-LIBRARIES = ["bull", "bullmq"]
+GROUPS = {"all": list(CALLS), "hot": list(CALLS)[:5], "plain": list(CALLS)[6:13], "streams": list(CALLS)[13:16]}
+GROUPS["pipelines"] = list(CALLS)[16:]
+LIBRARIES = ["bull", "bullmq", "ioredis"]
 
 
 def chosen(name: str, default: str, known: list[str]) -> list[str]:
@@ -280,12 +285,12 @@ def faults(row: str, prefix: str, path: str, result: Result) -> Iterator[str]:
     if not result.done:
         yield "nothing was acknowledged"
     match row:
-        case "limiter":
+        case "limiter" | "incr":
             yield from count("the counter", *agreed("GET @n"))
         case "hincrby":
             yield from count("the counter", *agreed("HGET @n field"))
-        case "limiters" | "own":
-            reads = [f"GET @{key}" for key in range(CLIENTS if row == "own" else KEYS)]
+        case "limiters" | "own" | "ioredis":
+            reads = [f"GET @{key}" for key in range(KEYS if row == "limiters" else CLIENTS)]
             values = (value for n in range(0, len(reads), 500) for value in agreed(*reads[n : n + 500]))
             yield from count("the sum of the counters", sum(int(value or 0) for value in values))
         case "multi":
@@ -321,7 +326,9 @@ def faults(row: str, prefix: str, path: str, result: Result) -> Iterator[str]:
                 yield f"a consumer got no entry, with {group['lag']} left: if that is 0, raise BACKLOG"
         case "set":
             yield from present([f"GET @{key}" for key in result.keys])
-        case "hset":
+        case "sets16":
+            yield from present([f"GET @{n}:0" for n in range(16)])
+        case "hset" | "mixed":
             yield from present([f"HGET @{key} field" for key in result.keys])
         case "mset" | "sets":
             yield from present([f"GET @{which}{key}" for key in result.keys for which in ("", "second:")])
@@ -337,7 +344,10 @@ def measure(row: str, target: str, prefix: str, nodes: dict[str, int]) -> tuple[
     doomed = sockets["abc".index(node)] if node else ""
     settings: dict[str, object] = {"sockets": sockets, "doomed": doomed, "seconds": SECONDS}
     command: list[str | Path]
-    if row in LIBRARIES:
+    if row == "ioredis":
+        settings |= {"prefix": prefix, "handlers": CLIENTS, "job": JOB}
+        command = ["node", BENCHES / "bull/shared.js", json.dumps(settings)]
+    elif row in LIBRARIES:
         settings |= {"library": row, "name": prefix.rstrip(":"), "producers": max(CLIENTS // 2, 1), "job": JOB}
         command = ["node", BENCHES / "bull/load.js", json.dumps(settings)]
     else:

@@ -187,7 +187,7 @@ See also [quotas that you set](guide/limits.md) and [known shortcomings](known-l
 ## Transactions
 
 These also apply to `MULTI`, scripts and other atomic commands on several keys. Each page that a command writes of a large collection counts as a key.
-Outside `MULTI`, an `MSET` of more keys is not refused: it runs as [separate writes](guide/redis.md#commands).
+Outside `MULTI`, an `MSET` or `DEL` of more keys is not refused: it runs as [separate writes](guide/redis.md#commands).
 
 | what | at most |
 | --- | --- |

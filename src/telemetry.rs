@@ -41,7 +41,7 @@ metrics_table! {
     CHECKED_READS, Counter, "outrigger_checked_reads_total", "Keys read from this node's copy for a majority to confirm, by the outcome of their read: confirmed, outdated, unavailable.";
     ROUNDS, Counter, "outrigger_rounds_total", "Rounds started, by kind: prepared, direct.";
     ROUNDS_REFUSED, Counter, "outrigger_rounds_refused_total", "Rounds that lost to another round and were retried.";
-    FORWARDED, Counter, "outrigger_forwarded_total", "Updates forwarded to the home of a contended key.";
+    FORWARDED, Counter, "outrigger_forwarded_total", "Updates that another replica proposed, because this node's ballots were ahead of the clocks.";
     SHIPPED_COMMANDS, Counter, "outrigger_shipped_commands_total", "Commands on hot keys that this node forwarded and the home of their shard ran.";
     SHIPMENTS_TAKEN_BACK, Counter, "outrigger_shipments_taken_back_total", "Times that this node took forwarded commands back from a home that was unresponsive or gone.";
     FOLDED_UPDATES, Histogram, "outrigger_folded_updates", "Updates combined into one round.";

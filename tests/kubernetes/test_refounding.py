@@ -11,7 +11,7 @@ def test_the_cluster_restores_itself_under_a_running_deployment(app: Installatio
     app.install(
         {
             **values,
-            "observers": {"enabled": True},
+            "observers": {"enabled": True, "replicas": 2},
             "persistence": {"enabled": False},
             "backup": {"to": "/records/backups", "restoreIfNew": True},
             "sidecar": {"volumeMounts": values["application"]["volumeMounts"]},

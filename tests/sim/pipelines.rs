@@ -25,8 +25,6 @@ use crate::story::{self, tell};
 
 /// The connections of each node, by the suffix of their user's name.
 pub(crate) const USER_SUFFIXES: [&str; 2] = ["~quorum", "~quorum"];
-/// Whether `MGET` is also sent outside `MULTI`. At the head of a pipeline it reads its keys one by one.
-const SENDS_MGET: bool = false;
 /// One world in so many has these clients.
 const ONE_IN: u32 = 3;
 const BURST_EVERY_MS: u64 = 4_000;
@@ -101,7 +99,7 @@ impl Client {
             if self.random.random_ratio(1, LATE_ONE_IN) {
                 self.think().await;
             }
-            let (lines, actions) = if self.random.random_ratio(1, 8) { self.multi() } else { self.command(SENDS_MGET) };
+            let (lines, actions) = if self.random.random_ratio(1, 8) { self.multi() } else { self.command() };
             // Its outcome stays unknown if the node dies.
             let place = self.log.with(|log| {
                 let (at_ns, history) = (log.tick(), log.pipelines.bursts.entry(burst).or_default());
@@ -137,12 +135,12 @@ impl Client {
     }
 
     fn multi(&mut self) -> (String, Vec<Action>) {
-        let (first, second) = (self.command(true), self.command(true));
+        let (first, second) = (self.command(), self.command());
         (format!("MULTI\r\n{}\r\n{}\r\nEXEC", first.0, second.0), [first.1, second.1].concat())
     }
 
     /// A random command, and what it means.
-    fn command(&mut self, may_be_mget: bool) -> (String, Vec<Action>) {
+    fn command(&mut self) -> (String, Vec<Action>) {
         use Action::{Delete, Get, HashSet, Increment, Set};
         let value = self.log.with(|log| {
             log.pipelines.last_value += 1;
@@ -162,7 +160,7 @@ impl Client {
                 (format!("EVAL \"{SCRIPT}\" 2 {a} {b} {value} {counter}"), vec![Get(one), Set(other, value), Increment])
             }
             12 => (format!("HGET {hash} {FIELD}"), vec![Get(HASH)]),
-            13..=14 if may_be_mget => (format!("MGET {a} {b} {counter}"), vec![Get(one), Get(other), Get(COUNTER)]),
+            13..=14 => (format!("MGET {a} {b} {counter}"), vec![Get(one), Get(other), Get(COUNTER)]),
             15 => (format!("GET {counter}"), vec![Get(COUNTER)]),
             _ => (format!("GET {a}"), vec![Get(one)]),
         }
