@@ -37,10 +37,9 @@ async fn increments_from_everywhere_count_once() {
     assert!((all - (a + b + c)..=all).contains(&sum), "{sum} of {all}, {a}+{b}+{c} unknown");
 }
 
-/// Many clients on every node write one key. Forwarded to the key's home, their updates queue and share rounds. Regression: with back-off
-/// alone, some lost so often that the lineage was too short to tell the outcome of their write.
+/// Many clients on every node write one key, and know of no home.
 #[tokio::test(start_paused = true)]
-async fn a_contended_key_is_written_at_its_home() {
+async fn writes_of_a_contended_key_are_retried_and_count_once() {
     const CLIENTS: usize = 16;
     const EACH: usize = 50;
     let cluster = Arc::new(Cluster::start().await);
@@ -53,7 +52,7 @@ async fn a_contended_key_is_written_at_its_home() {
                 match cluster.nodes[client % 3].update("n", Update::always(Change::Add(1))).await {
                     Decision::Accept(outcome) => {
                         accepted += 1;
-                        // Forwarded or not: an acknowledged write is visible on the node that took it.
+                        // An acknowledged write is visible on the node that took it.
                         let here = cluster.nodes[client % 3].read_local("n").await.unwrap();
                         assert!(here.upd >= outcome.after.unwrap().upd);
                     }
@@ -64,11 +63,34 @@ async fn a_contended_key_is_written_at_its_home() {
             (accepted, unknown)
         });
     }
-    let (accepted, unknown) = assert_counted_once(clients, &cluster.nodes[0]).await;
-    let forwarded = || cluster.nodes.iter().map(|node| node.replicator.status().forwarded).sum::<u64>();
-    // Check that some update was in fact forwarded to the home.
-    wait_until(&format!("a write is forwarded to its home; {unknown} unknown of {accepted}"), async || forwarded() > 0)
-        .await;
+    let (_, unknown) = assert_counted_once(clients, &cluster.nodes[0]).await;
+    assert_eq!(unknown, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_is_returned_as_contended_has_had_no_effect() {
+    let (cluster, returned) =
+        (Arc::new(Cluster::start_with_latency_ms(15).await), tokio_util::sync::CancellationToken::new());
+    let mut clients = tokio::task::JoinSet::new();
+    for client in 0..6 {
+        let (cluster, returned) = (cluster.clone(), returned.clone());
+        clients.spawn(async move {
+            let (mut accepted, mut unknown) = (0, 0);
+            for _ in 0..20 {
+                let update = Update::always(Change::Add(1));
+                let proposal = Proposal { shard: shard(), key: key("n"), update, timeout: Some(TEST_TIMEOUT) };
+                match cluster.nodes[client % 3].replicator.try_propose(proposal).await {
+                    Ok(Decision::Accept(_)) => accepted += 1,
+                    Ok(Decision::Timeout) => unknown += 1,
+                    Ok(Decision::Reject(why)) => panic!("{why}"),
+                    Err(_) => returned.cancel(),
+                }
+            }
+            (accepted, unknown)
+        });
+    }
+    assert_counted_once(clients, &cluster.nodes[0]).await;
+    assert!(returned.is_cancelled());
 }
 
 #[tokio::test(start_paused = true)]

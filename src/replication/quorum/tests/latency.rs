@@ -152,7 +152,7 @@ async fn three_of_five_make_progress_within_ten_seconds() {
     timeout(PROGRESS_WITHIN, join_all(cluster.nodes[2..].iter().map(ten_writes))).await.expect("they go on");
 }
 
-/// Each of the three nodes is cut off in turn. One of them is the key's home, whose loss delays the others most.
+/// Each of the three nodes is cut off in turn.
 #[tokio::test(start_paused = true)]
 async fn a_majority_goes_on_with_a_contended_key_within_ten_seconds_of_a_partition() {
     for (n, name) in NAMES.into_iter().enumerate() {
