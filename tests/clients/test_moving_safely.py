@@ -127,13 +127,27 @@ def test_a_source_that_has_lost_its_data_deletes_nothing_even_with_delete(start,
     assert shard("GET", "key") == b"1"
 
 
+def test_a_replica_of_a_primary_that_has_lost_its_data_deletes_nothing(start, shard):
+    first, second = start(), start()
+    first("SET", "key", 1)
+    second("SET", "written since", 1)
+    replica = replica_of(start, first)
+    with shard.following("import", replica.url, "--delete") as process:
+        replica("REPLICAOF", "127.0.0.1", second.port)
+        until(lambda: shard("EXISTS", "written since"))
+        assert "the source may have lost it" in finish(process, status=1)
+    assert shard("GET", "key") == b"1"
+
+
 @contextlib.contextmanager
-def rewriting(server, old, new):
-    """A URL of the server, whose replies are changed on the way."""
+def rewriting(server, old, new, before=lambda: None):
+    """A URL of the server. What passes is changed on the way, after a call of `before`."""
 
     def forward(source, target):
         with contextlib.suppress(OSError):
             while data := source.recv(1 << 16):
+                if old in data:
+                    before()
                 target.sendall(data.replace(old, new))
 
     def accept():
@@ -160,11 +174,24 @@ def test_keys_are_found_though_the_server_counts_none(start, shard):
 
 def test_a_server_that_lists_fewer_keys_than_it_counts_is_no_success(start, shard):
     server = start()
-    server("SET", "a", 1)
+    # Enough keys for a checkpoint, from which the second run must not resume.
+    server("MSET", *range(4000))
     shard("SET", "hidden", 1)
-    with rewriting(server, b":keys=1,", b":keys=2,") as url:
-        assert "SCAN lists 1" in shard.run("import", url, "--delete", status=1).stderr
+    with rewriting(server, b":keys=2000,", b":keys=3000,") as url:
+        for _ in range(2):
+            assert "but SCAN lists" in shard.run("import", url, "--delete", status=1).stderr
     assert shard("EXISTS", "hidden")
+
+
+@pytest.mark.parametrize("query", ["", "?db=0"])
+@pytest.mark.parametrize(("command", "word"), [("import", b"DUMP"), ("export", b"\nSET\r")])
+def test_a_flush_during_a_copy_is_no_success(start, shard, command, word, query):
+    server = start()
+    for end in (server, shard):
+        end("SET", "key", 1)
+    with rewriting(server, word, word, before=lambda: server("FLUSHALL")) as url:
+        assert "flushed" in shard.run(command, url + query, status=1).stderr
+    assert shard("GET", "key") == b"1"
 
 
 def test_a_check_fails_where_the_export_would_and_writes_nothing(start, shard):

@@ -138,12 +138,16 @@ impl ServerHealth {
         }
     }
 
-    /// Whether a database of a Redis was flushed or swapped since `before`. The counts of a node include other shards.
+    /// Whether a database of a Redis was flushed or swapped since `before`.
     pub(super) fn was_flushed_since(&self, before: &Self) -> bool {
+        self.has_run_since(before, &["cmdstat_flushdb", "cmdstat_flushall", "cmdstat_swapdb"])
+    }
+
+    /// Whether a Redis has run one of the commands that these lines count. The counts of a node include other shards.
+    pub(super) fn has_run_since(&self, before: &Self, counters: &[&str]) -> bool {
         let has_changed =
             |name| self.info.first_number(name).unwrap_or(0) != before.info.first_number(name).unwrap_or(0);
-        self.info.get("outrigger_version").is_none()
-            && ["cmdstat_flushdb", "cmdstat_flushall", "cmdstat_swapdb"].into_iter().any(has_changed)
+        self.info.get("outrigger_version").is_none() && counters.iter().copied().any(has_changed)
     }
 }
 

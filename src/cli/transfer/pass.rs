@@ -112,6 +112,10 @@ pub(super) async fn run(
     try_join_all((0..WORKERS).map(|_| Box::pin(work(endpoints, &scanner, task, checkpoints)))).await?;
     let Scanner { mut link, listed, .. } = scanner.into_inner();
     if listed < counted && Info::ask(&mut link, &["server", "persistence"]).await?.is_unwritten_since(&before) {
+        // A run that resumed would not count the keys, and so succeed.
+        if let Some(checkpoints) = checkpoints {
+            Box::pin(checkpoints.remove()).await?;
+        }
         let advice = "name the server itself instead of a proxy, and a user who may see all keys";
         return Err(Failure::Other(format!(
             "{} has at least {counted} keys, but SCAN lists {listed}; {advice}",

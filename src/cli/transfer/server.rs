@@ -149,9 +149,17 @@ impl Server {
         let has_evicted = self.evicts && now.info.number("evicted_keys") > before.info.number("evicted_keys");
         self.fail_if(has_evicted.then_some("is full and has evicted keys"))
             .map_err(|why| why.with(" when it has more room"))?;
-        // If the URL names a database, the flush may have been of another.
-        let was_flushed = self.address.database.is_none() && now.was_flushed_since(before);
-        self.fail_if(now.replacement_since(before).or(was_flushed.then_some("has had a database flushed or swapped")))
+        self.fail_if(self.loss_between(before, &now))
+    }
+
+    /// What has removed or replaced whole databases between two of its states.
+    pub(super) fn loss_between(&self, before: &ServerHealth, now: &ServerHealth) -> Option<&'static str> {
+        let was_flushed = match self.address.database {
+            // A `FLUSHDB` or `SWAPDB` may have been of another database.
+            Some(_) => now.has_run_since(before, &["cmdstat_flushall"]),
+            None => now.was_flushed_since(before),
+        };
+        now.replacement_since(before).or(was_flushed.then_some("has had a database flushed or swapped"))
     }
 
     /// The number of keys in each database that is not empty. It is 1 if the server lists keys but does not count them, as Kvrocks does.

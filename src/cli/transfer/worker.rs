@@ -47,7 +47,7 @@ impl Endpoints {
     /// Without `--follow`: fails if the source is out of date, or no longer the one whose keys were scanned.
     pub(super) fn confirm_source(&self, now: &ServerHealth) -> Result<(), Failure> {
         let staleness = self.source.staleness(now).filter(|_| !self.allows_stale);
-        self.source.fail_if(now.replacement_since(&self.source.at_start).or(staleness))
+        self.source.fail_if(self.source.loss_between(&self.source.at_start, now).or(staleness))
     }
 
     /// Whether keys that the source was just found to lack may be deleted on the target, which may have the only copy. It is asked each
@@ -70,7 +70,8 @@ impl Endpoints {
         // One that came back empty may have been written since. One that has only changed its role has loaded nothing, and lost nothing.
         let history = self.source.at_start.info.get("master_replid");
         let is_continued = ["master_replid", "master_replid2"].iter().any(|name| now.info.get(name) == history);
-        let has_loaded = now.info.number("rdb_last_load_keys_loaded") > Some(0);
+        // A replica loads whatever its primary has, even if that came back empty.
+        let has_loaded = !now.is_replica() && now.info.number("rdb_last_load_keys_loaded") > Some(0);
         Ok(after_restart && (is_continued || has_loaded) && self.source.has_keys(link.database).await?)
     }
 }
