@@ -16,7 +16,7 @@
   {{- range .env }}{{ $given = append $given .name }}{{ end }}
   env:
     {{- range include "outrigger.applicationEnv" $ | fromYamlArray }}
-    {{- if not (has .name $given) }}
+    {{- if or (not (has .name $given)) (include "outrigger.runsWithDuplicate" (list $ .name)) }}
     {{- toYaml (list .) | nindent 4 }}
     {{- end }}
     {{- end }}
@@ -52,4 +52,19 @@
 {{- range $application.volumeMounts }}{{ $paths = append $paths (clean .mountPath) }}{{ end -}}
 {{- $isReadOnly := (include "outrigger.applicationSecurityContext" . | fromYaml).readOnlyRootFilesystem -}}
 {{- if and (or $application.image $application.command $application.args) $isReadOnly (dig "tmp" true $application) (not (has "/tmp" $paths)) }}true{{ end -}}
+{{- end -}}
+
+{{/*
+Takes a scope and a variable's name. Not empty if the running application has it twice, as charts before 0.4.0 wrote it. It then has to stay
+so, and the later one counts: a patch that removes one of them removes both.
+*/}}
+{{- define "outrigger.runsWithDuplicate" -}}
+{{- $scope := first . -}}
+{{- $workload := list "StatefulSet" (include "outrigger.workloadName" $scope) -}}
+{{- if ($scope.Values.observers).enabled }}{{ $workload = list "Deployment" (printf "%s-app" (include "outrigger.fullname" $scope)) }}{{ end -}}
+{{- range lookup "apps/v1" (first $workload) $scope.Release.Namespace (last $workload) | dig "spec" "template" "spec" "containers" list -}}
+{{- $count := 0 -}}
+{{- range .env }}{{ if eq .name (last $) }}{{ $count = add1 $count }}{{ end }}{{ end -}}
+{{- if and (eq .name "application") (gt $count 1) }}true{{ end -}}
+{{- end -}}
 {{- end -}}

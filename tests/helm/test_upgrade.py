@@ -249,6 +249,19 @@ def test_the_application_of_0_3_0_keeps_its_pods_until_the_value_changes(helm, c
     assert [upgrade(), upgrade(), upgrade(replicas=5), upgrade(replicas=2)] == [running, running, 5, 2]
 
 
+@pytest.mark.parametrize("workload", [STATEFUL_SET, ("Deployment", "app-outrigger-app")])
+@pytest.mark.parametrize("was_old", [False, True])
+def test_a_variable_that_0_3_0_wrote_twice_stays_twice(helm, cluster, tmp_path, workload, was_old):
+    """Helm 3's patch that removes one of them removes both."""
+    application = {"image": "shop", "env": [{"name": "REDIS_URL", "value": "mine"}]}
+    values = {"redisPort": 6379, "application": application, "observers": {"enabled": workload != STATEFUL_SET}}
+    shutil.unpack_archive(ROOT / "tests/released/486adcdb/chart.tar.xz", tmp_path, filter="data")
+    helm.install(tmp_path / "helm" if was_old else CHART, "app", values)
+    helm.upgrade(CHART, "app", values)
+    [made] = cluster.get(*workload)["spec"]["template"]["spec"]["containers"]
+    assert [one["value"] for one in made["env"] if one["name"] == "REDIS_URL"] == ["redis://127.0.0.1:6379"] * was_old + ["mine"]
+
+
 def test_a_new_key_and_founding_get_names_that_no_pod_has_seen(helm, cluster):
     """The kubelet gave the deleted key to new pods, as an application's pod still mounted it."""
 
