@@ -47,7 +47,7 @@ impl Shard {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Result<TransactionOutcome, Error> {
-        Ok(writes::transact(&*self.decider(), self, transaction, timeout, OnConflict::Retry)
+        Ok(writes::transact(&*self.decider(), self, transaction, timeout, OnConflict::Retry, None)
             .await?
             .map_err(Rejection::from)?)
     }

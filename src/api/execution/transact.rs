@@ -17,7 +17,7 @@ use crate::api::admission::load::{Demand, LoadPermit, MULTI_KEY_ROW_FACTOR};
 use crate::api::admission::work_memory::{MemoryUse, REPLICATION_COPIES, WorkMemory};
 use crate::api::error::{ApiError, Written};
 use crate::cluster::protocol::ProtocolLevel;
-use crate::replication::register::{Contended, OnConflict};
+use crate::replication::register::{Contended, OnChosen, OnConflict};
 use crate::replication::writes;
 use crate::store::transaction::{
     InvalidTransaction, TRANSACTION_BYTES_MAX, TRANSACTION_PARTS_MAX, Transaction, TransactionOutcome,
@@ -72,7 +72,7 @@ impl Service {
             Some(_) => load_permit.timeout,
             None => self.default_transaction_timeout(keys.len(), load_permit.bytes()),
         };
-        self.transact_admitted(&mut load_permit, shard, transaction, timeout, on_conflict).await
+        self.transact_admitted(&mut load_permit, shard, transaction, timeout, on_conflict, None).await
     }
 
     /// Waits for the admission of a transaction by its size, and raises `reservation` to the memory that it needs.
@@ -102,6 +102,7 @@ impl Service {
         transaction: Transaction,
         timeout: Duration,
         on_conflict: OnConflict,
+        on_chosen: Option<OnChosen>,
     ) -> Result<Result<TransactionOutcome, Contended>, ApiError> {
         let max = self.memory_bounds().transaction;
         // Under a small memory limit, this node allows less than the protocol does.
@@ -126,7 +127,7 @@ impl Service {
         let _in_flight = if is_read { None } else { Some(self.track_request_unless_draining()?) };
         let written_on_failure = if is_read { Written::No } else { Written::Unknown };
         let shard = self.store().shard(shard);
-        let proposing = writes::transact(&*self.replicator, &shard, transaction, Some(timeout), on_conflict);
+        let proposing = writes::transact(&*self.replicator, &shard, transaction, Some(timeout), on_conflict, on_chosen);
         match tokio::time::timeout(timeout + REPLICATOR_TIMEOUT_MARGIN, proposing).await {
             Ok(result) => {
                 result.map_err(|error| ApiError::from_proposal(error, written_on_failure, self.replicator.is_durable()))

@@ -44,6 +44,9 @@ pub enum Decision<T = Outcome> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Contended;
 
+/// May be called once a transaction is certain to take effect with its conditions met, before it is visible. It must not block.
+pub type OnChosen = Box<dyn FnOnce() + Send + Sync>;
+
 /// Gets updates agreed on by the nodes, and manages this node's copies of shards. The default methods suit a node without peers.
 #[async_trait]
 pub trait Replicator: Send + Sync + 'static {
@@ -77,6 +80,7 @@ pub trait Replicator: Send + Sync + 'static {
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
+        _on_chosen: Option<OnChosen>,
     ) -> Result<Decision<TransactionOutcome>, Contended> {
         Ok(self.transact(shard, transaction, timeout).await)
     }
@@ -89,7 +93,7 @@ pub trait Replicator: Send + Sync + 'static {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Decision<TransactionOutcome> {
-        self.try_transact(shard, transaction, timeout)
+        self.try_transact(shard, transaction, timeout, None)
             .await
             .unwrap_or_else(|contended| Decision::Reject(contended.into()))
     }

@@ -80,7 +80,7 @@ use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{ChangeStatus, ScrubStatus};
-use crate::replication::register::{CheckOutcome, Contended, ReadVersion};
+use crate::replication::register::{CheckOutcome, Contended, OnChosen, ReadVersion};
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::digest::Root;
 use crate::store::transaction::{Transaction, TransactionOutcome};
@@ -307,7 +307,8 @@ impl Replicator for QuorumReplicator {
     async fn try_propose(&self, proposal: Proposal) -> Result<Decision, Contended> {
         self.note_use(&proposal.shard);
         let (reply, decision) = oneshot::channel();
-        self.try_submit(Input::Propose { proposal, reply: DecisionSender::UnlessContended(reply) }, decision).await
+        self.try_submit(Input::Propose { proposal, reply: DecisionSender::UnlessContended(reply, None) }, decision)
+            .await
     }
 
     async fn transact(
@@ -329,12 +330,13 @@ impl Replicator for QuorumReplicator {
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
+        on_chosen: Option<OnChosen>,
     ) -> Result<Decision<TransactionOutcome>, Contended> {
         if let Err(why) = self.admit_transaction(shard, &transaction).await {
             return Ok(Decision::Reject(why));
         }
         let (reply, decision) = oneshot::channel();
-        let reply = DecisionSender::UnlessContended(reply);
+        let reply = DecisionSender::UnlessContended(reply, on_chosen);
         self.try_submit(Input::Transact { shard: shard.clone(), transaction, timeout, reply }, decision).await
     }
 

@@ -1,15 +1,22 @@
 //! How the driver answers a proposal of this node.
 
+use std::fmt;
+
 use tokio::sync::oneshot;
 
 use crate::replication::Decision;
-use crate::replication::register::{Contended, OnConflict};
+use crate::replication::register::{Contended, OnChosen, OnConflict};
 
-#[derive(Debug)]
 pub(crate) enum DecisionSender<T> {
     /// Lost rounds are retried until the deadline.
     Retrying(oneshot::Sender<Decision<T>>),
-    UnlessContended(oneshot::Sender<Result<Decision<T>, Contended>>),
+    UnlessContended(oneshot::Sender<Result<Decision<T>, Contended>>, Option<OnChosen>),
+}
+
+impl<T> fmt::Debug for DecisionSender<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.on_conflict().fmt(f)
+    }
 }
 
 /// A client that has gone needs no answer.
@@ -17,14 +24,14 @@ impl<T> DecisionSender<T> {
     pub(super) fn on_conflict(&self) -> OnConflict {
         match self {
             Self::Retrying(_) => OnConflict::Retry,
-            Self::UnlessContended(_) => OnConflict::ReturnToCaller,
+            Self::UnlessContended(..) => OnConflict::ReturnToCaller,
         }
     }
 
     pub(super) fn send(self, decision: Result<Decision<T>, Contended>) {
         match self {
             Self::Retrying(sender) => drop(sender.send(decision.unwrap_or_else(|why| Decision::Reject(why.into())))),
-            Self::UnlessContended(sender) => drop(sender.send(decision)),
+            Self::UnlessContended(sender, _) => drop(sender.send(decision)),
         }
     }
 }

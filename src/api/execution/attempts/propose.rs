@@ -125,8 +125,14 @@ impl Attempts<'_> {
             transaction.otherwise = read_all_keys;
         }
         transact::check(&transaction)?;
-        let proposing =
-            self.service.transact_admitted(&mut self.load_permit, &self.copy.shard, transaction, timeout, on_conflict);
+        let proposing = self.service.transact_admitted(
+            &mut self.load_permit,
+            &self.copy.shard,
+            transaction,
+            timeout,
+            on_conflict,
+            self.on_chosen.take(),
+        );
         let Ok(result) = Box::pin(proposing).await? else { return Ok(ProposalResult::Contended) };
         let version = version_of(&result.outcomes);
         // There is one outcome for each operation of the branch that ran, in order.

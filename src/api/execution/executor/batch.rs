@@ -83,7 +83,11 @@ async fn attempt_until_done(
     loop {
         let attempt_started_at = service.monotonic();
         // Step 1: execute. If the first command stops for something it lacks (such as pages, memory or time), provide that and restart.
-        let execution = match BatchEvaluator::new(batch, attempts).evaluate().await {
+        let evaluated = BatchEvaluator::new(batch, attempts).evaluate().await;
+        if evaluated.is_err() {
+            batch.wait_for_earlier_batches().await;
+        }
+        let execution = match evaluated {
             Ok(execution) => execution,
             Err(Stop::NeedsProposer) => return BatchEnd::ForProposer,
             Err(stop) => match Box::pin(attempts.resolve_stop(first.name(), stop)).await {
@@ -184,7 +188,8 @@ async fn propose(
     execution: BatchExecution,
     first: &QueuedCommand,
 ) -> ProposalEnd {
-    let version = match attempts.try_commit(&execution.buffer).await {
+    let (committed, _settling) = batch.commit(attempts, &execution).await;
+    let version = match committed {
         // The write took effect. It may have blindly overwritten keys that other nodes had changed meanwhile, which also shows contention.
         Ok(CommitResult::Done { version, changed_by_others: overwritten_keys }) => {
             let conflict_count = 1;

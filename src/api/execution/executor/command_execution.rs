@@ -81,6 +81,7 @@ impl BatchEvaluator<'_, '_> {
         command.admit().await?;
         let (attempts, buffer) = (self.shared_state, &mut self.execution.buffer);
         if command.is_local_read() {
+            self.batch.wait_for_earlier_writes(&command.keys).await;
             Box::pin(attempts.load_for_local_read(&command.keys, buffer)).await?;
         } else {
             attempts.load(&command.keys, buffer).await?;

@@ -35,6 +35,7 @@ mod older_nodes;
 mod origin;
 mod outage;
 mod outbound;
+mod overlap;
 mod queue_entry;
 mod receipt;
 mod response;

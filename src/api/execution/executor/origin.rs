@@ -36,6 +36,7 @@ fn forwarder(batch: &RunningBatch) -> Forwarder {
 
 /// Forwards the batch's first entries to the home, because of these `hot` keys. Entries that have not finished stay in the batch.
 pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
+    batch.wait_for_earlier_batches().await;
     // Collect the leading entries that can be forwarded and fit into one request. One that fails its checks is answered and removed.
     let (mut commands, mut bytes) = (Vec::new(), 0);
     loop {

@@ -44,7 +44,7 @@ impl Sequence {
 
     /// The connection knows of an unknown outcome. What it queues from now on is not refused because of that.
     pub(in crate::api) fn resume(&mut self) {
-        self.tag = Arc::default();
+        self.tag = Arc::new(self.tag.resumed());
     }
 }
 
@@ -90,7 +90,7 @@ impl Executor {
         self.start_all(ready);
     }
 
-    fn start_all(self: &Arc<Self>, ready: impl IntoIterator<Item = LatchedBatch<LatchName, QueueEntry>>) {
+    pub(super) fn start_all(self: &Arc<Self>, ready: impl IntoIterator<Item = LatchedBatch<LatchName, QueueEntry>>) {
         for batch in ready.into_iter().filter_map(|latched| RunningBatch::of(self, latched)) {
             spawn_unless_stopped(BatchTask { batch, has_finished_normally: false }.run());
         }

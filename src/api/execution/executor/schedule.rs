@@ -152,6 +152,22 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
         self.finish(LatchedBatch { number: batch.number, held, entries: batch.entries.split_off(1) })
     }
 
+    /// [Finishes](Self::finish) a part of a batch: the entries from `kept_entries` on, and the latches that it need not keep.
+    pub(super) fn release(
+        &mut self,
+        batch: &mut LatchedBatch<L, E>,
+        kept_entries: usize,
+        must_keep: impl Fn(&L) -> bool,
+    ) -> Vec<LatchedBatch<L, E>> {
+        let held = batch.held.extract_if(.., |latch| !must_keep(latch)).collect();
+        let entries = batch.entries.split_off(kept_entries.min(batch.entries.len()));
+        self.finish(LatchedBatch { number: batch.number, held, entries })
+    }
+
+    pub(super) fn is_held_by_other(&self, batch: &LatchedBatch<L, E>, latch: &L) -> bool {
+        self.queues.get(latch).and_then(|queue| queue.holder).is_some_and(|holder| holder != batch.number)
+    }
+
     fn empty_batch(&mut self) -> LatchedBatch<L, E> {
         self.counter += 1;
         LatchedBatch { number: self.counter, ..LatchedBatch::default() }

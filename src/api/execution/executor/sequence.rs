@@ -1,5 +1,6 @@
 //! What the commands of one connection share while they are queued. Together they are its *sequence*, and take effect in order.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -12,9 +13,15 @@ pub(super) struct SequenceTag {
     /// When the last reply arrived, by the monotonic clock. A command's wait is counted from there.
     pub(super) last_reply: Mutex<Duration>,
     has_unknown_outcome: AtomicBool,
+    /// Locked by a batch that has let the next one begin, until its own write is visible and its messages are published.
+    pub(super) settling: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl SequenceTag {
+    pub(super) fn resumed(&self) -> Self {
+        Self { settling: Arc::clone(&self.settling), ..Self::default() }
+    }
+
     pub(super) fn on_failure(&self, why: &ApiError) {
         self.has_unknown_outcome.fetch_or(why.row().written == Written::Unknown, Ordering::Relaxed);
     }

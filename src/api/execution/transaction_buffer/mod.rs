@@ -229,6 +229,11 @@ impl TransactionBuffer {
         self.undeclared_count
     }
 
+    /// Whether the transaction depends on the key or writes it.
+    pub(in crate::api) fn is_used(&self, key: &Key) -> bool {
+        self.entries.get(key).is_some_and(BufferedKey::is_used)
+    }
+
     pub(in crate::api) fn is_written(&self, key: &Key) -> bool {
         self.entries.get(key).is_some_and(|entry| entry.is_written)
     }
@@ -254,7 +259,7 @@ impl TransactionBuffer {
 
     /// Removes a key that the transaction neither depends on nor writes. Returns false if it does.
     pub(super) fn unload_if_unused(&mut self, key: &Key) -> bool {
-        if self.entries.get(key).is_some_and(BufferedKey::is_used) {
+        if self.is_used(key) {
             return false;
         }
         let bytes = bytes_of(self.entries.remove(key).and_then(|entry| entry.loaded).as_ref());

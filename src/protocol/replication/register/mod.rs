@@ -59,7 +59,7 @@ mod tries;
 mod updates;
 mod versions;
 
-pub use super::replicator::Contended;
+pub use super::replicator::{Contended, OnChosen};
 pub use acceptor::{Acceptor, AcceptorConfig, Commit, Entry, Learned, Restored};
 pub use action::Action;
 pub use bundles::LEGACY_ROUND_KEYS_MAX;

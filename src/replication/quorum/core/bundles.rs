@@ -44,6 +44,9 @@ impl Core {
             }
             return;
         }
+        if let Some(id) = self.rounds.proposer().client_of_chosen(ballot) {
+            self.requests.on_transaction_chosen(id);
+        }
         // Back off if another node's round has claimed these keys.
         if self.rounds.defer_to_claim(now, message) {
             return;

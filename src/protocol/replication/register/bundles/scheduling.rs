@@ -102,6 +102,15 @@ impl Proposer {
         matches!(phase, Some(BundlePhase::Reading(_) | BundlePhase::Preparing(_)))
     }
 
+    /// The client of the round of this ballot, if its transaction is chosen, and its conditions were met.
+    pub fn client_of_chosen(&self, ballot: Ballot) -> Option<OpId> {
+        let round = self.transactions.running.get(&ballot)?;
+        let (BundlePhase::Learning(voting), Purpose::Client(id)) = (&round.phase, round.job.purpose) else {
+            return None;
+        };
+        round.tries.get(voting.own_try?)?.outcome.succeeded.then_some(id)
+    }
+
     /// Starts the waiting transactions whose keys are all free. If two share a key, the older goes first.
     fn begin_waiting(&mut self, now: Now) {
         // The keys of the jobs that have to go on waiting. Later jobs must not overtake them.

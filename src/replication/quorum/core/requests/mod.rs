@@ -160,6 +160,16 @@ impl Requests {
         reply.send(Ok(decision));
     }
 
+    /// Tells a transaction's client, if it has asked, that the transaction will take effect.
+    pub(crate) fn on_transaction_chosen(&mut self, id: OpId) {
+        if let Some(client) = self.clients.get_mut(id)
+            && let ReplyTo::LocalTransaction(DecisionSender::UnlessContended(_, on_chosen)) = &mut client.reply
+            && let Some(on_chosen) = on_chosen.take()
+        {
+            on_chosen();
+        }
+    }
+
     /// Hands a request that has lost to other nodes back to its caller, undecided.
     pub(crate) fn return_to_caller(&mut self, id: OpId) {
         match self.clients.remove(id).map(|client| client.reply) {
