@@ -44,9 +44,18 @@ pub struct IdentifiedHello {
     /// Whether the sender has a stored configuration.
     pub knows_cluster: bool,
     pub founding: Option<FoundingId>,
+    /// Whether the disk that the sender remembers of the receiver is a member in the sender's configuration.
+    pub remembers_member: bool,
 }
 
 impl IdentifiedHello {
+    /// What a node with this `membership` sends to `receiver`.
+    pub fn new(hello: Hello, receiver: &NodeId, membership: &Membership, founding: Option<FoundingId>) -> Self {
+        let remembers_member =
+            hello.remembered.is_some_and(|seen| membership.slot_of(receiver, seen.storage_id).is_some());
+        Self { hello, knows_cluster: membership.is_stored(), founding, remembers_member }
+    }
+
     pub fn encode(&self) -> Bytes {
         // As in `Hello::encode`.
         Bytes::from(rmp_serde::to_vec_named(self).unwrap_or_default())
@@ -58,15 +67,16 @@ impl IdentifiedHello {
         struct AddedFields {
             knows_cluster: Option<bool>,
             founding: Option<FoundingId>,
+            remembers_member: Option<bool>,
         }
-        let AddedFields { knows_cluster, founding } = messagepack::decode(bytes).unwrap_or_default();
+        let AddedFields { knows_cluster, founding, remembers_member } = messagepack::decode(bytes).unwrap_or_default();
         let knows_cluster = knows_cluster.unwrap_or_else(|| {
             // A single first voter has a slot before it has a configuration.
             let is_member = hello.slot.is_some() && hello.voters != std::slice::from_ref(&hello.node);
             let knows_other_disk = hello.remembered.is_some_and(|seen| seen.storage_id != own_disk);
             !hello.is_new && (hello.epoch > FIRST_EPOCH || is_member || knows_other_disk)
         });
-        Self { hello, knows_cluster, founding }
+        Self { hello, knows_cluster, founding, remembers_member: remembers_member.unwrap_or(true) }
     }
 
     /// Whether the node has a voter's name, according to either hello.
@@ -74,11 +84,12 @@ impl IdentifiedHello {
         self.hello.voters.contains(&self.hello.node) || other.hello.voters.contains(&self.hello.node)
     }
 
-    /// Whether the sender knows the other's disk from its own cluster. What an observer remembers of any node but its voters proves
-    /// nothing: it also remembers nodes that have refused it.
+    /// Whether the sender knows the other's disk from its own cluster. To have met it proves nothing. An older sender does not say
+    /// which it is, so of an observer's memory only its voters count.
     fn knows_disk_of(&self, other: &Self) -> bool {
         let Hello { node, voters, remembered, .. } = &self.hello;
         self.knows_cluster
+            && self.remembers_member
             && remembered.is_some_and(|seen| seen.storage_id == other.hello.storage_id)
             && (voters.contains(node) || voters.contains(&other.hello.node))
     }
@@ -209,7 +220,7 @@ mod tests {
                 remembered: seen.map(|storage_id| LastSeenDisk { storage_id, ceiling: Ballot::ZERO, position: 0 }),
             };
             let founding = (self.stage == Stage::WithId && membership.is_stored()).then_some(FoundingId(self.founding));
-            IdentifiedHello { hello, knows_cluster: membership.is_stored(), founding }
+            IdentifiedHello::new(hello, &to.name, membership, founding)
         }
 
         fn check(&self, peer: &Self) -> Result<FoundingMatch, FoundingMismatch> {

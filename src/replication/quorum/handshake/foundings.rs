@@ -168,4 +168,14 @@ mod tests {
             [true, false]
         );
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_a_voter_has_only_met_is_refused_once_it_has_another_configuration() {
+        for (founding, is_admitted) in [(1, false), (2, true)] {
+            let (voter, new) = (node("a", 2), node("y", NO_FOUNDING));
+            assert!(connects(&voter, &new) && connects(&new, &voter));
+            new.set_membership(node("x", founding).membership());
+            assert_eq!([connects(&voter, &new), connects(&new, &voter)], [is_admitted; 2]);
+        }
+    }
 }

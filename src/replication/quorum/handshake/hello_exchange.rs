@@ -65,7 +65,7 @@ impl HandshakeState {
             is_new: self.is_new_founder(),
             remembered: self.memory.remembered(peer),
         };
-        IdentifiedHello { hello, knows_cluster: self.local.membership.is_stored(), founding: self.founding.id }
+        IdentifiedHello::new(hello, peer, &self.local.membership, self.founding.id)
     }
 
     /// Fails, with the reason, if the peer must not connect.
