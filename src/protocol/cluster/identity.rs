@@ -84,6 +84,18 @@ impl IdentifiedHello {
         self.hello.voters.contains(&self.hello.node) || other.hello.voters.contains(&self.hello.node)
     }
 
+    fn is_running_voter(&self) -> bool {
+        self.hello.slot.is_some() && self.hello.voters.contains(&self.hello.node)
+    }
+
+    /// Whether the sender is a single first voter, while a voter that [`check_founding`] has refused counts it among its own. It has then
+    /// lost its disk, and founded a second cluster beside the one that it had grown into.
+    pub fn has_split_from(&self, refused: &Self) -> bool {
+        let Hello { node, epoch, voters, .. } = &self.hello;
+        let is_single_first_voter = self.is_running_voter() && *epoch == FIRST_EPOCH && voters.len() == 1;
+        is_single_first_voter && refused.is_running_voter() && refused.hello.voters.contains(node)
+    }
+
     /// Whether the sender knows the other's disk from its own cluster. To have met it proves nothing. An older sender does not say
     /// which it is, so of an observer's memory only its voters count.
     fn knows_disk_of(&self, other: &Self) -> bool {
@@ -287,5 +299,15 @@ mod tests {
         assert!(succeeds(3, 3, true) && succeeds(5, 3, true) && succeeds(1, 3, true) && succeeds(1, 1, false));
         // A first voter that lost its disk, in a cluster that has grown since, is none.
         assert!(!succeeds(3, 3, false) && !succeeds(3, 1, false) && !succeeds(2, 1, true));
+    }
+
+    #[test]
+    fn only_a_single_first_voter_stops_and_only_for_a_voter() {
+        for (own, other) in [(1, 1), (1, 3), (3, 1), (3, 3), (3, 5)] {
+            for_each_pair(&contacts(1, own, true), &contacts(2, other, true), |one, peer| {
+                let both_vote = one.membership.has_vote(&one.name) && peer.membership.has_vote(&peer.name);
+                assert_eq!(one.hello(peer).has_split_from(&peer.hello(one)), own == 1 && both_vote, "{one:?} {peer:?}");
+            });
+        }
     }
 }

@@ -326,6 +326,7 @@ impl Core {
         let Self { files, rounds, members, .. } = self;
         rounds.on_slow_tick(now);
         members.on_slow_tick(now, rounds);
+        members.fence_if_loss_reported(rounds, files);
         members.save_peer_disks_if_due(now, files);
         files.on_slow_tick(now);
         members.announce_if_disk_full(now, files);

@@ -39,6 +39,15 @@ impl HandshakeState {
         theirs: &IdentifiedHello,
     ) -> Result<FoundingMatch, FoundingMismatch> {
         let checked = check_founding(&self.local.membership, ours, theirs);
+        if checked.is_err() && ours.has_split_from(theirs) {
+            let (us, voter) = (&ours.hello.node, &theirs.hello.node);
+            self.reported_data_loss.get_or_insert_with(|| {
+                format!(
+                    "{us} began a second cluster on an empty disk, while {voter} still votes in the first: to join that, move the \
+                     data directory of {us} away, with the writes that it took meanwhile, and restart it"
+                )
+            });
+        }
         if checked.is_err() && !self.is_or_reaches_voter() && self.local.membership.is_succeeded_by(&theirs.hello) {
             let since = *self.founding.met_successors_at.get_or_insert(now);
             self.founding.is_superseded.send_replace(now >= since + OWN_VOTER_AWAITED_FOR);

@@ -117,3 +117,32 @@ async fn an_old_observer_does_not_stop_a_founding_even_through_a_new_observer() 
     }
     assert!(cluster.nodes[0].update_ok("k", Update::read()).await.before.is_none());
 }
+
+/// Regression: both clusters acknowledged writes for good.
+#[tokio::test(start_paused = true)]
+async fn a_single_first_voter_that_founded_a_second_cluster_stops_when_it_meets_the_first() {
+    let (network, dirs) = (Network::new(), [(); 5].map(|()| tempfile::tempdir().unwrap()));
+    let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &["a"]).await;
+    let (a, b, c) = (start(0, "a").await, start(1, "b").await, start(2, "c").await);
+    b.dial([&a]);
+    c.dial([&a, &b]);
+    for (joining, name) in [(&b, "b"), (&c, "c")] {
+        joining.wait_ready().await;
+        a.replicator.change(add(name)).await.unwrap();
+    }
+    for voter in [&b, &c] {
+        voter.wait_for_voters(&NAMES).await;
+    }
+    a.stop().await;
+    for voter in ["b", "c"] {
+        network.cut(&node("a"), &node(voter));
+    }
+    let (a, observer) = (start(3, "a").await, start(4, "d").await);
+    observer.dial([&a]);
+    a.wait_for_config(Membership::is_stored).await;
+    network.heal(&node("a"), &node("b"));
+    a.dial([&b]);
+    b.dial([&a, &c]);
+    a.wait_fenced().await;
+    b.update_ok("k", put("v")).await;
+}

@@ -49,12 +49,17 @@ impl Members {
 
     /// Stops voting if a peer's hello has shown that this node's own disk has lost state, or is not the one that the cluster knows.
     fn check_own_disk(&mut self, rounds: &mut Rounds, files: &mut Files) {
-        if let Some(proof_of_loss) = self.handles.handshake.reported_data_loss() {
-            self.fence(proof_of_loss, rounds, files);
-        }
+        self.fence_if_loss_reported(rounds, files);
         let has_lost_slot = self.me.is_some() && self.handles.handshake.slot().is_none();
         if has_lost_slot {
             self.on_own_disk_replaced(rounds, files);
+        }
+    }
+
+    /// Also runs periodically, because the proof may be in a hello that was refused, of which the driver hears nothing.
+    pub(crate) fn fence_if_loss_reported(&mut self, rounds: &mut Rounds, files: &mut Files) {
+        if let Some(proof_of_loss) = self.handles.handshake.reported_data_loss() {
+            self.fence(proof_of_loss, rounds, files);
         }
     }
 
