@@ -61,6 +61,23 @@ async fn a_voter_gets_the_writes_of_a_dead_node_that_never_reached_it() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn losing_an_observer_that_never_wrote_starts_no_comparison() {
+    let mut cluster = Cluster::start().await;
+    let observer = cluster.join("d", &NAMES).await;
+    cluster.nodes[observer].wait_ready().await;
+    // The comparisons of its joining end.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    // Only a comparison can bring this row to c.
+    cluster.nodes[1].store.on_commit(&frame("k", Op::Put("v".into()), Ballot(now())));
+    cluster.nodes[1].store.sync_all().unwrap();
+    cluster.nodes[observer].transport.close().await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(cluster.nodes[2].stored("k").await.is_none());
+    cluster.nodes[0].transport.close().await;
+    cluster.nodes[2].wait_for_value("k", "v").await;
+}
+
 /// Regression: a node missed a commit, as when a queue was full, and kept the old row until it reconnected.
 #[tokio::test(start_paused = true)]
 async fn a_missed_commit_is_found_by_comparing_root_digests() {

@@ -22,7 +22,7 @@ use crate::clock::Now;
 use crate::cluster::hello::VERSION_WITH_VOTER_REPAIR;
 use crate::cluster::membership::Member;
 use crate::replication::quorum::catch_up::rows::catch_up;
-use crate::replication::register::{Body, Message};
+use crate::replication::register::{Body, BundleBody, BundleMessage, Message};
 use crate::replication::repair::RootVerdict;
 use crate::replication::wire::Batch;
 use crate::store::digest::Root;
@@ -68,9 +68,19 @@ impl Members {
 
     /// Notes whether the peer's batch is about writes.
     pub(super) fn note_writes(&mut self, now: Now, from: usize, batch: &Batch) {
-        let is_write =
-            |message: &Message| matches!(message.body, Body::Accept { .. } | Body::Commit { .. } | Body::Chosen { .. });
-        if (!batch.bundles.is_empty() || batch.messages.iter().any(is_write))
+        let is_write = |message: &Message| match message.body {
+            Body::Accept { .. } | Body::Commit { .. } => true,
+            // Every node passes the configuration on.
+            Body::Chosen { .. } => !self.is_configuration(&message.address),
+            _ => false,
+        };
+        let is_bundle_write = |message: &BundleMessage| {
+            matches!(
+                message.body,
+                BundleBody::Accept(_) | BundleBody::Learn(_) | BundleBody::Settled(_) | BundleBody::Chosen(_)
+            )
+        };
+        if (batch.bundles.iter().any(is_bundle_write) || batch.messages.iter().any(is_write))
             && let Some(peer) = self.peers.get_mut(&from)
         {
             peer.wrote_at = Some(now.monotonic);
@@ -79,14 +89,15 @@ impl Members {
 
     /// Makes up for commits that a disconnected peer has delivered to some nodes only (rule 8 of docs/protocol.md).
     ///
-    /// This node compares its rows with the voters. If it is a voter and has seen the peer write, it has the other nodes do so too: they
-    /// may have lost the peer before its last write, or never have been connected to it.
+    /// A node that loses a voter compares its rows with the voters. So does a voter that has seen the peer write, and it has the other
+    /// nodes do so too: they may have lost the peer before its last write, or never have been connected to it.
     pub(crate) fn recover_commits_after_disconnect(&mut self, now: Now, lost_slot: usize) {
         let wrote_at = self.peers.get_mut(&lost_slot).and_then(|peer| peer.wrote_at.take());
-        if !self.is_observer() || self.membership().is_voter(lost_slot) {
+        let wrote_at = wrote_at.filter(|_| !self.is_observer());
+        if wrote_at.is_some() || self.membership().is_voter(lost_slot) {
             self.on_missed_commits();
         }
-        let Some(wrote_at) = wrote_at.filter(|_| !self.is_observer()) else { return };
+        let Some(wrote_at) = wrote_at else { return };
         // Observers are many, and earlier writes were relayed to them.
         let is_recent = wrote_at + DISCONNECT_NOTICED_WITHIN >= now.monotonic;
         for peer in self.peers.values_mut().filter(|peer| peer.is_connected()) {
