@@ -96,6 +96,12 @@ impl IdentifiedHello {
         is_single_first_voter && refused.is_running_voter() && refused.hello.voters.contains(node)
     }
 
+    /// Whether the other node votes, in a later epoch, on a disk that the sender knows as one of its own voters.
+    fn is_continued_by(&self, other: &Self) -> bool {
+        let is_own_voter = self.hello.voters.contains(&other.hello.node) && self.knows_disk_of(other);
+        is_own_voter && other.is_running_voter() && other.hello.epoch > self.hello.epoch
+    }
+
     /// Whether the sender knows the other's disk from its own cluster. To have met it proves nothing. An older sender does not say
     /// which it is, so of an observer's memory only its voters count.
     fn knows_disk_of(&self, other: &Self) -> bool {
@@ -146,7 +152,9 @@ pub fn check_founding(
     let other =
         || FoundingMismatch::Other { node: node.clone(), us: us.clone(), theirs: theirs.founding, ours: ours.founding };
     if let Some((own_id, their_id)) = ours.founding.zip(theirs.founding) {
-        return if own_id == their_id { Ok(FoundingMatch::Same) } else { Err(other()) };
+        // A voter that was recovered without the id's row has drawn a second id. Once they connect, the newer row replaces the older.
+        let is_same = own_id == their_id || ours.is_continued_by(theirs) || theirs.is_continued_by(ours);
+        return if is_same { Ok(FoundingMatch::Same) } else { Err(other()) };
     }
     if membership.names_disk(node, theirs.hello.storage_id) || ours.knows_disk_of(theirs) || theirs.knows_disk_of(ours)
     {

@@ -187,4 +187,16 @@ mod tests {
             assert_eq!([connects(&voter, &new), connects(&new, &voter)], [is_admitted; 2]);
         }
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_recovered_voter_with_a_second_id_admits_only_its_former_members() {
+        let survivor = node("a", 1);
+        survivor.set_membership(survivor.membership().with_sole_voter(&survivor.node(), survivor.disk_id()).unwrap());
+        survivor.set_founding_id(Some(FoundingId(7)));
+        for (name, founding) in [("b", 2), ("x", 2), ("b", 1), ("x", 1)] {
+            let peer = node(name, founding);
+            assert_eq!([connects(&survivor, &peer), connects(&peer, &survivor)], [founding == 1; 2], "{name}");
+        }
+        assert_eq!(survivor.reported_data_loss(), None);
+    }
 }
