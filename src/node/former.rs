@@ -1,7 +1,8 @@
 //! Sets the files of an observer aside when its cluster was founded anew. They may be the last copy of their rows.
 //!
-//! 1. The stopping node creates `.outrigger/former.new`.
-//! 2. A start that finds this directory moves the shards and the journal into it, before it opens any.
+//! 1. The stopping node creates `.outrigger/former.new`, and in it a marker that names its disk and boot.
+//! 2. A start that finds this directory moves the shards and the journal into it, before it opens any. It moves nothing if a
+//!    node has run here since, as a version before 0.4.0 would.
 //! 3. It renames the directory to `former-N`, which is a complete data directory.
 //!
 //! So a start after a crash finishes the move, and no node runs on a part of the old files. Other files in the data directory stay.
@@ -10,17 +11,30 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::disk::{self, Disk, Kind};
-use crate::replication::journal::DIRECTORY;
+use crate::replication::journal::{DIRECTORY, Header};
 use crate::types::{Namespace, Org};
 
 const UNFINISHED: &str = "former.new";
+const MARKER_PREFIX: &str = ".scheduled-";
 const PREFIX: &str = "former-";
 /// How many earlier directories stay beside the latest. The largest do, so that a few false starts with an empty cluster lose nothing.
 const EARLIER_KEPT_MAX: usize = 1;
 
 /// Has the next start set the files aside.
 pub(super) fn schedule(disk: &dyn Disk, data_dir: &Path) -> io::Result<()> {
-    disk::create_directory(disk, &data_dir.join(DIRECTORY).join(UNFINISHED))
+    let own = data_dir.join(DIRECTORY);
+    let unfinished = own.join(UNFINISHED);
+    disk::create_directory(disk, &unfinished)?;
+    if let Some(marker) = marker_name(disk, &own)? {
+        disk.create(&unfinished.join(marker))?.sync()?;
+    }
+    disk.sync_directory(&unfinished)
+}
+
+/// The marker for the last run in this directory. `None` once the node header has been moved.
+fn marker_name(disk: &dyn Disk, own: &Path) -> io::Result<Option<String>> {
+    let last_boot = Header::last_boot(disk, own).map_err(|error| io::Error::other(error.to_string()))?;
+    Ok(last_boot.map(|(id, boot)| format!("{MARKER_PREFIX}{id}-{boot}")))
 }
 
 /// Sets the files aside if that is scheduled, and returns where they are.
@@ -32,6 +46,16 @@ pub(super) fn set_aside_if_scheduled(disk: &dyn Disk, data_dir: &Path) -> io::Re
         return Ok(None);
     }
     let _lock = disk.lock(&own.join("lock"))?.ok_or_else(|| io::Error::other("another process uses it"))?;
+    let names = disk.names(&unfinished)?;
+    if marker_name(disk, &own)?.is_some_and(|marker| !names.contains(&marker)) {
+        if names.iter().all(|name| name.starts_with(MARKER_PREFIX)) {
+            remove_tree(disk, &unfinished)?;
+        } else {
+            let kept = finish(disk, &own, &unfinished)?;
+            tracing::warn!(path = %kept.display(), "only some files of an earlier founding were set aside");
+        }
+        return Ok(None);
+    }
     for org in orgs(disk, data_dir)? {
         move_files(disk, &data_dir.join(&org), &unfinished.join(&org), is_shard_file)?;
     }
@@ -39,10 +63,14 @@ pub(super) fn set_aside_if_scheduled(disk: &dyn Disk, data_dir: &Path) -> io::Re
     remove_tree(disk, &own.join("shards"))?;
     let is_state = |name: &str| matches!(name, "node" | "name" | "lead") || name.starts_with("journal-");
     move_files(disk, &own, &unfinished.join(DIRECTORY), is_state)?;
+    finish(disk, &own, &unfinished).map(Some)
+}
 
+/// Gives the directory its number, and removes the earlier ones that are not kept.
+fn finish(disk: &dyn Disk, own: &Path, unfinished: &Path) -> io::Result<PathBuf> {
     let path_of = |number: u64| own.join(format!("{PREFIX}{number}"));
     let mut earlier = Vec::new();
-    for number in disk.names(&own)?.iter().filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok()) {
+    for number in disk.names(own)?.iter().filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok()) {
         if is_directory(disk, &path_of(number)) {
             earlier.push((shard_bytes(disk, &path_of(number))?, number));
         }
@@ -53,9 +81,9 @@ pub(super) fn set_aside_if_scheduled(disk: &dyn Disk, data_dir: &Path) -> io::Re
         tracing::warn!(path = %path_of(number).display(), "removing files that were set aside earlier");
         remove_tree(disk, &path_of(number))?;
     }
-    disk.rename(&unfinished, &finished)?;
-    disk.sync_directory(&own)?;
-    Ok(Some(finished))
+    disk.rename(unfinished, &finished)?;
+    disk.sync_directory(own)?;
+    Ok(finished)
 }
 
 /// False for a link to one: none is followed inside the data directory.
@@ -116,6 +144,11 @@ mod tests {
 
     use super::*;
     use crate::disk::OsDisk;
+    use crate::replication::journal::{Journal, JournalConfig};
+
+    fn boot(data_dir: &Path) {
+        drop(Journal::open(JournalConfig::at(data_dir), 1).unwrap());
+    }
 
     fn write(path: &Path, bytes: usize) {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -129,13 +162,19 @@ mod tests {
         for already_moved in 0..1 << moved.len() {
             let dir = tempfile::tempdir().unwrap();
             let (data, own) = (dir.path(), dir.path().join(DIRECTORY));
+            boot(data);
+            let header = fs::read(own.join("node")).unwrap();
             for file in others.iter().chain(&[".outrigger/shards/acme/a.db.kept"]) {
                 write(&data.join(file), 1);
             }
             schedule(&OsDisk, data).unwrap();
+            fs::remove_file(own.join("node")).unwrap();
             for (n, file) in moved.iter().enumerate() {
                 let place = if already_moved & (1 << n) == 0 { data.to_owned() } else { own.join(UNFINISHED) };
                 write(&place.join(file), 1);
+                if *file == ".outrigger/node" {
+                    fs::write(place.join(file), &header).unwrap();
+                }
             }
             let aside = set_aside_if_scheduled(&OsDisk, data).unwrap().unwrap();
             assert!(moved.iter().all(|file| aside.join(file).exists() && !data.join(file).exists()));
@@ -155,5 +194,23 @@ mod tests {
         let mut names = OsDisk.names(&dir.path().join(DIRECTORY)).unwrap();
         names.sort();
         assert_eq!(names, ["former-2", "former-5", "lock"]);
+    }
+
+    #[test]
+    fn nothing_is_moved_if_a_node_has_run_since_it_was_scheduled() {
+        for has_begun in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let (data, own) = (dir.path(), dir.path().join(DIRECTORY));
+            boot(data);
+            schedule(&OsDisk, data).unwrap();
+            if has_begun {
+                write(&own.join(UNFINISHED).join("acme/old.db"), 1);
+            }
+            boot(data);
+            write(&data.join("acme/a.db"), 1);
+            assert_eq!(set_aside_if_scheduled(&OsDisk, data).unwrap(), None);
+            assert!(data.join("acme/a.db").exists() && !own.join(UNFINISHED).exists());
+            assert_eq!(own.join("former-1/acme/old.db").exists(), has_begun);
+        }
     }
 }

@@ -273,6 +273,15 @@ impl Header {
         self.write()
     }
 
+    /// The disk's id and boot count according to the header in `directory`, if there is one. Begins no boot.
+    pub(crate) fn last_boot(disk: &dyn Disk, directory: &Path) -> Result<Option<(StorageId, u64)>, JournalError> {
+        let path = directory.join(Self::NAME);
+        if matches!(disk.kind(&path), Ok(None)) {
+            return Ok(None);
+        }
+        Self::read(disk, path).map(|header| Some((header.storage_id(), header.boot())))
+    }
+
     /// Fences this disk: records durably that it must not vote.
     pub(crate) fn fence(&mut self, why: &str) -> Result<(), JournalError> {
         self.body.fenced = Some(why.to_owned());
