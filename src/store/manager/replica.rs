@@ -31,6 +31,11 @@ impl Store {
         shard.committed_row_without_opening(key)
     }
 
+    /// Whether the shard is neither loaded nor on disk, so that [`Store::committed_row_without_opening`] finds no row of any key.
+    pub(crate) fn is_absent(&self, id: &ShardId) -> bool {
+        !self.context.is_closed() && self.loaded_shard(id).is_none() && !self.has_file(id)
+    }
+
     /// The size of the key's committed value, expired or not; 0 if it has none. `None` if finding out would mean opening the file, or
     /// reading it while the disk is slow.
     pub(crate) fn value_size(&self, id: &ShardId, key: &Key) -> Option<usize> {

@@ -67,8 +67,10 @@ impl Core {
 
     fn send_check(&mut self, now: Now, to: usize, check: &Arc<Check>) {
         if self.members.me() == Some(to) {
-            // The reader has just had these rows in hand, so they are not waited for.
-            let answer = self.vouch(check);
+            // The reader has just had these rows in hand, so they are not waited for. If a slow file alone has them, others can vouch.
+            let keys = || check.versions.iter().map(|read| read.key().clone()).collect();
+            let would_block = self.handles.store.would_block(&check.shard, keys);
+            let answer = if would_block { CheckAnswer::Abstains } else { self.vouch(check) };
             self.checker.on_answer(now.monotonic, to, check.id, &answer);
         } else if !self.members.send_check_message(now, to, &CheckMessage::Check(Arc::clone(check))) {
             self.checker.on_answer(now.monotonic, to, check.id, &CheckAnswer::Abstains);

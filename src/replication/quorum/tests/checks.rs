@@ -90,3 +90,16 @@ async fn older_nodes_are_sent_no_check() {
         assert_eq!(cluster.nodes[upgraded].check_copy(&["k"]).await, outcome);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_driver_reads_no_slow_file_for_its_own_check() {
+    let cluster = Cluster::start().await;
+    cluster.put_everywhere("k", "v").await;
+    let reader = &cluster.nodes[0];
+    let read = reader.read_versions(&["k"]).await;
+    reader.open_shard().await.checkpoint().await.unwrap();
+    reader.store.forget_cached(&shard());
+    reader.store.slow_down();
+    assert_eq!(reader.check_at_once(read).await, Confirmed);
+    assert!(reader.store.would_block(&shard(), || vec![key("k")]), "a read would have cached the row");
+}

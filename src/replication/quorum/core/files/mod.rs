@@ -91,7 +91,7 @@ impl Files {
         shard: &ShardId,
         mut keys: impl Iterator<Item = &'a Key>,
     ) -> Option<&'a Key> {
-        if self.store.get_if_open(shard).is_some() {
+        if self.store.get_if_open(shard).is_some() || self.store.is_absent(shard) {
             return None;
         }
         keys.find(|key| matches!(self.store.committed_row_without_opening(shard, key), Ok(None)))
@@ -104,6 +104,9 @@ impl Files {
         work: impl FnOnce(&mut dyn FnMut(&Key) -> Option<Stored>) -> T,
     ) -> Option<T> {
         let Some(open) = self.store.get_if_open(shard) else {
+            if self.store.is_absent(shard) {
+                return Some(work(&mut |_| Some(Stored::default())));
+            }
             return Some(work(&mut |key| self.store.committed_row_without_opening(shard, key).ok()?));
         };
         let mut loaded_bytes = 0;
