@@ -8,6 +8,8 @@ fullnameOverride: ""
 replicas: 3
 
 # Renders what the chart refuses because it would stop the cluster, such as two pods without volumes (templates/checks.yaml).
+# Also installs without the right to list pods. Then delete all pods of an earlier installation first: while one mounts a deleted
+# key or founding ConfigMap, new pods on its node get the old content.
 skipChecks: false
 
 image:

@@ -14,8 +14,10 @@ Takes a scope, a kind and a name, and gives the name for pods. It is noted in .R
 {{- with lookup "v1" (index . 1) $release.Namespace $name -}}
 {{- $chosen = dig "metadata" "annotations" "outrigger/copy" $name . -}}
 {{- else -}}
+{{- if not (first .).Values.skipChecks -}}
 {{- if contains (quote $name) (toJson (lookup "v1" "Pod" $release.Namespace "")) -}}
 {{- $chosen = printf "%s-%s" $name (randAlphaNum 6 | lower) -}}
+{{- end -}}
 {{- end -}}
 {{- end -}}
 {{- $_ := set $release $note $chosen -}}

@@ -9,7 +9,7 @@ import pytest
 from conftest import CHART, OLD_IMAGE, ROOT, render
 from helm_python.config import Config
 from helm_python.errors import HelmError
-from kubernetes import Kubernetes
+from kubernetes import Kubernetes, refusal
 
 STATEFUL_SET = ("StatefulSet", "app-outrigger")
 
@@ -290,3 +290,17 @@ def test_a_token_that_would_break_the_url_is_refused_and_not_shown(helm, cluster
     with pytest.raises(HelmError, match="--from-literal") as refused:
         helm.install(CHART, "app", {"redisPort": 6379, "redisUrl": {"tokenKey": "acme"}, "access": {"tokensSecret": "tokens"}})
     assert token.decode().strip() not in str(refused.value)
+
+
+@pytest.mark.parametrize("values", [{}, {"observers": {"enabled": True}}])
+def test_skipping_the_checks_installs_without_the_right_to_list_pods(helm, cluster, monkeypatch, values):
+    allowed = cluster.resource
+
+    def resource(method, path, query, body):
+        return refusal(403, "Forbidden", "pods is forbidden") if path.endswith("/pods") else allowed(method, path, query, body)
+
+    monkeypatch.setattr(cluster, "resource", resource)
+    with pytest.raises(HelmError, match="pods is forbidden"):
+        helm.install(CHART, "app", values)
+    helm.install(CHART, "app", {**values, "skipChecks": True})
+    assert STATEFUL_SET in cluster.objects
