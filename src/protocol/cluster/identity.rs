@@ -44,9 +44,18 @@ pub struct IdentifiedHello {
     /// Whether the sender has a stored configuration.
     pub knows_cluster: bool,
     pub founding: Option<FoundingId>,
+    /// Whether the disk that the sender remembers of the receiver is a member in the sender's configuration.
+    pub remembers_member: bool,
 }
 
 impl IdentifiedHello {
+    /// What a node with this `membership` sends to `receiver`.
+    pub fn new(hello: Hello, receiver: &NodeId, membership: &Membership, founding: Option<FoundingId>) -> Self {
+        let remembers_member =
+            hello.remembered.is_some_and(|seen| membership.slot_of(receiver, seen.storage_id).is_some());
+        Self { hello, knows_cluster: membership.is_stored(), founding, remembers_member }
+    }
+
     pub fn encode(&self) -> Bytes {
         // As in `Hello::encode`.
         Bytes::from(rmp_serde::to_vec_named(self).unwrap_or_default())
@@ -58,15 +67,16 @@ impl IdentifiedHello {
         struct AddedFields {
             knows_cluster: Option<bool>,
             founding: Option<FoundingId>,
+            remembers_member: Option<bool>,
         }
-        let AddedFields { knows_cluster, founding } = messagepack::decode(bytes).unwrap_or_default();
+        let AddedFields { knows_cluster, founding, remembers_member } = messagepack::decode(bytes).unwrap_or_default();
         let knows_cluster = knows_cluster.unwrap_or_else(|| {
             // A single first voter has a slot before it has a configuration.
             let is_member = hello.slot.is_some() && hello.voters != std::slice::from_ref(&hello.node);
             let knows_other_disk = hello.remembered.is_some_and(|seen| seen.storage_id != own_disk);
             !hello.is_new && (hello.epoch > FIRST_EPOCH || is_member || knows_other_disk)
         });
-        Self { hello, knows_cluster, founding }
+        Self { hello, knows_cluster, founding, remembers_member: remembers_member.unwrap_or(true) }
     }
 
     /// Whether the node has a voter's name, according to either hello.
@@ -74,11 +84,30 @@ impl IdentifiedHello {
         self.hello.voters.contains(&self.hello.node) || other.hello.voters.contains(&self.hello.node)
     }
 
-    /// Whether the sender knows the other's disk from its own cluster. What an observer remembers of any node but its voters proves
-    /// nothing: it also remembers nodes that have refused it.
+    fn is_running_voter(&self) -> bool {
+        self.hello.slot.is_some() && self.hello.voters.contains(&self.hello.node)
+    }
+
+    /// Whether the sender is a single first voter, while a voter that [`check_founding`] has refused counts it among its own. It has then
+    /// lost its disk, and founded a second cluster beside the one that it had grown into.
+    pub fn has_split_from(&self, refused: &Self) -> bool {
+        let Hello { node, epoch, voters, .. } = &self.hello;
+        let is_single_first_voter = self.is_running_voter() && *epoch == FIRST_EPOCH && voters.len() == 1;
+        is_single_first_voter && refused.is_running_voter() && refused.hello.voters.contains(node)
+    }
+
+    /// Whether the other node votes, in a later epoch, on a disk that the sender knows as one of its own voters.
+    fn is_continued_by(&self, other: &Self) -> bool {
+        let is_own_voter = self.hello.voters.contains(&other.hello.node) && self.knows_disk_of(other);
+        is_own_voter && other.is_running_voter() && other.hello.epoch > self.hello.epoch
+    }
+
+    /// Whether the sender knows the other's disk from its own cluster. To have met it proves nothing. An older sender does not say
+    /// which it is, so of an observer's memory only its voters count.
     fn knows_disk_of(&self, other: &Self) -> bool {
         let Hello { node, voters, remembered, .. } = &self.hello;
         self.knows_cluster
+            && self.remembers_member
             && remembered.is_some_and(|seen| seen.storage_id == other.hello.storage_id)
             && (voters.contains(node) || voters.contains(&other.hello.node))
     }
@@ -123,7 +152,9 @@ pub fn check_founding(
     let other =
         || FoundingMismatch::Other { node: node.clone(), us: us.clone(), theirs: theirs.founding, ours: ours.founding };
     if let Some((own_id, their_id)) = ours.founding.zip(theirs.founding) {
-        return if own_id == their_id { Ok(FoundingMatch::Same) } else { Err(other()) };
+        // A voter that was recovered without the id's row has drawn a second id. Once they connect, the newer row replaces the older.
+        let is_same = own_id == their_id || ours.is_continued_by(theirs) || theirs.is_continued_by(ours);
+        return if is_same { Ok(FoundingMatch::Same) } else { Err(other()) };
     }
     if membership.names_disk(node, theirs.hello.storage_id) || ours.knows_disk_of(theirs) || theirs.knows_disk_of(ours)
     {
@@ -209,7 +240,7 @@ mod tests {
                 remembered: seen.map(|storage_id| LastSeenDisk { storage_id, ceiling: Ballot::ZERO, position: 0 }),
             };
             let founding = (self.stage == Stage::WithId && membership.is_stored()).then_some(FoundingId(self.founding));
-            IdentifiedHello { hello, knows_cluster: membership.is_stored(), founding }
+            IdentifiedHello::new(hello, &to.name, membership, founding)
         }
 
         fn check(&self, peer: &Self) -> Result<FoundingMatch, FoundingMismatch> {
@@ -276,5 +307,15 @@ mod tests {
         assert!(succeeds(3, 3, true) && succeeds(5, 3, true) && succeeds(1, 3, true) && succeeds(1, 1, false));
         // A first voter that lost its disk, in a cluster that has grown since, is none.
         assert!(!succeeds(3, 3, false) && !succeeds(3, 1, false) && !succeeds(2, 1, true));
+    }
+
+    #[test]
+    fn only_a_single_first_voter_stops_and_only_for_a_voter() {
+        for (own, other) in [(1, 1), (1, 3), (3, 1), (3, 3), (3, 5)] {
+            for_each_pair(&contacts(1, own, true), &contacts(2, other, true), |one, peer| {
+                let both_vote = one.membership.has_vote(&one.name) && peer.membership.has_vote(&peer.name);
+                assert_eq!(one.hello(peer).has_split_from(&peer.hello(one)), own == 1 && both_vote, "{one:?} {peer:?}");
+            });
+        }
     }
 }

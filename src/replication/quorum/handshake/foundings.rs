@@ -39,6 +39,15 @@ impl HandshakeState {
         theirs: &IdentifiedHello,
     ) -> Result<FoundingMatch, FoundingMismatch> {
         let checked = check_founding(&self.local.membership, ours, theirs);
+        if checked.is_err() && ours.has_split_from(theirs) {
+            let (us, voter) = (&ours.hello.node, &theirs.hello.node);
+            self.reported_data_loss.get_or_insert_with(|| {
+                format!(
+                    "{us} began a second cluster on an empty disk, while {voter} still votes in the first: to join that, move the \
+                     data directory of {us} away, with the writes that it took meanwhile, and restart it"
+                )
+            });
+        }
         if checked.is_err() && !self.is_or_reaches_voter() && self.local.membership.is_succeeded_by(&theirs.hello) {
             let since = *self.founding.met_successors_at.get_or_insert(now);
             self.founding.is_superseded.send_replace(now >= since + OWN_VOTER_AWAITED_FOR);
@@ -167,5 +176,27 @@ mod tests {
             [first, second].map(|of| new.has_diverged_from(&other.node(), &of.membership().encode())),
             [true, false]
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_a_voter_has_only_met_is_refused_once_it_has_another_configuration() {
+        for (founding, is_admitted) in [(1, false), (2, true)] {
+            let (voter, new) = (node("a", 2), node("y", NO_FOUNDING));
+            assert!(connects(&voter, &new) && connects(&new, &voter));
+            new.set_membership(node("x", founding).membership());
+            assert_eq!([connects(&voter, &new), connects(&new, &voter)], [is_admitted; 2]);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_recovered_voter_with_a_second_id_admits_only_its_former_members() {
+        let survivor = node("a", 1);
+        survivor.set_membership(survivor.membership().with_sole_voter(&survivor.node(), survivor.disk_id()).unwrap());
+        survivor.set_founding_id(Some(FoundingId(7)));
+        for (name, founding) in [("b", 2), ("x", 2), ("b", 1), ("x", 1)] {
+            let peer = node(name, founding);
+            assert_eq!([connects(&survivor, &peer), connects(&peer, &survivor)], [founding == 1; 2], "{name}");
+        }
+        assert_eq!(survivor.reported_data_loss(), None);
     }
 }
