@@ -75,5 +75,7 @@ async fn a_voter_of_an_earlier_founding_is_refused_and_keeps_its_rows() {
     }
     assert_eq!(ask(&cluster.nodes[0], "SET new yes; KEYS *").await, ["new"]);
     done(&outrigger(&cluster.nodes[2], &["cluster", "recover", "--force"]));
+    // The kill may have left the write an open vote, which a read of its key settles.
+    assert_eq!(ask(&cluster.nodes[2], "GET old").await, ["yes"]);
     assert_eq!(ask(&cluster.nodes[2], "KEYS *").await, ["old"]);
 }

@@ -131,9 +131,6 @@ impl Connection {
             // A short command may still create a large value.
             CommandCost::from(bytes).at_least(single_key_op.growth().min(self.value_bytes_max))
         };
-        if matches!(class, Class::Read) {
-            self.shared.statistics.record_lookup(stored_bytes != Some(0));
-        }
         let order = Order::Sequence(address.shard.clone(), ReplySize::Known);
         let job = self.context().queue_on_key(address, stored_bytes, single_key_op, Some(&mut self.sequence));
         self.start(order, class, cost, job);

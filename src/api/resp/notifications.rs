@@ -31,7 +31,6 @@ use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, TimeSlice};
 use crate::api::error::{ApiError, Written};
-use crate::api::execution::transaction_buffer::SET_EVENT;
 use crate::api::execution::watch::PORTION_BYTES_SOFT_MAX;
 use crate::api::glob::{self, Glob};
 use crate::api::messages::TopicKind;
@@ -276,9 +275,7 @@ fn event_names(event: &Event) -> Vec<&'static str> {
     // A value's `keyspace_events` are the event names that its commands recorded. `NO_EVENT` stands for a change without a Redis event.
     match &event.op {
         Op::Put(value) if value.keyspace_events().names().next().is_some() => {
-            let names = || value.keyspace_events().names();
-            let set = (!value.is_collection() && names().any(|name| name == SET_EVENT)).then_some("set");
-            set.into_iter().chain(names().filter(|name| *name != KeyspaceEvents::NO_EVENT)).collect()
+            value.keyspace_events().names().filter(|name| *name != KeyspaceEvents::NO_EVENT).collect()
         }
         // Not `set`, because listeners react to that with `GET`.
         Op::Put(value) if value.is_collection() => vec!["restore"],

@@ -91,6 +91,7 @@ impl Connection {
 
     fn record_statistics(&self, finished: &FinishedCommand, took: Duration) {
         let counters = self.shared.statistics.counters_of(finished.name);
+        finished.response.lookups.iter().for_each(|is_hit| self.shared.statistics.record_lookup(*is_hit));
         if !finished.response.has_blocked {
             self.metrics().seconds(finished.class).record(took);
             counters.record_duration(took);

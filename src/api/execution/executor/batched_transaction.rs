@@ -143,7 +143,7 @@ mod tests {
         let condition = prop_oneof![
             Just(Condition::Absent),
             Just(Condition::Present),
-            (1..6_i64).prop_map(|version| Condition::UpdIs(Ballot(version))),
+            (1..9_i64).prop_map(|version| Condition::UpdIs(Ballot(version))),
             value().prop_map(Condition::ValueIs),
         ];
         let change = || prop_oneof![Just(Change::Read), Just(Change::Del), value().prop_map(Change::Put)];
@@ -240,13 +240,21 @@ mod tests {
         ) {
             // `rows` is written by batches, and `reference` by one transaction at a time.
             let (mut rows, mut reference, mut waiting) = (BTreeMap::new(), BTreeMap::new(), &transactions[..]);
-            for version in (1..).map(Ballot) {
+            for version in (2..).step_by(2).map(Ballot) {
                 let rows_before = rows.clone();
                 let results = run_batch(&mut rows, waiting, version);
                 prop_assert_eq!(results.is_empty(), waiting.is_empty());
                 let stored_row = |key: &Key, upd: Ballot| if upd == version { rows.get(key) } else { rows_before.get(key) };
                 for (transaction, actual) in waiting.iter().zip(&results) {
-                    let expected = run_alone(&mut reference, transaction, version);
+                    let upd = actual.outcomes.first().and_then(|outcome| outcome.after.as_ref()).map(|row| row.upd);
+                    let expected = match (&*transaction.when, &*transaction.then, upd) {
+                        ([], [(_, Change::Read)], _) => run_alone(&mut rows_before.clone(), transaction, version),
+                        ([], [(key, Change::Put(_))], Some(upd)) if upd.is_overwritten() => {
+                            prop_assert!(rows_before[key].upd < upd && upd < rows[key].upd);
+                            continue;
+                        }
+                        _ => run_alone(&mut reference, transaction, version),
+                    };
                     assert_same_result(transaction, actual, &expected, stored_row);
                 }
                 prop_assert_eq!(&rows, &reference);

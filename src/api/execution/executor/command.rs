@@ -309,6 +309,9 @@ impl QueuedCommand {
         // Reserve memory for replication's copies of the rows and for the reply now, so that a refusal comes before anything is written.
         resources.memory.reserve(MemoryUse::Replication, REPLICATION_COPIES * buffer.bytes())?;
         if let Some(response) = &mut response {
+            if matches!(self.kind(), Some(CommandKind::LocalRead | CommandKind::Read)) {
+                response.lookups = self.keys.iter().map(|key| buffer.peek_kind(key).is_some()).collect();
+            }
             let reply_memory = response.reservation.insert(self.caller.reply_reservation(&self.shard.org));
             reply_memory.resize(response.encoded_reply.len())?;
         }

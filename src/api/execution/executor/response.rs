@@ -13,6 +13,8 @@ pub(in crate::api) struct CommandResponse {
     pub(in crate::api) error: Option<&'static str>,
     /// The reply's share of the memory budget for replies, if the reply may be large.
     pub(in crate::api) reservation: Option<Reservation>,
+    /// For a read that a batch on this node has run: whether each of its keys had a value.
+    pub(in crate::api) lookups: Vec<bool>,
     /// The database that the connection has selected after a transaction.
     pub(in crate::api) selected_database: Option<u8>,
     /// The command has waited for an element, so its duration says nothing about this node's speed.

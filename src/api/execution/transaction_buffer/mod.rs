@@ -34,10 +34,6 @@ const MESSAGES_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Stands in for the version at which a key was deleted. Any value will do, because only pending local writes depend on it.
 const NO_TOMBSTONE_VERSION: Ballot = Ballot::ZERO;
 
-/// A string without keyspace events is reported as `set`. Beside other events, this one stands for that: no bit is left for a name of its
-/// own, and only streams use this one otherwise.
-pub(in crate::api) const SET_EVENT: &str = KeyspaceEvents::NO_EVENT;
-
 /// Which version a key had, if it had a value.
 pub(in crate::api) type RowVersion = Option<Ballot>;
 
@@ -73,8 +69,6 @@ struct BufferedKey {
     is_written: bool,
     /// Only the value's bytes were written, not its expiry.
     keeps_expiry: bool,
-    /// More than its expiry was written.
-    has_new_bytes: bool,
     /// No later command may write the key, because an HTTP transaction has written it, and its response names that row's version.
     is_frozen: bool,
     /// That transaction was a put and nothing else.
@@ -116,16 +110,7 @@ impl BufferedKey {
             return None;
         }
         let Some(row) = &self.current else { return Some(Change::Del) };
-        let mut events = self.keyspace_events;
-        let is_expiry = |name| matches!(name, "expire" | "persist");
-        if self.has_new_bytes
-            && !row.value.is_collection()
-            && events != KeyspaceEvents::default()
-            && events.names().all(is_expiry)
-        {
-            events = events.with(SET_EVENT);
-        }
-        let value = row.value.clone().with_keyspace_events(events);
+        let value = row.value.clone().with_keyspace_events(self.keyspace_events);
         Some(if self.keeps_expiry { Change::PutKeepingExpiry(value.expiring(None)) } else { Change::Put(value) })
     }
 }
@@ -339,7 +324,7 @@ impl TransactionBuffer {
             self.usage.record_stored_value();
         }
         let entry = self.entry_to_use(key);
-        (entry.is_written, entry.has_new_bytes) = (true, true);
+        entry.is_written = true;
         entry.keeps_expiry = false;
         entry.written_by = entry.used_by;
         let is_frozen = entry.is_frozen;
@@ -355,15 +340,12 @@ impl TransactionBuffer {
         let (time, max) = (self.time, self.value_bytes_max);
         let is_blind = !needs_outcome && update.blind().is_some();
         let entry = if is_blind { self.entry_to_use(key) } else { self.entry_to_read(key) };
-        let (before, had_new_bytes) = (entry.current.clone(), entry.has_new_bytes);
+        let before = entry.current.clone();
         let outcome = update.evaluate(before, NO_TOMBSTONE_VERSION, Ballot(time), max);
         if is_blind || outcome.verdict == Verdict::Written {
             self.put(key, outcome.after.as_ref().map(|row| row.value.clone()));
             match update.change {
-                Change::Expire(to) => {
-                    self.entry_to_use(key).has_new_bytes = had_new_bytes;
-                    self.add_keyspace_event(key, if to.is_some() { "expire" } else { "persist" });
-                }
+                Change::Expire(to) => self.add_keyspace_event(key, if to.is_some() { "expire" } else { "persist" }),
                 _ if update.change.carries_collection() => self.add_keyspace_event(key, "restore"),
                 _ => {}
             }
@@ -378,7 +360,7 @@ impl TransactionBuffer {
         let entry = self.entry_to_read(key);
         // If this is the key's first write, the replicas keep the stored expiry. Otherwise the earlier write has decided that.
         entry.keeps_expiry |= !entry.is_written;
-        (entry.is_written, entry.has_new_bytes) = (true, true);
+        entry.is_written = true;
         entry.written_by = entry.used_by;
         let is_frozen = entry.is_frozen;
         let replaced_bytes = bytes_of(entry.current.as_ref());
