@@ -31,4 +31,7 @@ pub trait Subscriber: Send + Sync + 'static {
     fn on_commit_together(&self, frames: &[Frame]) {
         frames.iter().for_each(|frame| self.on_commit(frame));
     }
+
+    /// A write of this node keeps losing rounds on this key to other nodes. It must not block.
+    fn on_contended(&self, _shard: &ShardId, _key: &Key) {}
 }

@@ -7,7 +7,7 @@
 //! - It has a *conflict*: a row no longer has the version that the batch expected.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use super::Executor;
 use super::batch_execution::{BatchExecution, EntryResult};
@@ -15,12 +15,38 @@ use super::forwarded_batch::PeerRequest;
 use super::state::RunningBatch;
 use crate::api::execution::command::Address;
 use crate::api::execution::transaction_buffer::RowVersion;
+use crate::store::{Frame, Subscriber};
 use crate::types::{Key, NodeId, ShardId};
 
 /// The most hot keys that are announced to a node at once.
 const ANNOUNCED_KEYS_MAX: usize = 128;
 
+/// Hears of writes that collide, but get through by retrying. Their callers would never notice the contention.
+pub(super) struct ContentionWatch(pub(super) Weak<Executor>);
+
+impl Subscriber for ContentionWatch {
+    fn on_commit(&self, _: &Frame) {}
+
+    fn on_contended(&self, shard: &ShardId, key: &Key) {
+        if let Some(executor) = self.0.upgrade().filter(|_| !shard.is_system() && !key.is_internal()) {
+            let at = Address { shard: shard.clone(), key: key.clone() };
+            tokio::spawn(async move { executor.record_lost_round(at).await });
+        }
+    }
+}
+
 impl Executor {
+    pub(super) fn is_hot(&self, at: &Address) -> bool {
+        !self.hot_among(&at.shard, [&at.key]).is_empty()
+    }
+
+    /// `record_preempted` for the writes of one key. Many lose together, and one announcement is enough.
+    pub(super) async fn record_lost_round(&self, at: Address) {
+        if !self.is_hot(&at) {
+            self.record_preempted(&at.shard, &[at.key]).await;
+        }
+    }
+
     /// Marks keys as hot, because other nodes are known to write them too.
     pub(super) fn mark_hot<'a>(&self, shard: &ShardId, keys: impl IntoIterator<Item = &'a Key>) {
         let (now, mut hot) = (self.service.monotonic(), self.hot_keys.lock());

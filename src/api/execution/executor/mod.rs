@@ -57,6 +57,7 @@ pub(in crate::api) use self::args::OwnedArgs;
 pub(in crate::api) use self::command::{
     CommandKind, CommandResult, CommandWork, DialectCommand, QueuedCommand, missing_outcome_error,
 };
+use self::contention::ContentionWatch;
 pub(in crate::api) use self::dialect::{BlockedPop, DialectHooks};
 pub(in crate::api) use self::forwarded_batch::{
     FORWARDED_BYTES_MAX, ForwardedCommand, ForwardedItem, ForwardedKeyspace, ForwardedWork, UnpackError,
@@ -113,6 +114,7 @@ impl Executor {
             batches_awaiting_majority: Arc::default(),
             last_outage: Mutex::default(),
         });
+        service.replicator.subscribe(Arc::new(ContentionWatch(Arc::downgrade(&executor))));
         home::accept_forwarded_commands(&executor);
         executor
     }

@@ -29,10 +29,6 @@ impl Executor {
         (is_latched || self.is_hot(at)) && self.may_queue(&at.shard)
     }
 
-    fn is_hot(&self, at: &Address) -> bool {
-        !self.hot_among(&at.shard, [&at.key]).is_empty()
-    }
-
     /// What can have a round of its own does not wait behind a long command, which may never end.
     fn may_queue(&self, shard: &ShardId) -> bool {
         !self.long_commands.has_any_in(shard)
@@ -50,9 +46,8 @@ impl Executor {
     ) -> Result<Result<Outcome, Contended>, ApiError> {
         let at = write.at.clone();
         let outcome = self.service.try_write(write, stored_bytes, self.on_conflict(&at.shard)).await?;
-        // The rounds of many writes end together, and one announcement is enough.
-        if outcome.is_err() && !self.is_hot(&at) {
-            Box::pin(self.record_preempted(&at.shard, &[at.key])).await;
+        if outcome.is_err() {
+            Box::pin(self.record_lost_round(at)).await;
         }
         Ok(outcome)
     }

@@ -43,7 +43,7 @@ pub enum Action {
     },
     /// Answer the client of a single-key update.
     Decide(OpId, Decision),
-    /// Never emitted: see `Proposer::take_returned`.
+    /// A write of this key keeps losing to other nodes, and cannot be returned to its caller. Further ones should go to the home.
     Contended(Address),
     /// Like [`Action::Ask`], for a request about all keys of a transaction.
     AskAll {

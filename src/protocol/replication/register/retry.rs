@@ -5,7 +5,8 @@
 //! consequences besides the retry, both only from the round's second failure on:
 //!
 //! - A write intent is settled.
-//! - Updates that were submitted with `OnConflict::ReturnToCaller` are rejected, so that their caller can forward them.
+//! - Updates that were submitted with `OnConflict::ReturnToCaller` are rejected, so that their caller can forward them. If they may
+//!   yet take effect, the driver is told that the key is *contended*.
 //!
 //! One rule holds throughout: a client is rejected only if its update has certainly written nothing. Those updates are in
 //! `Round::updates`, or still in the key's queue. While a write that was sent out may take effect, giving up is reported as a timeout.
@@ -80,6 +81,9 @@ impl Proposer {
         round.abandon_step();
         if self.reject_non_retrying(round) == RoundStatus::Ended {
             return RoundStatus::Ended;
+        }
+        if round.keeps_being_outbid() && round.earlier_tries.is_some() {
+            self.actions.push(Action::Contended(address.clone()));
         }
         // Clocks that disagree for a moment are worth a few retries. After those, the clients get an error that names the cause.
         if causes.all_clock_ahead && round.has_waited_for_clocks() {

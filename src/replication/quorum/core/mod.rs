@@ -399,7 +399,9 @@ impl Core {
                 self.reply_to_update(now, id, Decision::Reject(self.explain_rejection(now, id, why)), Ballot::ZERO);
             }
             Action::Decide(id, decision) => self.reply_to_update(now, id, decision, Ballot::ZERO),
-            Action::Contended(_) => {}
+            Action::Contended(Address { shard, key }) => {
+                self.handles.subscribers.read().iter().for_each(|subscriber| subscriber.on_contended(&shard, &key));
+            }
             // The remaining actions belong to transactions. A node without a slot cannot run their rounds.
             Action::AskAll { .. } if self.members.me().is_none() => {}
             Action::AskAll { ballot, message } => {

@@ -68,12 +68,23 @@ async fn writes_of_a_contended_key_are_retried_and_count_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_that_is_returned_as_contended_has_had_no_effect() {
-    let (cluster, returned) =
+async fn contention_is_reported_although_each_write_gets_through_by_retrying() {
+    struct CancelIfContended(tokio_util::sync::CancellationToken);
+
+    impl crate::store::Subscriber for CancelIfContended {
+        fn on_commit(&self, _: &crate::store::Frame) {}
+
+        fn on_contended(&self, _: &ShardId, _: &Key) {
+            self.0.cancel();
+        }
+    }
+
+    let (cluster, reported) =
         (Arc::new(Cluster::start_with_latency_ms(15).await), tokio_util::sync::CancellationToken::new());
     let mut clients = tokio::task::JoinSet::new();
+    cluster.nodes.iter().for_each(|node| node.replicator.subscribe(Arc::new(CancelIfContended(reported.clone()))));
     for client in 0..6 {
-        let (cluster, returned) = (cluster.clone(), returned.clone());
+        let cluster = cluster.clone();
         clients.spawn(async move {
             let (mut accepted, mut unknown) = (0, 0);
             for _ in 0..20 {
@@ -83,14 +94,14 @@ async fn a_write_that_is_returned_as_contended_has_had_no_effect() {
                     Ok(Decision::Accept(_)) => accepted += 1,
                     Ok(Decision::Timeout) => unknown += 1,
                     Ok(Decision::Reject(why)) => panic!("{why}"),
-                    Err(_) => returned.cancel(),
+                    Err(_) => {}
                 }
             }
             (accepted, unknown)
         });
     }
     assert_counted_once(clients, &cluster.nodes[0]).await;
-    assert!(returned.is_cancelled());
+    assert!(reported.is_cancelled());
 }
 
 #[tokio::test(start_paused = true)]
