@@ -33,6 +33,6 @@ impl NodeBuilder {
     /// Opens the data, replays the journal, listens on the socket and joins the other nodes. Returns before a quorum
     /// answers; see [`Member::wait_ready`](super::Member::wait_ready).
     pub async fn start(self) -> Result<Node, Error> {
-        Node::start_as(self.start, self.setup, self.environment.unwrap_or_default()).await
+        Box::pin(Node::start_as(self.start, self.setup, self.environment.unwrap_or_default())).await
     }
 }

@@ -121,7 +121,7 @@ impl QuorumReplicator {
         core.fence_at_start(damage);
         let driver = Driver::new(core, inbox, events, journal_events, status_tx, lag, replicator.idle.clone());
         tokio::spawn(async move {
-            driver.run().await;
+            Box::pin(driver.run()).await;
             // The helpers end with the driver.
             drop(helpers);
         });

@@ -12,7 +12,7 @@ use super::batch_execution::BatchExecution;
 use super::queue_entry::LatchName;
 use super::sequence::SequenceTag;
 use super::state::RunningBatch;
-use crate::api::error::ApiError;
+use crate::api::error::{ApiError, Written};
 use crate::api::execution::attempts::{Attempts, CommitResult};
 use crate::types::Key;
 
@@ -23,7 +23,9 @@ impl RunningBatch {
         attempts: &mut Attempts<'_>,
         execution: &BatchExecution,
     ) -> (Result<CommitResult, ApiError>, Option<OwnedMutexGuard<()>>) {
-        let chosen = self.sole_sequence().filter(|_| execution.buffer.rows() > 1).map(|sequence| {
+        // An entry that has waited for undeclared keys may write them without their latches, where a local read would not wait for it.
+        let may_overlap = execution.buffer.rows() > 1 && self.entries().all(|entry| entry.requeues == 0);
+        let chosen = self.sole_sequence().filter(|_| may_overlap).map(|sequence| {
             let (chosen_tx, chosen) = oneshot::channel();
             attempts.on_chosen = Some(Box::new(move || chosen_tx.send(()).unwrap_or_default()));
             async move { Some(chosen.await.ok().map(|()| Arc::clone(&sequence.settling))?.lock_owned().await) }
@@ -36,7 +38,9 @@ impl RunningBatch {
                 let is_used = |latch: &LatchName| matches!(latch, LatchName::Key(at) if execution.buffer.is_used(&at.key));
                 let ready = self.executor.schedule.lock().release(&mut self.latched, execution.entry_results.len(), is_used);
                 self.executor.start_all(ready);
-                return (committing.await, Some(settling));
+                // Later commands are under way, so none of these may run again, not even a local read.
+                self.latched.entries.iter_mut().for_each(|queued| queued.entry.is_local_only = true);
+                return (committing.await.map_err(|_| ApiError::Timeout(Written::Unknown)), Some(settling));
             }
         };
         self.wait_for_earlier_batches().await;

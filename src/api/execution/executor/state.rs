@@ -41,7 +41,7 @@ impl RunningBatch {
     }
 
     /// Fails the entries for which `error_of` has an error, because their shared write has failed. An entry that needs no majority stays,
-    /// and runs by itself in its turn.
+    /// and runs by itself in its turn, unless it `is_local_only` already.
     pub(super) fn fail_entries(&mut self, mut error_of: impl FnMut(&QueueEntry) -> Option<ApiError>) {
         for mut queued in std::mem::take(&mut self.latched.entries) {
             let entry = &mut queued.entry;

@@ -126,9 +126,10 @@ async fn a_single_first_voter_that_founded_a_second_cluster_stops_when_it_meets_
     let (a, b, c) = (start(0, "a").await, start(1, "b").await, start(2, "c").await);
     b.dial([&a]);
     c.dial([&a, &b]);
-    for (joining, name) in [(&b, "b"), (&c, "c")] {
+    for (asked, joining, voters) in [(&a, &b, &NAMES[..2]), (&b, &c, &NAMES[..])] {
         joining.wait_ready().await;
-        a.replicator.change(add(name)).await.unwrap();
+        asked.replicator.change(add(voters[voters.len() - 1])).await.unwrap();
+        joining.wait_for_voters(voters).await;
     }
     for voter in [&b, &c] {
         voter.wait_for_voters(&NAMES).await;

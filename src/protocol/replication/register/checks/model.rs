@@ -100,7 +100,7 @@ impl KeyOnNode<'_> {
         let (mut tampered, mut stored, mut own_epoch) = (None, self.stored.clone(), self.epoch);
         match shortcut {
             Some(Shortcut::OnlyRowsCompared) => {
-                tampered = Some(Acceptor::new(AcceptorConfig::default(), Restored::default()))
+                tampered = Some(Acceptor::new(AcceptorConfig::default(), Restored::default()));
             }
             Some(Shortcut::VouchesWithoutFile) => tampered.insert(self.acceptor.clone()).refused_upto_by_shard.clear(),
             Some(Shortcut::NoRowIsNothingNewer) => stored.floor = Ballot::ZERO,
