@@ -28,7 +28,8 @@ fn assert_exit(output: &Output, code: i32) {
 fn assert_refused(output: &Output, code: i32, says: &[&str]) {
     assert_exit(output, code);
     let said = err(output);
-    assert_eq!(said.lines().count(), 1, "{said}");
+    let is_progress = |line: &&str| line.starts_with("backup: ") || line.starts_with("restore: ");
+    assert_eq!(said.lines().skip_while(is_progress).count(), 1, "{said}");
     assert!(says.iter().all(|part| said.contains(part)), "{says:?} of: {said}");
 }
 
