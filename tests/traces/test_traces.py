@@ -205,12 +205,12 @@ def test_each_redis_command_of_a_pipeline_has_its_own_trace(three: Cluster) -> N
     counts = {"SET": 1, "GET": 2, "ECHO": 1, "LLEN": 1, "RPUSH": 5}
     until(lambda: {name: len(collector.named(name)) for name in counts} == counts)
     assert len({span.trace_id for name in counts for span in collector.named(name)}) == 10
-    collector.child(collector.child(collector.named("SET")[0], "propose"), "accept")
-    # They share a round, which another task makes.
-    for push in collector.named("RPUSH"):
-        assert not push.parent_span_id
-        collector.child(push, "wait for key")
-        assert set(collector.votes(collector.child(collector.child(push, "propose"), "accept"))) == {"a", "b", "c"}
+    # They share rounds, which another task makes: on one key or on both, as their batches fall.
+    for write in collector.named("SET") + collector.named("RPUSH"):
+        assert not write.parent_span_id
+        collector.child(write, "wait for key")
+        rounds = until(lambda write=write: [span for span in collector.children(write) if span.name in {"propose", "transact"}])
+        assert set(collector.votes(collector.child(rounds[-1], "accept"))) == {"a", "b", "c"}
 
 
 def test_a_contended_key_shows_refusals_and_its_home(three: Cluster) -> None:

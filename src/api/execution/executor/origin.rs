@@ -16,6 +16,7 @@ use super::forwarder::Forwarder;
 use super::outbound::OutboundBatch;
 use super::queue_entry::EntrySource;
 use super::state::RunningBatch;
+use crate::traces;
 use crate::types::Key;
 
 /// The entry's command and its size, if it can be forwarded. A home never forwards a command a second time.
@@ -64,6 +65,12 @@ pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
     }
     if commands.is_empty() {
         return;
+    }
+    let mut span = traces::span("forward");
+    if let Some(span) = &mut span
+        && let Some(home) = batch.executor.home(&batch.shard)
+    {
+        span.set_text("outrigger.replica", home.node.to_string());
     }
     // Queue them for a forwarder task, starting one if needed, and wait for the results.
     let (count, (done, forwarded)) = (commands.len(), oneshot::channel());
