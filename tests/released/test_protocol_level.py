@@ -70,11 +70,14 @@ def under_load(members: list[Member]) -> Iterator[list[Load]]:
                 one.result()
 
 
-def test_only_what_failed_before_raises_the_level(node: Node) -> None:
+def test_a_large_mset_raises_the_level_and_a_pipeline_does_not(node: Node) -> None:
     with node.serving():
-        client(node).mset(MANY)
+        pipeline = client(node).pipeline(transaction=False)
+        for key, value in MANY.items():
+            pipeline.set(key, value)
+        pipeline.execute()
         assert level(node) == 1
-        set_many(node)
+        client(node).mset(MANY)
     with node.serving():
         assert level(node) == 4
         assert "protocol level 4" in node.run("status")

@@ -115,6 +115,8 @@ impl Executor {
             last_outage: Mutex::default(),
         });
         service.replicator.subscribe(Arc::new(ContentionWatch(Arc::downgrade(&executor))));
+        // The dashboard shows it from the start.
+        metrics::counter!(crate::telemetry::SHIPPED_COMMANDS).increment(0);
         home::accept_forwarded_commands(&executor);
         executor
     }
