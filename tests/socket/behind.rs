@@ -98,3 +98,13 @@ async fn a_script_that_lists_keys_waits_for_a_node_that_is_behind() {
         assert!(answer.starts_with(if is_behind { ":1" } else { "-" }), "{is_behind}: {answer}");
     }
 }
+
+/// After a restart such a key was read as absent, though its write may have been acknowledged.
+#[tokio::test]
+async fn an_undecided_key_of_a_shard_without_a_file_is_not_absent() {
+    let (node, _) = Node::scripted(outrigger::store::replicator::Decision::Timeout, 9).await;
+    let (shard, key) = (outrigger::types::ShardId::parse("", "default"), outrigger::types::Key::parse("k"));
+    node.manager.mark_unsettled(&shard.unwrap(), &key.unwrap());
+    let reply = node.typed("GET k").await;
+    assert!(reply.starts_with("-NOQUORUM"), "{reply}");
+}

@@ -147,7 +147,9 @@ impl Store {
     /// Opens the shard if it exists. Unlike [`Store::get`] it creates nothing, which suits reads.
     pub async fn find(&self, id: &ShardId) -> Result<Option<Arc<Shard>>, Error> {
         self.context.check_open()?;
-        if self.exists(id) { self.get(id).await.map(Some) } else { Ok(None) }
+        // An undecided vote may be the shard's first write, and acknowledged.
+        let has_undecided_vote = || self.loaded_shard(id).is_some_and(|shard| shard.has_unsettled_keys());
+        if self.exists(id) || has_undecided_vote() { self.get(id).await.map(Some) } else { Ok(None) }
     }
 
     /// Like [`Store::get`], but blocks the calling thread while the file is opened.

@@ -329,6 +329,10 @@ impl Shard {
         self.state.stuck.lock().as_ref().is_some_and(|stuck| stuck.is_disk_full) && !self.is_poisoned()
     }
 
+    pub(in crate::store) fn has_unsettled_keys(&self) -> bool {
+        !self.state.unsettled.lock().keys.is_empty()
+    }
+
     /// From now on a local read of these keys, or of a range with one of them, is [`Error::Unsettled`].
     pub fn mark_unsettled(&self, keys: impl IntoIterator<Item = Key>) {
         self.change_unsettled(|unsettled| unsettled.keys.extend(keys));
