@@ -25,7 +25,7 @@ few() { # the median and the 99th percentile of one client's writes, in ms
     tail -1 | tr -d '"' | awk -F, '{ print $(NF - 3) " ms, p99 " $(NF - 1) " ms" }'
 }
 many() { # test requests: how many go through
-  redis-benchmark -s "$socket" -t "$1" -c 64 -r "$keys" -n "$2" -d 256 --csv 2>/dev/null | tail -1 | tr -d '"' | cut -d, -f2
+  redis-benchmark -s "$socket" --user default~local -a any -t "$1" -c 64 -r "$keys" -n "$2" -d 256 --csv 2>/dev/null | tail -1 | tr -d '"' | cut -d, -f2
 }
 beside() { # what test requests writes
   many "$2" "$3" >"$dir/many" &

@@ -26,7 +26,9 @@ pids+=($!)
 wait_for "$dir/redis.sock"
 
 rate() { # socket clients requests command...
-  redis-benchmark -s "$1" -c "$2" -n "$3" -r 10000 --csv "${@:4}" 2> /dev/null | tail -1 | tr -d '"' | cut -d, -f2
+  local login=()
+  if [ "$1" = "$ours" ]; then login=(--user default~local -a any); fi
+  redis-benchmark -s "$1" "${login[@]}" -c "$2" -n "$3" -r 10000 --csv "${@:4}" 2> /dev/null | tail -1 | tr -d '"' | cut -d, -f2
 }
 on_all_nodes() { # command...: requests a second, until the last node's clients are done
   local began=$EPOCHREALTIME node writers=()

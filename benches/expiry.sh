@@ -27,7 +27,7 @@ count() { # what a counter of all nodes adds up to
   done | awk '{ sum += $1 } END { print sum + 0 }'
 }
 others() { # command: requests per second, and the median and p99 in milliseconds
-  redis-benchmark -s "$socket" -c "$clients" -r 1000 -n "$2" -t "$1" --precision 2 --csv 2>/dev/null |
+  redis-benchmark -s "$socket" --user default~local -a any -c "$clients" -r 1000 -n "$2" -t "$1" --precision 2 --csv 2>/dev/null |
     tail -1 | tr -d '"' | cut -d, -f2,5,7 | tr , ' '
 }
 report() {

@@ -60,7 +60,7 @@ class Node:
         return time.clock_gettime(~self.process.pid << 3 | 2)
 
     def wait_for_keys(self, count: int) -> None:
-        if not soon(lambda: ask(self.socket, "DBSIZE") == [str(count)], START_SECONDS):
+        if not soon(lambda: ask(self.socket, "READONLY", "DBSIZE")[1] == str(count), START_SECONDS):
             sys.exit(f"{self.socket} lacks some of {count} keys")
 
 

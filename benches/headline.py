@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""README's table of speed, from one run of one build: plain reads and writes by peers.sh, and a job queue by queues.py.
+"""README's table of speed, from one run of one build: plain reads and writes by peers.sh, a job queue by queues.py, and web.py.
 
     cargo build --release && SECONDS_EACH=2 benches/headline.py
 
 Prints it as Markdown, and then the table "Beside a Redis that promises the same" of docs/guide/performance.md.
-Needs what those two benchmarks need, and passes BINARY, ROUNDS and SECONDS_EACH on to them.
+Needs what those benchmarks need, and passes BINARY, ROUNDS and SECONDS_EACH on to them.
 """
 
 import json
@@ -54,6 +54,10 @@ def main() -> None:
         if row := plain.get(what):
             print_row(title, row["outrigger"], row["peer"], row["unit"], peer)
     print_row("jobs of Bull, through all nodes", jobs["three"], jobs["redis"], "/s", "the same Redis")
+    web_rows = (line.strip("| ").split(" | ") for line in output_of("web.py").splitlines())
+    web = {cells[0]: float(cells[2].split()[0]) for cells in web_rows if cells[1] == "a pool"}
+    title = "a web request of six reads, in a pod 1 ms from the servers (lower is better)"
+    print_row(title, web["plain URL"], web["Redis"], "ms", "`redis-server`")
 
     print("\n| clients | Outrigger | Redis | ratio |\n| --- | --- | --- | --- |")
     for clients in (1, 16, 64):

@@ -57,8 +57,8 @@ has_replicas() { [ "$(redis-cli -s "$dir/r0.sock" info replication | grep -c sta
 wait_for has_replicas
 
 # Each prints "operations per second,median in ms".
-redis() { # socket test clients pipeline requests
-  redis-benchmark -s "$1" -t "$2" -c "$3" -P "$4" -n "$5" -d "$size" -r "$keys" --csv 2>/dev/null |
+redis() { # socket test clients pipeline requests options...
+  redis-benchmark "${@:6}" -s "$1" -t "$2" -c "$3" -P "$4" -n "$5" -d "$size" -r "$keys" --csv 2>/dev/null |
     tail -1 | tr -d '"' | awk -F, '{ print $2 "," $5 }'
 }
 pairs() { # pipeline command...: pairs of keys, written by 32 clients
@@ -127,9 +127,9 @@ for round in $(seq "$rounds"); do
   run set64x16.peer redis "$socket" set 64 1 $per_round
   run pairs pairs 1 MSET k:__rand_int__ v l:__rand_int__ v
   run pairs.peer pairs 2 SET k:__rand_int__ v
-  run get50 redis "$socket" get 50 1 $((seconds * 50000))
+  run get50 redis "$socket" get 50 1 $((seconds * 50000)) --user default~local -a any
   run get50.peer redis "$dir/redis.sock" get 50 1 $((seconds * 50000))
-  run get50x16 redis "$socket" get 50 16 $((seconds * 200000))
+  run get50x16 redis "$socket" get 50 16 $((seconds * 200000)) --user default~local -a any
   run get50x16.peer redis "$dir/redis.sock" get 50 16 $((seconds * 200000))
   run quorum64 quorum_get 64
   run quorum64.peer etcd_get 64

@@ -267,7 +267,7 @@ def faults(row: str, prefix: str, path: str, result: Result) -> Iterator[str]:
     """Where the data differs from what was acknowledged."""
 
     def agreed(*reads: str) -> list[Any]:
-        # A plain read may lag. One in a transaction that writes does not.
+        # A plain read may come from the copy. One in a transaction that writes does not.
         commands = ["MULTI", f"INCR {prefix}checks", *(read.replace("@", prefix) for read in reads), "EXEC"]
         for _ in range(4):
             with suppress(Refused):
