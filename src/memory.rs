@@ -122,7 +122,7 @@ impl MemoryBounds {
 
             // The store and replication.
             cache: share(part, 2, 32),
-            cache_extra: share(part, 1, 96),
+            cache_extra: share(part / 2, 1, 96),
             feed: share(part, 2, 64),
             undecided: share(part, 5, 512),
             journal: share(part, 5, 256),
@@ -130,7 +130,7 @@ impl MemoryBounds {
             outbox: share(part, 4, 64),
             backup_changes: share(part, 5, 96),
             peer_queue: share(part, 2, 96),
-            peer_messages: share(part, 2, 32),
+            peer_messages: share(part / 2, 3, 32),
             compared_versions: share(part, 2, 32),
 
             // The clients' pool, and its uses.
@@ -159,6 +159,13 @@ impl MemoryBounds {
             org_load: min(part / 2, 8 * MIB),
             list_page: share(part, 1, 16),
         }
+    }
+
+    /// One table of leases. A voter has two, for those that it holds and those that it has granted. An observer has one, which takes
+    /// over parts of `backup_changes`.
+    pub(crate) fn lease_table(&self, is_voter: bool) -> usize {
+        let part = self.limit.map_or(usize::MAX, |bytes| (bytes.max(MEMORY_BYTES_MIN) / PARTS as u64) as usize);
+        if is_voter { share(part / 2, 1, 32) } else { share(part, 3, 32) }
     }
 
     /// Adjusts the bounds to fit the operator's settings: the largest value, and the replies that may wait for all clients.
@@ -231,7 +238,7 @@ mod tests {
                 + bounds.feed
                 + bounds.overlay
                 + bounds.outbox
-                + bounds.backup_changes;
+                + (bounds.backup_changes + 2 * bounds.lease_table(true)).max(bounds.lease_table(false));
             let replication = bounds.undecided.max(bounds.journal) + bounds.peer_queue + bounds.peer_messages;
             // 7 parts are set aside for the process, its connections and the open shards.
             let process = 7 * mib * MIB / PARTS;

@@ -39,6 +39,9 @@ metrics_table! {
     DECISIONS, Counter, "outrigger_decisions_total", "Finished proposals, by decision: accept, reject, timeout.";
     PROPOSE_SECONDS, Histogram, "outrigger_propose_seconds", "Time from a proposal's arrival to its decision, by kind: write, read.";
     CHECKED_READS, Counter, "outrigger_checked_reads_total", "Keys read from this node's copy for a majority to confirm, by the outcome of their read: confirmed, outdated, unavailable.";
+    FRESH_READS, Counter, "outrigger_fresh_reads_total", "Keys of fresh reads, by what answered for them: lease, majority, fallback. A fallback to this node's copy may be stale.";
+    LEASES, Gauge, "outrigger_leases", "Keys in this node's tables of leases, by role: held, granted.";
+    LEASE_RECALL_WAIT_SECONDS, Histogram, "outrigger_lease_recall_wait_seconds", "Time for which a vote was held back until leases on its keys were given up or had ended.";
     ROUNDS, Counter, "outrigger_rounds_total", "Rounds started, by kind: prepared, direct.";
     ROUNDS_REFUSED, Counter, "outrigger_rounds_refused_total", "Rounds that lost to another round and were retried.";
     FORWARDED, Counter, "outrigger_forwarded_total", "Updates that another replica proposed, because this node's ballots were ahead of the clocks.";

@@ -55,11 +55,19 @@ impl DialectMetrics {
     }
 }
 
+/// Counts the keys of fresh reads.
+pub(super) struct FreshReadMetrics {
+    pub(super) by_lease: Counter,
+    pub(super) by_majority: Counter,
+    pub(super) by_fallback: Counter,
+}
+
 /// All metrics of the socket.
 pub(super) struct Metrics {
     pub(super) http: DialectMetrics,
     pub(super) resp: DialectMetrics,
     pub(super) connections: Gauge,
+    pub(super) fresh_reads: FreshReadMetrics,
 }
 
 impl Metrics {
@@ -68,6 +76,11 @@ impl Metrics {
             http: DialectMetrics::new("http"),
             resp: DialectMetrics::new("resp"),
             connections: gauge!(telemetry::CONNECTIONS),
+            fresh_reads: FreshReadMetrics {
+                by_lease: counter!(telemetry::FRESH_READS, "by" => "lease"),
+                by_majority: counter!(telemetry::FRESH_READS, "by" => "majority"),
+                by_fallback: counter!(telemetry::FRESH_READS, "by" => "fallback"),
+            },
         }
     }
 }

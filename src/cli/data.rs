@@ -66,6 +66,7 @@ EXAMPLES
   outrigger get logo > logo.png
   outrigger get greeting --consistency quorum   never stale; a plain get reads
                                                 this node's copy
+  outrigger get greeting --consistency fresh    stale only without a quorum
   outrigger get greeting --json                 with its version, in base64")]
 pub(super) struct Get {
     /// The key inside the shard

@@ -39,9 +39,10 @@ pub(super) struct ClientOptions {
     /// [also: OUTRIGGER_TOKEN_FILE]
     #[arg(long, global = true, value_name = "FILE")]
     pub(super) token_file: Option<PathBuf>,
-    /// Whether to use only this node's copy, or a quorum [default: local for reads, quorum for writes]
+    /// Use only this node's copy (local), a quorum, or for reads a quorum if there is one (fresh)
+    /// [default: local for reads, quorum for writes]
     #[arg(long, global = true, value_enum)]
-    consistency: Option<Consistency>,
+    pub(super) consistency: Option<Consistency>,
     /// How long the node may wait for a quorum, such as 500ms or 2s [default: the node's timeouts.propose]
     #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(super) timeout: Option<Duration>,
@@ -51,9 +52,20 @@ pub(super) struct ClientOptions {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Consistency {
+pub(super) enum Consistency {
     Local,
+    Fresh,
     Quorum,
+}
+
+impl Consistency {
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Local => "local",
+            Self::Fresh => "fresh",
+            Self::Quorum => "quorum",
+        }
+    }
 }
 
 /// Refuses two common mistakes with specific messages. Other invalid names are refused when the org is used.
@@ -75,13 +87,6 @@ impl Global {
         self.socket.clone().or_else(environment).unwrap_or_else(|| DEFAULT_SOCKET.to_owned())
     }
 
-    pub(super) fn consistency(&self) -> Option<client::Consistency> {
-        self.client.consistency.map(|consistency| match consistency {
-            Consistency::Local => client::Consistency::Local,
-            Consistency::Quorum => client::Consistency::Quorum,
-        })
-    }
-
     pub(super) fn is_local(&self) -> bool {
         matches!(self.client.consistency, Some(Consistency::Local))
     }
@@ -100,9 +105,12 @@ impl Global {
         if let Some(token) = self.token()? {
             builder = builder.token(token);
         }
-        if let Some(consistency) = self.consistency() {
-            builder = builder.consistency(consistency);
-        }
+        builder = match self.client.consistency {
+            None => builder,
+            Some(Consistency::Local) => builder.consistency(client::Consistency::Local),
+            Some(Consistency::Fresh) => builder.fresh_reads(),
+            Some(Consistency::Quorum) => builder.consistency(client::Consistency::Quorum),
+        };
         if let Some(timeout) = self.client.timeout {
             builder = builder.timeout(timeout);
         }

@@ -56,6 +56,7 @@ pub const KEYS: &[KeySpec] = &[
     text("socket.tls.cert", None),
     text("socket.tls.key", None),
     list("socket.quorum_reads", None),
+    list("socket.local_reads", None),
     text("socket.replies_size_max", None),
     text("socket.replies_total_size_max", None),
     tables("access.rules"),

@@ -104,6 +104,8 @@ pub struct Setup {
     pub org_metrics_max: usize,
     /// `socket.quorum_reads`, the shards whose keys are always read through a quorum: for `Node::builder`.
     pub quorum_reads: Vec<ShardPattern>,
+    /// `socket.local_reads`, the shards that Redis connections read from the node's copy by default: for `Node::builder`.
+    pub local_reads: Vec<ShardPattern>,
     /// `limits.shards`, the bounds of single shards and caches: for `Node::builder`.
     pub shard_limits: Vec<ShardLimit>,
     /// `socket.browser`, whether the TCP port serves the key browser: for `Node::builder`.
@@ -127,6 +129,7 @@ impl From<Config> for Setup {
             listen: None,
             org_metrics_max: 0,
             quorum_reads: Vec::new(),
+            local_reads: Vec::new(),
             shard_limits: Vec::new(),
             browser: false,
             tls: None,
@@ -153,7 +156,8 @@ impl Setup {
         Ok(Self {
             memory_max,
             listen: validate::port(&layers, &config.access)?,
-            quorum_reads: validate::quorum_reads(&layers)?,
+            quorum_reads: validate::shard_patterns(&layers, "socket.quorum_reads")?,
+            local_reads: validate::shard_patterns(&layers, "socket.local_reads")?,
             shard_limits: access::shard_limits(&layers)?,
             browser: validate::browser(&layers, &config.access)?,
             stateful_set: kubernetes::stateful_set(environment)?,

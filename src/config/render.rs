@@ -18,6 +18,7 @@ pub(super) fn to_toml(
         listen,
         org_metrics_max,
         quorum_reads,
+        local_reads,
         shard_limits,
         browser,
         tls,
@@ -51,6 +52,7 @@ pub(super) fn to_toml(
         .extend(tls.as_ref().map(|tls| ("tls", format!("{{ cert = {}, key = {} }}", path(&tls.cert), path(&tls.key)))));
     socket.extend(browser.then(|| ("browser", true.to_string())));
     socket.extend((!quorum_reads.is_empty()).then(|| ("quorum_reads", list(quorum_reads))));
+    socket.extend((!local_reads.is_empty()).then(|| ("local_reads", list(local_reads))));
     section("socket", &socket);
     if !config.access.is_empty() {
         section("access", &[("rules", tables(config.access.iter().map(show_rule)))]);

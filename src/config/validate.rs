@@ -85,12 +85,11 @@ pub(super) fn memory_max(layers: &Layers) -> Result<Option<u64>, ConfigError> {
     bytes.map(Some).ok_or_else(|| layers.invalid_value("node.memory_max", &want))
 }
 
-pub(super) fn quorum_reads(layers: &Layers) -> Result<Vec<ShardPattern>, ConfigError> {
-    const KEY: &str = "socket.quorum_reads";
+pub(super) fn shard_patterns(layers: &Layers, key: &'static str) -> Result<Vec<ShardPattern>, ConfigError> {
     let patterns =
-        layers.list(KEY, RULE_ITEMS_MAX)?.iter().map(|text| ShardPattern::parse(text)).collect::<Option<_>>();
+        layers.list(key, RULE_ITEMS_MAX)?.iter().map(|text| ShardPattern::parse(text)).collect::<Option<_>>();
     patterns
-        .ok_or_else(|| layers.invalid_value(KEY, "org/namespace in each entry, as in \"acme/limits\" or \"*/limits*\""))
+        .ok_or_else(|| layers.invalid_value(key, "org/namespace in each entry, as in \"acme/limits\" or \"*/limits*\""))
 }
 
 /// The TCP address for clients, if there is one. Any other than loopback needs access rules with tokens.

@@ -78,8 +78,7 @@ pub(super) async fn watch_directory(view: Arc<NodeView>, disk: Arc<dyn Disk>, da
         let is_gone = blocking::run(move || journal::is_gone(&*disk, &path, has_batches)).await;
         misses = if is_gone.unwrap_or(false) { misses + 1 } else { 0 };
     }
-    let why = "its data directory, or the journal in it, was deleted or moved away; put it back if you can, and restart the node";
-    view.replicator.report_journal_lost(why.to_owned()).await;
+    view.replicator.report_journal_lost(journal::GONE.to_owned()).await;
 }
 
 /// Reports to the driver which peers are leaving or silent, as soon as gossip knows.

@@ -200,9 +200,21 @@ impl Node {
     /// `start_kind` tells a first start from a restart within this process. A restart that finds no journal has lost its data directory.
     async fn start_as(start_kind: StartKind, setup: Setup, environment: NodeEnvironment) -> Result<Self, Error> {
         let memory = setup.memory_bounds();
-        let Setup { config, quorum_reads, shard_limits, org_metrics_max, browser, tls, traces, backup, .. } = setup;
+        let Setup {
+            config,
+            quorum_reads,
+            local_reads,
+            shard_limits,
+            org_metrics_max,
+            browser,
+            tls,
+            traces,
+            backup,
+            ..
+        } = setup;
         let metrics = admin::install_metrics()?;
-        let authorizer = Authorizer::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;
+        let authorizer =
+            Authorizer::with_read_settings(config.access.clone(), config.limits.clone(), quorum_reads, local_reads)?;
         let file_budget = FileBudget::for_limit(environment.open_files_max)?;
         file_budget.log_limits(environment.open_files_max);
         log_memory_bounds(&memory);

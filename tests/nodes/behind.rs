@@ -36,7 +36,7 @@ async fn the_first_reads_after_a_restart_are_right() {
     let node = &cluster.nodes[2];
     let check = |read: &str, is_right: bool| assert!(is_right || started.elapsed() >= CONNECT_WITHIN, "{read}");
     let ask = async |command: &str, right: &str| {
-        check(command, first_client(node).await.ask(command).await.join(" ") == right);
+        check(command, first_client(node).await.ask(&format!("READONLY; {command}")).await.join(" ") == right);
     };
     let over_http = async {
         let client = node.client();
@@ -58,7 +58,7 @@ async fn the_first_reads_after_a_pause_are_right() {
     let cluster = Cluster::start(3).await;
     let [writer, _, paused] = &cluster.nodes[..] else { unreachable!() };
     let mut reader = Redis::at(&paused.socket()).await;
-    reader.ask("SET session valid").await;
+    reader.ask("READONLY; SET session valid").await;
     paused.stop().await;
     for node in &cluster.nodes[..2] {
         until("the connection has ended", async || node.metric("outrigger_peers_live").await == Some(1.0)).await;

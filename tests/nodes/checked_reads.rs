@@ -23,7 +23,7 @@ async fn reader(node: &Node) -> Redis {
 }
 
 /// The words of all replies to a pipeline, with only the first word of an error.
-async fn replies(redis: &mut Redis, commands: &str) -> Vec<String> {
+pub(super) async fn replies(redis: &mut Redis, commands: &str) -> Vec<String> {
     redis.0.write_all(format!("{}\r\n", commands.replace("; ", "\r\n")).as_bytes()).await.unwrap();
     let mut words = Vec::new();
     for _ in commands.split("; ") {
@@ -49,7 +49,7 @@ async fn every_kind_of_quorum_read_is_checked_and_none_is_stale() {
     }
     writer.ask(&format!("RPUSH paged {}last", "0123456789 ".repeat(3000))).await;
     let mut local = Redis::at(&observer.socket()).await;
-    until("the observer has the list", async || local.number("LLEN paged").await == 3001).await;
+    until("the observer has the list", async || local.number("READONLY; LLEN paged").await == 3001).await;
 
     for (commands, expected, keys) in [
         ("GET a", "8", 1),
@@ -93,8 +93,9 @@ async fn reads_of_keys_that_are_always_written_end_and_never_go_back() {
             tokio::time::sleep(REST).await;
         }
     };
-    let read = async |node| {
-        let (mut redis, mut seen) = (reader(node).await, Vec::new());
+    let read = async |node: &Node, setting| {
+        let (mut redis, mut seen) = (Redis::at(&node.socket()).await, Vec::new());
+        redis.ask(setting).await;
         for _ in 0..40 {
             let words = replies(&mut redis, "MGET a none b; GET a; GET none; GET b; GET a").await;
             assert_eq!(words[0], words[1]);
@@ -103,7 +104,7 @@ async fn reads_of_keys_that_are_always_written_end_and_never_go_back() {
         assert!(seen.is_sorted(), "{seen:?}");
     };
     tokio::join!(join_all(cluster.nodes[..2].iter().map(&write)), async {
-        join_all(cluster.nodes[2..].iter().map(&read)).await;
+        join_all(cluster.nodes[2..].iter().flat_map(|node| [read(node, "READWRITE"), read(node, "PING")])).await;
         is_over.set(true);
     });
 }

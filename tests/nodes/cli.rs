@@ -109,6 +109,8 @@ fn options_pick_the_shard_and_the_promise() {
     assert_eq!((request.query["consistency"].as_str(), request.query["timeout"].as_str()), ("local", "1s"));
     fails_with(&run(&fake, &["get", "k", "--ns", "../etc"]), 2, &["namespace", "../etc"]);
     assert_eq!(fake.seen().len(), 1);
+    exits(&run(&fake, &["get", "k", "--org", "acme", "--ns", "pay", "--consistency", "fresh"]), 0);
+    assert_eq!(fake.seen()[1].query["consistency"], "fresh");
 }
 
 #[test]

@@ -14,6 +14,7 @@ mod crash_consistency;
 mod dev;
 mod fake;
 mod foundings;
+mod fresh_reads;
 mod full_disks;
 mod hot_keys;
 mod identity;

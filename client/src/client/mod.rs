@@ -55,7 +55,7 @@ pub const PAGE_ITEMS_MAX: usize = 10_000;
 /// Everything but RFC 3986's unreserved characters; `/` too, so that no key looks like a path with dots in it.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// Which nodes take part in a read or a write.
+/// Which nodes take part in a read or a write. See also [`Builder::fresh_reads`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consistency {
     /// This node alone.
@@ -120,7 +120,8 @@ pub enum Health {
 pub struct Builder {
     socket: PathBuf,
     shard: ShardId,
-    consistency: Option<Consistency>,
+    /// The value of the `consistency` parameter.
+    consistency: Option<&'static str>,
     timeout: Option<Duration>,
     answer_within: Option<Duration>,
     token: Option<Token>,
@@ -144,7 +145,17 @@ impl Builder {
     /// proposes it once it has a quorum; the last writer by clock then wins. [`Client::cas`] is never local.
     #[must_use]
     pub fn consistency(mut self, consistency: Consistency) -> Self {
-        self.consistency = Some(consistency);
+        self.consistency = Some(consistency.as_str());
+        self
+    }
+
+    /// Makes reads *fresh*: they see every acknowledged quorum write, and need no round trip for a key that is read often and written
+    /// seldom. Without a majority the node answers from its copy. Writes need a quorum.
+    ///
+    /// Of this and [`Builder::consistency`], the last call counts. Nodes before 0.4.0 refuse such requests.
+    #[must_use]
+    pub fn fresh_reads(mut self) -> Self {
+        self.consistency = Some("fresh");
         self
     }
 
@@ -412,7 +423,7 @@ impl Client {
     }
 
     fn consistency_or_quorum(&self) -> &'static str {
-        self.options.consistency.unwrap_or(Consistency::Quorum).as_str()
+        self.options.consistency.unwrap_or(Consistency::Quorum.as_str())
     }
 
     /// Watches all keys that start with `prefix`, over a connection of its own. The watch resumes after the event `since` if
@@ -566,7 +577,7 @@ impl Client {
     fn request(&self, method: Method, path: &str, body: Bytes, expect: Option<Expect>) -> Result<Request<Body>, Error> {
         let mut uri = path.to_owned();
         if let Some(consistency) = self.options.consistency {
-            uri.push_str(&format!("&consistency={}", consistency.as_str()));
+            uri.push_str(&format!("&consistency={consistency}"));
         }
         if let Some(timeout) = self.options.timeout {
             let shown = humantime::format_duration(timeout).to_string().replace(' ', "");

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::limits::{Buckets, DEBT_SECONDS_MAX, OrgLimit, Usage, limit_of};
 use super::rules::{self, ClientIdentity, Denial, Permission, Rule, ShardPattern, Tokens};
 use crate::api::error::ApiError;
-use crate::api::execution::command::Consistency;
+use crate::api::execution::command::ReadConsistency;
 use crate::api::listening::port::PortError;
 use crate::blocking;
 use crate::token::{self, TokenDigest};
@@ -32,6 +32,8 @@ pub struct Authorizer {
     log: Mutex<Log>,
     /// The shards whose keys are always read through a quorum.
     quorum_reads: Vec<ShardPattern>,
+    /// The shards that Redis connections read locally, unless they ask for a quorum.
+    local_reads: Vec<ShardPattern>,
     /// The TCP ports that are open.
     ports: Mutex<Vec<SocketAddr>>,
 }
@@ -60,22 +62,27 @@ impl Authorizer {
 
     /// Creates an authorizer for `rules` and `limits`. Reads the token files, each of which must exist and contain tokens.
     pub fn new(rules: Vec<Rule>, limits: Vec<OrgLimit>) -> Result<Arc<Self>, token::Error> {
-        Self::with_quorum_reads(rules, limits, Vec::new())
+        Self::with_read_settings(rules, limits, Vec::new(), Vec::new())
     }
 
-    /// Like [`Authorizer::new`], but the keys of some shards are always read through a quorum.
-    pub(crate) fn with_quorum_reads(
+    /// Like [`Authorizer::new`], but the keys of some shards are always read through a quorum, and others locally by default.
+    pub(crate) fn with_read_settings(
         rules: Vec<Rule>,
         limits: Vec<OrgLimit>,
         quorum_reads: Vec<ShardPattern>,
+        local_reads: Vec<ShardPattern>,
     ) -> Result<Arc<Self>, token::Error> {
         let tokens = tokens_of(&rules)?;
-        Ok(Arc::new(Self { quorum_reads, ..Self::of(rules, limits, tokens) }))
+        Ok(Arc::new(Self { quorum_reads, local_reads, ..Self::of(rules, limits, tokens) }))
     }
 
     /// The consistency with which a key of the shard is read, given what the client has `requested`.
-    pub(in crate::api) fn read_consistency(&self, shard: &ShardId, requested: Consistency) -> Consistency {
-        if self.quorum_reads.iter().any(|pattern| pattern.matches(shard)) { Consistency::Quorum } else { requested }
+    pub(in crate::api) fn read_consistency(&self, shard: &ShardId, requested: ReadConsistency) -> ReadConsistency {
+        if self.quorum_reads.iter().any(|pattern| pattern.matches(shard)) { ReadConsistency::Quorum } else { requested }
+    }
+
+    pub(in crate::api) fn has_local_reads(&self, shard: &ShardId) -> bool {
+        self.local_reads.iter().any(|pattern| pattern.matches(shard))
     }
 
     /// Replaces the rules and limits. Returns false if they are unchanged. Reads the token files as [`Authorizer::new`] does, and changes
@@ -97,6 +104,7 @@ impl Authorizer {
             usage: Mutex::default(),
             log: Mutex::default(),
             quorum_reads: Vec::new(),
+            local_reads: Vec::new(),
             ports: Mutex::default(),
         }
     }

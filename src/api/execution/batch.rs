@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 
-use super::command::{Address, Batch, BatchOp, Consistency, Get, Write};
+use super::command::{Address, Batch, BatchOp, ClientGet, ReadConsistency, Write};
 use super::executor::Executor;
 use super::service::Service;
 use crate::api::access::caller::Caller;
@@ -39,6 +39,7 @@ impl Service {
         match self.this.upgrade() {
             Some(this) => {
                 this.batch_with_reservation(
+                    batch.reads.into(),
                     batch,
                     &mut self.pools.large_responses.reservation(),
                     Replaced::Values,
@@ -53,15 +54,16 @@ impl Service {
     }
 
     /// Carries out a batch. Operations on one key run in order, and different keys run concurrently. `reservation` is the request's memory
-    /// reservation, which grows by the values that are read.
+    /// reservation, which grows by the values that are read. `consistency` takes the place of `batch.reads`.
     pub(in crate::api) async fn batch_with_reservation(
         self: &Arc<Self>,
+        consistency: ReadConsistency,
         mut batch: Batch,
         reservation: &mut Reservation,
         replaced: Replaced,
         router: Option<(&Arc<Executor>, &Caller)>,
     ) -> Vec<Result<Outcome, ApiError>> {
-        if let Some(results) = Box::pin(self.read_batch_checked(&mut batch, reservation)).await {
+        if let Some(results) = Box::pin(self.read_batch_checked(consistency, &mut batch, reservation)).await {
             return results;
         }
         let mut results: Vec<Option<Result<Outcome, ApiError>>> = batch.ops.iter().map(|_| None).collect();
@@ -71,6 +73,7 @@ impl Service {
         }
         let run = &BatchRun {
             service: self,
+            consistency,
             batch,
             replaced,
             router,
@@ -101,10 +104,11 @@ impl Service {
     /// The results of a batch that has only quorum reads, if one check confirms them all, and none needs pages.
     async fn read_batch_checked(
         &self,
+        consistency: ReadConsistency,
         batch: &mut Batch,
         reservation: &mut Reservation,
     ) -> Option<Vec<Result<Outcome, ApiError>>> {
-        if batch.reads != Consistency::Quorum || !batch.ops.iter().all(|op| matches!(op, BatchOp::Get(_))) {
+        if consistency != ReadConsistency::Quorum || !batch.ops.iter().all(|op| matches!(op, BatchOp::Get(_))) {
             return None;
         }
         let keys: Vec<_> = batch.ops.iter().map(|op| op.key().clone()).collect();
@@ -124,6 +128,7 @@ impl Service {
 /// What the operations of one batch share.
 struct BatchRun<'a> {
     service: &'a Arc<Service>,
+    consistency: ReadConsistency,
     batch: Batch,
     replaced: Replaced,
     router: Option<(&'a Arc<Executor>, &'a Caller)>,
@@ -135,7 +140,7 @@ struct BatchRun<'a> {
 impl BatchRun<'_> {
     /// Executes one operation of the batch.
     async fn execute_op(&self, op: BatchOp) -> Result<Outcome, ApiError> {
-        let Batch { ref shard, reads, writes, timeout, .. } = self.batch;
+        let Batch { ref shard, writes, timeout, .. } = self.batch;
         let at = |key| Address { shard: shard.clone(), key };
         match op {
             BatchOp::Write(key, update) => {
@@ -152,8 +157,8 @@ impl BatchRun<'_> {
             }
             BatchOp::Get(key) => {
                 self.reads.lock().check()?;
-                let get = Get { at: at(key), consistency: reads, timeout };
-                let mut row = self.service.get(get.clone()).await?;
+                let get = ClientGet { at: at(key), consistency: self.consistency, timeout };
+                let mut row = self.service.get_for_client(get.clone()).await?;
                 // A paged collection is assembled into one value, possibly from a later version than `head`. That is still a valid result,
                 // because the batch's next operation on this key has not started.
                 if let Some(head) = row.take_if(|row| row.value.is_paged()) {

@@ -30,12 +30,20 @@ impl Service {
     /// Reads the key from a quorum, unless this node catches up first or no majority answers.
     pub(super) async fn read_while_behind(&self, get: &Get) -> Result<BehindRead, ApiError> {
         // A quorum knows nothing of a local write.
-        if self.has_local_write(get) {
+        if self.has_local_write(&get.at) {
             return Ok(BehindRead::UseLocalCopy);
         }
         let read = |time_left| self.read_stored_row_by_quorum(&get.at, Some(time_left));
         let answer = self.ask_majority_while_behind(self.timeout(get.timeout), read).await?;
         Ok(answer.map_or(BehindRead::UseLocalCopy, BehindRead::FromQuorum))
+    }
+
+    /// The read that starts a shard's first copy waits briefly. A small shard is then complete after one read, and stays readable in an
+    /// outage.
+    pub(super) async fn begin_first_copy(&self, shard: &ShardId) {
+        if !self.replicator.has_or_is_fetching_copy(shard) {
+            let _ = Box::pin(tokio::time::timeout(FIRST_COPY_WAIT, self.fetch_copy(shard))).await;
+        }
     }
 
     /// Races the `local` read, which waits for the shard's first copy, against a quorum read.
@@ -44,17 +52,11 @@ impl Service {
         get: &Get,
         local: impl Future<Output = Result<Option<Row>, E>>,
     ) -> Result<Option<Row>, E> {
-        let mut local = std::pin::pin!(local);
         // A quorum knows nothing of a local write.
-        if self.has_local_write(get) {
+        if self.has_local_write(&get.at) {
             return local.await;
         }
-        // The read that starts the fetch waits briefly. A small shard is then complete after one read, and stays readable in an outage.
-        if !self.replicator.has_or_is_fetching_copy(&get.at.shard)
-            && let Ok(read) = tokio::time::timeout(FIRST_COPY_WAIT, &mut local).await
-        {
-            return read;
-        }
+        self.begin_first_copy(&get.at.shard).await;
         tokio::select! {
             biased;
             read = local => read,
@@ -95,8 +97,8 @@ impl Service {
     }
 
     /// Whether the key has a local write: one that this node has acknowledged, and that the replicas have not agreed on yet.
-    fn has_local_write(&self, get: &Get) -> bool {
-        self.store().loaded_shard(&get.at.shard).is_some_and(|shard| shard.has_local_write(&get.at.key))
+    pub(in crate::api) fn has_local_write(&self, at: &Address) -> bool {
+        self.store().loaded_shard(&at.shard).is_some_and(|shard| shard.has_local_write(&at.key))
     }
 
     /// Opens the shard for reading many keys. If the node is behind, it first tries to catch up on the shard.

@@ -2,7 +2,7 @@
 //!
 //! A check moves no values, so it needs no admission. It never fails with an error: the read goes on with a round, which has the reason.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,11 +37,13 @@ pub(in crate::api) enum SnapshotRead {
     Contended,
 }
 
-/// Committed rows of this node's copy, which nothing has confirmed yet.
+/// Committed rows of this node's copy, and what is needed to confirm them.
 pub(in crate::api) struct ReadSet {
     rows: FoundRows,
-    /// `None` for a key that has to be read by a round.
-    versions: Vec<Option<ReadVersion>>,
+    /// The positions and versions of the rows that have to be checked.
+    versions: Vec<(usize, ReadVersion)>,
+    /// The positions of the rows that have expired, and have to be read by a round.
+    expired: Vec<usize>,
     /// The time by which the values expire.
     time: i64,
     bytes: usize,
@@ -49,8 +51,27 @@ pub(in crate::api) struct ReadSet {
 }
 
 impl ReadSet {
-    pub(in crate::api) fn new(service: &Service) -> Self {
-        Self { rows: Vec::new(), versions: Vec::new(), time: service.store().time(), bytes: 0, reservation: None }
+    /// An empty set, with room for so many `keys`.
+    pub(in crate::api) fn new(service: &Service, keys: usize) -> Self {
+        let (rows, versions) = (Vec::with_capacity(keys), Vec::with_capacity(keys));
+        Self { rows, versions, expired: Vec::new(), time: service.store().time(), bytes: 0, reservation: None }
+    }
+
+    /// Lets leases confirm what they can (rule 20), once all rows are added. They would not cover the moment of a later round.
+    pub(in crate::api) fn use_leases(&mut self, service: &Service, shard: &ShardId) {
+        if let Some(fresh_reads) = service.replicator.fresh_reads().filter(|_| self.expired.is_empty()) {
+            fresh_reads.remove_leased(shard, &mut self.versions);
+            service.metrics.fresh_reads.by_lease.increment((self.rows.len() - self.versions.len()) as u64);
+        }
+    }
+
+    /// How many rows still need a check or a round.
+    pub(in crate::api) fn unconfirmed(&self) -> usize {
+        self.versions.len() + self.expired.len()
+    }
+
+    pub(in crate::api) fn into_rows(self) -> FoundRows {
+        self.rows
     }
 
     /// The size of its values.
@@ -61,7 +82,10 @@ impl ReadSet {
     /// Adds the next key. `None` if the set has outgrown a check, or the memory for replies.
     pub(in crate::api) fn add(&mut self, service: &Service, shard: &ShardId, key: &Key, stored: Stored) -> Option<()> {
         self.bytes += stored.row.as_ref().map_or(0, |row| row.op.value_bytes());
-        self.versions.push(ReadVersion::of(key, &stored, self.time));
+        match ReadVersion::of(key, &stored, self.time) {
+            Some(version) => self.versions.push((self.rows.len(), version)),
+            None => self.expired.push(self.rows.len()),
+        }
         self.rows.push(stored.row.and_then(StoredRow::into_row));
         let pool = &service.pools.large_responses;
         if self.bytes > pool.allowance() {
@@ -139,34 +163,29 @@ impl Service {
             // No round can take so many keys, so a first copy is worth waiting for.
             let _ = Box::pin(tokio::time::timeout(deadline.left() / 2, self.fetch_copy(shard))).await;
         }
-        let mut needs_round = vec![false; keys.len()];
+        let mut needs_round = BTreeSet::new();
         for _ in 0..CHECKS_MAX {
             if at_hand.is_none() {
                 at_hand = self.read_copy(shard, keys, &deadline).await;
             }
             let Some(mut set) = at_hand.take() else { break };
-            let mut versions = Vec::with_capacity(keys.len());
-            for (version, needs_round) in set.versions.drain(..).zip(&mut needs_round) {
-                *needs_round |= version.is_none();
-                versions.extend(version.filter(|_| !*needs_round));
-            }
-            if versions.len() < keys.len() {
-                let wanted = keys.iter().zip(&needs_round).filter(|(_, needs_round)| **needs_round);
-                let wanted: Vec<_> = wanted.map(|(key, _)| key.clone()).collect();
+            needs_round.extend(&set.expired);
+            if !needs_round.is_empty() {
+                set.versions.retain(|(position, _)| !needs_round.contains(position));
+                let wanted: Vec<_> = needs_round.iter().filter_map(|at: &usize| keys.get(*at)).cloned().collect();
                 let found = match Box::pin(self.read_by_round(shard, &wanted, time_left())).await? {
                     SnapshotRead::Found(found) => found,
                     other => return Ok(other),
                 };
-                let stale = set.rows.iter_mut().zip(&needs_round).filter(|(_, needs_round)| **needs_round);
-                stale.zip(found).for_each(|((row, _), found)| *row = found);
+                let stale = set.rows.iter_mut().enumerate().filter(|(position, _)| needs_round.contains(position));
+                stale.zip(found).for_each(|((_, row), found)| *row = found);
             }
+            let (positions, versions): (Vec<_>, _) = set.versions.into_iter().unzip();
             match self.check(shard, versions, &deadline).await {
                 CheckOutcome::Confirmed => return Ok(SnapshotRead::Found(set.rows)),
                 CheckOutcome::Unavailable => break,
-                CheckOutcome::Outdated(mut outdated) => {
-                    outdated.sort_unstable();
-                    let checked = needs_round.iter_mut().filter(|needs_round| !**needs_round).enumerate();
-                    checked.for_each(|(at, needs_round)| *needs_round = outdated.binary_search(&at).is_ok());
+                CheckOutcome::Outdated(outdated) => {
+                    needs_round.extend(outdated.iter().filter_map(|at| positions.get(*at)))
                 }
             }
         }
@@ -205,7 +224,7 @@ impl Service {
     }
 
     /// `None` if the rows are too many or too large, or cannot be read in time. Also without a copy, when a check would only fail.
-    async fn read_copy(&self, shard: &ShardId, keys: &[Key], deadline: &Deadline) -> Option<ReadSet> {
+    pub(super) async fn read_copy(&self, shard: &ShardId, keys: &[Key], deadline: &Deadline) -> Option<ReadSet> {
         if keys.len() > TRANSACTION_KEYS_MAX || !self.replicator.has_copy(shard) {
             return None;
         }
@@ -213,7 +232,7 @@ impl Service {
             None => Box::pin(tokio::time::timeout(deadline.left(), self.store().find(shard))).await.ok()?.ok()?,
             open => open,
         };
-        let (mut set, mut slice) = (ReadSet::new(self), TimeSlice::default());
+        let (mut set, mut slice) = (ReadSet::new(self, keys.len()), TimeSlice::default());
         for key in keys {
             let stored = match &copy {
                 None => Stored::default(),
@@ -232,8 +251,9 @@ impl Service {
     }
 
     async fn confirm(&self, shard: &ShardId, set: ReadSet, deadline: &Deadline) -> Option<FoundRows> {
-        let versions = set.versions.into_iter().collect::<Option<_>>()?;
-        (self.check(shard, versions, deadline).await == CheckOutcome::Confirmed).then_some(set.rows)
+        let versions = set.versions.into_iter().map(|(_, version)| version).collect();
+        (set.expired.is_empty() && self.check(shard, versions, deadline).await == CheckOutcome::Confirmed)
+            .then_some(set.rows)
     }
 
     /// Has any number of versions checked. All were read before the first part leaves, so the parts confirm the same moment.

@@ -81,8 +81,9 @@ impl Caller {
             let batch = Batch { shard: shard.clone(), ops, reads: Consistency::Local, writes, timeout: None };
             // `left` collects the keys to try again. The share passed to `batch` is an empty reservation of memory for its replies.
             let (mut left, mut failed, before) = (Vec::new(), None, *deleted);
-            for (key, result) in
-                keys.into_iter().zip(self.batch(None, batch, &mut self.reply_reservation(&shard.org)).await)
+            for (key, result) in keys
+                .into_iter()
+                .zip(self.batch(None, batch.reads.into(), batch, &mut self.reply_reservation(&shard.org)).await)
             {
                 match result {
                     Ok(outcome) => *deleted += u64::from(outcome.verdict == Verdict::Written),

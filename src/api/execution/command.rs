@@ -32,6 +32,38 @@ impl Consistency {
     }
 }
 
+/// How a client reads. The product's own reads take a [`Consistency`], so that none of them rests on a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadConsistency {
+    Local,
+    /// Linearizable by a lease or a majority, and local while no majority answers.
+    Fresh,
+    Quorum,
+}
+
+impl From<Consistency> for ReadConsistency {
+    fn from(consistency: Consistency) -> Self {
+        match consistency {
+            Consistency::Local => Self::Local,
+            Consistency::Quorum => Self::Quorum,
+        }
+    }
+}
+
+/// A client's [`Get`].
+#[derive(Debug, Clone)]
+pub(crate) struct ClientGet {
+    pub(crate) at: Address,
+    pub(crate) consistency: ReadConsistency,
+    pub(crate) timeout: Option<Duration>,
+}
+
+impl ClientGet {
+    pub(crate) fn with(self, consistency: Consistency) -> Get {
+        Get { at: self.at, consistency, timeout: self.timeout }
+    }
+}
+
 /// One key of one shard.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Address {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::command::{Address, Consistency, Get, Write};
+use super::command::{Address, ClientGet, Consistency, Write};
 use super::watch::{PORTION_BYTES_SOFT_MAX, PORTION_EVENTS_MAX};
 use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
@@ -196,7 +196,7 @@ impl Caller {
             Ok(Outcome { after, .. }) => Ok(LockWrite::Written(after.map(|row| row.upd).unwrap_or_default())),
             Err(unknown @ ApiError::Timeout(Written::Unknown)) => {
                 // The expiry identifies our write: no other client's lock expires at the same nanosecond.
-                let get = Get { at: at.clone(), consistency: Consistency::Quorum, timeout: None };
+                let get = ClientGet { at: at.clone(), consistency: Consistency::Quorum.into(), timeout: None };
                 let current_row = executor.get(self, get).await.ok().flatten();
                 let our_row = current_row.filter(|row| expires.is_some() && row.value.expires() == expires);
                 our_row.map(|row| LockWrite::Written(row.upd)).ok_or(unknown)

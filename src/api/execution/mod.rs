@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | the way of a write | `executor/`: batches, hot keys and their home |
 //! | one key | `reads.rs`, `writes.rs` |
-//! | quorum reads without a round | `checked.rs` |
+//! | linearizable reads without a round | `checked.rs`; `fresh.rs` falls back to the copy |
 //! | transactions | `transact.rs` commits one. `attempts/` runs commands on a `transaction_buffer/`, again if their rows have changed |
 //! | many keys, not atomically | `batch.rs`, `list/`, `scan.rs`, `clear.rs` |
 //! | waiting for changes | `watch.rs`; `locks.rs`, whose waiters queue in `key_locks.rs` |
@@ -24,6 +24,7 @@ pub(super) mod checked;
 mod clear;
 pub mod command;
 pub(super) mod executor;
+mod fresh;
 pub(super) mod key_locks;
 pub mod list;
 pub(super) mod local_copy;

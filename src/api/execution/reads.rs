@@ -58,9 +58,7 @@ impl Service {
     /// Reads from this node's copy of the shard. Waits up to `timeout` for that copy if it has to be fetched first.
     async fn read_local(&self, at: &Address, timeout: Duration) -> Result<Option<Row>, StoreError> {
         // If this node has a local write of the key, it returns that, even without a copy of the rest of the shard.
-        let has_local_write =
-            || self.store().loaded_shard(&at.shard).is_some_and(|shard| shard.has_local_write(&at.key));
-        if !self.replicator.has_copy(&at.shard) && !has_local_write() {
+        if !self.replicator.has_copy(&at.shard) && !self.has_local_write(at) {
             let fetched = tokio::time::timeout(timeout, self.fetch_copy(&at.shard)).await;
             fetched.map_err(|_| Rejection::no_copy_within(&at.shard, timeout))??;
         }

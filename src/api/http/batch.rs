@@ -165,8 +165,12 @@ pub(super) async fn handle(
     }
     // The memory reservation for the response. It grows by the values that are read.
     let mut reservation = caller.reply_reservation(&shard.org);
-    let run =
-        caller.batch(Some(&executor), Batch { shard: shard.clone(), ops, reads, writes, timeout }, &mut reservation);
+    let run = caller.batch(
+        Some(&executor),
+        reads,
+        Batch { shard: shard.clone(), ops, reads: Consistency::default(), writes, timeout },
+        &mut reservation,
+    );
     // Only a batch without writes is cancelled if its client disconnects.
     let mut results =
         if is_get.contains(&false) { run.await } else { caller.client_probe().unless_disconnected(run).await? };

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use crate::api::access::caller::Caller;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written, shortened};
-use crate::api::execution::command::{Consistency, parse_org};
+use crate::api::execution::command::{Consistency, ReadConsistency, parse_org};
 use crate::store::update::Change;
 use crate::types::{Expiry, Namespace, Org, ShardId, Value, ValueType};
 
@@ -117,8 +117,8 @@ impl TtlOptions {
 
 impl Options {
     /// How fresh a read must be.
-    pub(super) fn read_consistency(&self) -> Result<Consistency, ApiError> {
-        consistency(self.consistency.as_deref(), Consistency::Local)
+    pub(super) fn read_consistency(&self) -> Result<ReadConsistency, ApiError> {
+        read_consistency(self.consistency.as_deref())
     }
 
     /// Which nodes must have a write before it is acknowledged.
@@ -132,11 +132,20 @@ impl Options {
     }
 }
 
-/// Reads a `consistency` parameter.
+/// Reads the `consistency` parameter of a read.
+pub(super) fn read_consistency(text: Option<&str>) -> Result<ReadConsistency, ApiError> {
+    if text == Some("fresh") {
+        Ok(ReadConsistency::Fresh)
+    } else {
+        consistency(text, Consistency::Local).map(Into::into)
+    }
+}
+
+/// Reads the `consistency` parameter of anything else. There `fresh` means `quorum`, so that a client can send it with every request.
 pub(super) fn consistency(text: Option<&str>, default: Consistency) -> Result<Consistency, ApiError> {
     let Some(text) = text else { return Ok(default) };
-    Consistency::parse(text)
-        .ok_or_else(|| ApiError::Invalid(format!("consistency={text:?} is unknown: want local or quorum")))
+    Consistency::parse(if text == "fresh" { "quorum" } else { text })
+        .ok_or_else(|| ApiError::Invalid(format!("consistency={text:?} is unknown: want local, fresh or quorum")))
 }
 
 /// Reads a `timeout` parameter, such as `2s` or `500ms`.

@@ -79,7 +79,7 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
     let since = event_id("since", options.since.as_deref().unwrap_or_default())?;
     let since = last_event_id(request.headers())?.or(since);
     if request::consistency(options.consistency.as_deref(), Consistency::Local)? == Consistency::Quorum {
-        let why = "a watch tells what this node commits; consistency=quorum is not supported";
+        let why = "a watch tells what this node commits; consistency=quorum is not supported, nor is fresh";
         return Err(ApiError::NotSupported(why.to_owned()));
     }
     let starting = caller.watch(&shard, &options.prefix, since);

@@ -1,10 +1,9 @@
-//! Quorum reads of a connection (`execution/checked.rs`).
+//! Fresh and quorum reads of a connection (`execution/checked.rs`).
 //!
-//! Consecutive reads of one shard form a *run*. Their rows are read on the connection's task. One job then has them checked together,
-//! and replies to all. They see one moment. If rounds keep losing to writers, they are read one after the other instead.
+//! Consecutive reads of one shard form a *run*, and see one moment. Their rows are read on the connection's task, which answers at once
+//! if all are leased. Otherwise one job has them checked together. If rounds keep losing to writers, they are read one after the other.
 
 use bytes::BytesMut;
-use tokio::sync::oneshot;
 
 use super::connection::Connection;
 use super::context::{CommandResponse, Context};
@@ -12,6 +11,7 @@ use super::operation::SingleKeyOp;
 use super::order::Order;
 use super::reply::Reply;
 use super::request::{HandlerContext, Request};
+use super::running::ReservedCommand;
 use super::spans;
 use super::views::{ReadCommand, needs_pages};
 use crate::api::access::Permission;
@@ -19,7 +19,7 @@ use crate::api::admission::budget::{READ_STEPS, SMALL_STEPS_MAX, TimeSlice, copy
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::checked::{ReadSet, SnapshotRead};
-use crate::api::execution::command::{Address, Consistency};
+use crate::api::execution::command::{Address, ReadConsistency};
 use crate::api::execution::executor::{is_outage, retry_in_outage};
 use crate::api::metrics::Class;
 use crate::store::Reads;
@@ -34,6 +34,8 @@ const RUN_READS_MAX: usize = SMALL_KEYS_MAX;
 const RUN_BYTES_MAX: usize = 512 * 1024;
 /// What a value counts for if it is not at hand.
 const UNKNOWN_VALUE_BYTES: usize = RUN_BYTES_MAX / 16;
+/// The size of a short read in the input, by which the length of a run is estimated.
+const SHORT_READ_BYTES: usize = 32;
 
 struct RunCommand {
     read: Box<dyn ReadCommand>,
@@ -47,35 +49,72 @@ struct ReadRun {
     commands: Vec<RunCommand>,
     /// The rows of `keys`, if all were at hand.
     rows: Option<ReadSet>,
+    /// A reply needs pages, or too much work for the connection's task.
+    is_costly: bool,
 }
 
 impl Connection {
-    /// Starts one job for this quorum read and those that directly follow it. `bytes` is the size of its command.
-    pub(super) fn begin_checked_reads(&mut self, address: Address, read: Box<dyn ReadCommand>, bytes: usize) {
-        let mut context = self.context();
-        if self.input.is_empty() {
-            return self.start(Order::Exclusive, Class::Read, bytes, context.read(address, read));
+    /// Starts this read and those that directly follow it. `bytes` is the size of its command.
+    pub(super) fn begin_checked_reads(
+        &mut self,
+        address: Address,
+        read: Box<dyn ReadCommand>,
+        bytes: usize,
+        consistency: ReadConsistency,
+    ) {
+        let is_fresh = consistency == ReadConsistency::Fresh;
+        if self.input.is_empty() && !is_fresh {
+            return self.start(Order::Exclusive, Class::Read, bytes, self.context().read(address, read));
         }
         let Address { shard, key } = address;
-        if let Err(why) = self.caller.check(Permission::Read(&shard)).and_then(|()| context.caller.prepay(&shard, 1)) {
+        if let Err(why) =
+            self.caller.check(Permission::Read(&shard)).and_then(|()| self.caller.charge_request(&shard.org))
+        {
             return self.fail(&why);
         }
-        // The job takes its place among the replies first, because parsing on may reply to a malformed command.
-        let (gathered, run) = oneshot::channel();
-        self.start(Order::Exclusive, Class::Read, bytes, async move {
-            let Ok(run) = run.await else { return Ok(CommandResponse::default()) };
-            Ok(context.answer_run(run).await)
-        });
-
-        let service = self.caller.service();
-        let (copy, rows) = (service.shard_if_open(&shard), Some(ReadSet::new(service)));
-        let mut run = ReadRun { shard, keys: vec![key], commands: vec![RunCommand { read, accounting: None }], rows };
+        // The run takes its place among the replies first, because parsing on may reply to a malformed command.
+        let first = self.reserve_command();
+        let (service, expected) = (self.caller.service(), (1 + self.input.len() / SHORT_READ_BYTES).min(RUN_READS_MAX));
+        let copy = service.shard_if_open(&shard).filter(|copy| !(is_fresh && copy.has_local_writes()));
+        let (keys, commands) = (Vec::with_capacity(expected), Vec::with_capacity(expected));
+        let mut run = ReadRun { shard, keys, commands, rows: Some(ReadSet::new(service, expected)), is_costly: false };
+        run.keys.push(key);
+        run.commands.push(RunCommand { read, accounting: None });
         if copy.is_none_or(|copy| copy.with_reads(|reader| self.gather(&mut run, Some(reader))).is_err()) {
             self.gather(&mut run, None);
         }
-        // The job may never yield. Its work is charged only now, because the end of a time slice would cut the run short.
-        self.time_slice.spend(run.keys.len() * READ_STEPS + copy_steps(run.rows.as_ref().map_or(0, ReadSet::bytes)));
-        let _ = gathered.send(run);
+        // The work is charged only now, because the end of a time slice would cut the run short.
+        self.time_slice.spend(copy_steps(run.rows.as_ref().map_or(0, ReadSet::bytes)));
+        if let Some(rows) = run.rows.as_mut().filter(|_| is_fresh) {
+            let service = self.caller.service();
+            rows.use_leases(service, &run.shard);
+            let is_small = !run.is_costly && rows.bytes() <= service.pools.large_responses.allowance();
+            if rows.unconfirmed() == 0 && is_small && self.replies.release_if_last(first.reply_index) {
+                return self.answer_leased_run(run, &first);
+            }
+        }
+        self.time_slice.spend(run.keys.len() * READ_STEPS);
+        let span = first.span.as_ref().map(|span| span.as_parent().clone());
+        let context = Context { caller: self.caller.prepaid(), span, raw_args: None, ..self.context() };
+        let job = async move { Ok(context.answer_run(run).await) };
+        self.start_reserved(first, Order::Exclusive, Class::Read, bytes.into(), job);
+    }
+
+    fn answer_leased_run(&mut self, run: ReadRun, first: &ReservedCommand) {
+        let (statistics, rows) = (&self.shared.statistics, run.rows.map(ReadSet::into_rows).unwrap_or_default());
+        self.replies.write(self.session.version, |reply| {
+            for (row, RunCommand { read, accounting }) in rows.iter().zip(&run.commands) {
+                let value = row.as_ref().map(|row| &row.value);
+                statistics.record_lookup(value.is_some());
+                self.time_slice.spend(value.map_or(0, |value| read.steps(value.as_bytes().len())));
+                if reply.write_and_is_error(|reply| read.answer(value, reply)) {
+                    statistics.counters_of(accounting.as_ref().map_or(first.name, |(name, _)| name)).failed.add(1);
+                }
+            }
+        });
+        let took = self.caller.monotonic().saturating_sub(first.started);
+        self.metrics().seconds(Class::Read).record(took);
+        statistics.counters_of(first.name).record_duration(took);
     }
 
     /// Reads the row of the run's last key, and adds the next read, until the run is full or something else follows.
@@ -87,9 +126,10 @@ impl Connection {
                 self.time_slice.spend(reader.take_file_reads() * READ_STEPS);
                 stored
             });
-            bytes = bytes.saturating_add(stored.as_ref().map_or(UNKNOWN_VALUE_BYTES, |stored| {
-                stored.row.as_ref().and_then(|row| row.op.value()).map_or(0, |value| weight(&*command.read, value))
-            }));
+            let value = stored.as_ref().and_then(|stored| stored.row.as_ref()?.op.value());
+            let known_bytes = value.map_or(0, |value| weight(&*command.read, value));
+            run.is_costly |= known_bytes >= RUN_BYTES_MAX || needs_pages(&*command.read, value);
+            bytes = bytes.saturating_add(if stored.is_some() { known_bytes } else { UNKNOWN_VALUE_BYTES });
             let added =
                 stored.and_then(|stored| run.rows.as_mut()?.add(self.caller.service(), &run.shard, key, stored));
             if added.is_none() {
@@ -146,25 +186,32 @@ enum RowSource {
 }
 
 impl Context {
-    /// The shard of these keys, if they are several, all in that shard, and read by a quorum.
-    pub(super) fn shard_of_quorum_read(&self, keys: &[Key]) -> Option<ShardId> {
+    /// The shard of these keys, if they are several, all in that shard, and not read locally.
+    pub(super) fn shard_of_checked_read(&self, keys: &[Key]) -> Option<ShardId> {
         let [first, _, ..] = keys else { return None };
         let shard = self.keyspace.shard_of(first.as_str()).ok()?;
         let is_in_shard = |key: &Key| self.keyspace.shard_of(key.as_str()).is_ok_and(|other| other == shard);
-        let is_quorum = self.caller.read_consistency(&shard, self.read_consistency) == Consistency::Quorum;
-        (is_quorum && (self.keyspace.single_shard().is_some() || keys.iter().all(is_in_shard)))
+        let is_checked = self.read_consistency_of(&shard) != ReadConsistency::Local;
+        (is_checked && (self.keyspace.single_shard().is_some() || keys.iter().all(is_in_shard)))
             .then(|| shard.into_owned())
     }
 
-    /// `Service::read_snapshot` for keys that are already charged to the rate limit. It waits out an outage if the shard has workers.
+    /// `Service::read_snapshot` for keys that are already charged to the rate limit. In an outage a quorum read waits, if the shard has
+    /// workers. A fresh one goes on key by key, with local reads.
     pub(super) async fn read_snapshot(
-        &self,
+        &mut self,
         shard: &ShardId,
         keys: &[Key],
         at_hand: Option<ReadSet>,
     ) -> Result<SnapshotRead, ApiError> {
         self.caller.check(Permission::Read(shard))?;
         let service = self.caller.service();
+        if self.read_consistency_of(shard) == ReadConsistency::Fresh {
+            return Ok(service.read_fresh(shard, keys, at_hand, None).await?.unwrap_or_else(|| {
+                self.read_consistency = ReadConsistency::Local;
+                SnapshotRead::KeyByKey
+            }));
+        }
         let Some(wait) = self.shared.executor.outage_wait(shard) else {
             return service.read_snapshot(shard, keys, at_hand, None).await;
         };
@@ -174,7 +221,7 @@ impl Context {
     }
 
     /// The replies to all reads of a run, in order.
-    async fn answer_run(self, ReadRun { shard, keys, commands, mut rows }: ReadRun) -> CommandResponse {
+    async fn answer_run(mut self, ReadRun { shard, keys, commands, mut rows, .. }: ReadRun) -> CommandResponse {
         let (mut response, mut reservation) = (CommandResponse::default(), self.caller.reply_reservation(&shard.org));
         let (mut source, mut slice, out) = (RowSource::NextSnapshot, TimeSlice::default(), &mut response.encoded_reply);
         for (index, (key, RunCommand { read, accounting })) in keys.iter().zip(commands).enumerate() {

@@ -11,11 +11,11 @@ use super::reply::{Reply, Version};
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, Deadline, Stop};
 use crate::api::error::ApiError;
-use crate::api::execution::command::Consistency;
+use crate::api::execution::command::{Consistency, ReadConsistency};
 pub(super) use crate::api::execution::executor::CommandResponse;
 use crate::store::update::Row;
 use crate::traces::SpanParent;
-use crate::types::Key;
+use crate::types::{Key, ShardId};
 
 /// A snapshot of the connection's state, taken when the command was read.
 #[derive(Clone)]
@@ -23,7 +23,7 @@ pub(super) struct Context {
     pub(super) caller: Caller,
     pub(super) keyspace: Keyspace,
     /// The consistency of the connection's reads.
-    pub(super) read_consistency: Consistency,
+    pub(super) read_consistency: ReadConsistency,
     /// The consistency of the connection's writes.
     pub(super) write_consistency: Consistency,
     /// RESP2 or RESP3.
@@ -61,13 +61,17 @@ impl Context {
         Self {
             caller,
             keyspace: Keyspace::before_login(),
-            read_consistency: Consistency::Quorum,
+            read_consistency: ReadConsistency::Quorum,
             write_consistency: Consistency::Quorum,
             version: Version::Resp2,
             shared,
             span: None,
             raw_args: None,
         }
+    }
+
+    pub(super) fn read_consistency_of(&self, shard: &ShardId) -> ReadConsistency {
+        self.caller.read_consistency(shard, self.read_consistency)
     }
 
     pub(super) fn answer(&self, write: impl FnOnce(&mut Reply<'_>)) -> CommandResponse {

@@ -19,7 +19,7 @@ use super::workspace::{Fetch, Workspace};
 use crate::api::access::{Permission, limits};
 use crate::api::admission::budget::{Budget, Stop};
 use crate::api::error::ApiError;
-use crate::api::execution::command::{Address, Consistency};
+use crate::api::execution::command::{Address, ReadConsistency};
 use crate::api::execution::executor::{
     CommandKind, CommandWork, DialectCommand, ForwardedCommand, ForwardedItem, ForwardedWork, QueuedCommand, Sequence,
 };
@@ -76,9 +76,10 @@ impl Context {
     }
 
     pub(super) fn read_kind(&self, shard: &ShardId) -> CommandKind {
-        match self.caller.read_consistency(shard, self.read_consistency) {
-            Consistency::Local => CommandKind::LocalRead,
-            Consistency::Quorum => CommandKind::Read,
+        match self.read_consistency_of(shard) {
+            ReadConsistency::Local => CommandKind::LocalRead,
+            ReadConsistency::Fresh => CommandKind::FreshRead,
+            ReadConsistency::Quorum => CommandKind::Read,
         }
     }
 

@@ -1,4 +1,4 @@
-//! Reads from this node's copy, answered on the connection's own task. Quorum reads go on in `checked_reads.rs`.
+//! Reads from this node's copy, answered on the connection's own task. Fresh and quorum reads go on in `checked_reads.rs`.
 //!
 //! Consecutive reads of one shard form a *run*, and share one access to the shard. A read that cannot be answered at once becomes an
 //! asynchronous *job*, for which the connection's later commands on that key wait (`Order::Key`).
@@ -17,7 +17,7 @@ use super::views::{ReadCommand, needs_pages};
 use crate::api::admission::budget::{READ_STEPS, SMALL_STEPS_MAX, copy_steps};
 use crate::api::admission::connection_in_flight::CommandCost;
 use crate::api::error::{ApiError, Written};
-use crate::api::execution::command::{Address, Consistency};
+use crate::api::execution::command::{Address, ReadConsistency};
 use crate::api::metrics::Class;
 use crate::store::Reads;
 use crate::store::error::Error as StoreError;
@@ -48,8 +48,9 @@ impl Connection {
         read_command: Box<dyn ReadCommand>,
         bytes: usize,
     ) {
-        if self.caller.read_consistency(&shard, self.session.read_consistency) == Consistency::Quorum {
-            return self.begin_checked_reads(Address { shard, key }, read_command, bytes);
+        let consistency = self.caller.read_consistency(&shard, self.session.read_consistency);
+        if consistency != ReadConsistency::Local {
+            return self.begin_checked_reads(Address { shard, key }, read_command, bytes, consistency);
         }
         let mut unanswered = Some(PendingRead { key, read_command, bytes });
         if let Err(error) = self.answer_run_locally(&shard, &mut unanswered) {

@@ -36,6 +36,11 @@ impl Replies {
         self.first_slot + self.slots.len() as u64 - 1
     }
 
+    /// Takes back the reservation of a slot, unless another has followed it.
+    pub(super) fn release_if_last(&mut self, slot: u64) -> bool {
+        slot + 1 == self.first_slot + self.slots.len() as u64 && self.slots.pop_back().is_some()
+    }
+
     /// Puts a reply in its slot, and moves the replies that are now in order to the output.
     pub(super) fn fill(&mut self, slot: u64, reply: BytesMut) {
         self.held_bytes += reply.len();

@@ -7,7 +7,7 @@ use super::context::Context;
 use crate::api::access::Permission;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
-use crate::api::execution::command::{Address, Consistency, Get, Write};
+use crate::api::execution::command::{Address, ClientGet, ReadConsistency, Write};
 use crate::api::execution::executor::retry_in_outage;
 use crate::replication::register::Contended;
 use crate::store::update::{Outcome, Row, Update};
@@ -15,32 +15,38 @@ use crate::types::ShardId;
 
 impl Context {
     pub(super) async fn get_at(&self, address: Address) -> Result<Option<Row>, ApiError> {
-        let (wait, consistency) = (self.outage_wait(&address.shard), self.read_consistency);
+        let (wait, consistency) = self.wait_and_consistency(&address.shard);
         self.with_retry(wait, address, |address, timeout| {
-            self.shared.executor.get(&self.caller, Get { at: address, consistency, timeout })
+            self.shared.executor.get(&self.caller, ClientGet { at: address, consistency, timeout })
         })
         .await
     }
 
     /// Like `get_at`, and also reserves the memory for a reply that contains the value.
     pub(super) async fn get_with_reservation(&self, address: Address) -> Result<(Option<Row>, Reservation), ApiError> {
-        let (wait, consistency) = (self.outage_wait(&address.shard), self.read_consistency);
+        let (wait, consistency) = self.wait_and_consistency(&address.shard);
         self.with_retry(wait, address, |address, timeout| {
-            self.shared.executor.get_to_send(&self.caller, Get { at: address, consistency, timeout })
+            self.shared.executor.get_to_send(&self.caller, ClientGet { at: address, consistency, timeout })
         })
         .await
     }
 
-    /// Called before listing keys. With quorum reads, this node's copy first catches up with every write that any node has
+    /// Called before listing keys. Unless reads are local, this node's copy first catches up with every write that any node has
     /// acknowledged.
     pub(super) async fn catch_up_to_list(&mut self, shard: &ShardId) -> Result<(), ApiError> {
-        if self.caller.read_consistency(shard, self.read_consistency) == Consistency::Local {
+        let (wait, consistency) = self.wait_and_consistency(shard);
+        if consistency == ReadConsistency::Local {
             return Ok(());
         }
         self.caller.check(Permission::Read(shard))?;
         // Charge the org's rate limit for one operation now. The listing that follows is not charged again.
         self.caller.prepay(shard, 1)?;
-        self.with_retry(self.outage_wait(shard), (), |(), _| self.caller.service().catch_up_before_listing(shard)).await
+        self.with_retry(wait, (), |(), _| self.caller.service().catch_up_for(shard, consistency)).await
+    }
+
+    /// How long a read of the shard waits out an outage, and its consistency.
+    fn wait_and_consistency(&self, shard: &ShardId) -> (Option<Duration>, ReadConsistency) {
+        (self.outage_wait(shard), self.read_consistency_of(shard))
     }
 
     /// Gives an update a round of its own. `stored_bytes` is the size of the key's value, if it is known.

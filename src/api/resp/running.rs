@@ -11,13 +11,23 @@ use futures_util::stream::StreamExt;
 use super::connection::{Connection, Ended, FinishedCommand};
 use super::context::CommandResponse;
 use super::order::Order;
-use super::slow_log::{SLOW_LOG_THRESHOLD, SlowCommand};
+use super::slow_log::{CommandPrefix, SLOW_LOG_THRESHOLD, SlowCommand};
 use super::spans;
 use crate::api::admission::budget::{READ_STEPS, copy_steps};
 use crate::api::admission::connection_in_flight::CommandCost;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written};
 use crate::api::metrics::Class;
+use crate::traces::TraceSpan;
+
+/// A command's position among the replies, and what is recorded of it when it ends.
+pub(super) struct ReservedCommand {
+    pub(super) reply_index: u64,
+    pub(super) started: Duration,
+    pub(super) name: &'static str,
+    slow_log_args: CommandPrefix,
+    pub(super) span: Option<TraceSpan>,
+}
 
 impl Connection {
     /// Called when the client is given up. Completes the writes that it has started, including those that are still queued.
@@ -39,18 +49,38 @@ impl Connection {
         cost: impl Into<CommandCost>,
         job: impl Future<Output = Result<CommandResponse, ApiError>> + Send + 'static,
     ) {
-        let reply_index = self.replies.reserve();
-        let cost = cost.into();
+        let command = self.reserve_command();
+        self.start_reserved(command, order, class, cost.into(), job);
+    }
+
+    /// Takes over the command that was read last, so that later ones can be parsed before it starts.
+    pub(super) fn reserve_command(&mut self) -> ReservedCommand {
+        ReservedCommand {
+            reply_index: self.replies.reserve(),
+            started: self.caller.monotonic(),
+            name: self.session.last_command,
+            slow_log_args: self.slow_log_args.clone(),
+            span: self.span.take(),
+        }
+    }
+
+    pub(super) fn start_reserved(
+        &mut self,
+        ReservedCommand { reply_index, started, name, slow_log_args, span }: ReservedCommand,
+        order: Order,
+        class: Class,
+        cost: CommandCost,
+        job: impl Future<Output = Result<CommandResponse, ApiError>> + Send + 'static,
+    ) {
         self.in_flight.add(&self.session.keyspace.shard.org, cost, class);
         self.order.add(&order, cost.bytes);
-        let (started, version) = (self.caller.monotonic(), self.session.version);
-        let (name, slow_log_args) = (self.session.last_command, self.slow_log_args.clone());
+        let version = self.session.version;
         let finished = job.map(move |result| {
             let is_unknown = result.as_ref().is_err_and(|why| why.row().written == Written::Unknown);
             let response = result.unwrap_or_else(|why| CommandResponse::new(version, |reply| reply.failure(&why)));
             FinishedCommand { reply_index, order, cost, class, started, name, slow_log_args, response, is_unknown }
         });
-        self.running.push(spans::around(self.span.take(), finished.boxed(), |finished| finished.response.error));
+        self.running.push(spans::around(span, finished.boxed(), |finished| finished.response.error));
     }
 
     /// Puts the reply of a finished command in its position, and outputs the replies that are now in order.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::keyspace::Keyspace;
 use super::reply::Version;
-use crate::api::execution::command::Consistency;
+use crate::api::execution::command::{Consistency, ReadConsistency};
 
 /// The state that a connection's own commands change.
 #[derive(Debug, Clone)]
@@ -13,7 +13,7 @@ pub(super) struct Session {
     /// How the connection's keys map to shards, as set by its login and by `SELECT`.
     pub(super) keyspace: Keyspace,
     /// The consistency of the connection's reads.
-    pub(super) read_consistency: Consistency,
+    pub(super) read_consistency: ReadConsistency,
     /// The consistency of the connection's writes.
     pub(super) write_consistency: Consistency,
     /// The client needs no order between writes of different keys.
@@ -38,7 +38,7 @@ impl Session {
         Self {
             id,
             keyspace: Keyspace::before_login(),
-            read_consistency: Consistency::Local,
+            read_consistency: ReadConsistency::Fresh,
             write_consistency: Consistency::Quorum,
             is_ordered_by_key: false,
             version: Version::Resp2,
@@ -54,7 +54,7 @@ impl Session {
 
     /// A client that asks for local reads cannot see an order across keys, and does not pay for one.
     pub(super) fn set_consistency(&mut self, consistency: Consistency) {
-        self.read_consistency = consistency;
+        self.read_consistency = consistency.into();
         self.is_ordered_by_key = consistency == Consistency::Local;
     }
 

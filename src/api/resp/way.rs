@@ -12,7 +12,7 @@ use super::operation::{MultiKeyOp, SingleKeyOp};
 use super::order::ReplySize;
 use super::request::{Exclusive, Immediate, Request};
 use super::views::{ReadCommand, ReplyNeeds};
-use crate::api::execution::command::{Address, Consistency};
+use crate::api::execution::command::{Address, Consistency, ReadConsistency};
 use crate::store::transaction::{SMALL_BYTES_MAX, SMALL_KEYS_MAX};
 use crate::types::Key;
 
@@ -68,7 +68,7 @@ impl Connection {
         match single_key_op {
             SingleKeyOp::Read(_) if !self.order.has_sequence() => {
                 let consistency = self.caller.read_consistency(&address.shard, self.session.read_consistency);
-                beside_other_keys().filter(|_| consistency == Consistency::Local)
+                beside_other_keys().filter(|_| consistency == ReadConsistency::Local)
             }
             SingleKeyOp::Read(read) if self.session.is_tracking || !self.is_small_read(&address, &**read) => None,
             // One that replies with the old string has to look at the value's type first.
@@ -90,8 +90,12 @@ impl Connection {
             && !self.shared.executor.must_queue(address)
     }
 
+    /// `None` also if the key has a local write, which a batch would not show.
     fn known_bytes(&self, address: &Address) -> Option<usize> {
-        self.caller.value_bytes(address).filter(|_| self.caller.service().replicator.has_copy(&address.shard))
+        let service = self.caller.service();
+        self.caller
+            .value_bytes(address)
+            .filter(|_| service.replicator.has_copy(&address.shard) && !service.has_local_write(address))
     }
 
     fn is_small_read(&self, address: &Address, read: &dyn ReadCommand) -> bool {

@@ -8,6 +8,7 @@ use super::Protocol;
 use super::failed::RequestError;
 use super::resp::Resp;
 use crate::cli::failure::Failure;
+use crate::cli::global::Consistency;
 use outrigger::client::{self, Client};
 use outrigger::token::Token;
 use outrigger::types::ShardId;
@@ -20,7 +21,7 @@ pub(super) struct Target {
     pub(super) token: Option<Token>,
     pub(super) shard: ShardId,
     pub(super) protocol: Protocol,
-    pub(super) quorum_reads: bool,
+    pub(super) reads: Consistency,
 }
 
 impl Target {
@@ -29,9 +30,7 @@ impl Target {
         match self.protocol {
             // Boxed: it is far larger than the other.
             Protocol::Http => Connection::Http(Box::new(self.builder.clone().build())),
-            Protocol::Resp => {
-                Connection::Resp(Resp::new(&self.socket, &self.shard, self.token.clone(), self.quorum_reads))
-            }
+            Protocol::Resp => Connection::Resp(Resp::new(&self.socket, &self.shard, self.token.clone(), self.reads)),
         }
     }
 }

@@ -28,7 +28,7 @@ use outrigger::types::VALUE_BYTES_LIMIT;
 use tokio_util::sync::CancellationToken;
 
 use super::failure::Failure;
-use super::global::Global;
+use super::global::{Consistency, Global};
 use super::{output, progress};
 use connection::Target;
 use load::{Load, Values, key};
@@ -67,7 +67,7 @@ Each client has one connection and one request in flight. Latencies cover only
 successful operations. A failed operation is counted by its kind, and its client
 pauses for 100 ms. An operation with no response in 10 s, or in 5 s more than
 --timeout, counts as a timeout. With RESP, requests carry no --timeout, and
---consistency applies only to reads.
+--consistency applies only to reads: fresh measures those of a plain Redis URL.
 
 It exits with status 69 if an operation failed because the node was busy or
 unreachable, had no quorum or did not respond in time, and with 1 if there were
@@ -143,7 +143,7 @@ impl Bench {
             socket: global.socket().into(),
             shard,
             protocol: self.protocol,
-            quorum_reads: global.consistency() == Some(client::Consistency::Quorum),
+            reads: options.consistency.unwrap_or(Consistency::Local),
         };
         let within = options.timeout.map_or(REPLY_TIMEOUT, |timeout| timeout.saturating_add(client::ANSWER_SLACK));
         let mut load = Load {
@@ -165,7 +165,7 @@ impl Bench {
         let load = Arc::new(load);
 
         let (tallies, took) = self.measure(&load).await?;
-        let report = Report { bench: &self, keys: load.keys, consistency: global.consistency(), seed, took, tallies };
+        let report = Report { bench: &self, keys: load.keys, consistency: options.consistency, seed, took, tallies };
         output::print(&report.render(options.json)?)?;
         let cleaned = if self.keep { Ok(()) } else { keys.delete().await };
         match report.failure() {

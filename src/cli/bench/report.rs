@@ -4,13 +4,13 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use outrigger::client::Consistency;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 use super::Bench;
 use super::failed::{FailureKind, RequestError};
 use crate::cli::failure::Failure;
+use crate::cli::global::Consistency;
 use crate::cli::output::{self, Tone, milliseconds};
 
 /// The largest latency that the histograms resolve, in microseconds. It is above any operation's timeout.

@@ -10,6 +10,7 @@ use outrigger::types::{ShardId, VALUE_BYTES_LIMIT};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::failed::{FailureKind, RequestError};
+use crate::cli::global::Consistency;
 
 /// The longest line of an answer, in bytes.
 const LINE_BYTES_MAX: usize = 64 * 1024;
@@ -20,8 +21,8 @@ pub(super) struct Resp {
     /// The shard as AUTH names it.
     shard: String,
     token: Option<Token>,
-    /// The command that sets the consistency of reads: `READONLY` for local ones, `READWRITE` for quorum reads.
-    reads: &'static str,
+    /// The command that sets the consistency of reads. Fresh ones are a connection's default.
+    reads: Option<&'static [u8]>,
     stream: Option<Stream>,
     out: Vec<u8>,
     unread: BytesMut,
@@ -37,12 +38,16 @@ enum Reply {
 }
 
 impl Resp {
-    pub(super) fn new(socket: &Path, shard: &ShardId, token: Option<Token>, quorum_reads: bool) -> Self {
+    pub(super) fn new(socket: &Path, shard: &ShardId, token: Option<Token>, reads: Consistency) -> Self {
         Self {
             socket: socket.to_owned(),
             shard: shard.to_string(),
             token,
-            reads: if quorum_reads { "READWRITE" } else { "READONLY" },
+            reads: match reads {
+                Consistency::Local => Some(b"READONLY"),
+                Consistency::Fresh => None,
+                Consistency::Quorum => Some(b"READWRITE"),
+            },
             stream: None,
             out: Vec::new(),
             unread: BytesMut::new(),
@@ -92,11 +97,15 @@ impl Resp {
         if self.stream.is_none() {
             let stream = connect(self.socket.as_ref()).await.map_err(|error| self.connection_failure(&error))?;
             self.stream = Some(stream);
-            let (shard, reads) = (self.shard.clone(), self.reads.as_bytes());
+            let (shard, reads) = (self.shard.clone(), self.reads);
             // AUTH needs a password even if there is no token.
             let token = self.token.clone();
             let password = token.as_ref().map_or("-", Token::reveal);
-            for request in [&[b"AUTH", shard.as_bytes(), password.as_bytes()] as &[&[u8]], &[reads]] {
+            let login: &[&[u8]] = &[b"AUTH", shard.as_bytes(), password.as_bytes()];
+            for request in [login, reads.as_slice()] {
+                if request.is_empty() {
+                    continue;
+                }
                 let reply = self.round_trip(request).await?;
                 if reply != Reply::Simple {
                     self.close();

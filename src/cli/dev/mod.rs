@@ -192,7 +192,7 @@ fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
     if let Some(first) = layout.nodes.first() {
         suggest(format!("write on {}", first.name), client(first, "put greeting hello"));
         let reader = layout.nodes.get(1).unwrap_or(first);
-        suggest(format!("read on {}", reader.name), client(reader, "get greeting --consistency quorum"));
+        suggest(format!("read on {}", reader.name), client(reader, "get greeting --consistency fresh"));
         suggest("see and change keys in a web browser".to_owned(), format!("http://{}/", first.tcp));
         suggest("see the status of the cluster there".to_owned(), format!("http://{}/", first.admin));
     }

@@ -99,7 +99,7 @@ impl Server {
     pub(super) fn link(&self) -> Link<'_> {
         let mut link = Link::new(&self.address);
         if self.is_outrigger || (self.at_start.is_in_cluster() && self.at_start.is_replica()) {
-            // Otherwise a node orders the writes of different keys, and a Cluster's replica redirects all reads to its primary.
+            // Otherwise a node checks each read and orders the writes of different keys, and a Cluster's replica redirects reads to its primary.
             link.greeting = b"READONLY";
         }
         link

@@ -65,15 +65,18 @@ impl Quorums {
 
 /// The rendezvous hash (Thaler and Ravishankar, "A Name-Based Mapping Scheme for Rendezvous", 1996) of one replica for one key, or for a
 /// whole shard if the key is empty. The highest score wins, so adding or removing a replica moves only the keys that it wins or won.
-///
-/// FNV-1a over node, org, namespace and key, each followed by the byte `0xff`, which no UTF-8 text holds, so that no
+pub(super) fn score(node: &NodeId, shard: &ShardId, key: &str) -> u64 {
+    stable_hash([node.as_str(), shard.org.as_str(), shard.namespace.as_str(), key])
+}
+
+/// FNV-1a over the parts, each followed by the byte `0xff`, which no UTF-8 text holds, so that no
 /// two different tuples read alike; then the finisher of SplitMix64, as FNV alone leaves the high bits of similar
 /// names similar. All nodes must agree on it: changing it is a change of the wire format.
-pub(super) fn score(node: &NodeId, shard: &ShardId, key: &str) -> u64 {
+pub(crate) fn stable_hash<const N: usize>(parts: [&str; N]) -> u64 {
     const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01b3;
     let mut hash = OFFSET;
-    for part in [node.as_str(), shard.org.as_str(), shard.namespace.as_str(), key] {
+    for part in parts {
         for byte in part.bytes().chain([0xff]) {
             hash = (hash ^ u64::from(byte)).wrapping_mul(PRIME);
         }

@@ -47,6 +47,16 @@ pub struct Contended;
 /// May be called once a transaction is certain to take effect with its conditions met, before it is visible. It must not block.
 pub type OnChosen = Box<dyn FnOnce() + Send + Sync>;
 
+/// What a *fresh* read needs besides checks: leases, and to know when to fall back to this node's copy.
+#[async_trait]
+pub trait FreshReads: Send + Sync {
+    /// Removes the versions that leases show to be current at one moment during the call. Each comes with its position in the read.
+    fn remove_leased(&self, shard: &ShardId, versions: &mut Vec<(usize, ReadVersion)>);
+
+    /// Waits until a majority of the shard's replicas has been silent for too long. The caller then reads this node's copy.
+    async fn majority_lost(&self, shard: &ShardId);
+}
+
 /// Gets updates agreed on by the nodes, and manages this node's copies of shards. The default methods suit a node without peers.
 #[async_trait]
 pub trait Replicator: Send + Sync + 'static {
@@ -102,6 +112,11 @@ pub trait Replicator: Send + Sync + 'static {
     /// by a proposal or a transaction.
     async fn check_read(&self, _shard: &ShardId, _versions: Vec<ReadVersion>, _timeout: Duration) -> CheckOutcome {
         CheckOutcome::Unavailable
+    }
+
+    /// `None` if this node's copy is always current.
+    fn fresh_reads(&self) -> Option<&dyn FreshReads> {
+        None
     }
 
     /// Makes a local write: accepts a blind update ([`Update::blind`]), one that does not depend on the key's current value, on this node

@@ -374,6 +374,10 @@ impl Journal {
     }
 }
 
+/// Why a node stops voting if its journal [is gone](is_gone).
+pub(crate) const GONE: &str =
+    "its data directory, or the journal in it, was deleted or moved away; put it back if you can, and restart the node";
+
 /// Whether the header of an open journal, or all of its segments, have been unlinked. Writes to them would still succeed. If the
 /// check itself fails, the files count as present.
 pub(crate) fn is_gone(disk: &dyn Disk, data_dir: &Path, has_batches: bool) -> bool {

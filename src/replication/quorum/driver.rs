@@ -134,11 +134,14 @@ impl Driver {
 
     async fn finish(mut self) {
         self.idle.tick(None);
+        // The next start may be of an older build, which votes at once.
+        let terms_ended = tokio::time::sleep(self.core.give_up_leases());
         // Refuse the remaining inputs explicitly. No answer would mean "outcome unknown".
         self.inbox.close();
         while let Ok(input) = self.inbox.try_recv() {
             self.handle_input(input);
         }
+        terms_ended.await;
         // Stopping the journal's thread waits for the disk. With the receiver dropped, it does not wait for free space
         // on a full disk.
         let Self { core, journal_events, .. } = self;

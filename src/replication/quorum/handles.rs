@@ -9,12 +9,14 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::chunked::{Reassembly, StrayChunk};
 use super::copies::{Copies, ShardHolders};
+use super::fresh::FreshReadState;
 use super::handshake::NodeHandshake;
 use super::idle::IdleTimer;
 use super::input::Input;
-use crate::clock::SteadyClock;
+use crate::clock::{Clock, SteadyClock};
 use crate::cluster::membership::Membership;
 use crate::cluster::status::ChangeStatus;
+use crate::replication::register::HolderId;
 use crate::replication::scrub::Suspects;
 use crate::replication::wire::Malformed;
 use crate::store::{self, Store, Subscriber};
@@ -57,10 +59,12 @@ pub(super) struct Handles {
     pub(super) reassembly: Arc<Reassembly>,
     /// The shared timer with which an idle node does its periodic work rarely.
     pub(super) idle: IdleTimer,
+    pub(super) fresh: Arc<FreshReadState>,
 }
 
 impl Handles {
     pub(super) fn new(
+        system_clock: Arc<dyn Clock>,
         clock: Arc<SteadyClock>,
         handshake: Arc<NodeHandshake>,
         store: Arc<Store>,
@@ -68,14 +72,16 @@ impl Handles {
         inputs: mpsc::Sender<Input>,
         membership: Membership,
     ) -> Self {
+        let (holder, membership) = (HolderId(handshake.disk_state().run), watch::Sender::new(membership));
         Self {
+            fresh: Arc::new(FreshReadState::new(holder, system_clock, inputs.clone(), membership.subscribe())),
             clock,
             handshake,
             store,
             transport,
             inputs,
             subscribers: Arc::default(),
-            membership: watch::Sender::new(membership),
+            membership,
             copies: Arc::default(),
             caught_up_with: Arc::default(),
             change_status: watch::Sender::default(),

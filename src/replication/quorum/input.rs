@@ -44,6 +44,12 @@ pub(super) enum Input {
     Traced(Box<(Input, TracedUpdate)>),
     /// Versions that a client has read from this node's copy, for a majority to confirm.
     Check { shard: ShardId, versions: Vec<ReadVersion>, timeout: Duration, reply: oneshot::Sender<CheckOutcome> },
+    /// Reads have made requests for leases due.
+    RenewLeases,
+    /// A fresh read has been waiting for a while.
+    ProbeVoters,
+    /// Asks how long the terms of leases that this node has granted still run.
+    GetTermsLeft { reply: oneshot::Sender<Duration> },
     /// The rows that parked work needs were read from the shard's file on another thread, or that failed.
     ReadAheadDone { shard: ShardId, result: Result<(), store::Error> },
     /// Commits rows that were fetched from a peer. `done` is dropped if some could not be stored.

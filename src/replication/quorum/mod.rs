@@ -23,7 +23,7 @@
 //!   catch_up       fetches missed rows and first copies of shards from peers
 //!   peer_client    makes calls to a peer
 //!   core           the driver's state: rounds, journal, each peer's queue
-//!   handles        shared state; beside it `input`, `copies`, `handshake`, `chunked`, `config`, `status`, `lag`, `idle` and `traced`
+//!   handles        shared state; beside it `input`, `copies`, `handshake`, `chunked`, `config`, `status`, `lag`, `fresh`, `idle` and `traced`
 //! ```
 //!
 //! There is deliberately no leader, and no decision depends on gossip or on which nodes happen to be alive.
@@ -36,6 +36,7 @@ mod copies;
 mod core;
 mod driver;
 mod free_space;
+mod fresh;
 mod garbage;
 mod handles;
 mod handshake;
@@ -64,6 +65,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use self::catch_up::{on_demand, used_shards};
 pub use self::config::{QuorumConfig, ScrubConfig};
 use self::copies::Copies;
+use self::fresh::FreshReadState;
 use self::garbage::collect;
 use self::handles::Subscribers;
 pub use self::handshake::NodeHandshake;
@@ -80,7 +82,7 @@ use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{ChangeStatus, ScrubStatus};
-use crate::replication::register::{CheckOutcome, Contended, OnChosen, ReadVersion};
+use crate::replication::register::{CheckOutcome, Contended, FreshReads, OnChosen, ReadVersion};
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::digest::Root;
 use crate::store::transaction::{Transaction, TransactionOutcome};
@@ -102,6 +104,7 @@ pub struct QuorumReplicator {
     subscribers: Subscribers,
     status: watch::Receiver<QuorumStatus>,
     lag: LagWatch,
+    fresh: Arc<FreshReadState>,
     membership: watch::Receiver<Membership>,
     /// The status of the current or last change of voters.
     change_status: watch::Receiver<Option<ChangeStatus>>,
@@ -234,6 +237,11 @@ impl QuorumReplicator {
         })
     }
 
+    /// A message that says that fresh reads are answered from this node's copy, if they are.
+    pub(crate) fn fallback_warning(&self) -> Option<String> {
+        self.fresh.warning()
+    }
+
     /// The status that the driver published last.
     #[must_use]
     pub fn status(&self) -> QuorumStatus {
@@ -345,6 +353,10 @@ impl Replicator for QuorumReplicator {
         // A full or closed inbox drops `reply`.
         let _ = self.inputs.try_send(Input::Check { shard: shard.clone(), versions, timeout, reply });
         outcome.await.unwrap_or(CheckOutcome::Unavailable)
+    }
+
+    fn fresh_reads(&self) -> Option<&dyn FreshReads> {
+        Some(&*self.fresh)
     }
 
     async fn accept(&self, proposal: Proposal) -> Decision {

@@ -22,7 +22,9 @@ use crate::clock::{Clock, ClockOffset, HybridClock, SteadyClock};
 use crate::cluster::placement::ReplicaLookup;
 use crate::cluster::status::ScrubStatus;
 use crate::replication::journal::{Journal, JournalWriter, Recovered};
-use crate::replication::register::{Acceptor, AcceptorConfig, Address, LocalWrite, Proposer, ProposerConfig, Restored};
+use crate::replication::register::{
+    Acceptor, AcceptorConfig, Address, GRANTOR_TERM, LocalWrite, Proposer, ProposerConfig, Restored,
+};
 use crate::store::Store;
 use crate::transport::{Call, Event, Transport};
 use crate::types::Ballot;
@@ -64,7 +66,8 @@ impl QuorumReplicator {
     /// are settled as soon as a quorum answers.
     ///
     /// A running node keeps its ceiling ahead of its clock, by `config.ceiling_lead`. So the start first waits, at most that long, for
-    /// the clock to pass every ballot that may have been promised before the restart (rule 2 of docs/protocol.md).
+    /// the clock to pass every ballot that may have been promised before the restart (rule 2 of docs/protocol.md). It also outlasts the
+    /// leases that may have been granted (rule 20).
     pub async fn start(config: QuorumConfig, parts: DriverParts) -> Result<Arc<Self>, StartError> {
         let DriverParts {
             clock,
@@ -83,9 +86,11 @@ impl QuorumReplicator {
             watch::channel(crate::blocking::run_then_delay(|| store.saved_clock_offset()).await);
         let system_clock = clock;
         let clock = SteadyClock::new(system_clock.clone(), *clock_offsets.borrow());
-        let time = Time::new(system_clock, clock_offset, config.max_skew);
+        let time = Time::new(system_clock.clone(), clock_offset, config.max_skew);
         store.use_cluster_clock(clock.clone());
         let ahead = u64::try_from(ceiling.nanos().saturating_sub(clock.now().wall)).unwrap_or(0);
+        let may_have_granted = handshake.boot() > 1 && !handshake.has_never_had_a_peer();
+        let terms_ended = may_have_granted.then(|| tokio::time::sleep(GRANTOR_TERM));
         tokio::time::sleep(Duration::from_nanos(ahead).min(config.ceiling_lead)).await;
 
         // 2. The files. The store tracks which shard files should exist, so that a lost one is detected before the first vote.
@@ -98,7 +103,8 @@ impl QuorumReplicator {
         let (inputs, inbox) = mpsc::channel(INPUTS_MAX);
         let (status_tx, status) = watch::channel(QuorumStatus::default());
         let (lag, lag_watch) = Lag::new(clock.clone());
-        let handles = Handles::new(clock, handshake, store, transport, inputs, installed.membership.clone());
+        let handles =
+            Handles::new(system_clock, clock, handshake, store, transport, inputs, installed.membership.clone());
         let (replicator, channels) = Self::new(&handles, status, lag_watch, config.scrub);
         handles.store.with_replicator(replicator.clone());
         used_shards::load_at_start(&handles).await;
@@ -114,6 +120,10 @@ impl QuorumReplicator {
             core.recover_inconsistent(handles.clock.now(), &shard);
         }
         restore_local_writes(&mut core, &handles.store, outbox).await;
+
+        if let Some(terms_ended) = terms_ended {
+            terms_ended.await;
+        }
 
         // 5. The helpers, now that the chosen records are applied and can be compared. Then the driver.
         let helpers = replicator.spawn_helpers(&config, handles, channels, calls, clock_offsets);
@@ -146,6 +156,7 @@ impl QuorumReplicator {
             subscribers: handles.subscribers.clone(),
             status,
             lag,
+            fresh: handles.fresh.clone(),
             membership: handles.membership.subscribe(),
             change_status: handles.change_status.subscribe(),
             lost_shards: handles.lost_shards.subscribe(),

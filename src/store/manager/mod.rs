@@ -201,6 +201,10 @@ impl Store {
         &self.context.config.root_dir
     }
 
+    pub(crate) fn disk(&self) -> &dyn crate::disk::Disk {
+        &*self.context.config.disk
+    }
+
     /// Where a shard's file is, or would be.
     #[must_use]
     pub fn shard_path(&self, id: &ShardId) -> PathBuf {

@@ -12,7 +12,7 @@ use crate::api::access::rules::Permission;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::batch::Replaced;
-use crate::api::execution::command::{Address, Batch, BatchOp, Consistency, Get};
+use crate::api::execution::command::{Address, Batch, BatchOp, ClientGet, Consistency, ReadConsistency};
 use crate::api::execution::executor::Executor;
 use crate::api::execution::service::Service;
 use crate::store::update::{Change, Outcome, Row};
@@ -20,25 +20,23 @@ use crate::store::{Page, PageQuery, ROW_OVERHEAD_BYTES, Shard};
 use crate::types::{Key, Org, ShardId};
 
 impl Caller {
-    /// The consistency of reads of `shard`. The settings may require more than the caller asked for.
-    pub(crate) fn read_consistency(&self, shard: &ShardId, requested: Consistency) -> Consistency {
-        self.authorizer.read_consistency(shard, requested)
-    }
-
-    pub(crate) fn consistency_of(&self, get: &Get) -> Consistency {
-        self.read_consistency(&get.at.shard, get.consistency)
+    /// The consistency of a Redis connection's reads of `shard`. The settings may change its default, or require more than it asked for.
+    pub(crate) fn read_consistency(&self, shard: &ShardId, requested: ReadConsistency) -> ReadConsistency {
+        let is_local = requested == ReadConsistency::Fresh
+            && (self.authorizer.has_local_reads(shard) || self.service.replicator.fresh_reads().is_none());
+        self.authorizer.read_consistency(shard, if is_local { ReadConsistency::Local } else { requested })
     }
 
     /// Checks rights and rate for a read, and raises its consistency if the settings require that.
-    pub(crate) fn admit_get(&self, get: &mut Get) -> Result<(), ApiError> {
-        get.consistency = self.consistency_of(get);
+    pub(crate) fn admit_get(&self, get: &mut ClientGet) -> Result<(), ApiError> {
+        get.consistency = self.authorizer.read_consistency(&get.at.shard, get.consistency);
         self.admit(Permission::Read(&get.at.shard), &get.at.shard.org)
     }
 
     /// Reads a key with `read`, and reserves memory for the value until it is sent. If none is free, drops the value, waits, and reads again.
     pub(crate) async fn read_within_budget<F: Future<Output = Result<Option<Row>, ApiError>>>(
         &self,
-        get: &Get,
+        get: &ClientGet,
         read: impl Fn() -> F,
     ) -> Result<(Option<Row>, Reservation), ApiError> {
         let (mut reservation, mut deadline) = (self.reply_reservation(&get.at.shard.org), None);
@@ -58,9 +56,7 @@ impl Caller {
     /// The shard, if it can be read without waiting for its file or a quorum. Each read of it must be [charged](Self::charge_request).
     pub(crate) fn shard_if_readable_now(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         self.check(Permission::Read(shard))?;
-        let is_local = self.read_consistency(shard, Consistency::Local) == Consistency::Local
-            && !self.service.replicator.is_behind();
-        Ok(self.service.shard_if_open(shard).filter(|_| is_local))
+        Ok(self.service.shard_if_open(shard).filter(|_| !self.service.replicator.is_behind()))
     }
 
     /// The size of a key's value, if that takes no waiting. Nothing is looked up for a caller that may not read the shard.
@@ -115,14 +111,15 @@ impl Caller {
 
     /// Runs a batch. Each operation is checked separately: a refused one has the error as its result, and the others are executed. The
     /// outcomes of writes have versions but no values. `reservation` grows by the values that are read. With an `executor`, writes of
-    /// contended keys queue there, and their outcomes lack `before`.
+    /// contended keys queue there, and their outcomes lack `before`. `consistency` takes the place of `batch.reads`.
     pub(crate) async fn batch(
         &self,
         executor: Option<&Arc<Executor>>,
-        mut batch: Batch,
+        consistency: ReadConsistency,
+        batch: Batch,
         reservation: &mut Reservation,
     ) -> Vec<Result<Outcome, ApiError>> {
-        batch.reads = self.authorizer.read_consistency(&batch.shard, batch.reads);
+        let consistency = self.authorizer.read_consistency(&batch.shard, consistency);
         let can_be_refused =
             !self.authorizer.is_unrestricted() || self.service.quotas.has_any() || self.service.is_restoring();
         // The fast path: no operation needs a check of its own, and only the shard's throttle applies.
@@ -133,7 +130,7 @@ impl Caller {
             }
             return self
                 .service
-                .batch_with_reservation(batch, reservation, Replaced::Versions, executor.zip(Some(self)))
+                .batch_with_reservation(consistency, batch, reservation, Replaced::Versions, executor.zip(Some(self)))
                 .await;
         }
         let Batch { shard, ops, reads, writes, timeout } = batch;
@@ -153,7 +150,7 @@ impl Caller {
         let admitted = Batch { shard, ops: admitted, reads, writes, timeout };
         let mut results = self
             .service
-            .batch_with_reservation(admitted, reservation, Replaced::Versions, executor.zip(Some(self)))
+            .batch_with_reservation(consistency, admitted, reservation, Replaced::Versions, executor.zip(Some(self)))
             .await
             .into_iter();
         let lost = || Err(ApiError::Internal { detail: "a result was lost".to_owned(), written: Written::Unknown });

@@ -245,6 +245,11 @@ impl Caller {
         Ok(())
     }
 
+    /// A handle for a command that is charged already.
+    pub(crate) fn prepaid(&self) -> Self {
+        Self { is_prepaid: true, ..self.clone() }
+    }
+
     /// Checks the permission, and charges one operation to the rate limit.
     fn admit(&self, want: Permission<'_>, org: &Org) -> Result<(), ApiError> {
         self.check(want)?;

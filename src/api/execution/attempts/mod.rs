@@ -205,6 +205,11 @@ impl Attempts<'_> {
         !self.load_permit.is_heavy() && self.wide_permit.is_none() && !self.has_waited
     }
 
+    /// Whether a quorum has returned rows for the next attempt.
+    pub(in crate::api) fn has_rows(&self) -> bool {
+        !self.rows.is_empty()
+    }
+
     /// How many transactions were proposed so far. As long as the caller has to retry, none of them has taken effect.
     pub(in crate::api) fn proposals(&self) -> usize {
         self.proposals

@@ -18,7 +18,8 @@ use std::time::Duration;
 
 use super::command::{CommandResult, QueuedCommand};
 use super::dialect::{BlockedPop, DialectHooks};
-use super::queue_entry::{EntrySource, ForwardError};
+use super::fresh_reads::FreshReadPlan;
+use super::queue_entry::{EntrySource, ForwardError, QueueEntry};
 use super::response::CommandResponse;
 use super::state::RunningBatch;
 use crate::api::admission::budget::{Stop, TimeSlice};
@@ -77,6 +78,7 @@ pub(super) struct BatchEvaluator<'a, 'b> {
     /// What all attempts of the batch share. It loads rows, and has the batch's deadline.
     pub(super) shared_state: &'a Attempts<'b>,
     pub(super) execution: BatchExecution,
+    pub(super) fresh_reads: FreshReadPlan,
     dialect: Option<Arc<dyn DialectHooks>>,
     /// The index of the entry that is being executed.
     pub(super) entry_index: usize,
@@ -106,6 +108,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             batch,
             shared_state: attempts,
             execution,
+            fresh_reads: FreshReadPlan::ALL_CONDITIONS,
             entry_index: 0,
             has_run_a_command: false,
             accepts_no_more: false,
@@ -117,6 +120,11 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
 
     /// Executes the entries. An error says what the first command needs before it can run.
     pub(super) async fn evaluate(mut self) -> Result<BatchExecution, Stop> {
+        if self.batch.entries().flat_map(QueueEntry::commands).any(|command| command.is_fresh_read()) {
+            self.fresh_reads =
+                Box::pin(FreshReadPlan::of(self.batch, self.shared_state, &mut self.execution.buffer)).await?;
+            self.closes_at = self.batch.service.monotonic() + WORK_MAX;
+        }
         // An entry that must run alone, for example because it may have made a shared write fail, is the first and last of its attempt.
         while !self.accepts_no_more
             && let Some(entry) = self.batch.entry(self.entry_index)
@@ -145,7 +153,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         if self.should_serve_waiters()
             && key_of_queued_pop.is_none()
             && !command.is_atomic()
-            && !command.is_local_read()
+            && !command.is_local_or_fresh_read()
             && self.shared_state.load(&command.keys, &mut self.execution.buffer).await.is_ok()
         {
             Box::pin(self.serve_waiters(command.keys.clone())).await;

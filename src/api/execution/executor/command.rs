@@ -81,6 +81,8 @@ pub(in crate::api) enum CommandWork {
 pub(in crate::api) enum CommandKind {
     /// Reads this node's copy, with the writes before it in its batch. The batch does not depend on what it has read.
     LocalRead,
+    /// A `Read` if a write follows it in its batch. Otherwise the batch does not depend on it (`fresh_reads.rs`).
+    FreshRead,
     /// A linearizable read.
     Read,
     /// Writes one key. If it stores anything, that is at most `growth` bytes.
@@ -172,9 +174,18 @@ impl QueuedCommand {
         self.kind() == Some(CommandKind::LocalRead)
     }
 
+    pub(super) fn is_fresh_read(&self) -> bool {
+        self.kind() == Some(CommandKind::FreshRead)
+    }
+
+    /// Whether it is a read that gets an answer without a majority.
+    pub(super) fn is_local_or_fresh_read(&self) -> bool {
+        self.is_local_read() || self.is_fresh_read()
+    }
+
     /// The keys whose latches the command needs.
     pub(super) fn latched_keys(&self) -> &[Key] {
-        if self.is_local_read() { &[] } else { &self.keys }
+        if self.is_local_or_fresh_read() { &[] } else { &self.keys }
     }
 
     pub(super) fn scripts(&self) -> Vec<&Bytes> {
@@ -236,7 +247,7 @@ impl QueuedCommand {
             CommandWork::Dialect(CommandKind::Atomic, _) => self.caller.check(may_read),
             // It is prepaid, and its run checks the right.
             CommandWork::Dialect(CommandKind::Publish, _) => Ok(()),
-            CommandWork::Dialect(CommandKind::LocalRead | CommandKind::Read, _) => {
+            CommandWork::Dialect(CommandKind::LocalRead | CommandKind::FreshRead | CommandKind::Read, _) => {
                 self.charge(may_read, self.keys.len(), None).await
             }
             _ => {
@@ -309,7 +320,7 @@ impl QueuedCommand {
         // Reserve memory for replication's copies of the rows and for the reply now, so that a refusal comes before anything is written.
         resources.memory.reserve(MemoryUse::Replication, REPLICATION_COPIES * buffer.bytes())?;
         if let Some(response) = &mut response {
-            if matches!(self.kind(), Some(CommandKind::LocalRead | CommandKind::Read)) {
+            if matches!(self.kind(), Some(CommandKind::LocalRead | CommandKind::FreshRead | CommandKind::Read)) {
                 response.lookups = self.keys.iter().map(|key| buffer.peek_kind(key).is_some()).collect();
             }
             let reply_memory = response.reservation.insert(self.caller.reply_reservation(&self.shard.org));

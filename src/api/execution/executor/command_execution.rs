@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use super::batch_execution::{BatchEvaluator, CommandRun, RunFor};
 use super::command::QueuedCommand;
+use super::fresh_reads::RowAccess;
 use super::queue_entry::{LatchName, QueueEntry};
 use super::response::CommandResponse;
 use super::state::RunningBatch;
@@ -34,18 +35,23 @@ const ROWS_BYTES_MAX: usize = 2 * 1024 * 1024;
 const REQUEUES_MAX: u8 = 2;
 
 impl BatchEvaluator<'_, '_> {
-    /// Runs a command, and undoes it unless it is `Done`. A local read is always undone, so that the write does not depend on it.
+    /// Runs a command, and undoes it unless it is `Done`. A read that is no condition is always undone, so that the write does not depend on it.
     pub(super) async fn run_or_undo(&mut self, command: &Arc<QueuedCommand>, run_for: RunFor) -> CommandRun {
         let is_first = self.entry_index == 0 && !self.has_run_a_command;
         let rows_before = if is_first { 0 } else { self.execution.buffer.rows() };
         self.execution.buffer.begin_command();
-        let outcome = match self.admit_and_run(command, is_first).await {
+        let Some(access) = self.fresh_reads.access(self.entry_index, command, &self.execution.buffer) else {
+            return CommandRun::Deferred;
+        };
+        let outcome = match self.admit_and_run(command, access, is_first).await {
             // The limit that was exceeded may be one on the whole transaction buffer.
             Err(Stop::Failed(ApiError::TooLarge(_))) if !is_first => CommandRun::Deferred,
             Err(Stop::Failed(why)) => CommandRun::Failed(why),
             Err(stop) if is_first => CommandRun::Interrupted(stop),
             Err(_) => CommandRun::Deferred,
-            Ok(response) if command.is_local_read() => CommandRun::Done(response, self.execution.buffer.effect()),
+            Ok(response) if access != RowAccess::Condition => {
+                CommandRun::Done(response, self.execution.buffer.effect())
+            }
             // An HTTP transaction reports the version of each row that it writes, so its rows are *frozen*: no later command of the same
             // write may change them.
             Ok(_) if self.execution.buffer.wrote_frozen_key() => CommandRun::Deferred,
@@ -76,11 +82,12 @@ impl BatchEvaluator<'_, '_> {
     async fn admit_and_run(
         &mut self,
         command: &Arc<QueuedCommand>,
+        access: RowAccess,
         is_first: bool,
     ) -> Result<Option<CommandResponse>, Stop> {
         command.admit().await?;
         let (attempts, buffer) = (self.shared_state, &mut self.execution.buffer);
-        if command.is_local_read() {
+        if access == RowAccess::LocalRead {
             self.batch.wait_for_earlier_writes(&command.keys).await;
             Box::pin(attempts.load_for_local_read(&command.keys, buffer)).await?;
         } else {
@@ -169,5 +176,6 @@ impl BatchEvaluator<'_, '_> {
 
 fn names_key(command: &QueuedCommand, key: &Key) -> bool {
     // The keys are sorted, except for the two of a move, whose source comes first.
-    (command.keys.len() <= 2 && command.keys.contains(key)) || command.keys.binary_search(key).is_ok()
+    let keys = command.latched_keys();
+    (keys.len() <= 2 && keys.contains(key)) || keys.binary_search(key).is_ok()
 }

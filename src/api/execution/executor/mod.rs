@@ -27,6 +27,7 @@ mod dialect;
 mod forwarded_batch;
 mod forwarded_execution;
 mod forwarder;
+mod fresh_reads;
 mod home;
 mod hot_keys;
 mod lease;

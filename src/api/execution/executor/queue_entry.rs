@@ -117,13 +117,15 @@ impl QueueEntry {
 
     pub(super) fn needs_majority(&self) -> bool {
         let EntrySource::Client(command, _) = &self.source else { return true };
-        !matches!(command.kind(), Some(CommandKind::LocalRead | CommandKind::Publish))
+        !matches!(command.kind(), Some(CommandKind::LocalRead | CommandKind::FreshRead | CommandKind::Publish))
     }
 
     /// Why the entry must no longer run, if so.
     pub(super) fn refusal(&self, executor: &Executor) -> Option<ApiError> {
         let EntrySource::Client(command, result_tx) = &self.source else { return None };
-        if !command.is_local_read() && self.sequence.as_ref().is_some_and(|sequence| sequence.has_unknown_outcome()) {
+        if !command.is_local_or_fresh_read()
+            && self.sequence.as_ref().is_some_and(|sequence| sequence.has_unknown_outcome())
+        {
             return Some(after_unknown_error());
         }
         // The connection of a script or transaction was killed, or its client has given up.

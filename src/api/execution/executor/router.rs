@@ -14,7 +14,7 @@ use crate::api::access::caller::Caller;
 use crate::api::admission::budget::Deadline;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written};
-use crate::api::execution::command::{Address, Consistency, Get, Write};
+use crate::api::execution::command::{Address, ClientGet, Consistency, ReadConsistency, Write};
 use crate::api::execution::service::REPLICATOR_TIMEOUT_MARGIN;
 use crate::replication::register::{Contended, OnConflict};
 use crate::store::transaction::{Transaction, TransactionOutcome};
@@ -73,7 +73,11 @@ impl Executor {
         Box::pin(self.queue_update(caller, write.at, write.update, deadline)).await
     }
 
-    pub(in crate::api) async fn get(self: &Arc<Self>, caller: &Caller, mut get: Get) -> Result<Option<Row>, ApiError> {
+    pub(in crate::api) async fn get(
+        self: &Arc<Self>,
+        caller: &Caller,
+        mut get: ClientGet,
+    ) -> Result<Option<Row>, ApiError> {
         caller.admit_get(&mut get)?;
         self.get_admitted(caller, get).await
     }
@@ -82,21 +86,26 @@ impl Executor {
     pub(in crate::api) async fn get_to_send(
         self: &Arc<Self>,
         caller: &Caller,
-        mut get: Get,
+        mut get: ClientGet,
     ) -> Result<(Option<Row>, Reservation), ApiError> {
         caller.admit_get(&mut get)?;
         caller.read_within_budget(&get, || self.get_admitted(caller, get.clone())).await
     }
 
-    async fn get_admitted(self: &Arc<Self>, caller: &Caller, get: Get) -> Result<Option<Row>, ApiError> {
-        if get.consistency == Consistency::Quorum && self.is_hot(&get.at) && self.may_queue(&get.at.shard) {
-            return Box::pin(self.get_hot(caller, get)).await;
+    async fn get_admitted(self: &Arc<Self>, caller: &Caller, get: ClientGet) -> Result<Option<Row>, ApiError> {
+        match get.consistency {
+            ReadConsistency::Quorum if self.is_hot(&get.at) && self.may_queue(&get.at.shard) => {
+                Box::pin(self.get_hot(caller, get)).await
+            }
+            ReadConsistency::Fresh if self.may_queue(&get.at.shard) => {
+                Box::pin(self.service.get_fresh(&get, || self.get_hot(caller, get.clone()))).await
+            }
+            _ => self.service.get_for_client(get).await,
         }
-        self.service.get(get).await
     }
 
     /// A read of a hot key first tries a round of its own, so that readers alone do not keep the key hot.
-    async fn get_hot(self: &Arc<Self>, caller: &Caller, get: Get) -> Result<Option<Row>, ApiError> {
+    async fn get_hot(self: &Arc<Self>, caller: &Caller, get: ClientGet) -> Result<Option<Row>, ApiError> {
         let deadline = self.deadline(get.timeout);
         if let Ok(row) = self.service.read_quorum_unless_contended(get.at.clone(), get.timeout).await? {
             return Ok(row);

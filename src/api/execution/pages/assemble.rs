@@ -19,7 +19,7 @@ use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, Deadline, READ_STEPS, Stop, TimeSlice};
 use crate::api::error::ApiError;
-use crate::api::execution::command::{Address, Consistency, Get};
+use crate::api::execution::command::{Address, ClientGet, Consistency, Get};
 use crate::api::execution::service::Service;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::collections::paged::{PageSource, generation_of};
@@ -47,7 +47,11 @@ impl ApiError {
 
 impl Service {
     /// The response to `get`, which has found `row`. If writers have replaced its pages meanwhile, a later row is returned.
-    pub(in crate::api) async fn assemble(self: &Arc<Self>, mut get: Get, row: Row) -> Result<Option<Row>, ApiError> {
+    pub(in crate::api) async fn assemble(
+        self: &Arc<Self>,
+        mut get: ClientGet,
+        row: Row,
+    ) -> Result<Option<Row>, ApiError> {
         let deadline = self.deadline(get.timeout.unwrap_or(self.config().timeout_max));
         let (mut resources, mut latest_row) = (self.resources_without_page_limit(&get.at.shard), Some(row));
         while let Some(Row { value, upd }) = latest_row.take_if(|row| row.value.is_paged()) {
@@ -56,7 +60,7 @@ impl Service {
                 // Obtain what was missing. That may also raise the consistency of the next read of the head.
                 Err(stop) => resources.retry_after_stop(stop, "the read", &deadline, &mut get.consistency).await?,
             }
-            latest_row = self.get(get.clone()).await?;
+            latest_row = self.get_for_client(get.clone()).await?;
         }
         Ok(latest_row)
     }
@@ -111,7 +115,7 @@ pub(in crate::api) struct VersionAssembler<'a> {
 
 impl Caller {
     /// Completes a read that is already authorized: see [`Service::assemble`].
-    pub(in crate::api) async fn assemble(&self, get: Get, row: Row) -> Result<Option<Row>, ApiError> {
+    pub(in crate::api) async fn assemble(&self, get: ClientGet, row: Row) -> Result<Option<Row>, ApiError> {
         self.service().assemble(get, row).await
     }
 

@@ -24,7 +24,7 @@ use futures_util::future::try_join_all;
 use crate::api::admission::budget::{Deadline, MissingPages, Stop};
 use crate::api::admission::work_memory::WorkMemory;
 use crate::api::error::{ApiError, Written};
-use crate::api::execution::command::{Address, Consistency, Get};
+use crate::api::execution::command::{Address, Consistency, Get, ReadConsistency};
 use crate::api::execution::service::Service;
 use crate::collections::paged::{Generation, PageRef};
 use crate::memory::MemoryBounds;
@@ -133,7 +133,7 @@ impl RequestResources {
         stop: Stop,
         what: &str,
         deadline: &Deadline,
-        head_consistency: &mut Consistency,
+        head_consistency: &mut ReadConsistency,
     ) -> Result<(), ApiError> {
         if stop == Stop::NeedsMemory {
             return self.memory.wait(&self.shard.org, deadline).await;
@@ -141,7 +141,7 @@ impl RequestResources {
         let Stop::NeedsPages(missing) = stop else { return Err(stop.error(what, deadline.timeout)) };
         Arc::make_mut(self).prepare_retry(*missing, deadline).await?;
         if self.needs_quorum() {
-            *head_consistency = Consistency::Quorum;
+            *head_consistency = ReadConsistency::Quorum;
         }
         Ok(())
     }

@@ -31,7 +31,7 @@ use super::typed::{self, JSON_EXPANSION_MAX, JsonConverter, TYPE, UPLOAD_ADVICE}
 use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, date};
-use crate::api::execution::command::{Address, Consistency, Get, Scope, Write};
+use crate::api::execution::command::{Address, ClientGet, Consistency, Scope, Write};
 use crate::api::execution::executor::Executor;
 use crate::api::execution::pages::{ASSEMBLED_BYTES_MAX, Destination, Upload};
 use crate::api::execution::service::local_write_needs_quorum_error;
@@ -103,7 +103,7 @@ async fn get(caller: &Caller, executor: &Arc<Executor>, at: Address, parts: &Par
     let conditions = Conditions::of(&parts.headers)?;
     let not_found = ApiError::NotFound(format!("key {:?} has no value in {}", at.key, at.shard));
     let org = at.shard.org.clone();
-    let get = Get { at, consistency, timeout };
+    let get = ClientGet { at, consistency, timeout };
     // The reservation counts the value's bytes in the memory pool for replies. A string keeps it until it is sent. The JSON of a
     // collection gets a reservation of its own from the `JsonConverter`.
     let (mut row, mut reservation) = executor.get_to_send(caller, get.clone()).await?;

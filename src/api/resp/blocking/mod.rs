@@ -27,7 +27,7 @@ pub(super) use self::waiters::BlockedClients;
 use self::waiters::{Waiter, is_transient};
 use crate::api::access::Permission;
 use crate::api::error::{ApiError, Written};
-use crate::api::execution::command::{Address, Consistency, Get};
+use crate::api::execution::command::{Address, ClientGet, Consistency, Get, ReadConsistency};
 use crate::api::execution::executor::{CommandResult, is_outage, missing_outcome_error, spawn_unless_stopped};
 use crate::api::listening::presence::client_hung_up;
 use crate::api::resp::context::{CommandResponse, Context};
@@ -143,21 +143,22 @@ impl Context {
     /// command's timeout.
     async fn prepare_xread(&self, pop: &BlockingPop) -> Result<(), ApiError> {
         let Awaited::EntryAfter(ids) = &pop.wait.awaited else { return Ok(()) };
-        let mut consistency = self.read_consistency;
+        let mut requested = self.read_consistency;
         for (key, id) in pop.wait.keys.iter().zip(&**ids) {
             let address = self.keyspace.address(key.clone())?;
+            let consistency = self.caller.read_consistency(&address.shard, requested);
             // An id that is not set yet stands for `$`. With an explicit id and local reads, there is nothing to do.
-            if id.get().is_some() && consistency == Consistency::Local {
+            if id.get().is_some() && consistency == ReadConsistency::Local {
                 continue;
             }
             let value = match self
                 .shared
                 .executor
-                .get(&self.caller, Get { at: address.clone(), consistency, timeout: None })
+                .get(&self.caller, ClientGet { at: address.clone(), consistency, timeout: None })
                 .await
             {
                 Err(why) if is_outage(&why) => {
-                    consistency = Consistency::Local;
+                    requested = ReadConsistency::Local;
                     self.local_value(&address).await?
                 }
                 row => row?.map(|row| row.value),
@@ -177,7 +178,7 @@ impl Context {
     ) -> impl Future<Output = CommandResult> + use<> {
         if pop.wait.awaited.is_read() {
             return Either::Left(Box::pin(
-                Self { read_consistency: Consistency::Local, ..self.clone() }.try_to_read(Arc::clone(pop)),
+                Self { read_consistency: ReadConsistency::Local, ..self.clone() }.try_to_read(Arc::clone(pop)),
             ));
         }
         Either::Right(self.shared.executor.submit(self.clone().pop_command(source, Arc::clone(pop), has_blocked), None))

@@ -3,7 +3,7 @@
 //! `KEYS` and `SCAN` each have a second, synchronous form (`…_in_script`) for Lua scripts. It reads this node's copy of the shard and
 //! the script's transaction buffer. A `Budget` limits processor work, which is counted in *steps*.
 //!
-//! `catch_up_to_list` does nothing with local reads. With quorum reads it first brings this node's copy up to date.
+//! `catch_up_to_list` does nothing with local reads. Otherwise it first brings this node's copy up to date.
 
 use bytes::{Bytes, BytesMut};
 

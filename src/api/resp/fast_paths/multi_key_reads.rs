@@ -1,4 +1,4 @@
-//! Fast paths for reads of several keys. Local reads take each key separately. Quorum reads of one shard see one moment, unless that
+//! Fast paths for reads of several keys. Local reads take each key separately. Other reads of one shard see one moment, unless that
 //! needs a larger transaction than the protocol level allows.
 //!
 //! - A *query*, such as `LCS`, reads its few rows first, and then runs its `CommandFn` (the closure that implements it) on them.
@@ -60,7 +60,7 @@ impl Context {
             Some(key) => self.keyspace.shard_of(key.as_str())?.into_owned(),
             None => self.keyspace.shard.clone(),
         };
-        if self.shard_of_quorum_read(&keys).is_some() {
+        if self.shard_of_checked_read(&keys).is_some() {
             self.caller.prepay(&shard, keys.len())?;
         }
         let program = Arc::new(program);
@@ -74,10 +74,10 @@ impl Context {
             .await
     }
 
-    /// The rows of a quorum read at one moment. `None` if the keys are to be read separately. If it is `Contended`, the caller goes on
+    /// The rows of a fresh or quorum read at one moment. `None` if the keys are to be read separately. If it is `Contended`, the caller goes on
     /// with `read_in_executor`.
-    async fn read_together(&self, keys: &[Key]) -> Result<Result<Option<FoundRows>, Contended>, ApiError> {
-        let Some(shard) = self.shard_of_quorum_read(keys) else { return Ok(Ok(None)) };
+    async fn read_together(&mut self, keys: &[Key]) -> Result<Result<Option<FoundRows>, Contended>, ApiError> {
+        let Some(shard) = self.shard_of_checked_read(keys) else { return Ok(Ok(None)) };
         Ok(match Box::pin(self.read_snapshot(&shard, keys, None)).await? {
             SnapshotRead::Found(rows) => Ok(Some(rows)),
             SnapshotRead::Contended if keys.len() <= self.caller.service().read_keys_max() => Err(Contended),
@@ -92,7 +92,7 @@ impl Context {
         Box::pin(context.atomically(AtomicGroup::of(read), Watched::default(), None)).await
     }
 
-    async fn read_rows(&self, keys: &[Key]) -> Result<Result<BTreeMap<Key, Row>, Contended>, ApiError> {
+    async fn read_rows(&mut self, keys: &[Key]) -> Result<Result<BTreeMap<Key, Row>, Contended>, ApiError> {
         let Ok(together) = self.read_together(keys).await? else { return Ok(Err(Contended)) };
         if let Some(rows) = together {
             check_reply_bytes(rows.iter().map(|row| length_of(row.as_ref())).sum())?;

@@ -25,7 +25,7 @@
 //!   hold only part of one (rule 17).
 //! * `direct.rs` skips the Prepare if this node wrote the key last (rule 5), and `settling.rs` completes open votes (rule 7).
 //! * `refusals.rs` refuses old ballots for garbage collection (rule 10), and `lost.rs` all ballots of a shard whose file is lost (rule 13).
-//! * `checks/` has a majority confirm rows that a node has read from its own copy (rule 19).
+//! * `checks/` has a majority confirm rows that a node has read from its own copy (rule 19), and `leases/` makes that last (rule 20).
 //! * `versions.rs` issues the versions of local writes (rule 9).
 //! * `packed/` encodes messages and journal entries, `rules.rs` checks invariants at run time, and `model/` has the model checks.
 
@@ -37,6 +37,7 @@ mod checks;
 mod contention;
 mod direct;
 mod gaps;
+mod leases;
 mod lost;
 mod message;
 #[cfg(test)]
@@ -59,7 +60,7 @@ mod tries;
 mod updates;
 mod versions;
 
-pub use super::replicator::{Contended, OnChosen};
+pub use super::replicator::{Contended, FreshReads, OnChosen};
 pub use acceptor::{Acceptor, AcceptorConfig, Commit, Entry, Learned, Restored};
 pub use action::Action;
 pub use bundles::LEGACY_ROUND_KEYS_MAX;
@@ -70,6 +71,7 @@ pub use checks::{
 };
 pub use contention::{OnConflict, REFUSED_AS_AHEAD, contention_error, no_answer_error};
 pub use gaps::{GapSet, GapTracker};
+pub use leases::{GRANTOR_TERM, HOLDER_TERM, HolderId, KeyHash, LeaseGrantor, LeaseHolder, LeaseMessage};
 pub(super) use lost::ALL_BALLOTS;
 pub use message::{Address, Body, Message, Refusal};
 pub(super) use packed::PackedReader;

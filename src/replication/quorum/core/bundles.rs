@@ -222,6 +222,13 @@ impl Core {
             // Treat the message as lost. The sender will retry.
             Err(_) => return,
         };
+        if let BundleBody::Accept(bundle) = body {
+            let records = bundle.records.iter().zip(&stored).map(|((key, record), stored)| (key, record, stored));
+            if let Some(awaited) = self.leases.grantor.on_accept(now.monotonic, shard, records) {
+                let bytes = message.transfer_cost();
+                return self.hold_accept(now, awaited, bytes, Task::Bundle { from, epoch, address, message });
+            }
+        }
         let patched_keys = self.keys_to_patch(from, &message);
         match self.rounds.vote_on_bundle(now, message, keys, &stored) {
             Ok(answer) => {

@@ -68,11 +68,9 @@ impl Core {
     fn send_check(&mut self, now: Now, to: usize, check: &Arc<Check>) {
         if self.members.me() == Some(to) {
             // The reader has just had these rows in hand, so they are not waited for. If a slow file alone has them, others can vouch.
-            let keys = || check.versions.iter().map(|read| read.key().clone()).collect();
-            let would_block = self.handles.store.would_block(&check.shard, keys);
-            let answer = if would_block { CheckAnswer::Abstains } else { self.vouch(check) };
+            let answer = self.vouch_at_once(check);
             self.checker.on_answer(now.monotonic, to, check.id, &answer);
-        } else if !self.members.send_check_message(now, to, &CheckMessage::Check(Arc::clone(check))) {
+        } else if !self.members.send_trailer(now, to, &CheckMessage::Check(Arc::clone(check))) {
             self.checker.on_answer(now.monotonic, to, check.id, &CheckAnswer::Abstains);
         }
     }
@@ -112,12 +110,18 @@ impl Core {
     }
 
     pub(super) fn answer_check(&mut self, now: Now, to: usize, check: &Check) {
-        self.members.send_check_message(now, to, &CheckMessage::Checked(check.id, self.vouch(check)));
+        self.members.send_trailer(now, to, &CheckMessage::Checked(check.id, self.vouch(check)));
     }
 
     /// Answers a check whose rows cannot be read, so that its sender asks another replica at once.
     pub(super) fn abstain_from_check(&mut self, now: Now, to: usize, check: &Check) {
-        self.members.send_check_message(now, to, &CheckMessage::Checked(check.id, CheckAnswer::Abstains));
+        self.members.send_trailer(now, to, &CheckMessage::Checked(check.id, CheckAnswer::Abstains));
+    }
+
+    /// Abstains rather than wait for a slow file.
+    pub(super) fn vouch_at_once(&self, check: &Check) -> CheckAnswer {
+        let keys = || check.versions.iter().map(|read| read.key().clone()).collect();
+        if self.handles.store.would_block(&check.shard, keys) { CheckAnswer::Abstains } else { self.vouch(check) }
     }
 
     fn vouch(&self, check: &Check) -> CheckAnswer {

@@ -52,6 +52,12 @@ impl Core {
                 let client = CheckClient { reply, started: now.monotonic, keys: versions.len() };
                 self.checker.add(now.monotonic, shard, versions, timeout, client);
             }
+            // Every pump sends the requests.
+            Input::RenewLeases => {}
+            Input::ProbeVoters => members.probe_voters(now),
+            Input::GetTermsLeft { reply } => {
+                let _ = reply.send(self.leases.grantor.terms_end(None).saturating_sub(now.monotonic));
+            }
 
             // The results of file work on other threads.
             Input::ReadAheadDone { shard, result } => self.on_file_read(now, &shard, result),

@@ -67,11 +67,15 @@ impl Core {
     }
 
     /// Handles a *trailer*, a second value that may follow an empty batch. It is an observer's announcements of commits, which this
-    /// node relays to the shard's other subscribers, or a check or its answer, or a clock reading.
+    /// node relays to the shard's other subscribers, or a message of checks or leases, or a clock reading.
     fn on_trailer(&mut self, now: Now, node: &NodeId, bytes: &[u8]) {
         if let Some(message) = messagepack::decode_second(bytes) {
             if let Some(from) = self.members.slot_of(node) {
                 self.on_check_message(now, from, message);
+            }
+        } else if let Some(message) = messagepack::decode_second(bytes) {
+            if let Some(from) = self.members.slot_of(node) {
+                self.on_lease_message(now, from, message);
             }
         } else if let Some(to_relay) = messagepack::decode_second::<Batch>(bytes)
             && let Some(from) = self.members.slot_of(node)
@@ -245,15 +249,22 @@ impl Core {
             let body = Body::Refused { ballot, above: Ballot::ZERO, why };
             return self.members.send(now, from, Message { address: message.address, body });
         }
+        let (epoch, Address { shard, key }) = (self.members.epoch(), &message.address);
         match &message.body {
             Body::Read { .. } if self.members.active_slot().is_none() => return,
-            Body::Accept { record, .. } if self.members.me() == Some(from) => {
-                // This is a write of this node. Blocked pops on other nodes may be waiting for it.
-                self.members.mark_urgent_if_unblocks_clients(record, stored);
+            Body::Prepare { .. } => self.leases.grantor.on_prepare(now.monotonic, shard, key),
+            Body::Accept { record, .. } => {
+                if self.members.me() == Some(from) {
+                    // This is a write of this node. Blocked pops on other nodes may be waiting for it.
+                    self.members.mark_urgent_if_unblocks_clients(record, stored);
+                }
+                if let Some(awaited) = self.leases.grantor.on_accept(now.monotonic, shard, [(key, record, stored)]) {
+                    let bytes = key.as_str().len() + record.op.value_bytes();
+                    return self.hold_accept(now, awaited, bytes, Task::Message { from, epoch, message });
+                }
             }
             _ => {}
         }
-        let epoch = self.members.epoch();
         match self.rounds.vote(now, message, stored) {
             Ok(Some(answer)) => {
                 self.run_when_durable(now, answer.map(|message| Effect::Send { epoch, to: from, message }));

@@ -17,7 +17,7 @@
 //!
 //! [`Core`] routes between the parts: `inputs` handles this node's requests, `messages` and `bundles` the members' messages,
 //! `tasks` work that needs a stored row, and `commits` chosen records and effects that waited for the journal. `patches`
-//! delta-encodes messages, `checks` drives checked reads, and `traces` only observes.
+//! delta-encodes messages, `checks` and `leases` serve reads of a copy, and `traces` only observes.
 //!
 //! - A *register* is the Paxos state of one key.
 //! - A *sealed* effect is held back until the journal entries that it depends on are on disk.
@@ -32,6 +32,7 @@ mod commits;
 mod effect;
 mod files;
 mod inputs;
+mod leases;
 mod members;
 mod messages;
 mod patches;
@@ -49,6 +50,7 @@ use self::checks::{CheckClient, CheckMetrics};
 use self::effect::Effect;
 pub(super) use self::files::Appender;
 use self::files::{Files, Task};
+use self::leases::Leases;
 use self::members::Members;
 pub(super) use self::members::Time;
 use self::requests::Requests;
@@ -90,6 +92,7 @@ pub(super) struct Core {
     members: Members,
     requests: Requests,
     checker: Checker<CheckClient>,
+    leases: Leases,
     patcher: Patcher,
     traced: TracedRounds,
     /// A peer's batch with messages has arrived since the last slow tick.
@@ -122,6 +125,7 @@ impl Core {
             rounds: Rounds::new(acceptor, proposer),
             files: Files::new(appender, &handles),
             checker: Checker::new(handles.handshake.boot() << BOOT_SHIFT),
+            leases: Leases::new(&handles),
             patcher: Patcher::default(),
             traced: TracedRounds::default(),
             has_received_messages: false,
@@ -182,7 +186,11 @@ impl Core {
 
     /// Whether the driver's fast timer is needed: rounds or checks are in flight, or messages are held back that must leave soon.
     pub(super) fn is_busy(&self) -> bool {
-        self.rounds.proposer().is_busy() || self.checker.waiting_reads() > 0 || self.members.has_delayed_messages()
+        self.rounds.proposer().is_busy()
+            || self.checker.waiting_reads() > 0
+            || self.members.has_delayed_messages()
+            || self.leases.holds_accepts()
+            || self.members.awaits_voters()
     }
 
     /// The interval of the slow tick while this node is idle.
@@ -283,6 +291,7 @@ impl Core {
     pub(super) fn on_tick(&mut self, now: Now) {
         self.rounds.on_tick(now);
         self.checker.on_tick(now.monotonic);
+        self.leases.on_tick();
     }
 
     /// Periodic work that runs ten times a second, and less often on an idle node.
@@ -293,6 +302,8 @@ impl Core {
         self.fetch_missing_rows(now, &reachable);
         self.maintain_parts(now);
         self.checker.forget_fastest();
+        self.leases.on_slow_tick(now, &self.handles);
+        self.members.repeat_probes(now);
         for (shard, failure) in self.handles.store.failures() {
             self.on_file_failed(&shard, &failure);
         }
@@ -342,10 +353,11 @@ impl Core {
     /// left.
     pub(super) fn pump(&mut self, now: Now) {
         self.requests.propose_outbox(now, &self.members, &mut self.rounds, &mut self.files);
-        // Run the proposer's actions and this node's messages to itself until none is left.
+        self.request_leases(now);
+        // Run the proposer's actions, this node's messages to itself and released Accepts until none is left.
         loop {
             let actions = self.rounds.take_actions();
-            if actions.is_empty() && !self.members.has_messages_to_self() {
+            if actions.is_empty() && !self.members.has_messages_to_self() && !self.pump_recalls(now) {
                 break;
             }
             for action in actions {
@@ -360,6 +372,9 @@ impl Core {
         }
         self.end_answered_traces();
         self.pump_checks(now);
+        if self.members.may_change_silence() {
+            self.members.update_silence(now);
+        }
         let Self { files, rounds, members, requests, handles, .. } = self;
         // Submit the new journal entries. The ceiling advances with the clock only if the clock is trusted.
         let trusted_now = (!handles.clock.is_in_doubt()).then_some(now);

@@ -3,8 +3,8 @@
 
 use super::{Core, Task, block_in_place_if_costly};
 use crate::clock::Now;
-use crate::replication::Decision;
 use crate::replication::register::{Address, OpId, Record};
+use crate::replication::{Decision, journal};
 use crate::store::{self, Rejection, Stored};
 use crate::types::{Ballot, ShardId};
 
@@ -158,6 +158,11 @@ impl Core {
         let is_known = self.rounds.acceptor().has_lost(shard) && !is_whole_disk;
         if has_stopped_voting || is_known {
             return;
+        }
+        // The file has gone with its whole directory. If that is put back, its journal must not say that the file is lost.
+        let (store, has_batches) = (&self.handles.store, false);
+        if !is_whole_disk && journal::is_gone(store.disk(), store.root_dir(), has_batches) {
+            return self.members.stop_voting(journal::GONE.to_owned(), &mut self.rounds);
         }
         // Stop voting altogether if the whole disk is at fault, or if the file is the cluster's own, without which the voters are unknown.
         if is_whole_disk || shard.is_system() {

@@ -286,6 +286,10 @@ impl NodeHandshake {
         self.disk_state().storage_id
     }
 
+    pub(super) fn has_never_had_a_peer(&self) -> bool {
+        self.state.lock().is_single_node()
+    }
+
     /// This node's ceiling, as far as it is durable.
     pub(super) fn durable_ceiling(&self) -> Ballot {
         self.disk_state().ceiling

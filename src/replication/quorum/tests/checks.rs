@@ -9,7 +9,7 @@ use crate::cluster::hello::VERSION_WITH_CHECKS;
 use crate::replication::register::CheckOutcome::{Confirmed, Outdated, Unavailable};
 
 impl Node {
-    async fn read_versions(&self, names: &[&str]) -> Vec<ReadVersion> {
+    pub(super) async fn read_versions(&self, names: &[&str]) -> Vec<ReadVersion> {
         let copy = self.open_shard().await;
         let read = |key| ReadVersion::of(&key, &copy.committed_row(&key).unwrap(), self.store.time()).unwrap();
         names.iter().map(|name| read(key(name))).collect()

@@ -177,3 +177,21 @@ async fn writes_that_wait_for_a_locked_file_survive_journal_compaction() {
     only.wait_for_value("k", "w").await;
     only.stop().await;
 }
+
+/// Regression: a node missed a shard's file before it missed the directory, and still took the file for lost once all was put back.
+#[tokio::test(start_paused = true)]
+async fn a_file_that_goes_away_with_its_directory_is_not_lost() {
+    let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let node = Node::ready_alone(dir.path()).await;
+    node.update_ok("k", put("v")).await;
+    std::fs::rename(dir.path(), elsewhere.path()).unwrap();
+    node.store.poison_as_damaged(&shard(), "it is gone".to_owned());
+    node.wait_fenced().await;
+    std::fs::rename(elsewhere.path(), dir.path()).unwrap();
+    let _ = node.close().await;
+    drop(node);
+
+    let node = Node::ready_alone(dir.path()).await;
+    assert_eq!(node.replicator.lost_shards_warning(), None);
+    assert_eq!(node.update_ok("k", Update::read()).await.after.unwrap().value, Value::from("v"));
+}

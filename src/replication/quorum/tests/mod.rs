@@ -15,6 +15,7 @@ mod faults;
 mod founding;
 mod heavy;
 mod latency;
+mod leases;
 mod lost;
 mod new_voter_reads;
 mod outbox;

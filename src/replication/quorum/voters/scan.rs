@@ -110,7 +110,8 @@ async fn compare_with_peer(
     raise_promise_floor(handles, ceiling).await
 }
 
-/// Waits until all votes that this node, as the voter in that slot, cast before the joint epoch are decided.
+/// Waits until all votes that this node, as the voter in that slot, cast before the joint epoch are decided, and until no
+/// node relies on its leases any more (rule 20).
 pub(in crate::replication::quorum) async fn settle_old_epoch_votes(
     handles: &Handles,
     epoch: u64,
@@ -118,7 +119,10 @@ pub(in crate::replication::quorum) async fn settle_old_epoch_votes(
 ) -> Result<(), HelperError> {
     handles
         .wait_settled(|done| Input::AwaitOldEpochVotes { epoch, slot, done }, HelperError::OtherEpoch { epoch, slot })
-        .await
+        .await?;
+    // This node is in the joint epoch, so it renews no term of the old one.
+    tokio::time::sleep(handles.ask(|reply| Input::GetTermsLeft { reply }).await?.ok_or(HelperError::Stopping)?).await;
+    Ok(())
 }
 
 /// Promises nothing up to this ballot from now on, also after a restart.

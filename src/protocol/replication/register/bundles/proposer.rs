@@ -364,8 +364,9 @@ fn new_records(ballot: Ballot, bases: BTreeMap<Key, Base>, mut writes: BTreeMap<
         let (upd, op) = match (written, &base.version_and_op) {
             (Some(op), _) => (ballot, op),
             (None, Some((upd, op))) => (*upd, op.clone()),
-            // The transaction relied on the key being absent, which is voted on as a deletion.
-            (None, None) => (ballot, Op::Del),
+            // The transaction relied on the key being absent, which is voted on as a deletion. Its version is the next above the GC floor,
+            // so that it is collected like any other, and overtakes no local write (rule 9).
+            (None, None) => (Ballot(base.ballot.0 + 2).min(ballot), Op::Del),
         };
         (key, Record { ballot, upd, op, lineage: base.child_lineage() })
     };

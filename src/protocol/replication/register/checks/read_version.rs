@@ -42,6 +42,10 @@ impl ReadVersion {
         &self.key
     }
 
+    pub(in crate::replication::register) fn upd(&self) -> Ballot {
+        self.upd
+    }
+
     /// Whether this record is no news to the reader. A deletion is compared with the floor by its ballot, because a late local write
     /// has an old version.
     pub(super) fn covers(&self, ballot: Ballot, upd: Ballot, op: &Op) -> bool {

@@ -13,6 +13,7 @@ mod outgoing;
 mod peer;
 mod peer_clock;
 mod reach;
+mod silence;
 mod time;
 mod wall_time;
 
@@ -67,6 +68,9 @@ pub(super) struct Members {
     peers_live: Gauge,
     /// The node's readiness may have changed, so the status has to be published again.
     readiness_changed: bool,
+    awaited_voters: BTreeMap<usize, silence::AwaitedVoter>,
+    /// The voters that are not silent may lack a majority of some shard.
+    lacks_majority: bool,
 }
 
 impl Members {
@@ -94,6 +98,8 @@ impl Members {
             time,
             peers_live: metrics::gauge!(telemetry::PEERS_LIVE),
             readiness_changed: false,
+            awaited_voters: BTreeMap::new(),
+            lacks_majority: false,
             config,
             handles,
         }

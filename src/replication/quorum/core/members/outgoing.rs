@@ -11,7 +11,7 @@ use super::batch_queue::BatchHeader;
 use crate::clock::Now;
 use crate::cluster::hello::VERSION_WITH_CHECKS;
 use crate::replication::patch::{AnyMessage, PatchedMessage};
-use crate::replication::register::{BundleMessage, CheckMessage, Message, Record};
+use crate::replication::register::{BundleMessage, Message, Record};
 use crate::store::update::Op;
 use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, NodeId, Value, ValueType};
@@ -67,8 +67,12 @@ impl Members {
             || self.peers.get(&member).is_some_and(|peer| peer.can_vote() && peer.version >= VERSION_WITH_CHECKS)
     }
 
-    /// Sends a check or its answer at once, behind an empty batch. Returns false if it has not left.
-    pub(crate) fn send_check_message(&self, now: Now, to: usize, message: &CheckMessage) -> bool {
+    pub(crate) fn peer_speaks(&self, member: usize, version: u16) -> bool {
+        self.peers.get(&member).is_some_and(|peer| peer.is_connected() && peer.version >= version)
+    }
+
+    /// Sends a message of checks or leases at once, behind an empty batch. Returns false if it has not left.
+    pub(crate) fn send_trailer(&self, now: Now, to: usize, message: &impl serde::Serialize) -> bool {
         const USUAL_BYTES: usize = 256;
         let Some(peer) = self.peers.get(&to) else { return false };
         let Ok(mut bytes) = self.batch_header(now).batch(Vec::new()).encode(USUAL_BYTES).map(Vec::from) else {

@@ -1,0 +1,130 @@
+//! Fresh reads: checked reads that use leases, show this node's local writes, and fall back to its copy while no majority answers.
+
+use std::time::Duration;
+
+use super::checked::{ReadSet, SnapshotRead};
+use super::command::{ClientGet, Consistency, ReadConsistency};
+use super::service::Service;
+use crate::api::error::ApiError;
+use crate::store::update::Row;
+use crate::types::{Key, ShardId};
+
+/// The pause before a majority that is out of reach is asked again.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+/// A read falls back if it has been refused for this long by voters that are not silent, as when their disks are full or their files lost.
+const REFUSED_FOR_MAX: Duration = Duration::from_secs(1);
+
+impl Service {
+    /// Reads one key for a client. It retries lost rounds until the timeout.
+    pub(in crate::api) async fn get_for_client(&self, get: ClientGet) -> Result<Option<Row>, ApiError> {
+        let consistency = match get.consistency {
+            ReadConsistency::Local => Consistency::Local,
+            ReadConsistency::Quorum => Consistency::Quorum,
+            ReadConsistency::Fresh => {
+                return Box::pin(self.get_fresh(&get, || self.read_quorum(get.at.clone(), get.timeout))).await;
+            }
+        };
+        self.get(get.with(consistency)).await
+    }
+
+    /// A fresh read of one key. `read_contended` takes over if its round loses to writers.
+    pub(in crate::api) async fn get_fresh<F: Future<Output = Result<Option<Row>, ApiError>>>(
+        &self,
+        get: &ClientGet,
+        read_contended: impl Fn() -> F,
+    ) -> Result<Option<Row>, ApiError> {
+        let (shard, keys) = (&get.at.shard, std::slice::from_ref(&get.at.key));
+        let row = match self.read_fresh(shard, keys, None, get.timeout).await? {
+            Some(SnapshotRead::Found(mut rows)) => rows.pop(),
+            Some(SnapshotRead::Contended) => {
+                Box::pin(self.unless_majority_lost(shard, 1, get.timeout, read_contended)).await?
+            }
+            Some(SnapshotRead::KeyByKey) | None => None,
+        };
+        match row {
+            Some(row) => Ok(row),
+            None => Box::pin(self.get(get.clone().with(Consistency::Local))).await,
+        }
+    }
+
+    /// [`Self::read_snapshot`] for a fresh read. `None` if the caller has to read this node's copy instead.
+    pub(in crate::api) async fn read_fresh(
+        &self,
+        shard: &ShardId,
+        keys: &[Key],
+        mut at_hand: Option<ReadSet>,
+        timeout: Option<Duration>,
+    ) -> Result<Option<SnapshotRead>, ApiError> {
+        if at_hand.is_none() {
+            // No replica knows of a local write.
+            let copy = self.store().loaded_shard(shard).filter(|copy| copy.has_local_writes());
+            if copy.is_some_and(|copy| keys.iter().any(|key| copy.has_local_write(key))) {
+                return Ok(Some(SnapshotRead::KeyByKey));
+            }
+            self.begin_first_copy(shard).await;
+            at_hand = self.read_copy(shard, keys, &self.deadline(self.timeout(timeout))).await;
+            at_hand.iter_mut().for_each(|set| set.use_leases(self, shard));
+        }
+        if let Some(set) = at_hand.take_if(|set| set.unconfirmed() == 0) {
+            return Ok(Some(SnapshotRead::Found(set.into_rows())));
+        }
+        let unleased = at_hand.as_ref().map_or(keys.len(), ReadSet::unconfirmed);
+        let attempt = || self.read_snapshot(shard, keys, at_hand.take(), timeout);
+        let read = Box::pin(self.unless_majority_lost(shard, unleased, timeout, attempt)).await?;
+        if matches!(read, Some(SnapshotRead::Found(_))) {
+            self.metrics.fresh_reads.by_majority.increment(unleased as u64);
+        }
+        Ok(read)
+    }
+
+    /// Brings this node's copy as far up to date as a list of this consistency needs.
+    pub(in crate::api) async fn catch_up_for(
+        &self,
+        shard: &ShardId,
+        consistency: ReadConsistency,
+    ) -> Result<(), ApiError> {
+        let catch_up = || self.catch_up_before_listing(shard);
+        match consistency {
+            ReadConsistency::Local => Ok(()),
+            ReadConsistency::Fresh => Box::pin(self.unless_majority_lost(shard, 1, None, catch_up)).await.map(drop),
+            ReadConsistency::Quorum => catch_up().await,
+        }
+    }
+
+    /// Asks a majority for a fresh read of so many `keys`. `None` if the caller has to read this node's copy instead, because no majority
+    /// answers, or this node cannot ask one. A majority that is too slow for the timeout is an error.
+    pub(in crate::api) async fn unless_majority_lost<T, F: Future<Output = Result<T, ApiError>>>(
+        &self,
+        shard: &ShardId,
+        keys: usize,
+        timeout: Option<Duration>,
+        mut attempt: impl FnMut() -> F,
+    ) -> Result<Option<T>, ApiError> {
+        let Some(fresh_reads) = self.replicator.fresh_reads() else { return Ok(None) };
+        // A short default timeout must not end the read before the silence has shown.
+        let deadline = self.deadline(timeout.unwrap_or(self.timeout(None).max(2 * REFUSED_FOR_MAX)));
+        let mut refused_since = None;
+        let asking = async {
+            loop {
+                match attempt().await {
+                    Err(ApiError::NoQuorum(_) | ApiError::Rejected(_) | ApiError::DiskFull(_))
+                        if !deadline.left().is_zero() => {}
+                    result => return result.map(Some),
+                }
+                if self.monotonic() >= *refused_since.get_or_insert_with(|| self.monotonic()) + REFUSED_FOR_MAX {
+                    return Ok(None);
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        };
+        let answer = tokio::select! {
+            biased;
+            () = fresh_reads.majority_lost(shard) => None,
+            answer = asking => answer?,
+        };
+        if answer.is_none() {
+            self.metrics.fresh_reads.by_fallback.increment(keys as u64);
+        }
+        Ok(answer)
+    }
+}

@@ -1,0 +1,97 @@
+//! Finds the voters that are *silent*: for too long they have been out of reach, or have not answered since a probe. Fresh reads fall back
+//! to this node's copy while the others are no majority.
+//!
+//! Any answer counts, so a voter with a long queue is not silent. Probes are sent only while reads wait.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::Members;
+use crate::clock::Now;
+use crate::cluster::membership::Member;
+use crate::replication::register::{Address, Body, Message};
+use crate::types::{Ballot, Key, ShardId};
+
+/// A voter is silent after this long, plus the usual round trip to it.
+const SILENT_AFTER: Duration = Duration::from_millis(500);
+/// Of the time between two updates, only this much counts. In a longer gap this node itself has stood still, and answers may be waiting.
+const GAP_MAX: Duration = Duration::from_millis(50);
+/// A probe is a read of this key of the cluster's own shard, which nodes of every version answer.
+const PROBE_KEY: &str = "probe";
+
+/// A voter that is waited for.
+pub(super) struct AwaitedVoter {
+    /// When it was first probed. `None` if it is out of reach.
+    probed_at: Option<Duration>,
+    updated_at: Duration,
+    waited: Duration,
+    is_silent: bool,
+}
+
+impl AwaitedVoter {
+    fn new(now: Now, probed_at: Option<Duration>) -> Self {
+        Self { probed_at, updated_at: now.monotonic, waited: Duration::ZERO, is_silent: false }
+    }
+}
+
+impl Members {
+    /// Probes the voters that are not waited for yet.
+    pub(crate) fn probe_voters(&mut self, now: Now) {
+        let others = self.other_voters().map(|(slot, _)| slot);
+        for slot in others.filter(|slot| !self.awaited_voters.contains_key(slot)).collect::<Vec<_>>() {
+            self.awaited_voters.insert(slot, AwaitedVoter::new(now, Some(now.monotonic)));
+            self.send_probe(now, slot);
+        }
+    }
+
+    /// Repeats the unanswered probes, which a full queue or another epoch may have dropped.
+    pub(crate) fn repeat_probes(&mut self, now: Now) {
+        self.update_silence(now);
+        let probed = self.awaited_voters.iter().filter(|(_, voter)| voter.probed_at.is_some());
+        for slot in probed.map(|(slot, _)| *slot).collect::<Vec<_>>() {
+            self.send_probe(now, slot);
+        }
+    }
+
+    fn send_probe(&mut self, now: Now, to: usize) {
+        let Ok(key) = Key::parse(PROBE_KEY) else { return };
+        let address = Address { shard: ShardId::system(), key };
+        self.send(now, to, Message { address, body: Body::Read { round: Ballot::ZERO, holds: None } });
+    }
+
+    /// Whether a voter is about to become silent, so that the fast timer is needed.
+    pub(crate) fn awaits_voters(&self) -> bool {
+        self.awaited_voters.values().any(|voter| !voter.is_silent)
+    }
+
+    /// Whether any input may change what [`Self::update_silence`] has published.
+    pub(crate) fn may_change_silence(&self) -> bool {
+        self.lacks_majority || self.awaits_voters()
+    }
+
+    pub(crate) fn update_silence(&mut self, now: Now) {
+        let may_ask = self.active_slot().is_some() && !self.is_too_far_ahead();
+        let mut before = std::mem::take(&mut self.awaited_voters);
+        let still_awaited = |member: &Member| {
+            let (slot, voter) = (member.slot_index(), before.remove(&member.slot_index()));
+            let mut voter = if may_ask && (self.me == Some(slot) || self.peer_can_vote(slot)) {
+                let answered_at = self.peers.get(&slot)?.answered_at;
+                voter.filter(|voter| answered_at < voter.probed_at)?
+            } else {
+                AwaitedVoter { probed_at: None, ..voter.unwrap_or_else(|| AwaitedVoter::new(now, None)) }
+            };
+            voter.waited += now.monotonic.saturating_sub(voter.updated_at).min(GAP_MAX);
+            voter.updated_at = now.monotonic;
+            if !voter.is_silent && voter.waited >= SILENT_AFTER {
+                let link = self.handles.transport.links().into_iter().find(|link| link.node == member.node);
+                voter.is_silent = link.is_none_or(|link| voter.waited >= SILENT_AFTER + link.round_trip);
+            }
+            Some((slot, voter))
+        };
+        self.awaited_voters = self.membership().voters().filter_map(still_awaited).collect();
+        let silent: BTreeSet<_> =
+            self.awaited_voters.iter().filter(|(_, voter)| voter.is_silent).map(|(slot, _)| *slot).collect();
+        self.lacks_majority = !self.membership().has_majority_of_every_shard(|slot| !silent.contains(&slot));
+        self.handles.fresh.set_silent(self.lacks_majority.then_some(silent));
+    }
+}

@@ -1,0 +1,89 @@
+//! What fresh reads share with the driver: this node's leases (`core/leases.rs`), and which voters are silent (`core/members/silence.rs`).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+
+use super::input::Input;
+use crate::clock::Clock;
+use crate::cluster::membership::Membership;
+use crate::replication::register::{FreshReads, HolderId, LeaseHolder, ReadVersion};
+use crate::types::ShardId;
+
+/// A read that waits has the voters probed at this interval.
+const PROBE_EVERY: Duration = Duration::from_millis(40);
+const FALLBACK_WARNING: &str = "no majority answers: fresh reads fall back to this node's copy, which may be stale";
+
+pub(super) struct FreshReadState {
+    pub(super) id: HolderId,
+    pub(super) holder: Mutex<LeaseHolder>,
+    /// The system's clock, by which the holder counts its terms. The cluster's time would hide a suspension of the machine.
+    pub(super) clock: Arc<dyn Clock>,
+    inputs: mpsc::Sender<Input>,
+    membership: watch::Receiver<Membership>,
+    /// The slots of the silent voters, if a shard may lack its majority without them.
+    silent: Mutex<Option<BTreeSet<usize>>>,
+    /// A read has fallen back since `silent` was set.
+    has_fallen_back: AtomicBool,
+}
+
+impl FreshReadState {
+    pub(super) fn new(
+        id: HolderId,
+        clock: Arc<dyn Clock>,
+        inputs: mpsc::Sender<Input>,
+        membership: watch::Receiver<Membership>,
+    ) -> Self {
+        let (holder, (silent, has_fallen_back)) = (Mutex::new(LeaseHolder::new(id, None, 0)), Default::default());
+        Self { id, holder, clock, inputs, membership, silent, has_fallen_back }
+    }
+
+    pub(super) fn set_silent(&self, silent: Option<BTreeSet<usize>>) {
+        let is_back = silent.is_none();
+        *self.silent.lock() = silent;
+        if is_back && self.has_fallen_back.swap(false, Ordering::Relaxed) {
+            tracing::info!("a majority answers again: fresh reads no longer fall back");
+        }
+    }
+
+    pub(super) fn warning(&self) -> Option<String> {
+        self.has_fallen_back.load(Ordering::Relaxed).then(|| FALLBACK_WARNING.to_owned())
+    }
+
+    fn lacks_majority(&self, shard: &ShardId) -> bool {
+        let silent = self.silent.lock().clone();
+        silent.is_some_and(|silent| !self.membership.borrow().quorums_on(shard).is_met(|slot| !silent.contains(&slot)))
+    }
+}
+
+#[async_trait]
+impl FreshReads for FreshReadState {
+    fn remove_leased(&self, shard: &ShardId, versions: &mut Vec<(usize, ReadVersion)>) {
+        let mut holder = self.holder.lock();
+        let had_requests = holder.has_requests();
+        holder.remove_leased(self.clock.now(), shard, versions);
+        // The check of what is left wakes the driver anyway, and so does a full inbox.
+        if holder.has_requests() && !had_requests && versions.is_empty() {
+            drop(holder);
+            let _ = self.inputs.try_send(Input::RenewLeases);
+        }
+    }
+
+    async fn majority_lost(&self, shard: &ShardId) {
+        while !self.lacks_majority(shard) {
+            tokio::time::sleep(PROBE_EVERY).await;
+            // Many reads may wait, and their probes must not fill the inbox.
+            if self.inputs.capacity() > self.inputs.max_capacity() / 2 {
+                let _ = self.inputs.try_send(Input::ProbeVoters);
+            }
+        }
+        if !self.has_fallen_back.swap(true, Ordering::Relaxed) {
+            tracing::warn!("{FALLBACK_WARNING}");
+        }
+    }
+}
