@@ -8,7 +8,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Most nodes of @JOB@ do not serve
-          description: Only {{ $value }} nodes are ready. Writes and quorum reads are refused; local reads go on.
+          description: Only {{ $value }} nodes are ready. Writes and quorum reads are refused; other reads go on, and may be stale.
           runbook: docs/alerts.md#outriggernoquorum
       - alert: OutriggerNodeDown
         expr: up{job="@JOB@"} == 0
@@ -58,6 +58,14 @@ groups:
           summary: '{{ $value }} observers of @JOB@ do not serve'
           description: Their applications cannot write. No vote is missing for it.
           runbook: docs/alerts.md#outriggerobserversnotready
+      - alert: OutriggerStaleReads
+        expr: sum by (pod) (rate(outrigger_fresh_reads_total{job=~"@JOB@(-observers)?", by="fallback"}[3m])) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Node {{ $labels.pod }} answers reads without a majority
+          description: '{{ $value | humanize }} keys a second come from its copy, and may be stale.'
+          runbook: docs/alerts.md#outriggerstalereads
       - alert: OutriggerChangeStuck
         expr: max(outrigger_joint{job="@JOB@"}) == 1
         for: 15m

@@ -45,6 +45,9 @@ fine:
   - { series: 'kubelet_volume_stats_capacity_bytes{namespace="prod", persistentvolumeclaim="outrigger-data-app-outrigger-0"}', values: '100x60' }
   - { series: 'outrigger_access_outdated{job="J", pod="p-0"}', values: '0x60' }
   - { series: 'outrigger_outbox_oldest_seconds{job="J", pod="p-0"}', values: '1x60' }
+  # One short loss of the majority.
+  - { series: 'outrigger_fresh_reads_total{job="J", pod="p-0", by="fallback"}', values: '0x17 50x42' }
+  - { series: 'outrigger_fresh_reads_total{job="J", pod="p-0", by="lease"}', values: '0+600x60' }
   # Observers have no vote, and take a moment to join.
   - { series: 'outrigger_votes{job="prod/app-outrigger-observers", pod="web"}', values: '0x60' }
   - { series: 'outrigger_ready{job="prod/app-outrigger-observers", pod="web"}', values: '_x17 0x3 1x40' }
@@ -285,6 +288,12 @@ cases:
     fires: 22m
     labels: { severity: warning, namespace: prod, persistentvolumeclaim: outrigger-data-app-outrigger-0 }
     summary: outrigger-data-app-outrigger-0 has 10% left
+  - alert: OutriggerStaleReads
+    series: [{ series: 'outrigger_fresh_reads_total{job="prod/app-outrigger-observers", pod="web", by="fallback"}', values: '0x10 60+60x60' }]
+    quiet: 15m
+    fires: 17m
+    labels: { severity: warning, pod: web }
+    summary: Node web answers reads without a majority
   - alert: OutriggerAccessOutdated
     series: [{ series: 'outrigger_access_outdated{job="J", pod="p-0"}', values: '0x10 1x60' }]
     quiet: 20m

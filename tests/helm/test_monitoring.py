@@ -7,6 +7,7 @@ import re
 import signal
 import socket
 import subprocess
+import sys
 import time
 import urllib.parse
 import urllib.request
@@ -17,6 +18,14 @@ from conftest import CHART, HERE, MONITORED, ROOT, merged, render
 
 # How long a cluster, Prometheus or a query may take to be there, in seconds: two cores may be shared by much else.
 PATIENCE = 120
+# Holds a lease on the key that another node writes.
+READER = """
+import socket, sys, time
+node = socket.socket(socket.AF_UNIX)
+node.connect(sys.argv[1])
+while node.send(b"GET watched\\r\\n") and node.recv(1024):
+    time.sleep(0.02)
+"""
 
 
 def rules(values=None):
@@ -220,9 +229,10 @@ def prometheus(program, tmp_path_factory):
                 return json.load(answer)["data"]
 
         until("Prometheus", lambda: ask("query", query="sum(up)")["result"], server, dev)
-        # All kinds of work, over and over, as rates want more than one sample: both dialects, a watcher, quorum reads.
+        # All kinds of work, over and over, as rates want more than one sample: both dialects, a watcher, each kind of read.
         started.append(Process([program, "--socket", sockets[0], "watch"], work / "watch.log"))
-        script = 'while :; do for p in http resp; do for c in local quorum; do "$0" --socket "$1" bench --seconds 2 --clients 4 --keys 50 --reads 0.5 --protocol $p --consistency $c; done; done; "$0" --socket "$1" put watched "$(date)"; done'
+        started.append(Process([sys.executable, "-c", READER, sockets[1]], work / "reader.log"))
+        script = 'while :; do for p in http resp; do for c in local fresh quorum; do "$0" --socket "$1" bench --seconds 2 --clients 4 --keys 50 --reads 0.5 --protocol $p --consistency $c; "$0" --socket "$1" put watched "$(date)"; done; done; done'
         started.append(Process(["sh", "-c", script, program, sockets[0]], work / "load.log"))
         yield lambda path, **parameters: until(f"{path} {parameters}", lambda: ask(path, **parameters), server, dev)
     finally:

@@ -192,7 +192,7 @@ spec:
     rules:
     - alert: OutriggerNoQuorum
       annotations:
-        description: Only {{ $value }} nodes are ready. Writes and quorum reads are refused; local reads go on.
+        description: Only {{ $value }} nodes are ready. Writes and quorum reads are refused; other reads go on, and may be stale.
         runbook: docs/alerts.md#outriggernoquorum
         summary: Most nodes of prod/shop do not serve
       expr: (sum(outrigger_ready{job="prod/shop"}) or vector(0)) < floor((count(up{job="prod/shop"}) or vector(0)) / 2) + 1
@@ -251,6 +251,15 @@ spec:
         summary: '{{ $value }} observers of prod/shop do not serve'
       expr: count(max_over_time(outrigger_ready{job="prod/shop-observers"}[5m]) == 0 and outrigger_ready offset 5m)
       for: 1m
+      labels:
+        severity: warning
+    - alert: OutriggerStaleReads
+      annotations:
+        description: '{{ $value | humanize }} keys a second come from its copy, and may be stale.'
+        runbook: docs/alerts.md#outriggerstalereads
+        summary: Node {{ $labels.pod }} answers reads without a majority
+      expr: sum by (pod) (rate(outrigger_fresh_reads_total{job=~"prod/shop(-observers)?", by="fallback"}[3m])) > 0
+      for: 5m
       labels:
         severity: warning
     - alert: OutriggerChangeStuck
