@@ -13,12 +13,12 @@ const JOBS = Number(process.argv[2] ?? 300);
 // The run is given up when no job was acknowledged, or none finished, for so long.
 const PATIENCE_MS = 120_000;
 
-/** The nodes that `outrigger dev` prints. Their URLs ask for quorum reads. */
+/** The nodes that `outrigger dev` prints. */
 async function nodesOf(dev) {
   const nodes = [];
   for await (const line of createInterface({ input: dev.stdout })) {
     const [, name, pid, address] = line.match(/^\s*(\w)\s+(\d+)\s.*redis:\/\/(\S+)/) ?? [];
-    if (name) nodes.push({ name, pid: Number(pid), connection: { url: `redis://default~quorum:any@${address}` } });
+    if (name) nodes.push({ name, pid: Number(pid), connection: { url: `redis://${address}` } });
     if (line.includes("Ctrl-C")) {
       dev.stdout.resume();
       return nodes;
