@@ -92,7 +92,7 @@ def test_a_cluster_goes_on_without_its_store_and_its_holder(site: Site) -> None:
     site.wire.is_cut = True
     client(writer).delete("doomed")
     client(writer, "new").set("k", "while the store was away")
-    until(lambda: client(first, "new").exists("k") and "shipping changes" in other.attempt("status").stdout)
+    until(lambda: client(first, "new~local").exists("k") and "shipping changes" in other.attempt("status").stdout)
     during = moment()
     client(writer).set("later", "x")
     site.wire.is_cut = False

@@ -1,4 +1,4 @@
-"""A cluster of three nodes for clients of Redis."""
+"""Clusters for clients of Redis: three voters, or three observers beside them."""
 
 import contextlib
 import os
@@ -12,9 +12,13 @@ from collections.abc import Iterator
 
 import pytest
 import redis
+from deployment import VOTERS, configure
 from ports import free_port
+from relay import Relay
 
 PATIENCE = 60
+# A build for tests on a busy machine may need more than the default for a key that all nodes write.
+PATIENT = {"OUTRIGGER__TIMEOUTS__PROPOSE": "30s"}
 TARGET = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", "target")).resolve()
 
 
@@ -84,21 +88,42 @@ def cluster(tmp_path_factory):
 
 
 def run_cluster(tmp_path_factory):
-    # A build for tests on a busy machine may need more than the default for a key that all nodes write.
-    with serving(tmp_path_factory, {"OUTRIGGER__TIMEOUTS__PROPOSE": "30s"}) as (cluster, _):
+    with serving(tmp_path_factory, PATIENT) as (cluster, _):
         yield cluster
 
 
-@contextlib.contextmanager
+@pytest.fixture(scope="session")
+def observers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with deployed(tmp_path_factory, PATIENT) as (cluster, _):
+        yield cluster
+
+
+Started = tuple[Cluster, list[subprocess.Popen[bytes]]]
+
+
+def deployed(
+    tmp_path_factory: pytest.TempPathFactory, variables: dict[str, str], relay: Relay | None = None
+) -> contextlib.AbstractContextManager[Started]:
+    """A cluster whose nodes a, b and c are observers, as in an application's pods. The voters' processes come last."""
+    cluster = Cluster(tmp_path_factory.mktemp("o"))
+    configure(cluster.home, [*"abc"], relay)
+    return running(cluster, [*"abc", *VOTERS], variables)
+
+
 def serving(
     tmp_path_factory: pytest.TempPathFactory, variables: dict[str, str]
-) -> Iterator[tuple[Cluster, list[subprocess.Popen[bytes]]]]:
+) -> contextlib.AbstractContextManager[Started]:
     """The nodes of `dev`, each a process of this one, with these variables."""
-    cluster, program, nodes = Cluster(dev_directory(tmp_path_factory)), os.environ["OUTRIGGER"], []
+    cluster, program = Cluster(dev_directory(tmp_path_factory)), os.environ["OUTRIGGER"]
     with subprocess.Popen([program, "dev", "--dir", cluster.home], stdout=subprocess.PIPE, text=True) as dev:
         assert any("Ctrl-C" in line for line in dev.stdout)
         dev.terminate()
-    log = cluster.home / "log"
+    return running(cluster, [*"abc"], variables)
+
+
+@contextlib.contextmanager
+def running(cluster: Cluster, names: list[str], variables: dict[str, str]) -> Iterator[Started]:
+    log, program, nodes = cluster.home / "log", os.environ["OUTRIGGER"], []
 
     def is_ready() -> bool:
         assert all(node.poll() is None for node in nodes), log.read_text()
@@ -107,7 +132,7 @@ def serving(
         return False
 
     with log.open("w") as output, contextlib.ExitStack() as stack:
-        for name in "abc":
+        for name in names:
             command = [program, "serve", "--config", cluster.home / name / "node.toml"]
             nodes.append(stack.enter_context(subprocess.Popen(command, stderr=output, env=os.environ | variables)))
             stack.callback(nodes[-1].kill)

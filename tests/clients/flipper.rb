@@ -1,4 +1,4 @@
-# Flipper with flipper-redis. The arguments are the URLs of nodes, with quorum reads: what is set through one must show
+# Flipper with flipper-redis. The arguments are the URLs of nodes: what is set through one must show
 # through all at once, so nothing here waits.
 require "flipper"
 require "flipper/adapters/redis"

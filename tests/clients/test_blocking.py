@@ -61,7 +61,7 @@ Connect = Callable[[str], Line]
 @pytest.fixture(params=["url", "tcp_url"])
 def at(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Connect]:
     """Connects to a node, in a shard that nobody has written yet."""
-    lines, namespace = [], f"t{time.monotonic_ns()}~quorum"
+    lines, namespace = [], f"t{time.monotonic_ns()}"
 
     def connect(node: str) -> Line:
         lines.append(Line(getattr(cluster, request.param)(namespace, node)))

@@ -19,12 +19,12 @@ def test_langchain(cluster: Cluster) -> None:
     until(lambda: a.messages == [])
 
 
-def test_llama_index(cluster: Cluster) -> None:
+def test_llama_index(observers: Cluster) -> None:
     from llama_index.core.llms import ChatMessage
     from llama_index.storage.chat_store.redis import RedisChatStore
 
     # It inserts by reading the list and writing it back.
-    a, b, c = (RedisChatStore(cluster.tcp_url("llama~quorum", node), ttl=600) for node in "abc")
+    a, b, c = (RedisChatStore(observers.tcp_url("llama", node), ttl=600) for node in "abc")
     one, two, three, four = (ChatMessage(content=word) for word in ["one", "two", "three", "four"])
     a.set_messages("ada", [one, three])
     b.add_message("ada", four)
@@ -36,12 +36,12 @@ def test_llama_index(cluster: Cluster) -> None:
     assert a.get_messages("ada") == []
 
 
-def test_django_channels(cluster: Cluster) -> None:
+def test_django_channels(observers: Cluster) -> None:
     from channels_redis.core import RedisChannelLayer
 
     async def run() -> None:
         # It lists a group's members with a plain read.
-        layers = [RedisChannelLayer([cluster.tcp_url("channels~quorum", node)]) for node in "abc"]
+        layers = [RedisChannelLayer([observers.tcp_url("channels", node)]) for node in "abc"]
         members = [(layer, await layer.new_channel()) for layer in layers]
         for layer, channel in members:
             await layer.group_add("room", channel)

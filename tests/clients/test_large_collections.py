@@ -93,8 +93,8 @@ def draw(chance: random.Random) -> Command:
     return chance.choice(commands)
 
 
-def test_random_commands_through_all_nodes_answer_as_redis_does(cluster: Cluster, real: redis.Redis) -> None:
-    nodes = [connect(cluster, "large~quorum", node) for node in "abc"]
+def test_random_commands_through_all_nodes_answer_as_redis_does(observers: Cluster, real: redis.Redis) -> None:
+    nodes = [connect(observers, "large", node) for node in "abc"]
     chance = random.Random(int(os.environ.get("SEED", "1")))
     for client in (nodes[0], real):
         fill(client, "HSET", "h", SIZE, lambda n: (f"name:{n}", n))
@@ -157,7 +157,7 @@ def test_a_long_queue_gives_each_job_once_and_in_order_to_workers_on_all_nodes(c
         taken = list(pool.map(work, range(9)))
     assert all(jobs == sorted(jobs) for jobs in taken)
     assert sorted(job for jobs in taken for job in jobs) == [b"old %0300d" % n for n in range(9 * each)]
-    left = connect(cluster, "backlog~quorum", "b").lrange("jobs", backlog - 9 * each, -1)
+    left = connect(cluster, "backlog", "b").lrange("jobs", backlog - 9 * each, -1)
     for worker in range(9):
         assert [job for job in left if job.startswith(b"%d " % worker)] == [b"%d %0300d" % (worker, n) for n in range(each)]
 

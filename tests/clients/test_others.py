@@ -32,8 +32,8 @@ def test_program(cluster, program):
     assert ran.stdout == "ok\n", ran.stdout + ran.stderr
 
 
-def test_flipper(cluster, monkeypatch):
+def test_flipper(observers, monkeypatch):
     needs_gem(monkeypatch, "flipper/adapters/redis.rb")
-    urls = [cluster.tcp_url("flipper~quorum", node) for node in "abc"]
+    urls = [observers.tcp_url("flipper", node) for node in "abc"]
     ran = subprocess.run(["ruby", HERE / "flipper.rb", *urls], capture_output=True, text=True, timeout=300)
     assert ran.stdout == "ok\n", ran.stdout + ran.stderr

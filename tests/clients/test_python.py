@@ -55,10 +55,7 @@ def test_transactions_of_all_nodes_count_each_other(cluster):
         return lambda: [client.transaction(count_up, "count") for _ in range(5)]
 
     at_once(*map(work, "abcabc"))
-    # A read of this node alone may not show yet what another has just written.
-    with cluster.client("transactions", single_connection_client=True) as client:
-        client.execute_command("READWRITE")
-        assert client.get("count") == b"30"
+    assert cluster.client("transactions").get("count") == b"30"
 
 
 def test_a_lock_has_one_holder(cluster):
@@ -222,7 +219,7 @@ def test_a_transaction_has_up_to_64_mib(cluster: Cluster) -> None:
         client.eval("for n = 1, 10000 do redis.call('setrange', n, 1000000, 'x') end", 0)
     assert client.dbsize() == 0
     assert fill(64) == [True] * 64
-    assert cluster.client("heavy~quorum", "c").get("k63") == value
+    assert cluster.client("heavy", "c").get("k63") == value
 
 
 def test_a_pooled_connection_goes_on_after_too_many_keys(cluster: Cluster) -> None:

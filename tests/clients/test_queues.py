@@ -34,7 +34,7 @@ def urls(cluster: Cluster, namespace: str) -> list[str]:
 
 
 def assert_each_done_once(cluster: Cluster, namespace: str) -> None:
-    client = cluster.client(f"{namespace}~quorum")
+    client = cluster.client(namespace)
     until(lambda: client.llen("done") >= len(JOBS))
     assert sorted(map(int, client.lrange("done", 0, -1))) == list(JOBS)
 
@@ -66,18 +66,18 @@ def needs(program: str, library: str) -> None:
         pytest.skip(f"needs {program} and {library}")
 
 
-def test_rq(cluster: Cluster) -> None:
+def test_rq(observers: Cluster) -> None:
     import rq
 
-    queues = [rq.Queue(connection=redis.from_url(url, socket_timeout=PATIENCE)) for url in urls(cluster, "rq~quorum")]
-    with workers(cluster, "rq~quorum", sys.executable, "-c", "import test_queues; test_queues.rq_worker(True)"):
+    queues = [rq.Queue(connection=redis.from_url(url, socket_timeout=PATIENCE)) for url in urls(observers, "rq")]
+    with workers(observers, "rq", sys.executable, "-c", "import test_queues; test_queues.rq_worker(True)"):
         until(lambda: rq.Worker.count(queue=queues[0]) == 3)
         jobs = [queues[number % 3].enqueue(double, number) for number in JOBS[:-2]]
         jobs.append(queues[2].enqueue_in(datetime.timedelta(seconds=1), double, JOBS[-2]))
         jobs.append(queues[1].enqueue(double, JOBS[-1], depends_on=jobs[-1]))
         failing = queues[0].enqueue("math.sqrt", -1, retry=rq.Retry(max=1))
         repeated = queues[2].enqueue("math.sqrt", 4, repeat=rq.Repeat(times=2, interval=1))
-        assert_each_done_once(cluster, "rq")
+        assert_each_done_once(observers, "rq")
         # With a timeout, this waits in XREAD.
         assert [job.latest_result(PATIENCE // 2).return_value for job in jobs] == [2 * number for number in JOBS]
         until(lambda: queues[1].failed_job_registry.get_job_ids() == [failing.id])
@@ -196,12 +196,11 @@ def test_sidekiq(cluster: Cluster) -> None:
         assert_each_done_once(cluster, "sidekiq")
 
 
-def test_resque(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The workers read their node's copy. Only the program that checks on them has quorum reads."""
+def test_resque(observers: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     needs_gem(monkeypatch, "resque.rb")
-    with workers(cluster, "resque", "ruby", "resque.rb", "{}"):
-        subprocess.run(["ruby", HERE / "resque.rb", *urls(cluster, "resque~quorum")], timeout=2 * PATIENCE, check=True)
-        assert_each_done_once(cluster, "resque")
+    with workers(observers, "resque", "ruby", "resque.rb", "{}"):
+        subprocess.run(["ruby", HERE / "resque.rb", *urls(observers, "resque")], timeout=2 * PATIENCE, check=True)
+        assert_each_done_once(observers, "resque")
 
 
 def test_laravel(cluster: Cluster) -> None:
@@ -211,11 +210,11 @@ def test_laravel(cluster: Cluster) -> None:
         assert_each_done_once(cluster, "laravel")
 
 
-def run_with_npm_package(cluster: Cluster, package: str, file: str, reads: str = "") -> None:
+def run_with_npm_package(cluster: Cluster, package: str, file: str) -> None:
     """Runs the file with the nodes' URLs, in a namespace that is named after the package."""
     packages = os.environ.get("NODE_PACKAGES", "NODE_PACKAGES")
     needs("node", f"{packages}/node_modules/{package}")
-    command, program = ["node", "--input-type=module", "-", *urls(cluster, package + reads)], (HERE / file).read_text()
+    command, program = ["node", "--input-type=module", "-", *urls(cluster, package)], (HERE / file).read_text()
     subprocess.run(command, input=program, text=True, cwd=packages, timeout=2 * PATIENCE, check=True)
 
 
@@ -224,9 +223,9 @@ def test_bull(cluster: Cluster) -> None:
     assert_each_done_once(cluster, "bull")
 
 
-def test_bullmq(cluster: Cluster) -> None:
-    run_with_npm_package(cluster, "bullmq", "bullmq.mjs", reads="~quorum")
-    assert_each_done_once(cluster, "bullmq")
+def test_bullmq(observers: Cluster) -> None:
+    run_with_npm_package(observers, "bullmq", "bullmq.mjs")
+    assert_each_done_once(observers, "bullmq")
 
 
 def test_the_example_of_a_queue() -> None:

@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 import pytest
 import redis
-from conftest import PATIENCE, Cluster
+from conftest import PATIENCE, PATIENT, Cluster, deployed, serving
 from test_queues import needs, rq_worker, workers
 from test_workers_outlive import Nodes, has_worker, own_cluster
 
@@ -148,16 +148,17 @@ def left_in_rq(cluster: Cluster, acknowledged: set[str]) -> set[str]:
     return held | failed | acknowledged - set(queue.finished_job_registry.get_job_ids(cleanup=False))
 
 
-def test_each_node_is_killed_and_paused(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("start", [serving, deployed], ids=["voters", "observers"])
+def test_each_node_is_killed_and_paused(tmp_path_factory, monkeypatch, start) -> None:
     packages = f"{os.environ.get('NODE_PACKAGES')}/node_modules"
     needs("node", f"{packages}/bullmq")
     monkeypatch.setenv("NODE_PATH", packages)
     pods = Pods(tmp_path_factory.mktemp("pods"))
     in_python = [sys.executable, "-c", f"import {__name__}; {__name__}.rq_pod()"]
     with (
-        own_cluster(tmp_path_factory, {"OUTRIGGER__TIMEOUTS__PROPOSE": "30s"}) as nodes,
-        workers(nodes.cluster, "js~quorum", "node", "pod.cjs", str(pods.folder), "{}"),
-        workers(nodes.cluster, "rq~quorum", *in_python, str(pods.folder), "{}"),
+        own_cluster(tmp_path_factory, PATIENT, start) as nodes,
+        workers(nodes.cluster, "js", "node", "pod.cjs", str(pods.folder), "{}"),
+        workers(nodes.cluster, "rq", *in_python, str(pods.folder), "{}"),
     ):
         wait_for("no greetings", lambda: [node for node in "abc" if len(pods.noted("socket.io", "greeted", node)) < 3])
         pods.go_on("abc")

@@ -186,8 +186,8 @@ def has_worker(client: redis.Redis, program: str) -> bool:
 
 
 @contextlib.contextmanager
-def own_cluster(tmp_path_factory: pytest.TempPathFactory, variables: dict[str, str]) -> Iterator[Nodes]:
-    with serving(tmp_path_factory, variables) as (cluster, processes):
+def own_cluster(tmp_path_factory: pytest.TempPathFactory, variables: dict[str, str], start=serving) -> Iterator[Nodes]:
+    with start(tmp_path_factory, variables) as (cluster, processes):
         try:
             yield Nodes(cluster, processes, variables)
         except BaseException:

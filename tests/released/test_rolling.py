@@ -84,6 +84,13 @@ def lay_ballast(node: Node, has_streams: bool = True) -> None:
     assert ["length" in row for row in node.rows()["acme/shop"]] == [True] * (6 if has_streams else 5)
 
 
+def own_copy(node: Node) -> redis.Redis:
+    """Reads locally, with builds that know no `~local` too. One thread keeps to one connection of the pool."""
+    local = client(node)
+    local.readonly()
+    return local
+
+
 def marks(source: redis.Redis, pattern: str) -> list[str]:
     """Those in the keys of this pattern, each as often as it was made."""
     found: list[str] = []
@@ -239,7 +246,7 @@ def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
 
     def copies_agree() -> bool:
         """In rows and their versions, and in all elements."""
-        first, *others = [(member.rows(), marks(client(member), "*")) for member in members]
+        first, *others = [(member.rows(), marks(own_copy(member), "*")) for member in members]
         return all(other == first for other in others)
 
     for member in members:
@@ -272,6 +279,7 @@ def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
     until(copies_agree)
     judge(client(voter, "acme/shop~quorum"), clerks)
     for member in members:
+        judge(own_copy(member), clerks)
         judge(client(member), clerks)
         assert "a batch was dropped" not in member.log.read_text()
 
