@@ -11,7 +11,7 @@ use crate::clock::Now;
 use crate::cluster::hello::VERSION_WITH_LEASES;
 use crate::cluster::placement::ReplicaLookup;
 use crate::replication::quorum::handles::Handles;
-use crate::replication::register::{KeyHash, LeaseGrantor, LeaseHolder, LeaseMessage};
+use crate::replication::register::{KeyHash, LeaseGrantor, LeaseMessage};
 use crate::telemetry;
 
 /// The most Accepts that wait for recalls. Further ones count as lost.
@@ -122,7 +122,7 @@ impl Core {
         self.leases.holder_epoch = epoch;
         let epoch = epoch.map(|epoch| (epoch, ReplicaLookup::of(self.members.membership())));
         let bytes_max = self.handles.store.memory().lease_table(!self.members.is_observer());
-        *self.handles.fresh.holder.lock() = LeaseHolder::new(self.handles.fresh.id, epoch, bytes_max);
+        self.handles.fresh.holder.lock().set_epoch(epoch, bytes_max);
     }
 
     /// Drops this node's leases. Returns how long other nodes may still rely on those that it has granted.

@@ -31,7 +31,7 @@ const RECALL_BYTES: usize = 16;
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct LeaseSession {
     slot: usize,
-    pub(super) term_end: Duration,
+    term_end: Duration,
     last_recall: u64,
     last_confirmed: u64,
     /// The newest of the recalls after `last_confirmed`.
@@ -74,9 +74,9 @@ pub struct LeaseGrantor {
     highest_recall: u64,
     /// The holders that have new recalls to be sent.
     to_notify: BTreeSet<HolderId>,
-    leased_bytes: usize,
+    pub(super) leased_bytes: usize,
     /// Those of `recalled` and `sessions`.
-    other_bytes: usize,
+    pub(super) other_bytes: usize,
     bytes_max: usize,
     forgets_at: Duration,
 }
@@ -201,18 +201,26 @@ impl LeaseGrantor {
         &mut self,
         now: Duration,
         shard: &ShardId,
-        records: impl IntoIterator<Item = (&'a Key, &'a Record, &'a Stored)>,
+        records: impl IntoIterator<Item = (&'a Key, &'a Record, &'a Stored), IntoIter: Clone>,
     ) -> Option<KeyHash> {
         if self.leased.is_empty() && self.recalled.is_empty() {
             return None;
         }
+        // A version that the row has is chosen already.
+        let changed = records.into_iter().filter_map(|(key, record, stored)| {
+            stored.row.as_ref().is_none_or(|row| row.upd != record.upd).then(|| KeyHash::of(shard, key))
+        });
         let mut awaited = None;
-        for (key, record, stored) in records {
-            // The row's version is chosen already.
-            if stored.row.as_ref().is_none_or(|row| row.upd != record.upd) {
-                let hash = KeyHash::of(shard, key);
-                self.recall(now, hash);
-                awaited = awaited.or_else(|| (!self.is_released(now, hash)).then_some(hash));
+        for hash in changed.clone() {
+            self.recall(now, hash);
+            awaited = awaited.or_else(|| (!self.is_released(now, hash)).then_some(hash));
+        }
+        awaited?;
+        // A new lease on one of its other keys would hold the Accept back once more.
+        for hash in changed {
+            if !self.is_full() && !self.recalled.contains_key(&hash) {
+                self.other_bytes += KEY_BYTES;
+                self.recalled.insert(hash, RecalledKey { holders: Vec::new(), quiet_at: now + QUIET_MIN });
             }
         }
         awaited

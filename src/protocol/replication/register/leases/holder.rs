@@ -44,7 +44,7 @@ impl HeldLease {
 /// What the holder knows of one replica.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct HeldTerm {
-    slot: usize,
+    pub(super) slot: usize,
     pub(super) last_recall: u64,
     /// When the last granted request was sent, by the monotonic and the wall clock.
     began: Option<(i64, i64)>,
@@ -66,6 +66,8 @@ pub struct LeaseHolder {
     id: HolderId,
     /// The epoch of all leases and terms, and its replicas.
     pub(super) epoch: Option<(u64, ReplicaLookup)>,
+    /// The latest epoch in which it has asked for leases.
+    last_epoch: Option<u64>,
     pub(super) terms: Vec<HeldTerm>,
     pub(super) leases: HashMap<KeyHash, HeldLease>,
     /// The keys of `leases`, for second-chance eviction.
@@ -79,12 +81,21 @@ pub struct LeaseHolder {
 }
 
 impl LeaseHolder {
-    /// A holder without leases, which asks for them in this epoch. It must be replaced whenever the epoch changes. With `None`, as in a
-    /// joint epoch, it only confirms recalls.
+    /// A holder without leases, which asks for them in this epoch. With `None`, as in a joint epoch, it only confirms recalls.
     #[must_use]
     pub fn new(id: HolderId, epoch: Option<(u64, ReplicaLookup)>, bytes_max: usize) -> Self {
         let (terms, leases, queue, candidates, wanted) = Default::default();
-        Self { id, epoch, terms, leases, queue, bytes: 0, bytes_max, candidates, wanted, to_renew: 0 }
+        let last_epoch = epoch.as_ref().map(|(number, _)| *number);
+        Self { id, epoch, last_epoch, terms, leases, queue, bytes: 0, bytes_max, candidates, wanted, to_renew: 0 }
+    }
+
+    /// Gives up all leases, and goes on as [`Self::new`] says. Must be called whenever the epoch changes.
+    pub fn set_epoch(&mut self, epoch: Option<(u64, ReplicaLookup)>, bytes_max: usize) {
+        let before = std::mem::replace(self, Self::new(self.id, epoch, bytes_max));
+        // If it returns to the same epoch, only the recalls' numbers tell a late grant. In another, a slot may be another node's.
+        if self.last_epoch.is_none() || self.last_epoch == before.last_epoch {
+            (self.last_epoch, self.terms) = (before.last_epoch, before.terms);
+        }
     }
 
     /// How many keys are in its table, recalled ones included.

@@ -5,6 +5,8 @@
 
 mod grantor;
 mod holder;
+#[cfg(test)]
+pub(super) mod tests;
 
 use std::time::Duration;
 

@@ -30,6 +30,7 @@ mod faults;
 pub(super) mod fingerprint;
 mod gc;
 mod history;
+mod leased_reads;
 mod local;
 mod lost_file;
 mod messages;

@@ -14,6 +14,7 @@ use super::messages::{Packet, Payload};
 use super::world::{Answer, Fault, VOTERS, World, address, key};
 use crate::cluster::membership::Quorums;
 use crate::replication::register::checks::model::{KeyOnNode, Shortcut, Writers, search};
+use crate::replication::register::leases::tests::beside_writers::{self, MissedRecall};
 use crate::replication::register::model::fingerprint::{self, Fingerprint};
 use crate::replication::register::{Address, BundleBody, OnConflict, OpId, Record};
 use crate::store::StoredRow;
@@ -523,5 +524,22 @@ fn checked_reads_are_right_beside_the_rivals_of_a_transaction() {
     let has_rival = |scenario: &&Scenario| scenario.name.starts_with("beside") || scenario.name.ends_with("is absent");
     for scenario in scenarios().iter().filter(has_rival) {
         println!("| {} | {} |", scenario.name, search_checked_reads(scenario, "x", None).unwrap());
+    }
+}
+
+#[test]
+fn leased_reads_beside_a_transaction_are_right_only_if_it_recalls() {
+    let scenario = Scenario { clients: vec![(0, adds(&["x", "y"]))], ..scenarios().remove(0) };
+    let first = (&scenario, State::new(&scenario));
+    beside_writers::holds_but_for("a transaction", &first, &address(&key("y")), &[MissedRecall::OfAbsentKey]);
+}
+
+#[test]
+#[ignore = "long"]
+fn leased_reads_are_right_beside_the_rivals_of_a_transaction() {
+    let has_rival =
+        |scenario: &&Scenario| scenario.name.ends_with("local write") || scenario.name.ends_with("is absent");
+    for scenario in scenarios().iter().filter(has_rival) {
+        beside_writers::holds_but_for(scenario.name, &(scenario, State::new(scenario)), &address(&key("x")), &[]);
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::bank::{Bank, EXCLUSIVE_KEYS, EXTENDED_NODES, NOTE_KEY, ORDERED_KEYS, RequestKind};
 use super::messages::Packet;
 use super::world::{self, Answer, Fault, MILLI_NANOS, VOTERS, World, key};
-use super::{TEST_TIMEOUT, adds_to};
+use super::{TEST_TIMEOUT, adds_if_absent, adds_to};
 use crate::cluster::membership::Quorums;
 use crate::replication::register::bundles::resolve::{Promise, Resolved, resolve, snapshot};
 use crate::replication::register::tests::counter_value;
@@ -98,6 +98,24 @@ fn a_local_write_of_an_observer_may_come_too_late() {
     let table = &bank.world.nodes[0].table;
     assert!(table.floor > local_version, "the GC floor must have passed the local write");
     assert!(table.get(&key(NOTE_KEY)).row.is_none(), "the local write must count as deleted");
+}
+
+/// Regression: a transaction that only read an absent key gave it a new version, which overtook an acknowledged local write.
+#[test]
+fn a_read_of_an_absent_key_discards_no_local_write() {
+    for floor in [Ballot::ZERO, Ballot(world::START_NANOS - 1_000 * MILLI_NANOS).overwritten()] {
+        let mut world = World::three_voters();
+        (0..VOTERS).for_each(|n| world.raise_floor(n, floor, &[]));
+        world.write_locally(2, &key("x"), |_| Op::Put("local".into()));
+        world.deliver_among(&[2]);
+        world.now.wall += 1_000 * MILLI_NANOS;
+        world.transact(0, adds_if_absent("y", "x"), TEST_TIMEOUT);
+        world.deliver_among(&[0, 1]);
+        let op_on = |world: &World, n| world.stored(n, &key("x")).row.map(|row| row.op);
+        assert_eq!(op_on(&world, 0), Some(Op::Del), "the read must have been voted on");
+        world.run_until_idle();
+        (0..VOTERS).for_each(|n| assert_eq!(op_on(&world, n), Some(Op::Put("local".into())), "node {n}"));
+    }
 }
 
 /// Regression: a round must overwrite a write intent that is below another replica's GC floor. The bug went like this:
