@@ -21,10 +21,12 @@ pub(crate) enum Bug {
     ReadsBeside,
     /// A pop answers with the element that was first a moment before.
     PeekedPops,
+    /// Reads under `~local` are passed off as those of the plain URL.
+    LocalUrl,
 }
 
 /// All of them, by the names under which a seed is lived through with them.
-pub(crate) const ALL: [(&str, Bug); 9] = [
+pub(crate) const ALL: [(&str, Bug); 10] = [
     ("local-reads", Bug::LocalReads),
     ("blind-retries", Bug::BlindRetries),
     ("lying-disks", Bug::LyingDisks),
@@ -34,6 +36,7 @@ pub(crate) const ALL: [(&str, Bug); 9] = [
     ("split-transfers", Bug::SplitTransfers),
     ("reads-beside", Bug::ReadsBeside),
     ("peeked-pops", Bug::PeekedPops),
+    ("local-url", Bug::LocalUrl),
 ];
 
 /// The variable that names the bug of a world.

@@ -154,6 +154,11 @@ pub(crate) fn start(
 ) -> Vec<JoinHandle<()>> {
     let mut clients = Vec::new();
     let mut stream = || StdRng::seed_from_u64(random.random());
+    let resp = LazyCell::new(|| RespInMemory::new(service.clone()));
+    if log.with(|log| log.pipelines.is_directed) {
+        let run = |kind| tokio::spawn(pipelines::run(kind, resp.clone(), handle.clone(), log.clone(), stream()));
+        return [pipelines::Kind::Plain, pipelines::Kind::PlainReads].map(run).into();
+    }
     // An application that has no use for all shards.
     let mut used: Vec<ShardId> = shards().collect();
     if let Some(one) = log.with(|log| log.choosy).map(|by| (usize::from(node.as_str().as_bytes()[1]) + by) % 3)
@@ -178,10 +183,9 @@ pub(crate) fn start(
         clients.push(tokio::spawn(after(late, bank::run(number, service.clone(), log.clone(), stream()))));
         clients.push(tokio::spawn(bank::list(service.clone(), log.clone())));
     }
-    let resp = LazyCell::new(|| RespInMemory::new(service.clone()));
     if log.with(|log| log.pipelines.is_open) {
-        for suffix in pipelines::USER_SUFFIXES {
-            let client = pipelines::run(suffix, resp.clone(), handle.clone(), log.clone(), stream());
+        for kind in pipelines::CONNECTIONS {
+            let client = pipelines::run(kind, resp.clone(), handle.clone(), log.clone(), stream());
             clients.push(tokio::spawn(after(late, client)));
         }
     }

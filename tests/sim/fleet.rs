@@ -296,6 +296,7 @@ impl Application {
     async fn listen(&self, node: RespInMemory) {
         let (mut subscriber, mut reader, mut last) =
             (Redis::connect(node.clone()), Redis::connect(node), BTreeMap::new());
+        reader.read_locally().await;
         subscriber.ask("SUBSCRIBE keys").await;
         while let Said::Words(message) = subscriber.hear("a message").await {
             let key = crate::prices::check_written(&message[2], &mut reader).await;

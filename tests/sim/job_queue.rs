@@ -10,7 +10,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrics::{Counter, CounterFn, Gauge, Histogram, KeyName, Metadata, Recorder, SharedString, Unit};
 use outrigger::api::RespInMemory;
 use outrigger::collections::paged::{PageRef, PageSource, TreeNode};
 use outrigger::collections::{Collection, Hash, List, RawCollection};
@@ -26,7 +25,7 @@ use crate::clients::{Inner, Log};
 use crate::program::Handle;
 use crate::queues::{self, Fate, Step};
 use crate::redis::{Redis, Said};
-use crate::sometimes::{self, sometimes};
+use crate::sometimes::sometimes;
 use crate::story::{self, tell};
 
 /// In so many worlds there is one.
@@ -230,40 +229,6 @@ impl Worker {
             self.tally(field, |tally| tally.hold(field, before, number));
         }
     }
-}
-
-/// Has the nodes' counters of shipments count as states that were seen.
-pub(crate) fn count_forwards() {
-    struct Seen(&'static str);
-    struct ForwardCounts;
-
-    impl CounterFn for Seen {
-        fn increment(&self, by: u64) {
-            (0..by).for_each(|_| sometimes::seen(self.0));
-        }
-        fn absolute(&self, _: u64) {}
-    }
-
-    impl Recorder for ForwardCounts {
-        fn register_counter(&self, key: &metrics::Key, _: &Metadata<'_>) -> Counter {
-            Counter::from_arc(Arc::new(match key.name() {
-                "outrigger_shipped_commands_total" => Seen("a home ran another node's commands"),
-                "outrigger_shipments_taken_back_total" => Seen("a shipment was taken back"),
-                _ => return Counter::noop(),
-            }))
-        }
-        fn register_gauge(&self, _: &metrics::Key, _: &Metadata<'_>) -> Gauge {
-            Gauge::noop()
-        }
-        fn register_histogram(&self, _: &metrics::Key, _: &Metadata<'_>) -> Histogram {
-            Histogram::noop()
-        }
-        fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-        fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-        fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-    }
-
-    metrics::set_global_recorder(ForwardCounts).expect("each world has a process of its own");
 }
 
 /// At the end every node's own copy follows from what the workers were told.

@@ -25,6 +25,7 @@ mod bank;
 mod bugs;
 mod children;
 mod clients;
+mod counters;
 #[allow(dead_code, reason = "its own tests use all of it")]
 mod disk;
 mod events;
@@ -52,6 +53,7 @@ mod program;
 #[path = "../common/queues.rs"]
 mod queues;
 mod random;
+mod read_mostly;
 mod redis;
 mod refounding;
 mod report;

@@ -2,20 +2,25 @@
 //!
 //! They come in bursts, all at once, so that keys get hot. Each burst has keys of its own, which keeps the oracle's search small. That
 //! hides nothing: no pipeline spans two bursts, so the orders of all bursts merge into one for the shard.
+//!
+//! A plain read is judged like any command, unless its node has counted a fallback meanwhile. `read_mostly.rs` checks when nodes may.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use outrigger::api::RespInMemory;
 use outrigger::cluster::status::Role;
 use outrigger::collections::{Collection, Hash, RawCollection};
 use outrigger::store::Shard;
-use outrigger::types::{Key, ShardId};
+use outrigger::types::{Key, NodeId, ShardId};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
 
+use crate::bugs::Bug;
 use crate::clients::{Inner, Log};
+use crate::counters::{self, BY_FALLBACK};
 use crate::one_redis::{self, Action, COUNTER, Ending, HASH, Judgement, NIL, Sent};
 use crate::program::Handle;
 use crate::random;
@@ -23,17 +28,32 @@ use crate::redis::{Redis, Said};
 use crate::sometimes::sometimes;
 use crate::story::{self, tell};
 
-/// The connections of each node, by the suffix of their user's name.
-pub(crate) const USER_SUFFIXES: [&str; 2] = ["~quorum", "~quorum"];
+/// A connection's URL, and what it sends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Quorum,
+    Plain,
+    /// Only reads. They begin before a burst, so that its writes meet leases.
+    PlainReads,
+}
+
+/// Those of each node.
+pub(crate) const CONNECTIONS: [Kind; 3] = [Kind::Quorum, Kind::Plain, Kind::PlainReads];
 /// One world in so many has these clients.
 const ONE_IN: u32 = 3;
 const BURST_EVERY_MS: u64 = 4_000;
 /// Of one connection in one burst.
 const PIPELINES: usize = 4;
 const COMMANDS_MAX: usize = 6;
+/// The same for a connection that only reads.
+const READ_PIPELINES: usize = 20;
+const READS_MAX: usize = 3;
+const READS_AHEAD_MS: u64 = 600;
 const THINK_MS_MAX: u64 = 60;
 /// One command in so many is sent when those before it are under way.
 const LATE_ONE_IN: u32 = 5;
+/// `Client::command` draws a number up to the end of this range. These are the reads.
+const READS: Range<u32> = 12..18;
 const FIELD: &str = "field";
 const SCRIPT: &str =
     "return {redis.call('GET', KEYS[1]), redis.call('SET', KEYS[2], ARGV[1]), redis.call('INCR', ARGV[2])}";
@@ -42,6 +62,10 @@ const SCRIPT: &str =
 #[derive(Default)]
 pub(crate) struct Pipelines {
     pub(crate) is_open: bool,
+    /// The world says whose keys are read, and which nodes write them (`read_mostly.rs`).
+    pub(crate) is_directed: bool,
+    pub(crate) directed_burst: Option<u64>,
+    pub(crate) writers: Vec<NodeId>,
     last_value: u32,
     bursts: BTreeMap<u64, Vec<Sent>>,
 }
@@ -50,7 +74,7 @@ pub(crate) fn is_meant(seed: u64) -> bool {
     random::stream(seed, "pipelines").random_ratio(1, ONE_IN)
 }
 
-fn shard() -> ShardId {
+pub(crate) fn shard() -> ShardId {
     ShardId::parse("shop", "one").expect("a shard")
 }
 
@@ -59,16 +83,33 @@ fn key_name(burst: u64, key: usize) -> String {
 }
 
 /// One connection, for as long as its node runs.
-pub(crate) async fn run(suffix: &str, node: RespInMemory, handle: Handle, log: Log, random: StdRng) {
+pub(crate) async fn run(kind: Kind, node: RespInMemory, handle: Handle, log: Log, random: StdRng) {
+    let suffix = match kind {
+        Kind::Quorum => "~quorum",
+        Kind::PlainReads if log.with(|log| log.bug == Some(Bug::LocalUrl)) => "~local",
+        Kind::Plain | Kind::PlainReads => "",
+    };
     let mut redis = Redis::connect(node);
     assert_eq!(redis.ask(&format!("AUTH {}{suffix} any", shard())).await, Said::Words(vec!["OK".to_owned()]));
     redis.nil = Some(NIL.to_string());
-    let mut client = Client { connection: log.with(Inner::next_client), redis, log, random, burst: 0 };
+    let (connection, node) = (log.with(Inner::next_client), handle.node.clone());
+    let mut client = Client { connection, kind, node, redis, log, random, burst: 0 };
+    while client.log.with(|log| log.pipelines.is_directed) {
+        client.think().await;
+        let is_due =
+            |log: &Inner| !log.quiet && (kind == Kind::PlainReads || log.pipelines.writers.contains(&handle.node));
+        if let Some(burst) = client.log.with(|log| log.pipelines.directed_burst.filter(|_| is_due(log))) {
+            client.burst = burst;
+            client.pipeline().await;
+        }
+    }
+    let (ahead_ms, pipelines) =
+        if kind == Kind::PlainReads { (READS_AHEAD_MS, READ_PIPELINES) } else { (0, PIPELINES) };
     loop {
         client.burst = 1 + client.burst.max(story::now().as_millis() as u64 / BURST_EVERY_MS);
-        sleep(Duration::from_millis(client.burst * BURST_EVERY_MS).saturating_sub(story::now())).await;
+        sleep(Duration::from_millis(client.burst * BURST_EVERY_MS - ahead_ms).saturating_sub(story::now())).await;
         let is_observer = handle.view.cluster().nodes.iter().any(|node| node.me && node.role == Role::Observer);
-        for _ in 0..PIPELINES {
+        for _ in 0..pipelines {
             client.think().await;
             if !client.log.with(|log| log.quiet) {
                 let replies = client.pipeline().await;
@@ -81,6 +122,8 @@ pub(crate) async fn run(suffix: &str, node: RespInMemory, handle: Handle, log: L
 
 struct Client {
     connection: u32,
+    kind: Kind,
+    node: NodeId,
     redis: Redis,
     log: Log,
     random: StdRng,
@@ -95,23 +138,28 @@ impl Client {
     /// Sends commands, and then reads their replies. Returns how many have succeeded.
     async fn pipeline(&mut self) -> usize {
         let (connection, burst, mut awaited) = (self.connection, self.burst, Vec::new());
-        for _ in 0..self.random.random_range(1..=COMMANDS_MAX) {
+        let only_reads = self.kind == Kind::PlainReads;
+        for _ in 0..self.random.random_range(1..=if only_reads { READS_MAX } else { COMMANDS_MAX }) {
             if self.random.random_ratio(1, LATE_ONE_IN) {
                 self.think().await;
             }
-            let (lines, actions) = if self.random.random_ratio(1, 8) { self.multi() } else { self.command() };
-            // Its outcome stays unknown if the node dies.
+            let (lines, actions) =
+                if !only_reads && self.random.random_ratio(1, 8) { self.multi() } else { self.command() };
+            let is_read = actions.iter().all(|action| matches!(action, Action::Get(_)));
+            // Its outcome stays unknown if the node dies. A read has none.
+            let ending = if is_read { Ending::Refused } else { Ending::Unknown };
             let place = self.log.with(|log| {
                 let (at_ns, history) = (log.tick(), log.pipelines.bursts.entry(burst).or_default());
-                history.push(Sent { connection, at_ns, actions, ending: Ending::Unknown });
+                history.push(Sent { connection, at_ns, actions, ending });
                 history.len() - 1
             });
             tell!("client {connection} sends {lines:?}");
+            let fallbacks = counters::of(&self.node, BY_FALLBACK);
             self.redis.send(&lines).await;
-            awaited.push((place, lines));
+            awaited.push((place, lines, is_read, fallbacks));
         }
         let mut replies = 0;
-        for (place, lines) in awaited {
+        for (place, lines, is_read, fallbacks) in awaited {
             // Of a `MULTI`, only the reply to `EXEC` counts.
             for _ in 1..lines.lines().count() {
                 let said = self.redis.hear(&lines).await;
@@ -119,7 +167,14 @@ impl Client {
             }
             let said = self.redis.hear(&lines).await;
             tell!("client {connection}: {lines:?} -> {said:?}");
+            let may_be_stale =
+                is_read && self.kind != Kind::Quorum && counters::of(&self.node, BY_FALLBACK) > fallbacks;
+            if only_reads && !matches!(said, Said::Words(_)) && self.log.with(|log| log.pipelines.is_directed) {
+                story::fail(format!("a plain read needs no majority, but {lines:?} got {said:?}"));
+            }
             let ending = match said {
+                _ if may_be_stale => Ending::Refused,
+                Said::Unknown(_) if is_read => Ending::Refused,
                 Said::Words(words) => {
                     replies += 1;
                     let numbers = words.iter().filter(|word| *word != "OK").map(|word| word.parse().expect("a number"));
@@ -149,7 +204,7 @@ impl Client {
         let one = self.random.random_range(0..HASH);
         let other = (one + self.random.random_range(1..HASH)) % HASH;
         let [a, b, hash, counter] = [one, other, HASH, COUNTER].map(|key| key_name(self.burst, key));
-        match self.random.random_range(0..18) {
+        match self.random.random_range(if self.kind == Kind::PlainReads { READS } else { 0..READS.end }) {
             0..=2 => (format!("SET {a} {value}"), vec![Set(one, value)]),
             3..=5 => (format!("INCR {counter}"), vec![Increment]),
             6 => (format!("HSET {hash} {FIELD} {value}"), vec![HashSet(value)]),

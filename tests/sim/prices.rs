@@ -37,6 +37,7 @@ pub(crate) async fn publish(number: u32, node: RespInMemory, log: Log, mut rando
 pub(crate) async fn subscribe(own: u32, node: RespInMemory) {
     let (mut subscriber, mut reader) = (Redis::connect(node.clone()), Redis::connect(node));
     reader.ask(DATABASE).await;
+    reader.read_locally().await;
     subscriber.ask("SUBSCRIBE prices").await;
     while let Said::Words(message) = subscriber.hear("a message").await {
         let key = check_written(&message[2], &mut reader).await;

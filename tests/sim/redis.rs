@@ -33,6 +33,11 @@ impl Redis {
         Self { stream, input: BytesMut::new(), nil: None }
     }
 
+    /// From now on it reads its node's own copy, as under `~local`.
+    pub(crate) async fn read_locally(&mut self) {
+        assert_eq!(self.ask("READONLY").await, Said::Words(vec!["OK".to_owned()]));
+    }
+
     /// Sends one line of words, and waits for the reply.
     pub(crate) async fn ask(&mut self, command: &str) -> Said {
         self.send(command).await;

@@ -168,7 +168,9 @@ impl Refounding {
             *shared.handle.lock() = Some(Handle { node, view: member.view(), manager, govern: member.govern() });
             let answer = async {
                 while let Some((command, reply)) = questions.recv().await {
-                    let _ = reply.send(Redis::connect(RespInMemory::new(member.service())).ask(&command).await);
+                    let mut redis = Redis::connect(RespInMemory::new(member.service()));
+                    redis.read_locally().await;
+                    let _ = reply.send(redis.ask(&command).await);
                 }
             };
             tokio::select! {

@@ -63,6 +63,11 @@ pub(crate) fn now() -> Duration {
     STORY.lock().now
 }
 
+/// The host whose turn it is.
+pub(crate) fn host() -> String {
+    STORY.lock().host.clone()
+}
+
 /// What follows happens on `host`, until what is given back is dropped.
 pub(crate) fn on(host: &str) -> OnHost {
     let mut story = STORY.lock();

@@ -14,6 +14,7 @@ use crate::ahead;
 use crate::bank;
 use crate::bugs::Bug;
 use crate::clients::{self, ANSWERED_WITHIN, Log, Trap};
+use crate::counters;
 use crate::disk::{SimDisk, Snapshot, seed_sqlite};
 use crate::events;
 use crate::faults;
@@ -26,6 +27,7 @@ use crate::network::{IDLE_LIMIT, SeededWeather};
 use crate::pipelines;
 use crate::program::{Handle, Program, STARTS_OVER, Shared};
 use crate::random;
+use crate::read_mostly;
 use crate::report::Report;
 use crate::sometimes::{self, sometimes};
 use crate::story::{self, tell};
@@ -150,12 +152,20 @@ pub(crate) fn live(seed: u64, bug: Option<Bug>, aloud: bool) -> Report {
         story::fail("the operating system's randomness was asked: is getrandom exported (build.rs)?".to_owned());
     }
     let mut world = World::new(seed, bug);
-    world.trouble();
-    if world.ends_ahead && !story::failed() {
-        ahead::befall(&mut world, seed);
+    if world.log.with(|log| log.pipelines.is_directed) {
+        read_mostly::live(&mut world);
+        world.undecided = !world.log.with(|log| pipelines::close(&world.sound_nodes(), log));
+        if bug.is_none() {
+            read_mostly::require_leased_reads(&world);
+        }
+    } else {
+        world.trouble();
+        if world.ends_ahead && !story::failed() {
+            ahead::befall(&mut world, seed);
+        }
+        world.recovery();
+        survivors::hold(&mut world);
     }
-    world.recovery();
-    survivors::hold(&mut world);
     let operations = world.log.with(|log| log.history.entries().len()) as u64;
     let (simulated_ms, faults, undecided) = (world.now.as_millis() as u64, world.faults, u64::from(world.undecided));
     world.end();
@@ -170,11 +180,14 @@ impl World {
         let network = Network::with_model(weather.clone());
         let ends_ahead = bug.is_none() && ahead::is_meant(seed);
         let count = if random.random_ratio(1, FIVE_ONE_IN) && !ends_ahead { 5 } else { 3 };
+        let read_mostly = bug.map_or(read_mostly::voters(seed), |bug| (bug == Bug::LocalUrl).then_some(3));
+        let (count, is_usual) = (read_mostly.unwrap_or(count), read_mostly.is_none());
         sometimes!(count == 5, "five nodes");
-        let has_slow_syncs = random.random_ratio(1, SLOW_SYNCS_ONE_IN);
-        let changes = voters::of(seed).filter(|_| !ends_ahead);
+        let has_slow_syncs = random.random_ratio(1, SLOW_SYNCS_ONE_IN) && is_usual;
+        let changes = voters::of(seed).filter(|_| !ends_ahead && is_usual);
+        let others = if is_usual { changes.as_ref().map_or(0, |_| voters::NEWCOMERS) } else { read_mostly::OBSERVERS };
         let mut machines = Vec::new();
-        for n in 0..count + changes.as_ref().map_or(0, |_| voters::NEWCOMERS) {
+        for n in 0..count + others {
             let name = NodeId::parse(&format!("n{n}")).expect("a fine name");
             let drift_ppm = random.random_range(-DRIFT_PPM_MAX..=DRIFT_PPM_MAX);
             let host = Host::new(name, drift_ppm, Wall::off_by(random.random_range(0..1_000_000)));
@@ -219,7 +232,8 @@ impl World {
         log.with(|log| (log.depot.is_open, log.depot.is_bulky) = (depot, is_bulky));
         log.with(|log| log.depot.has_rushes = random::stream(seed, "rushes").random_bool(0.5));
         log.with(|log| log.pipelines.is_open = bug.is_none() && pipelines::is_meant(seed));
-        job_queue::count_forwards();
+        log.with(|log| log.pipelines.is_directed = !is_usual);
+        counters::install();
         log.with(|log| (log.bug, log.hot, log.local) = (bug, hot, local.unwrap_or(0.0)));
         let mut versions = random::stream(seed, "versions");
         let versions = versions.random_ratio(1, MIXED_ONE_IN).then_some(versions);
@@ -229,7 +243,7 @@ impl World {
         let mut graces = random::stream(seed, "grace");
         let is_forgetful = graces.random_ratio(1, FORGETFUL_ONE_IN);
         let grace = is_forgetful.then(|| Duration::from_millis(graces.random_range(GRACE_MS)));
-        let factor = voters::factor(seed).filter(|_| !ends_ahead);
+        let factor = voters::factor(seed).filter(|_| !ends_ahead && is_usual);
         log.with(|log| log.choosy = factor.map(|factor| factor + seed as usize % 3));
         let mut world = Self {
             random,

@@ -62,6 +62,7 @@ impl Service {
                 return Ok(Some(SnapshotRead::KeyByKey));
             }
             self.begin_first_copy(shard).await;
+            self.replicator.want_copy(shard);
             at_hand = self.read_copy(shard, keys, &self.deadline(self.timeout(timeout))).await;
             at_hand.iter_mut().for_each(|set| set.use_leases(self, shard));
         }

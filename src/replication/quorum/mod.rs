@@ -433,7 +433,10 @@ impl Replicator for QuorumReplicator {
     }
 
     fn want_copy(&self, shard: &ShardId) {
-        self.note_use(shard);
+        // Not only at its first use: an earlier fetch may have failed, or a start may have found an incomplete copy.
+        if self.copies.mark_used_and_needs_fetch(shard) || !self.has_copy(shard) {
+            used_shards::prefetch(&self.first_copy_tx, shard);
+        }
     }
 
     async fn catch_up(&self, shard: &ShardId) -> Result<(), Rejection> {

@@ -1,0 +1,61 @@
+//! The few metrics of the nodes that a world looks at.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use metrics::{Counter, CounterFn, Gauge, Histogram, KeyName, Metadata, Recorder, SharedString, Unit};
+use outrigger::types::NodeId;
+use parking_lot::Mutex;
+
+use crate::{sometimes, story};
+
+/// What has answered for a key of a fresh read.
+pub(crate) const BY_LEASE: &str = "a lease answered a read";
+pub(crate) const BY_MAJORITY: &str = "a majority answered a plain read";
+pub(crate) const BY_FALLBACK: &str = "a read fell back to its node's copy";
+
+static BY_HOST: Mutex<BTreeMap<(String, &'static str), u64>> = Mutex::new(BTreeMap::new());
+
+/// From now on the counters count as states that were seen.
+pub(crate) fn install() {
+    metrics::set_global_recorder(StateRecorder).expect("each world has a process of its own");
+}
+
+/// Of all processes that have run on this host.
+pub(crate) fn of(host: &NodeId, state: &'static str) -> u64 {
+    BY_HOST.lock().get(&(host.to_string(), state)).copied().unwrap_or_default()
+}
+
+struct Seen(&'static str);
+
+impl CounterFn for Seen {
+    fn increment(&self, by: u64) {
+        (0..by).for_each(|_| sometimes::seen(self.0));
+        *BY_HOST.lock().entry((story::host(), self.0)).or_default() += by;
+    }
+    fn absolute(&self, _: u64) {}
+}
+
+struct StateRecorder;
+
+impl Recorder for StateRecorder {
+    fn register_counter(&self, key: &metrics::Key, _: &Metadata<'_>) -> Counter {
+        Counter::from_arc(Arc::new(Seen(match (key.name(), key.labels().next().map(metrics::Label::value)) {
+            ("outrigger_shipped_commands_total", _) => "a home ran another node's commands",
+            ("outrigger_shipments_taken_back_total", _) => "a shipment was taken back",
+            ("outrigger_fresh_reads_total", Some("lease")) => BY_LEASE,
+            ("outrigger_fresh_reads_total", Some("majority")) => BY_MAJORITY,
+            ("outrigger_fresh_reads_total", Some("fallback")) => BY_FALLBACK,
+            _ => return Counter::noop(),
+        })))
+    }
+    fn register_gauge(&self, _: &metrics::Key, _: &Metadata<'_>) -> Gauge {
+        Gauge::noop()
+    }
+    fn register_histogram(&self, _: &metrics::Key, _: &Metadata<'_>) -> Histogram {
+        Histogram::noop()
+    }
+    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+}
