@@ -187,7 +187,8 @@ def test_transactions_reads_and_local_writes_show_their_own_steps(three: Cluster
     collector = three.collector
     puts = '{"then":[{"put":{"key":"private-1","text":"1"}},{"put":{"key":"private-2","text":"2"}}]}'
     transact = collector.child(collector.root(three.ask("POST", "/v1/txn/acme/shop", puts)), "transact")
-    for phase in "prepare", "accept", "learn":
+    # A conditional Accept has no Prepare before it.
+    for phase in "accept", "learn":
         assert list(collector.votes(collector.child(transact, phase)).values()).count("yes") >= 2
     read = collector.root(three.ask("GET", "/v1/kv/acme/shop/private-none?consistency=quorum"))
     assert (attributes(read)["http.response.status_code"], read.status.code) == (404, Status.STATUS_CODE_UNSET)

@@ -40,6 +40,8 @@ pub const VERSION_WITH_PROMISES_BELOW_FLOOR: u16 = 8;
 pub const VERSION_WITH_RELAYS: u16 = 9;
 /// From this version on a replica vouches for the versions that another node has read (rule 19).
 pub const VERSION_WITH_CHECKS: u16 = 11;
+/// From this version on, replicas answer conditional Accepts (rule 21 of docs/protocol.md).
+pub const VERSION_WITH_CONDITIONAL_ACCEPTS: u16 = 12;
 /// From this version on a replica grants leases on what it vouches for (rule 20).
 pub const VERSION_WITH_LEASES: u16 = 12;
 

@@ -69,7 +69,8 @@ impl AnyMessage {
     /// The ballot of the bundle's round that this message answers with values. `None` for any other message.
     fn answered_round(&self) -> Option<Ballot> {
         let Self::Bundle(message) = self else { return None };
-        matches!(message.body, BundleBody::Promised { .. } | BundleBody::Held { .. }).then(|| message.ballot())
+        let is_answer = matches!(message.body, BundleBody::Promised { .. } | BundleBody::Held { .. });
+        (is_answer && message.body.as_conditional_accept().is_none()).then(|| message.ballot())
     }
 
     /// Encodes the message as a batch of one.
@@ -295,7 +296,11 @@ impl ProposedValues {
     }
 
     fn add_bundle(&mut self, BundleMessage { shard, body }: &BundleMessage) {
-        if let BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle) = body {
+        let bundle = match body {
+            BundleBody::Learn(bundle) | BundleBody::Chosen(bundle) => Some(bundle),
+            body => body.proposed_bundle(),
+        };
+        if let Some(bundle) = bundle {
             bundle
                 .records
                 .iter()

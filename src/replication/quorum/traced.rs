@@ -110,7 +110,10 @@ impl<'a> RoundMessage<'a> {
             BundleBody::Accept(bundle) => (bundle.keys().next(), Phase(RoundPhase::Accept)),
             BundleBody::Learn(bundle) => (bundle.keys().next(), Phase(RoundPhase::Learn)),
             BundleBody::Held { .. } => (None, Phase(RoundPhase::Read)),
-            BundleBody::Promised { .. } => (None, Phase(RoundPhase::Prepare)),
+            BundleBody::Promised { .. } => match message.body.as_conditional_accept() {
+                Some(bundle) => (bundle.keys().next(), Phase(RoundPhase::Accept)),
+                None => (None, Phase(RoundPhase::Prepare)),
+            },
             BundleBody::Accepted(_) => (None, Phase(RoundPhase::Accept)),
             BundleBody::Noted(_) => (None, Phase(RoundPhase::Learn)),
             BundleBody::Refused { why, .. } => (None, Refused(*why)),

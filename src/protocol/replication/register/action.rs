@@ -45,7 +45,7 @@ pub enum Action {
     Decide(OpId, Decision),
     /// A write of this key keeps losing to other nodes, and cannot be returned to its caller. Further ones should go to the home.
     Contended(Address),
-    /// Like [`Action::Ask`], for a request about all keys of a transaction.
+    /// Like [`Action::Ask`], for a request about all keys of a transaction. See also [`Proposer::recipients`](super::Proposer::recipients).
     AskAll {
         /// The ballot that the message carries.
         ballot: Ballot,
@@ -54,7 +54,7 @@ pub enum Action {
     /// A bundle is chosen, and a majority has noted that on disk. Commit it here, notify the other replicas, then answer its client.
     Settled {
         bundle: Bundle,
-        /// The slots of the replicas that are known to have noted it.
+        /// The slots of the replicas that are known to hold it, and so need only its id.
         noted: BTreeSet<usize>,
         /// The client to answer, and its answer. `None` if no client of this node waits for this bundle.
         ended: Option<(OpId, TransactionOutcome)>,

@@ -2,7 +2,7 @@
 //!
 //! 1. A round sends `Prepare` and `Accept`, as for a single key.
 //! 2. `Learn` has the replicas record that the bundle is chosen. Once a majority has, the bundle is *settled*.
-//! 3. The proposer commits it, and announces it: with `Settled` (only its ID) to the replicas that have recorded it, and with `Chosen` (all
+//! 3. The proposer commits it, and announces it: with `Settled` (only its ID) to the replicas that hold it, and with `Chosen` (all
 //!    records) to the other nodes that hold the shard.
 //!
 //! `Read` asks for rows without a vote.
@@ -19,7 +19,6 @@ use std::collections::BTreeSet;
 
 use super::{Core, Effect, Task, block_in_place_if_costly};
 use crate::clock::Now;
-use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, OpId, Refusal, Sealed};
 use crate::replication::wire::Batch;
@@ -27,19 +26,20 @@ use crate::store::transaction::TransactionOutcome;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key, NodeId};
 
-/// From this size on, a `Learn` carries only its bundle's ID, without the records.
-const LEARN_BY_ID_BYTES_MIN: usize = 8 * 1024;
-
 /// What a refusal names as the ballot to beat, if it is not due to a higher ballot.
 const NO_HIGHER_BALLOT: Ballot = Ballot::ZERO;
 
 impl Core {
-    /// Sends a round's request to every replica of the shard, this node included.
+    /// Sends a round's request to the replicas of the shard, which may include this node.
     pub(super) fn send_bundle_request(&mut self, now: Now, ballot: Ballot, message: &BundleMessage) {
-        self.trace_request(now, &message.shard, || RoundMessage::of_bundle(message));
+        let recipients = self.bundle_recipients(now, message);
+        // In a trace, the steps that only this node takes are part of their conditional Accept.
+        if recipients != self.members.me().as_slice() || self.rounds.replica_set(&message.shard).replicas.len() == 1 {
+            self.trace_request(now, &message.shard, || RoundMessage::of_bundle(message));
+        }
         // A read promises nothing, so it need not wait for the disk.
         if matches!(message.body, BundleBody::Read { .. }) {
-            for &to in &self.rounds.replica_set(&message.shard).replicas {
+            for to in recipients {
                 self.members.send_bundle(now, to, message.clone());
             }
             return;
@@ -51,29 +51,38 @@ impl Core {
         if self.rounds.defer_to_claim(now, message) {
             return;
         }
-        let (epoch, short_learn) = (self.members.epoch(), self.learn_without_records(message));
-        let patched = self.patch_bundle(short_learn.as_ref().unwrap_or(message));
-        for &to in &self.rounds.replica_set(&message.shard).replicas {
-            let message = match &short_learn {
-                Some(short_learn) if self.members.me() != Some(to) => short_learn,
-                _ => message,
+        let (epoch, short_learn) = (self.members.epoch(), learn_without_records(message));
+        let mut patch = None;
+        for to in recipients {
+            let (message, patched) = match &short_learn {
+                _ if self.members.me() == Some(to) => (message, None),
+                Some(short_learn) if self.members.knows_learn_by_id(to) => (short_learn, None),
+                _ => (message, patch.get_or_insert_with(|| self.patch_bundle(message)).clone()),
             };
-            let effect = Effect::SendBundle { epoch, to, message: message.clone(), patched: patched.clone() };
+            let effect = Effect::SendBundle { epoch, to, message: message.clone(), patched };
             // The request leaves only once the ceiling on disk covers its ballot, so that a restart cannot use the ballot again.
             let sealed = self.rounds.seal_until_ceiling_covers(now, ballot, effect);
             self.run_when_durable(now, sealed);
         }
     }
 
-    /// For a large `Learn`, the same message without its records, which a majority has just accepted.
-    /// `None` for other messages, or if the protocol level does not allow it yet.
-    fn learn_without_records(&self, message: &BundleMessage) -> Option<BundleMessage> {
-        let BundleBody::Learn(bundle) = &message.body else { return None };
-        let peers_understand = self.handles.handshake.protocol_level() >= ProtocolLevel::LARGE_TRANSACTIONS;
-        (peers_understand && message.transfer_cost() >= LEARN_BY_ID_BYTES_MIN).then(|| {
-            let id_only = Bundle { shard: bundle.shard.clone(), records: Vec::new(), ..*bundle };
-            BundleMessage { shard: message.shard.clone(), body: BundleBody::Learn(id_only) }
-        })
+    fn bundle_recipients(&mut self, now: Now, request: &BundleMessage) -> Vec<usize> {
+        let Self { rounds, members, .. } = self;
+        let me = members.active_slot().filter(|_| !rounds.acceptor().has_lost(&request.shard));
+        rounds.recipients(request, |replica| me == Some(replica) || members.takes_conditional_accepts(now, replica))
+    }
+
+    /// What a conditional Accept is to this node: an `Accept` whose ballot it has promised by now, or else a `Prepare`.
+    pub(super) fn accept_or_prepare(&mut self, now: Now, bundle: &Bundle) -> BundleMessage {
+        let (shard, keys) = (bundle.shard.clone(), bundle.keys().cloned().collect::<Vec<_>>());
+        let prepare = BundleMessage { shard, body: BundleBody::Prepare { ballot: bundle.ballot, keys: keys.clone() } };
+        if self.bundle_refusal(&prepare, &keys).is_none()
+            && let Ok(Some(stored)) = self.rounds.read_rows(&bundle.shard, &keys, &mut self.files)
+            && self.rounds.promise_if_nothing_newer(now, bundle, &stored)
+        {
+            return BundleMessage { body: BundleBody::Accept(bundle.clone()), ..prepare };
+        }
+        prepare
     }
 
     /// Handles a `Learn` without records like a full one if this acceptor holds that round's bundle, and refuses it
@@ -90,7 +99,7 @@ impl Core {
     }
 
     /// Handles a bundle that this node's round has settled: announces it to the peers that hold the shard, and commits it here. The
-    /// `informed_replicas` have recorded that it is chosen, and need only its ID.
+    /// `informed_replicas` hold it, and need only its ID.
     pub(super) fn announce_and_commit_bundle(
         &mut self,
         now: Now,
@@ -164,7 +173,10 @@ impl Core {
                 let Some(bundle) = self.rounds.unsettled_bundle(shard, *id).cloned() else { return };
                 return self.on_bundle_announced(now, from, bundle);
             }
-            _ => return self.on_bundle_answer(now, from, message),
+            body => match body.as_conditional_accept() {
+                Some(bundle) => bundle.keys().next(),
+                None => return self.on_bundle_answer(now, from, message),
+            },
         };
         let Some(first_key) = first_key else { return };
         let address = Address { shard: shard.clone(), key: first_key.clone() };
@@ -319,6 +331,13 @@ impl Core {
             self.commit_bundle(now, predecessor, None);
         }
     }
+}
+
+/// For a `Learn`, the same message without its records, which the replicas have just been sent.
+fn learn_without_records(message: &BundleMessage) -> Option<BundleMessage> {
+    let BundleBody::Learn(bundle) = &message.body else { return None };
+    let id_only = Bundle { shard: bundle.shard.clone(), records: Vec::new(), ..*bundle };
+    Some(BundleMessage { shard: message.shard.clone(), body: BundleBody::Learn(id_only) })
 }
 
 fn operations(bundle: &Bundle) -> impl Iterator<Item = &Op> {

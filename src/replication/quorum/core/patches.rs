@@ -46,16 +46,13 @@ impl Core {
     /// Patches a bundle for the replicas. An `Accept` is patched against the rows that it replaces. `Learn` and `Chosen` are patched
     /// against the bundle's own records, which the replicas hold since the `Accept`.
     pub(super) fn patch_bundle(&mut self, message: &BundleMessage) -> Option<Arc<PatchedMessage>> {
-        let (BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle)) = &message.body
-        else {
-            return None;
-        };
         if message.transfer_cost() > PATCHED_BYTES_MAX || !self.any_replica_supports_patches(&message.shard) {
             return None;
         }
-        if matches!(message.body, BundleBody::Accept(_)) {
+        if let Some(bundle) = message.body.proposed_bundle() {
             return self.patch_against_rows(message, bundle, |_| true);
         }
+        let (BundleBody::Learn(bundle) | BundleBody::Chosen(bundle)) = &message.body else { return None };
         let bases = bundle.records.iter().filter_map(|(key, record)| PatchBase::new(key, record.upd, &record.op));
         self.patch_against_bases(message, &bases.collect::<Vec<_>>())
     }

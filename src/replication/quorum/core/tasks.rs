@@ -45,7 +45,8 @@ impl Core {
             Task::Bundle { epoch, .. } if epoch != self.members.epoch() => {}
             Task::Bundle { from, address, message, .. } => {
                 block_in_place_if_costly(message.processing_cost(), || {
-                    self.on_bundle_request(now, from, address, message);
+                    let plain = message.body.as_conditional_accept().map(|bundle| self.accept_or_prepare(now, bundle));
+                    self.on_bundle_request(now, from, address, plain.unwrap_or(message));
                 });
             }
             Task::CommitBundle { bundle, completed, .. } => {

@@ -188,3 +188,23 @@ async fn every_node_gets_its_share_of_contended_transactions() {
     let all: usize = done.iter().map(Cell::get).sum();
     assert!(ended.is_ok() && done.iter().all(|done| done.get() * 6 > all), "{done:?}");
 }
+
+/// Rule 21. An idle node begins with a Prepare.
+#[tokio::test(start_paused = true)]
+async fn a_busy_replica_of_three_needs_two_round_trips_for_a_transaction() {
+    const ONE_WAY_MILLIS: u64 = 20;
+    let cluster = Cluster::start_with_latency_ms(ONE_WAY_MILLIS).await;
+    let round_trips = async |names: [&str; 2]| {
+        let transaction =
+            Transaction { then: names.map(|name| (key(name), Change::Add(1))).to_vec(), ..Transaction::default() };
+        let began = tokio::time::Instant::now();
+        let decision = cluster.nodes[0].replicator.try_transact(&shard(), transaction, Some(TIMEOUT), None).await;
+        assert!(matches!(decision, Ok(Decision::Accept(_))), "{decision:?}");
+        began.elapsed().as_millis() / u128::from(2 * ONE_WAY_MILLIS)
+    };
+    round_trips(["a", "b"]).await;
+    assert_eq!([round_trips(["a", "b"]).await, round_trips(["b", "new"]).await], [2, 2]);
+    tokio::time::sleep(TIMEOUT).await;
+    assert_eq!(round_trips(["a", "b"]).await, 3);
+    cluster.nodes[2].wait_for_value("b", "4").await;
+}

@@ -23,6 +23,7 @@
 
 mod acceptor;
 mod claims;
+mod conditional;
 mod heavy;
 mod index;
 mod proposer;
@@ -142,7 +143,7 @@ pub enum BundleBody {
         #[serde(deserialize_with = "at_most::<_, _, BUNDLE_KEYS_MAX>")]
         keys: Vec<Key>,
     },
-    /// The promise that a `Prepare` asked for.
+    /// The promise that a `Prepare` asked for. Without votes, it is a [conditional Accept](Self::as_conditional_accept).
     Promised {
         ballot: Ballot,
         /// What the acceptor holds of each key, beneath any write intent.
@@ -158,7 +159,7 @@ pub enum BundleBody {
     Accepted(Ballot),
     /// Asks the acceptor to note on disk that the bundle is chosen.
     ///
-    /// From protocol level 4 on, the sender's driver leaves out the records of a bundle of 8 KiB or more. The receiver's driver puts them
+    /// For a peer of protocol version 4 or later, the sender's driver leaves out the records. The receiver's driver puts them
     /// back from its own vote, before it handles the message (`quorum/core/bundles.rs`).
     Learn(Bundle),
     /// Answers a `Learn`: the acceptor has noted that the bundle is chosen, and had promised no higher ballot on any of its keys.
@@ -178,6 +179,23 @@ pub enum BundleBody {
 }
 
 impl BundleBody {
+    fn conditional_accept(bundle: Bundle) -> Self {
+        Self::Promised { ballot: bundle.ballot, votes: Vec::new(), bundles: vec![(bundle, false)] }
+    }
+
+    /// The bundle of a conditional Accept (rule 21). With it a proposer passes on its own replica's promise, whose votes are the first
+    /// ballots of the records' lineages. A node before version 12 ignores it, as an answer to no round of its own.
+    pub fn as_conditional_accept(&self) -> Option<&Bundle> {
+        let Self::Promised { ballot, votes, bundles } = self else { return None };
+        let [(bundle, false)] = bundles.as_slice() else { return None };
+        (votes.is_empty() && bundle.ballot == *ballot).then_some(bundle)
+    }
+
+    /// The bundle that an Accept of either kind asks a vote for.
+    pub fn proposed_bundle(&self) -> Option<&Bundle> {
+        if let Self::Accept(bundle) = self { Some(bundle) } else { self.as_conditional_accept() }
+    }
+
     /// The message with which a proposer releases the claim of its round at `ballot`.
     fn release_claim(ballot: Ballot) -> Self {
         Self::Refused { ballot, above: Ballot::ZERO, why: Refusal::Outbid }
@@ -227,8 +245,8 @@ impl BundleMessage {
     pub fn keys(&self) -> Vec<Key> {
         match &self.body {
             BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => keys.clone(),
-            BundleBody::Accept(bundle) | BundleBody::Learn(bundle) => bundle.keys().cloned().collect(),
-            _ => Vec::new(),
+            BundleBody::Learn(bundle) => bundle.keys().cloned().collect(),
+            body => body.proposed_bundle().map_or_else(Vec::new, |bundle| bundle.keys().cloned().collect()),
         }
     }
 

@@ -8,6 +8,8 @@
 //!    transaction on the bases.
 //! 3. Learn: the majority notes on disk that the bundle is chosen, and answers `Noted`. The bundle is then *settled*, and becomes rows.
 //!
+//! `conditional.rs` does the first two in one round trip, where it can.
+//!
 //! A handler takes the round out of `transactions.running`, and puts it back unless it has ended. This file has the steps that succeed.
 //! `scheduling.rs` begins and ends rounds, `retry.rs` handles refusals and timeouts, and `timing.rs` decides how long to wait.
 
@@ -16,19 +18,17 @@ use std::sync::Arc;
 
 use super::heavy::{BUNDLE_BYTES_MAX, too_large_error};
 use super::resolve::{BaseState, Promise, Resolved, resolve, snapshot};
-use super::round::{BundlePhase, BundleRound, Purpose, Voting};
-use super::tries::{self, BundleTry};
+use super::round::{BundlePhase, BundleRound, Conditional, Purpose, Voting};
+use super::tries::{self, BundleTry, new_records};
 use super::{Bundle, BundleBody, BundleMessage, address};
 use crate::clock::Now;
 use crate::replication::Decision;
 use crate::replication::register::action::Action;
 use crate::replication::register::base::Base;
 use crate::replication::register::proposer::Proposer;
-use crate::replication::register::record::Record;
 use crate::replication::register::tries::TrySearch;
 use crate::replication::register::updates::OpId;
 use crate::store::transaction::TransactionOutcome;
-use crate::store::update::Op;
 use crate::types::{Ballot, Key, RoundKind};
 
 /// How many Reads a read-only transaction sends before it falls back to a Prepare, which holds up writers.
@@ -61,6 +61,9 @@ impl Proposer {
         let ballot = self.clock.issue_for(kind, now.wall);
         round.claim = (kind == RoundKind::Claim).then_some(ballot);
         round.phase = BundlePhase::Preparing(BTreeMap::new());
+        if !matches!(round.conditional, Conditional::Untried) {
+            round.conditional = Conditional::No;
+        }
         let body = BundleBody::Prepare { ballot, keys: round.keys.clone() };
         self.send_bundle_request(now, ballot, round, body);
     }
@@ -79,7 +82,7 @@ impl Proposer {
     }
 
     /// Queues the request of the round's next step, sets its timeout, and puts the round back among the running ones under `ballot`.
-    fn send_bundle_request(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, body: BundleBody) {
+    pub(super) fn send_bundle_request(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, body: BundleBody) {
         round.can_answer = Arc::clone(&self.reachable);
         round.refused.clear();
         let message = BundleMessage { shard: round.job.shard.clone(), body };
@@ -99,7 +102,21 @@ impl Proposer {
         self.extend_step_for_large_answer(now, &mut round, message.transfer_cost());
         // A round that settles the write intent of one particular replica needs that replica's promise, in addition to a majority.
         let required_replica = round.required_replica();
+        if matches!(message.body, BundleBody::Accepted(_)) {
+            self.on_conditional_accepted(now, &mut round);
+        }
         match (message.body, &mut round.phase) {
+            (answer, BundlePhase::Preparing(_))
+                if matches!(round.conditional, Conditional::AwaitsOwnPromise) && voter == self.config.me =>
+            {
+                return self.on_own_answer(now, ballot, round, answer);
+            }
+            (BundleBody::Promised { votes, bundles, .. }, BundlePhase::Accepting(_))
+                if matches!(round.conditional, Conditional::Sent(_) | Conditional::Confirmed)
+                    && voter != self.config.me =>
+            {
+                return self.on_conditional_declined(now, ballot, round, voter, Promise { votes, bundles });
+            }
             (BundleBody::Held { votes, .. }, BundlePhase::Reading(replies)) => {
                 replies.insert(voter, votes);
                 return self.try_answer_read(now, ballot, round);
@@ -116,12 +133,14 @@ impl Proposer {
                 voting.agreed.insert(voter);
                 if round.replica_set.quorums.is_met(|voter| voting.agreed.contains(&voter)) {
                     // The bundle is chosen.
+                    round.accepted_by = std::mem::take(&mut voting.agreed);
                     let (bundle, own_try) = (voting.bundle.clone(), voting.own_try);
                     round.phase =
                         BundlePhase::Learning(Voting { bundle: bundle.clone(), own_try, agreed: BTreeSet::new() });
                     return self.send_bundle_request(now, ballot, round, BundleBody::Learn(bundle));
                 }
             }
+            (BundleBody::Accepted(_), BundlePhase::Learning(_)) => drop(round.accepted_by.insert(voter)),
             (BundleBody::Noted(_), BundlePhase::Learning(voting)) => {
                 voting.agreed.insert(voter);
                 if round.replica_set.quorums.is_met(|voter| voting.agreed.contains(&voter)) {
@@ -164,7 +183,7 @@ impl Proposer {
     }
 
     /// Takes the next step after a Prepare.
-    fn on_majority_promised(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
+    pub(super) fn on_majority_promised(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
         let BundlePhase::Preparing(promises) = &round.phase else { return };
         match resolve(&round.keys, promises, &round.replica_set.quorums) {
             Some(Resolved::Ready(base_state)) => self.run_transaction(now, ballot, round, base_state),
@@ -262,7 +281,12 @@ impl Proposer {
         self.send_bundle_accept(now, ballot, round, bundle, Some(own_try));
     }
 
-    fn evaluate(&self, round: &BundleRound, bases: &BTreeMap<Key, Base>, ballot: Ballot) -> TransactionOutcome {
+    pub(super) fn evaluate(
+        &self,
+        round: &BundleRound,
+        bases: &BTreeMap<Key, Base>,
+        ballot: Ballot,
+    ) -> TransactionOutcome {
         let before = bases.iter().map(|(key, base)| (key.clone(), (base.row(), base.version()))).collect();
         round.job.transaction.evaluate(&before, ballot, self.config.value_bytes_max)
     }
@@ -293,7 +317,9 @@ impl Proposer {
             Purpose::Client(id) => own_try.map(|attempt| (id, attempt.outcome.clone())),
             Purpose::Settle { .. } => None,
         };
-        self.actions.push(Action::Settled { bundle: voting.bundle, noted: voting.agreed, ended: client_answer });
+        let mut noted = voting.agreed;
+        noted.extend(&round.accepted_by);
+        self.actions.push(Action::Settled { bundle: voting.bundle, noted, ended: client_answer });
         if is_own_bundle {
             self.end_job(now, &round, None);
         } else {
@@ -354,20 +380,4 @@ fn needs_vote_without_writes(
     }
     // The deletion of an expired value has to be written.
     bases.values().any(|base| base.has_expired(ballot))
-}
-
-/// The records of a new bundle at `ballot`: one for every key in `bases`. A key that was only read keeps its value and version, so that
-/// the vote also confirms the read.
-fn new_records(ballot: Ballot, bases: BTreeMap<Key, Base>, mut writes: BTreeMap<Key, Op>) -> Vec<(Key, Record)> {
-    let record = |(key, base): (Key, Base)| {
-        let written = writes.remove(&key).or_else(|| base.has_expired(ballot).then_some(Op::Del));
-        let (upd, op) = match (written, &base.version_and_op) {
-            (Some(op), _) => (ballot, op),
-            (None, Some((upd, op))) => (*upd, op.clone()),
-            // The transaction relied on the key being absent, which is voted on as a deletion.
-            (None, None) => (ballot, Op::Del),
-        };
-        (key, Record { ballot, upd, op, lineage: base.child_lineage() })
-    };
-    bases.into_iter().map(record).collect()
 }

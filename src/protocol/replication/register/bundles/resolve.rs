@@ -100,7 +100,7 @@ pub(super) fn snapshot(
 }
 
 /// Each key's base. `replies` has each replica's slot and its votes, in the order of `keys`. `None` if no replica sent a needed value.
-fn find_bases<'a>(
+pub(super) fn find_bases<'a>(
     keys: &[Key],
     replies: &(impl Iterator<Item = (usize, &'a [Vote])> + Clone),
     quorums: &Quorums,

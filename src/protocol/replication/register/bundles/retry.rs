@@ -48,7 +48,10 @@ impl Proposer {
         if !round.may_succeed() || blocks_others_in_vain {
             return self.on_bundle_step_failed(now, ballot, round, why, ballot_to_exceed);
         }
-        self.shorten_bundle_wait_after_refusal(now, &mut round, why);
+        // A replica that lacks the records of a Learn names no ballot. That is no sign of a rival.
+        if ballot_to_exceed > Ballot::ZERO || !matches!(round.phase, BundlePhase::Learning(_)) {
+            self.shorten_bundle_wait_after_refusal(now, &mut round, why);
+        }
         self.transactions.running.insert(ballot, round);
     }
 

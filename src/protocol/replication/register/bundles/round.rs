@@ -46,8 +46,9 @@ pub(in crate::replication::register) struct Transactions {
 impl std::hash::Hash for Transactions {
     /// Hashes the state that decides future behaviour. Timeouts are left out.
     fn hash<H: std::hash::Hasher>(&self, into: &mut H) {
-        for (ballot, BundleRound { job, keys, phase, tries, refused, .. }) in &self.running {
+        for (ballot, BundleRound { job, keys, phase, tries, refused, conditional, accepted_by, .. }) in &self.running {
             (ballot, &job.transaction, job.purpose, job.clears_bundle, keys, phase, tries, refused).hash(into);
+            (conditional, accepted_by).hash(into);
         }
         self.waiting.len().hash(into);
         self.waiting.iter().for_each(|job| (&job.transaction, job.purpose).hash(into));
@@ -177,6 +178,9 @@ pub(super) struct BundleRound {
     /// The keys to prepare: those of the transaction, plus those of bundles that were found on them.
     pub(super) keys: Vec<Key>,
     pub(super) phase: BundlePhase,
+    pub(super) conditional: Conditional,
+    /// While the round learns: the replicas that have accepted its bundle.
+    pub(super) accepted_by: BTreeSet<usize>,
     pub(super) tries: Vec<BundleTry>,
     /// How often the round has started over.
     pub(super) retries: u32,
@@ -218,6 +222,20 @@ pub(super) enum BundlePhase {
     Learning(Voting),
 }
 
+/// How far a round is with a conditional Accept (`conditional.rs`). Only its first ballot can have one.
+#[derive(Debug)]
+#[cfg_attr(test, derive(Clone, Hash))]
+pub(super) enum Conditional {
+    /// No Prepare has left yet.
+    Untried,
+    AwaitsOwnPromise,
+    /// None has accepted it yet. These replicas have only promised, this node's own included.
+    Sent(BTreeMap<usize, Promise>),
+    /// Another replica has accepted it.
+    Confirmed,
+    No,
+}
+
 /// A bundle in its Accept or Learn step.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone, Hash))]
@@ -249,6 +267,8 @@ impl BundleRound {
             job,
             replica_set: electors,
             phase: BundlePhase::BackingOff,
+            conditional: Conditional::Untried,
+            accepted_by: BTreeSet::new(),
             tries: Vec::new(),
             retries: 0,
             was_outbid: false,

@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 
 use super::Bundle;
 use crate::replication::register::base::Base;
-use crate::replication::register::record::Ancestry;
+use crate::replication::register::record::{Ancestry, Record};
 use crate::replication::register::tries::TrySearch;
 use crate::store::transaction::TransactionOutcome;
+use crate::store::update::Op;
 use crate::types::{Ballot, Key};
 
 /// One evaluation of a transaction that was sent out for votes.
@@ -109,4 +110,24 @@ pub(super) fn proven_answer(tries: &[BundleTry], bases: &BTreeMap<Key, Base>) ->
 /// Drops the tries that a chosen base rules out. This is done at once, before further writes push them out of the lineages.
 pub(super) fn drop_superseded(tries: &mut Vec<BundleTry>, bases: &BTreeMap<Key, Base>) {
     tries.retain(|attempt| !bases.values().any(|base| base.is_chosen && attempt.is_superseded_by(base)));
+}
+
+/// The records of a new bundle at `ballot`: one for every key in `bases`. A key that was only read keeps its value and version, so that
+/// the vote also confirms the read.
+pub(super) fn new_records(
+    ballot: Ballot,
+    bases: BTreeMap<Key, Base>,
+    mut writes: BTreeMap<Key, Op>,
+) -> Vec<(Key, Record)> {
+    let record = |(key, base): (Key, Base)| {
+        let written = writes.remove(&key).or_else(|| base.has_expired(ballot).then_some(Op::Del));
+        let (upd, op) = match (written, &base.version_and_op) {
+            (Some(op), _) => (ballot, op),
+            (None, Some((upd, op))) => (*upd, op.clone()),
+            // The transaction relied on the key being absent, which is voted on as a deletion.
+            (None, None) => (ballot, Op::Del),
+        };
+        (key, Record { ballot, upd, op, lineage: base.child_lineage() })
+    };
+    bases.into_iter().map(record).collect()
 }

@@ -75,10 +75,8 @@ impl Members {
             _ => false,
         };
         let is_bundle_write = |message: &BundleMessage| {
-            matches!(
-                message.body,
-                BundleBody::Accept(_) | BundleBody::Learn(_) | BundleBody::Settled(_) | BundleBody::Chosen(_)
-            )
+            message.body.proposed_bundle().is_some()
+                || matches!(message.body, BundleBody::Learn(_) | BundleBody::Settled(_) | BundleBody::Chosen(_))
         };
         if (batch.bundles.iter().any(is_bundle_write) || batch.messages.iter().any(is_write))
             && let Some(peer) = self.peers.get_mut(&from)

@@ -197,6 +197,7 @@ impl Members {
             Some(peer) if peer.can_vote() => {
                 peer.unrecorded_vote = peer.unrecorded_vote.max(voted_ballot);
                 peer.answered_at = Some(now.monotonic);
+                peer.voted_at = voted_ballot.and(peer.answered_at).or(peer.voted_at);
                 true
             }
             // This node's answers to itself always count.

@@ -38,6 +38,8 @@ pub(super) struct PeerState {
     pub(super) connected_at: Duration,
     /// When the peer last answered a round of this node.
     pub(super) answered_at: Option<Duration>,
+    /// When such an answer was last a promise or a vote.
+    pub(super) voted_at: Option<Duration>,
     /// When this node last heard of a write from the peer, on its current connection.
     pub(super) wrote_at: Option<Duration>,
     /// Until when the peer's disk counts as full.
@@ -103,6 +105,7 @@ impl PeerState {
             queue: BatchQueue::new(node.clone()),
             connected_at: Duration::ZERO,
             answered_at: None,
+            voted_at: None,
             wrote_at: None,
             disk_full_until: None,
             comparison: None,

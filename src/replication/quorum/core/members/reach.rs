@@ -12,8 +12,10 @@ use std::time::Duration;
 
 use super::peer::{CaughtUp, LinkState, PeerState};
 use super::{Members, Rounds};
-use crate::cluster::hello::VERSION_WITH_PROMISES_BELOW_FLOOR;
+use crate::clock::Now;
+use crate::cluster::hello::{VERSION_WITH_CONDITIONAL_ACCEPTS, VERSION_WITH_PROMISES_BELOW_FLOOR};
 use crate::cluster::membership::{Member, NO_EPOCH};
+use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::quorum::input::{AvailableVoters, Replicas};
 use crate::replication::quorum::status::PeerStatus;
 use crate::replication::register::Address;
@@ -22,6 +24,8 @@ use crate::types::{Key, NodeId, ShardId, StorageId};
 
 /// The key that stands for a whole shard when the shard's home is computed. The text has no meaning, but all nodes must use the same.
 const SHARD_HOME_KEY: &str = "tombstones";
+/// After a longer silence, a round begins with a Prepare. If the peers are gone, its client is then told for sure that nothing was written.
+const VOTED_LATELY: Duration = Duration::from_millis(100);
 
 impl Members {
     /// Tells the proposer which replicas it can ask: none if this node is fenced, has no slot, or its time is too far ahead. Also has the
@@ -46,6 +50,18 @@ impl Members {
     /// Whether this slot is a peer that can vote now.
     pub(crate) fn peer_can_vote(&self, slot: usize) -> bool {
         self.peers.get(&slot).is_some_and(PeerState::can_vote)
+    }
+
+    /// Whether the peer knows conditional Accepts, and has voted lately.
+    pub(crate) fn takes_conditional_accepts(&self, now: Now, slot: usize) -> bool {
+        let has_voted = |peer: &PeerState| peer.voted_at.is_some_and(|at| now.monotonic <= at + VOTED_LATELY);
+        let peer = self.peers.get(&slot).filter(|peer| peer.version >= VERSION_WITH_CONDITIONAL_ACCEPTS);
+        peer.is_some_and(|peer| peer.can_vote() && has_voted(peer))
+    }
+
+    /// Whether the peer reads a `Learn` that has no records.
+    pub(crate) fn knows_learn_by_id(&self, slot: usize) -> bool {
+        self.peers.get(&slot).is_some_and(|peer| peer.version >= ProtocolLevel::LARGE_TRANSACTIONS.0)
     }
 
     /// Whether the peer's version lets other nodes settle its undecided votes.
@@ -104,19 +120,15 @@ impl Members {
         self.membership().home(shard, &Key::parse(SHARD_HOME_KEY).ok()?, is_eligible).map(Member::slot_index)
     }
 
-    /// The slot of the key's home, unless that is this node. `self_is_eligible` says whether this node is a candidate itself.
-    pub(crate) fn home_unless_self(&self, address: &Address, self_is_eligible: bool) -> Option<usize> {
-        // If the home is unreachable or leaving, all nodes use the next best. Proposing locally would make them
-        // collide.
-        let is_eligible = |member: &Member| match self.peers.get(&member.slot_index()) {
-            Some(peer) => peer.can_vote() && !peer.is_leaving,
-            None => self.me == Some(member.slot_index()) && self_is_eligible,
+    /// The slot of the key's best replica among the peers that are reachable and not leaving.
+    pub(crate) fn home_among_peers(&self, address: &Address) -> Option<usize> {
+        let is_eligible = |member: &Member| {
+            self.peers.get(&member.slot_index()).is_some_and(|peer| peer.can_vote() && !peer.is_leaving)
         };
-        let home = self.membership().home(&address.shard, &address.key, is_eligible)?.slot_index();
-        Some(home).filter(|home| self.me != Some(*home))
+        self.membership().home(&address.shard, &address.key, is_eligible).map(Member::slot_index)
     }
 
-    /// Marks exactly these peers as leaving, so that `home_unless_self` does not choose them.
+    /// Marks exactly these peers as leaving, so that `home_among_peers` does not choose them.
     pub(crate) fn set_leaving_peers(&mut self, nodes: &[NodeId]) {
         for peer in self.peers.values_mut() {
             peer.is_leaving = nodes.contains(&peer.node);

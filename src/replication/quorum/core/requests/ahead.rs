@@ -46,8 +46,7 @@ impl SeenForwards {
 /// The slot of the replica to forward this key's update to. `None` if this node should propose it.
 pub(super) fn forward_target(now: Now, address: &Address, members: &Members, rounds: &Rounds) -> Option<usize> {
     rounds.proposer().excess_skew(now)?;
-    let self_is_eligible = false;
-    members.home_unless_self(address, self_is_eligible)
+    members.home_among_peers(address)
 }
 
 impl Requests {

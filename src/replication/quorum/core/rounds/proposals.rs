@@ -120,6 +120,10 @@ impl Rounds {
         self.proposer.on_message(now, from, message);
     }
 
+    pub(crate) fn recipients(&mut self, request: &BundleMessage, is_ready: impl Fn(usize) -> bool) -> Vec<usize> {
+        self.proposer.recipients(request, is_ready)
+    }
+
     pub(crate) fn on_bundle_answer(&mut self, now: Now, from: usize, message: BundleMessage) {
         self.proposer.on_bundle_message(now, from, message);
     }

@@ -110,6 +110,10 @@ impl Rounds {
         self.acceptor.unsettled_bundle(shard, id)
     }
 
+    pub(crate) fn promise_if_nothing_newer(&mut self, now: Now, bundle: &Bundle, stored: &[Stored]) -> bool {
+        self.acceptor.promise_if_nothing_newer(now, bundle, stored)
+    }
+
     /// The unsettled bundle on this key, if it is known to be chosen and its ballot is at most `ballot`.
     pub(crate) fn chosen_bundle_upto(&self, address: &Address, ballot: Ballot) -> Option<&Bundle> {
         self.acceptor.bundle_proven_settled_by(address, ballot)

@@ -7,7 +7,7 @@
 //! - A node's *outbox* is the queue of its local writes, which are acknowledged before they are proposed.
 
 use super::messages::Payload;
-use super::world::{Answer, Effect, SETTLING_OP, World, shard};
+use super::world::{Answer, Effect, Fault, SETTLING_OP, World, shard};
 use crate::replication::Decision;
 use crate::replication::register::*;
 use crate::store::Rejection;
@@ -31,9 +31,19 @@ impl World {
         node.disk.write(&mut node.acceptor);
     }
 
-    /// Sends a request to every replica, once its ballot is under the sender's durable ceiling (rule 2 of docs/protocol.md).
+    /// Sends a request to its replicas, once its ballot is under the sender's durable ceiling (rule 2 of docs/protocol.md).
     fn send_to_all(&mut self, n: usize, ballot: Ballot, payload: &Payload) {
-        for to in self.nodes[n].proposer.electors(&shard()).replicas.clone() {
+        let (proposer, is_ready) = (&mut self.nodes[n].proposer, self.has_conditional_accepts);
+        let recipients = match payload {
+            Payload::Bundle(request) => proposer.recipients(request, |_| is_ready),
+            Payload::Key(_) => proposer.electors(&shard()).replicas.iter().copied().collect(),
+        };
+        if let (Payload::Bundle(request), Some(Fault::OwnVoteTooEarly)) = (payload, self.fault)
+            && let Some(bundle) = request.body.as_conditional_accept()
+        {
+            self.network.push(self.packet(n, n, Payload::of_bundle(BundleBody::Accept(bundle.clone()))));
+        }
+        for to in recipients {
             let (now, packet) = (self.now(n), self.packet(n, to, payload.clone()));
             let sealed = self.nodes[n].acceptor.seal(ballot, now, Effect::Send(packet));
             self.run_when_durable(n, sealed);

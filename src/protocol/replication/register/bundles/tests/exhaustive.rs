@@ -15,6 +15,7 @@ use super::world::{Answer, Fault, VOTERS, World, address, key};
 use crate::cluster::membership::Quorums;
 use crate::replication::register::checks::model::{KeyOnNode, Shortcut, Writers, search};
 use crate::replication::register::model::fingerprint::{self, Fingerprint};
+use crate::replication::register::record::Ancestry;
 use crate::replication::register::{Address, BundleBody, OnConflict, OpId, Record};
 use crate::store::StoredRow;
 use crate::store::transaction::Transaction;
@@ -64,6 +65,7 @@ struct Scenario {
     drops_messages_to_node_2: bool,
     /// Whether a transaction that loses to another is retried, or returned to its client.
     on_conflict: OnConflict,
+    has_conditional_accepts: bool,
 }
 
 /// What can happen next.
@@ -100,6 +102,7 @@ impl State {
     fn new(scenario: &Scenario) -> Self {
         let calls = vec![None; scenario.clients.len()];
         let mut world = World { on_conflict: scenario.on_conflict, ..World::new(VOTERS, scenario.fault) };
+        world.has_conditional_accepts = scenario.has_conditional_accepts;
         if !scenario.may_widen {
             world.forbid_widening();
         }
@@ -170,12 +173,29 @@ impl State {
             next.world.network.retain(|packet| packet.to != 2);
         }
         next.drop_obsolete_messages();
+        if scenario.has_conditional_accepts && next.has_unsafe_vote() {
+            return Err("a vote contradicts another, or a chosen record".to_owned());
+        }
         let answers = std::mem::take(&mut next.world.answers);
         for (id, answer) in answers {
             let call = next.calls[client_of(id)].as_mut().expect("an answer needs a request");
             assert!(call.answer.replace(answer).is_none(), "an answer came twice");
         }
         if next.is_linearizable(scenario) { Ok(next) } else { Err(format!("no order explains {:?}", next.calls)) }
+    }
+
+    /// Whether two records of `x` share a ballot, or one is above a chosen record without building on it. A further client would notice.
+    fn has_unsafe_vote(&self) -> bool {
+        let address = address(&key("x"));
+        let votes = || self.world.nodes.iter().flat_map(|node| node.acceptor.voted_records(&address));
+        let bypasses = |vote: &Record, chosen: &Record| {
+            let is_skipped = |ballot| vote.lineage.ancestry(vote.ballot, ballot) == Ancestry::Bypassed;
+            vote.ballot > chosen.ballot && is_skipped(chosen.ballot) && is_skipped(chosen.upd)
+        };
+        votes().any(|vote| {
+            self.world.latest_chosen.get(&address.key).is_some_and(|chosen| bypasses(vote, chosen))
+                || votes().any(|other| vote.ballot == other.ballot && !vote.is_same_vote(other))
+        })
     }
 
     /// Drops the messages that no node waits for any more. They change nothing, and each would double the number of states.
@@ -185,6 +205,7 @@ impl State {
             let Payload::Bundle(message) = payload else { return true };
             // A read comes from its requester, and every kind of reply goes to it. Other messages always stay.
             let requester = match message.body {
+                _ if message.body.as_conditional_accept().is_some() => return true,
                 BundleBody::Read { .. } => from,
                 BundleBody::Held { .. }
                 | BundleBody::Promised { .. }
@@ -372,6 +393,7 @@ fn scenarios() -> Vec<Scenario> {
         may_widen: true,
         drops_messages_to_node_2: false,
         on_conflict: OnConflict::Retry,
+        has_conditional_accepts: false,
     };
     let (both, no_failures) = (["x", "y"], Budget::default());
     let overtaking = Budget { overtaking: 1, ..no_failures };
@@ -430,8 +452,8 @@ fn scenarios() -> Vec<Scenario> {
 const STATES_MAX: usize = 400_000;
 
 /// Searches the scenarios whose index `is_wanted`, and panics at a violation.
-fn check_scenarios(is_wanted: impl Fn(usize) -> bool) {
-    for (_, scenario) in scenarios().into_iter().enumerate().filter(|(index, _)| is_wanted(*index)) {
+fn check_scenarios(scenarios: Vec<Scenario>, is_wanted: impl Fn(usize) -> bool) {
+    for (_, scenario) in scenarios.into_iter().enumerate().filter(|(index, _)| is_wanted(*index)) {
         let name = scenario.name;
         let (states, is_complete) = explore(&scenario, STATES_MAX).unwrap_or_else(|why| panic!("{name}: {why}"));
         println!("| {name} | {states} |");
@@ -441,20 +463,20 @@ fn check_scenarios(is_wanted: impl Fn(usize) -> bool) {
 
 #[test]
 fn the_first_scenario_of_transactions_holds_in_every_state() {
-    check_scenarios(|index| index == 0);
+    check_scenarios(scenarios(), |index| index == 0);
 }
 
 #[test]
 #[ignore = "long"]
 fn the_even_scenarios_of_transactions_hold_in_every_state() {
-    check_scenarios(|index| index > 0 && index % 2 == 0);
+    check_scenarios(scenarios(), |index| index > 0 && index % 2 == 0);
 }
 
 /// The other half of the scenarios. They are split between two tests, so that they run on two cores.
 #[test]
 #[ignore = "long"]
 fn the_odd_scenarios_of_transactions_hold_in_every_state() {
-    check_scenarios(|index| index % 2 == 1);
+    check_scenarios(scenarios(), |index| index % 2 == 1);
 }
 
 /// Shows that the check can find violations. The other faults need longer histories, which the randomized and scripted tests cover.
@@ -468,6 +490,49 @@ fn faults_in_the_rule_of_bundles_are_caught_in_small_scenarios() {
         let why = explore(&Scenario { fault: Some(fault), ..scenario }, STATES_MAX)
             .expect_err("a check must catch the fault");
         println!("{fault:?}, in {name:?}: {why}");
+    }
+}
+
+/// The scenarios with conditional Accepts (rule 21). In the first ones the transaction has a higher ballot than its rival.
+fn conditional_scenarios() -> Vec<Scenario> {
+    let clients = vec![(1, adds(&["x", "y"])), (0, ClientRequest::Update("x", Update::always(Change::Add(1))))];
+    let above = Scenario { name: "above a single write", clients, budget: Budget::default(), ..scenarios().remove(0) };
+    let budget = Budget { ticks: 1, ..Budget::default() };
+    let retried = Scenario {
+        name: "above a single write, with a retry",
+        budget,
+        drops_messages_to_node_2: true,
+        ..above.clone()
+    };
+    let others = scenarios().into_iter().filter(|scenario| scenario.on_conflict == OnConflict::Retry);
+    let conditional =
+        |scenario| Scenario { has_conditional_accepts: true, on_conflict: OnConflict::ReturnToCaller, ..scenario };
+    [above, retried].into_iter().chain(others).map(conditional).collect()
+}
+
+#[test]
+fn the_first_scenario_of_conditional_accepts_holds_in_every_state() {
+    check_scenarios(conditional_scenarios(), |index| index == 0);
+}
+
+#[test]
+#[ignore = "long"]
+fn the_other_scenarios_of_conditional_accepts_hold_in_every_state() {
+    check_scenarios(conditional_scenarios(), |index| index > 0);
+}
+
+#[test]
+fn faults_in_the_rule_of_conditional_accepts_are_caught() {
+    for (fault, name) in [
+        (Fault::BasesNotCompared, "above a single write"),
+        (Fault::IntentsNotCompared, "two transactions on the same keys"),
+        (Fault::OwnVoteTooEarly, "above a single write"),
+        (Fault::NoOwnPromise, "above a single write"),
+        (Fault::BallotReusedTooEarly, "above a single write"),
+    ] {
+        let scenario = conditional_scenarios().into_iter().find(|scenario| scenario.name == name).unwrap();
+        let result = explore(&Scenario { fault: Some(fault), ..scenario }, STATES_MAX);
+        assert!(result.is_err(), "no check catches {fault:?}");
     }
 }
 

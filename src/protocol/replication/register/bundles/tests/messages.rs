@@ -9,7 +9,7 @@
 //!
 //! A `Fault` is a deliberate bug that a test injects, to show that the checks find it.
 
-use super::world::{Effect, Fault, World, shard};
+use super::world::{Effect, Fault, World, address, shard};
 use crate::replication::register::*;
 use crate::store::update::Op;
 use crate::types::Ballot;
@@ -153,8 +153,30 @@ impl World {
         self.run_when_durable(to, reply);
     }
 
-    /// The same for a message about several keys.
+    /// What a conditional Accept is to node `n`.
+    fn accept_or_prepare(&mut self, n: usize, bundle: Bundle) -> BundleBody {
+        let stored: Vec<_> = bundle.keys().map(|key| self.stored(n, key)).collect();
+        let (now, mut compared) = (self.now(n), bundle.clone());
+        for (key, record) in &mut compared.records {
+            match self.fault {
+                Some(Fault::BasesNotCompared) => record.lineage = Lineage::built_on(bundle.ballot, &record.lineage),
+                Some(Fault::IntentsNotCompared) => {
+                    self.nodes[n].acceptor.remove_intent_up_to(&address(key), bundle.ballot)
+                }
+                _ => {}
+            }
+        }
+        if self.is_voter(n) && self.nodes[n].acceptor.promise_if_nothing_newer(now, &compared, &stored) {
+            return BundleBody::Accept(bundle);
+        }
+        BundleBody::Prepare { ballot: bundle.ballot, keys: bundle.keys().cloned().collect() }
+    }
+
+    /// Like `receive_for_key`, for a message about several keys.
     fn receive_for_bundle(&mut self, from: usize, to: usize, mut message: BundleMessage) {
+        if let Some(bundle) = message.body.as_conditional_accept().cloned() {
+            message.body = self.accept_or_prepare(to, bundle);
+        }
         // Injected faults tamper with the message, or acknowledge it without acting on it.
         match (&mut message.body, self.fault) {
             (BundleBody::Accept(bundle), Some(Fault::OnlyFirstRecordStored)) => bundle.records.truncate(1),
@@ -163,6 +185,11 @@ impl World {
             }
             (BundleBody::Learn(bundle), Some(Fault::NotedByProposerOnly)) if from != to => {
                 return self.send_now(to, from, Payload::of_bundle(BundleBody::Noted(bundle.ballot)));
+            }
+            // The third replica is taken to have answered the same.
+            (BundleBody::Promised { .. }, Some(Fault::BallotReusedTooEarly)) if from != to => {
+                let now = self.now(to);
+                self.nodes[to].proposer.on_bundle_message(now, 3 - from - to, message.clone());
             }
             _ => {}
         }
@@ -180,6 +207,9 @@ impl World {
         let node = &mut self.nodes[to];
         let reply = match message.body {
             BundleBody::Read { round, keys } => node.acceptor.on_read_all(&shard(), round, &keys, &stored),
+            BundleBody::Prepare { keys, .. } if from == to && self.fault == Some(Fault::NoOwnPromise) => {
+                node.acceptor.clone().on_prepare_all(now, &shard(), ballot, &keys, &stored).unwrap()
+            }
             BundleBody::Prepare { keys, .. } => {
                 node.acceptor.on_prepare_all(now, &shard(), ballot, &keys, &stored).unwrap()
             }

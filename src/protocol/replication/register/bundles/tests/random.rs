@@ -16,6 +16,7 @@ use proptest::test_runner::{RngAlgorithm, TestError, TestRng, TestRunner};
 
 use super::bank::{ACCOUNTS, Bank, EXCLUSIVE_KEYS, EXTENDED_NODES};
 use super::world::{Fault, MILLI_NANOS, VOTERS};
+use crate::replication::register::OnConflict;
 
 /// The sets of voters that the extended tests may change to. Bit n stands for node n.
 const VOTER_SETS: [u8; 6] = [0b0111, 0b1011, 0b1110, 0b1111, 0b1100, 0b1000];
@@ -195,6 +196,18 @@ fn run(nodes: usize, events: &[Event], fault: Option<Fault>) {
     bank.heal_and_check();
 }
 
+/// Like `run`. Two transactions in three may have a conditional Accept.
+fn run_with_conditional_accepts(nodes: usize, events: &[Event]) {
+    let mut bank = Bank::new(nodes, None);
+    bank.world.has_conditional_accepts = true;
+    for (index, event) in events.iter().enumerate() {
+        bank.world.on_conflict = if index % 3 == 0 { OnConflict::Retry } else { OnConflict::ReturnToCaller };
+        apply(&mut bank, event);
+    }
+    bank.world.on_conflict = OnConflict::Retry;
+    bank.heal_and_check();
+}
+
 pub(super) fn cases(cases: u32) -> ProptestConfig {
     ProptestConfig { cases, max_shrink_iters: 20_000, ..ProptestConfig::default() }
 }
@@ -209,6 +222,7 @@ proptest! {
     ) {
         run(VOTERS, &basic, None);
         run(EXTENDED_NODES, &extended, None);
+        run_with_conditional_accepts(EXTENDED_NODES, &extended);
     }
 }
 
@@ -219,6 +233,7 @@ proptest! {
     #[ignore = "long"]
     fn transactions_are_atomic_and_count_once(events in prop::collection::vec(event(VOTERS), 1..500)) {
         run(VOTERS, &events, None);
+        run_with_conditional_accepts(VOTERS, &events);
     }
 }
 
@@ -229,6 +244,7 @@ proptest! {
     #[ignore = "long"]
     fn transactions_hold_through_changes_of_voters_and_gc(events in prop::collection::vec(extended_event(), 1..700)) {
         run(EXTENDED_NODES, &events, None);
+        run_with_conditional_accepts(EXTENDED_NODES, &events);
     }
 }
 

@@ -17,7 +17,7 @@ use super::{TEST_TIMEOUT, adds_to};
 use crate::cluster::membership::Quorums;
 use crate::replication::register::bundles::resolve::{Promise, Resolved, resolve, snapshot};
 use crate::replication::register::tests::counter_value;
-use crate::replication::register::{Bundle, BundleBody, Lineage, Record, Vote};
+use crate::replication::register::{Bundle, BundleBody, Lineage, OnConflict, Record, Vote};
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Op, Update};
 use crate::types::Ballot;
@@ -196,4 +196,20 @@ fn read_after_change_of_voters(fault: Option<Fault>) -> Vec<i64> {
         panic!("expected one answer: {:?}", world.answers)
     };
     read.outcomes.iter().map(|outcome| counter_value(outcome.before.as_ref())).collect()
+}
+
+/// Rule 21: a proposer that has missed a write goes on under the same ballot, without a back-off.
+#[test]
+fn a_conditional_accept_that_all_decline_serves_as_a_prepare() {
+    let mut world =
+        World { on_conflict: OnConflict::ReturnToCaller, has_conditional_accepts: true, ..World::three_voters() };
+    world.transact(0, adds_to(&["x", "y"]), TEST_TIMEOUT);
+    world.deliver_among(&[0, 1]);
+    world.network.clear();
+    world.transact(2, adds_to(&["x", "y"]), TEST_TIMEOUT);
+    world.deliver_among(&[2]);
+    assert!(world.network[0].bundle_body().unwrap().as_conditional_accept().is_some());
+    world.deliver_among(&[0, 1, 2]);
+    let [_, (_, Answer::Transaction(second))] = &world.answers[..] else { panic!("{:?}", world.answers) };
+    assert_eq!(second.outcomes[0].after.as_ref().unwrap().value.as_bytes(), b"2");
 }

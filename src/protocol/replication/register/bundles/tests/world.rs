@@ -96,6 +96,16 @@ pub(super) enum Fault {
     OnlyFirstRecordStored,
     /// Keys that a transaction read and found absent are left out of its bundle.
     AbsentKeysLeftOut,
+    /// Rule 21: a conditional Accept is accepted whatever rows and single-key votes its keys have.
+    BasesNotCompared,
+    /// Rule 21: a conditional Accept is accepted over the write intents of another bundle.
+    IntentsNotCompared,
+    /// Rule 21: the proposer's own replica gets the bundle along with the others.
+    OwnVoteTooEarly,
+    /// Rule 21: the proposer's own replica reports its keys without promising.
+    NoOwnPromise,
+    /// Rule 21: the proposer uses its ballot for another bundle once one replica has declined.
+    BallotReusedTooEarly,
     /// Epochs: a joint epoch ends although no rows were compared.
     NoComparison,
     /// Epochs: rows are compared while an old voter's votes are open.
@@ -129,6 +139,8 @@ pub(super) struct World {
     pub(super) rejected_busy: Vec<OpId>,
     /// Whether a transaction that loses to another is retried, or returned to its caller.
     pub(super) on_conflict: OnConflict,
+    /// Whether the nodes send conditional Accepts, for transactions that may be returned.
+    pub(super) has_conditional_accepts: bool,
     pub(super) next_op: u64,
     /// The latest voters, and how far a change of them is.
     pub(super) voter_change: VoterChangeProgress,
@@ -171,6 +183,7 @@ impl World {
             unknown_outcomes: 0,
             rejected_busy: Vec::new(),
             on_conflict: OnConflict::Retry,
+            has_conditional_accepts: false,
             next_op: 0,
             voter_change: VoterChangeProgress::new(voters, nodes),
             gc: None,
