@@ -1,6 +1,7 @@
 //! The socket from outside: real bytes over a real Unix socket, against a store with a local or a scripted replicator.
 
 mod access;
+mod batches;
 mod behind;
 mod blocking;
 mod by_hand;

@@ -9,7 +9,6 @@ use bytes::BytesMut;
 use super::args::Refusal;
 use super::context::Context;
 use super::inline::OwnedArgs;
-use super::keyspace::several_shards_error;
 use super::operation::{MultiKeyOp, Operation};
 use super::pubsub::Publish;
 use super::reply::{Reply, check_reply_bytes};
@@ -137,14 +136,7 @@ impl Context {
         if keys.len() > TRANSACTION_KEYS_MAX {
             return Err(too_many_keys(keys.len(), is_multi));
         }
-        let mut shard = None;
-        for key in &keys {
-            let key_shard = self.keyspace.shard_of(key.as_str())?;
-            if *shard.get_or_insert_with(|| key_shard.clone()) != key_shard {
-                return Err(several_shards_error());
-            }
-        }
-        let shard = shard.map_or_else(|| self.keyspace.shard.clone(), std::borrow::Cow::into_owned);
+        let shard = self.keyspace.common_shard(&keys)?.into_owned();
         Ok((shard, keys.into_iter().cloned().collect()))
     }
 

@@ -123,7 +123,7 @@ impl Connection {
             SingleKeyOp::Write(_, outcome_reply) => (Class::Write, outcome_reply.needs == ReplyNeeds::ValueBefore),
             SingleKeyOp::Edit { .. } => (Class::Write, false),
         };
-        // A sequence runs one batch at a time, and a batch bounds its rows. So a row counts only if a reply may hold it.
+        // Each batch bounds its rows, and reserves their memory. So a row counts only if a reply may hold it.
         let stored_bytes = if sends_value || self.order.is_idle() { self.caller.value_bytes(&address) } else { None };
         let cost = if sends_value {
             CommandCost::of_row(bytes, stored_bytes, Some(self.value_bytes_max)).at_least(self.order.largest_bytes)
@@ -228,10 +228,14 @@ impl Connection {
         // A queued command is charged to the task of its batch.
         self.time_slice.spend(if way == Way::Alone { LARGE_ITEM_STEPS } else { READ_STEPS });
         let context = self.context();
+        let order = match self.sequence_shard(&exclusive).filter(|_| way == Way::InSequence) {
+            Some(shard) => Order::Sequence(shard.into_owned(), ReplySize::Unknown),
+            None => Order::Exclusive,
+        };
         match exclusive {
-            Exclusive::Keys(multi_key_op) => self.begin_on_keys(context, multi_key_op, bytes, way),
+            Exclusive::Keys(multi_key_op) => self.begin_on_keys(context, multi_key_op, bytes, way, order),
             Exclusive::Script(call) => match context.find_script(call) {
-                Ok(call) => self.begin_script(context, call, bytes, way),
+                Ok(call) => self.begin_script(context, call, bytes, way, order),
                 Err(refusal) => self.refuse(&refusal),
             },
             Exclusive::Job(job) if job.may_write => {
@@ -242,7 +246,7 @@ impl Connection {
                 let (watched, is_pipelined) = (Arc::clone(&self.watched), !self.input.is_empty());
                 self.start(Order::Exclusive, Class::Read, bytes, context.watch(keys, watched, is_pipelined));
             }
-            Exclusive::Exec(queue) => self.begin_exec(context, queue, bytes, way),
+            Exclusive::Exec(queue) => self.begin_exec(context, queue, bytes, way, order),
             Exclusive::ExecWithArguments => {
                 *self.watched.lock() = Watched::default();
                 let why = "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command";
@@ -252,7 +256,7 @@ impl Connection {
     }
 
     /// Starts a command on several keys, or one that may block.
-    fn begin_on_keys(&mut self, context: Context, multi_key_op: MultiKeyOp, bytes: usize, way: Way) {
+    fn begin_on_keys(&mut self, context: Context, multi_key_op: MultiKeyOp, bytes: usize, way: Way, order: Order) {
         match multi_key_op {
             MultiKeyOp::Blocking(pop) => {
                 self.count_as_worker(&pop);
@@ -264,21 +268,20 @@ impl Connection {
             MultiKeyOp::PutEach(pairs) if way == Way::Alone => {
                 self.start(Order::Exclusive, Class::Write, bytes, context.put_each(pairs));
             }
-            MultiKeyOp::DeleteEach(keys)
-                if way == Way::Alone || context.check_edit(&context.keyspace.shard).is_err() =>
+            MultiKeyOp::DeleteEach(keys) if !matches!(&order, Order::Sequence(shard, _) if context.check_edit(shard).is_ok()) =>
             {
-                self.start(self.order_of(way), Class::Write, bytes, context.delete_each(keys));
+                self.start(order, Class::Write, bytes, context.delete_each(keys));
             }
             MultiKeyOp::Atomic(..) | MultiKeyOp::PutEach(_) | MultiKeyOp::DeleteEach(_) => {
                 let (group, sequence) =
                     (AtomicGroup::of(multi_key_op), (way == Way::InSequence).then_some(&mut self.sequence));
                 let job = without_stalling_others(bytes, || context.atomically(group, Watched::default(), sequence));
-                self.start(self.order_of(way), Class::Write, bytes, job);
+                self.start(order, Class::Write, bytes, job);
             }
             MultiKeyOp::ReadEach(..) if way == Way::InSequence => {
                 let (kind, group) = (context.read_kind(&context.keyspace.shard), AtomicGroup::of(multi_key_op));
                 let job = context.queue_group(kind, group, Watched::default(), Some(&mut self.sequence));
-                self.start(self.order_of(way), Class::Read, bytes, job);
+                self.start(order, Class::Read, bytes, job);
             }
             MultiKeyOp::Query(keys, program) => {
                 self.start_cancellable(Class::Read, bytes, context.query(keys, program));
@@ -304,8 +307,8 @@ impl Connection {
         }
     }
 
-    fn begin_script(&mut self, context: Context, call: ScriptCall, bytes: usize, way: Way) {
-        let (order, sequence) = (self.order_of(way), (way == Way::InSequence).then_some(&mut self.sequence));
+    fn begin_script(&mut self, context: Context, call: ScriptCall, bytes: usize, way: Way, order: Order) {
+        let sequence = (way == Way::InSequence).then_some(&mut self.sequence);
         let (may_write, group) = (call.may_write(), AtomicGroup::of(AtomicItem::Script(call)));
         let job = without_stalling_others(bytes, || context.atomically(group, Watched::default(), sequence));
         if may_write {
@@ -316,13 +319,13 @@ impl Connection {
         self.start(order, Class::Write, bytes, async move { presence.unless_disconnected(job).await? });
     }
 
-    fn begin_exec(&mut self, context: Context, queue: Queue, bytes: usize, way: Way) {
+    fn begin_exec(&mut self, context: Context, queue: Queue, bytes: usize, way: Way, order: Order) {
         let watched = std::mem::take(&mut *self.watched.lock());
         // A command was refused while it was being queued.
         if queue.is_aborted {
             return self.refuse(&Refusal::new("EXECABORT Transaction discarded because of previous errors."));
         }
-        let (order, bytes, session) = (self.order_of(way), bytes + queue.bytes, self.session.clone());
+        let (bytes, session) = (bytes + queue.bytes, self.session.clone());
         self.time_slice.spend(queue.bytes);
         let sequence = (way == Way::InSequence).then_some(&mut self.sequence);
         let job = without_stalling_others(bytes, || context.exec(queue, watched, session, &self.client, sequence));
@@ -339,13 +342,6 @@ impl Connection {
     ) {
         let (presence, job) = (self.caller.client_probe().clone(), Box::pin(job));
         self.start(Order::Exclusive, class, bytes, async move { presence.unless_disconnected(job).await? });
-    }
-
-    fn order_of(&self, way: Way) -> Order {
-        match way {
-            Way::Alone => Order::Exclusive,
-            Way::InSequence => Order::Sequence(self.session.keyspace.shard.clone(), ReplySize::Unknown),
-        }
     }
 }
 

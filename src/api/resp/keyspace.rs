@@ -110,6 +110,13 @@ impl Keyspace {
         Ok(Cow::Owned(ShardId { org: self.shard.org.clone(), namespace }))
     }
 
+    /// The single shard that holds all these keys.
+    pub(super) fn common_shard(&self, keys: &[&Key]) -> Result<Cow<'_, ShardId>, ApiError> {
+        let mut shards = keys.iter().map(|key| self.shard_of(key.as_str()));
+        let first = shards.next().unwrap_or(Ok(Cow::Borrowed(&self.shard)))?;
+        shards.try_fold(first, |first, next| if first == next? { Ok(first) } else { Err(several_shards_error()) })
+    }
+
     /// The shard and the prefix of the keys that match a pattern. `literal` is the pattern's part before any wildcard, and the prefix is as
     /// much of it as is valid text. A pattern that spells out `kind/namespace/` may refer to another namespace than the connection's.
     pub(super) fn shard_and_prefix(&self, literal: &[u8]) -> Result<(ShardId, String), ApiError> {

@@ -7,6 +7,8 @@
 //! - On a connection that keeps order by key alone, every plain write has.
 //! - A local read does not wait for such a round on another key.
 
+use std::borrow::Cow;
+
 use super::connection::Connection;
 use super::operation::{MultiKeyOp, SingleKeyOp};
 use super::order::ReplySize;
@@ -14,7 +16,7 @@ use super::request::{Exclusive, Immediate, Request};
 use super::views::{ReadCommand, ReplyNeeds};
 use crate::api::execution::command::{Address, Consistency};
 use crate::store::transaction::{SMALL_BYTES_MAX, SMALL_KEYS_MAX};
-use crate::types::Key;
+use crate::types::{Key, ShardId};
 
 /// A read that is expected to reply with more does not join the sequence. On its own it has more time, and holds up no write.
 const QUEUED_READ_BYTES_MAX: usize = 256 * 1024;
@@ -36,18 +38,39 @@ impl Connection {
             Request::Immediate(Immediate::Constant(_) | Immediate::Ping(_)) => return Some(Way::Alone),
             Request::Immediate(_) => return (!self.order.has_sequence()).then_some(Way::Alone),
             Request::OnKey(key, single_key_op) => return self.way_on_key(key, single_key_op),
-            _ if self.session.keyspace.single_shard().is_none() || !self.has_quorum_writes() => false,
+            _ if !self.has_quorum_writes() => false,
             Request::Publish(_) => self.order.has_sequence(),
-            // Tracked keys are recorded only once all earlier commands have ended.
-            Request::Exclusive(_) if self.session.is_tracking => false,
+            Request::Exclusive(_) if self.session.is_tracking && self.is_tracked_alone(request) => false,
             Request::Exclusive(exclusive) => self.fits_sequence(exclusive, bytes),
             Request::SubscriptionChange(_) => false,
         };
-        if !fits_sequence {
-            return self.order.is_idle().then_some(Way::Alone);
-        }
+        let shard = match request {
+            _ if !fits_sequence => None,
+            Request::Exclusive(exclusive) => self.sequence_shard(exclusive),
+            _ => Some(Cow::Borrowed(&self.session.keyspace.shard)),
+        };
+        let Some(shard) = shard else { return self.order.is_idle().then_some(Way::Alone) };
         let reply_size = if matches!(request, Request::Publish(_)) { ReplySize::Known } else { ReplySize::Unknown };
-        self.order.may_queue(&self.session.keyspace.shard, reply_size).then_some(Way::InSequence)
+        self.order.may_queue(&shard, reply_size).then_some(Way::InSequence)
+    }
+
+    /// An earlier write of a sequence would invalidate the keys that a request has recorded for `CLIENT TRACKING`. That defeats a plain
+    /// read, and a redirected invalidation could arrive before the reply.
+    fn is_tracked_alone(&self, request: &Request) -> bool {
+        request.is_read() || self.client.tracking.lock().as_ref().is_some_and(|tracking| tracking.redirect().is_some())
+    }
+
+    /// The one shard of the request's keys. `None` if there may be several: the keys of a `MULTI` are not parsed yet.
+    pub(super) fn sequence_shard(&self, exclusive: &Exclusive) -> Option<Cow<'_, ShardId>> {
+        let keyspace = &self.session.keyspace;
+        let keys: Vec<_> = match exclusive {
+            _ if keyspace.single_shard().is_some() => Vec::new(),
+            Exclusive::Script(call) => call.keys.iter().collect(),
+            Exclusive::Keys(MultiKeyOp::Atomic(keys, _) | MultiKeyOp::DeleteEach(keys)) => keys.iter().collect(),
+            Exclusive::Keys(MultiKeyOp::PutEach(pairs)) => pairs.iter().map(|(key, _)| key).collect(),
+            _ => return None,
+        };
+        keyspace.common_shard(&keys).ok()
     }
 
     fn has_quorum_writes(&self) -> bool {

@@ -19,7 +19,7 @@ use super::Executor;
 use super::command::{CommandResult, CommandWork, QueuedCommand};
 use super::dialect::DialectHooks;
 use super::forwarded_batch::{ForwardedBatch, ForwardedWork, HomeAnswer, PeerRequest, UnpackError};
-use super::liveness::{HEARTBEAT, unless_silent};
+use super::liveness::{HEARTBEAT, ping, unless_silent};
 use super::queue_entry::{EntrySource, ForwardError, LatchName, QueueEntry, ReceivedBatch};
 use super::receipt::RecordedReply;
 use crate::api::access::authorizer::Authorizer;
@@ -167,12 +167,8 @@ async fn until_silent(service: &Service, origin: &NodeId) {
     let Some(peers) = service.peers.get() else { return };
     loop {
         tokio::time::sleep(HEARTBEAT).await;
-        let ping = async {
-            let mut answers = peers.call(origin, &PeerRequest::Ping).await.ok()?;
-            answers.recv().await?.ok()
-        };
         let Some(round_trip) = peers.round_trip(origin) else { return };
-        let Some(Some(_pong)) = unless_silent(round_trip, ping).await else { return };
+        let Some(Some(())) = unless_silent(round_trip, ping(service, origin)).await else { return };
     }
 }
 

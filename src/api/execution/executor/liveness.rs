@@ -13,6 +13,7 @@ use super::Executor;
 use super::forwarded_batch::PeerRequest;
 use super::hot_keys::HOT_FOR;
 use crate::api::execution::peers::Home;
+use crate::api::execution::service::Service;
 use crate::types::{NodeId, ShardId};
 
 /// How often a home reports that it is still working on a request.
@@ -35,6 +36,11 @@ pub(super) async fn unless_silent<T>(round_trip: Duration, awaited: impl Future<
     None
 }
 
+/// Waits until the node answers. `None` if its connection ends first.
+pub(super) async fn ping(service: &Service, node: &NodeId) -> Option<()> {
+    service.peers.get()?.call(node, &PeerRequest::Ping).await.ok()?.recv().await?.ok().map(drop)
+}
+
 impl Executor {
     /// The shard's home, unless that is this node.
     pub(super) fn home(&self, shard: &ShardId) -> Option<Home> {
@@ -43,9 +49,9 @@ impl Executor {
 
     /// Avoids a home until it answers, or its connection ends.
     pub(super) fn on_home_silent(&self, home: &NodeId) {
-        let (peers, node) = (self.service.peers.get().cloned(), home.clone());
-        let ping = async move { peers?.call(&node, &PeerRequest::Ping).await.ok()?.recv().await };
-        self.avoid_until(home, tokio::time::timeout(self.service.config().timeout_max, ping));
+        let (service, node) = (Arc::clone(&self.service), home.clone());
+        let pong = async move { ping(&service, &node).await };
+        self.avoid_until(home, tokio::time::timeout(self.service.config().timeout_max, pong));
     }
 
     /// Avoids a home that is alive but cannot serve, for as long as a key stays hot.

@@ -2,6 +2,8 @@
 //!
 //! The order holds, because every round and check on the keys of a chosen bundle finds it (rules 14 and 19 of docs/protocol.md). What does
 //! not ask the replicas has to wait: a local read of those keys, a list, a message and a reply.
+//!
+//! If a chosen batch is not settled in time, its clients get `TIMEOUT`. It takes effect all the same, so the next one goes on, with its messages.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -39,7 +41,7 @@ impl RunningBatch {
                 let ready = self.executor.schedule.lock().release(&mut self.latched, execution.entry_results.len(), is_used);
                 self.executor.start_all(ready);
                 // Later commands are under way, so none of these may run again, not even a local read.
-                self.latched.entries.iter_mut().for_each(|queued| queued.entry.is_local_only = true);
+                self.latched.entries.iter_mut().for_each(|queued| queued.entry.is_last_run = true);
                 return (committing.await.map_err(|_| ApiError::Timeout(Written::Unknown)), Some(settling));
             }
         };

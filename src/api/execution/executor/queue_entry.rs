@@ -50,6 +50,8 @@ pub(super) struct QueueEntry {
     pub(super) must_run_alone: bool,
     /// The entry cannot be forwarded.
     pub(super) is_local_only: bool,
+    /// The entry fails if its batch does, even if it could do without a majority.
+    pub(super) is_last_run: bool,
     /// How often the entry was queued again to wait for a key that it had not named.
     pub(super) requeues: u8,
 }
@@ -95,6 +97,7 @@ impl QueueEntry {
             wait_span: None,
             must_run_alone: false,
             is_local_only: false,
+            is_last_run: false,
             requeues: 0,
         }
     }

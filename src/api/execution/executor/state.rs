@@ -41,16 +41,16 @@ impl RunningBatch {
     }
 
     /// Fails the entries for which `error_of` has an error, because their shared write has failed. An entry that needs no majority stays,
-    /// and runs by itself in its turn, unless it `is_local_only` already.
+    /// and runs by itself in its turn, unless this was its last run.
     pub(super) fn fail_entries(&mut self, mut error_of: impl FnMut(&QueueEntry) -> Option<ApiError>) {
         for mut queued in std::mem::take(&mut self.latched.entries) {
             let entry = &mut queued.entry;
             match error_of(entry) {
-                Some(why) if entry.needs_majority() || entry.is_local_only => {
+                Some(why) if entry.needs_majority() || entry.is_last_run => {
                     queued.entry.fail(why);
                     continue;
                 }
-                Some(_) => (entry.must_run_alone, entry.is_local_only) = (true, true),
+                Some(_) => (entry.must_run_alone, entry.is_local_only, entry.is_last_run) = (true, true, true),
                 None => {}
             }
             self.latched.entries.push_back(queued);
