@@ -28,6 +28,8 @@ struct HotMark {
     kept_until: Duration,
     /// A write of this node has lost a conflict on the key.
     has_had_conflict: bool,
+    /// Until then, the key's batches do not wait for returning clients (`anticipation.rs`).
+    anticipates_from: Duration,
     /// The node whose command on the key ran here last. `Some(None)` is this node, and `None` means that none has run.
     origin: Option<Option<NodeId>>,
 }
@@ -39,6 +41,16 @@ impl HotKeys {
 
     pub(super) fn is_hot(&self, address: &Address, now: Duration) -> bool {
         self.marks.get(address).is_some_and(|mark| now < mark.hot_until)
+    }
+
+    pub(super) fn may_anticipate(&self, address: &Address, now: Duration) -> bool {
+        self.marks.get(address).is_some_and(|mark| mark.anticipates_from <= now)
+    }
+
+    pub(super) fn stop_anticipating(&mut self, address: &Address, until: Duration) {
+        if let Some(mark) = self.marks.get_mut(address) {
+            mark.anticipates_from = until;
+        }
     }
 
     pub(super) fn mark_hot(&mut self, address: Address, now: Duration) {

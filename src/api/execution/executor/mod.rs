@@ -16,6 +16,7 @@
 //! commands even if the home fails (rule 18 of docs/protocol.md). A batch that cannot be forwarded runs at its origin, with a *lease* on
 //! the home's latches (its per-key locks).
 
+mod anticipation;
 mod args;
 mod batch;
 mod batch_execution;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use super::anticipation::Anticipation;
 use super::batch::{self, BatchEnd};
 use super::command::{CommandResult, CommandWork, QueuedCommand, missing_outcome_error};
 use super::queue_entry::{EntrySource, LatchName, QueueEntry};
@@ -18,6 +19,7 @@ use super::state::RunningBatch;
 use super::{Executor, older_nodes, origin};
 use crate::api::admission::budget::Stop;
 use crate::traces::{self, SpanParent};
+use crate::types::Key;
 
 /// A connection's handle for queueing commands that take effect in order. They must be of one shard while any is in flight.
 pub(in crate::api) struct Sequence {
@@ -157,7 +159,15 @@ async fn run_or_forward(batch: &mut RunningBatch) {
         return;
     }
     let named = batch.entries().flat_map(QueueEntry::commands).flat_map(|command| command.latched_keys());
-    let mut hot = batch.executor.hot_among(&batch.shard, named);
+    let hot = batch.executor.hot_among(&batch.shard, named);
+    let anticipation = hot.first().map(|key| Anticipation::of(batch, key));
+    run_with_hot_keys(batch, hot).await;
+    if let Some(anticipation) = anticipation {
+        Box::pin(anticipation.wait(batch)).await;
+    }
+}
+
+async fn run_with_hot_keys(batch: &mut RunningBatch, mut hot: Vec<Key>) {
     if hot.is_empty() || !origin::may_forward(batch) {
         hot = match batch::run(batch).await {
             BatchEnd::Finished => return,

@@ -7,6 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::hash::Hash;
+use std::task::{Context, Poll, Waker};
 
 use crate::types::KeyMap;
 
@@ -31,6 +32,8 @@ struct LatchQueue {
     holder: Option<u64>,
     /// The tickets of the waiting entries, in ascending order.
     tickets: VecDeque<u64>,
+    /// Wakes the holder once this many entries wait.
+    awaited: Option<(usize, Waker)>,
 }
 
 /// An entry with its ticket.
@@ -147,9 +150,8 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
 
     /// [Finishes](Self::finish) all of a batch but its first entry, which keeps its own latches.
     pub(super) fn keep_first(&mut self, batch: &mut LatchedBatch<L, E>) -> Vec<LatchedBatch<L, E>> {
-        let Some(first) = batch.entries.front() else { return Vec::new() };
-        let held = batch.held.extract_if(.., |latch| !first.latches.contains(latch)).collect();
-        self.finish(LatchedBatch { number: batch.number, held, entries: batch.entries.split_off(1) })
+        let own = batch.entries.front().map(|first| first.latches.clone()).unwrap_or_default();
+        self.release(batch, 1, |latch| own.contains(latch))
     }
 
     /// [Finishes](Self::finish) a part of a batch: the entries from `kept_entries` on, and the latches that it need not keep.
@@ -168,6 +170,19 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
         self.queues.get(latch).and_then(|queue| queue.holder).is_some_and(|holder| holder != batch.number)
     }
 
+    pub(super) fn waiters_of(&self, latch: &L) -> usize {
+        self.queues.get(latch).map_or(0, |queue| queue.tickets.len())
+    }
+
+    /// For the holder of a latch: ready once `count` entries wait for it.
+    pub(super) fn poll_waiters(&mut self, latch: &L, count: usize, context: &Context<'_>) -> Poll<()> {
+        let Some(queue) = self.queues.get_mut(latch).filter(|queue| queue.tickets.len() < count) else {
+            return Poll::Ready(());
+        };
+        queue.awaited = Some((count, context.waker().clone()));
+        Poll::Pending
+    }
+
     fn empty_batch(&mut self) -> LatchedBatch<L, E> {
         self.counter += 1;
         LatchedBatch { number: self.counter, ..LatchedBatch::default() }
@@ -181,8 +196,11 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
     /// Puts an entry into the queue of each of its latches, at the position of its ticket.
     fn enqueue(&mut self, entry: Ticketed<L, E>) {
         for latch in &entry.latches {
-            let tickets = &mut self.queues.entry(latch.clone()).or_default().tickets;
+            let LatchQueue { tickets, awaited, .. } = self.queues.entry(latch.clone()).or_default();
             tickets.insert(tickets.partition_point(|ticket| *ticket < entry.ticket), entry.ticket);
+            if let Some((_, holder)) = awaited.take_if(|(count, _)| *count <= tickets.len()) {
+                holder.wake();
+            }
         }
         self.waiting.insert(entry.ticket, entry);
     }
@@ -242,6 +260,9 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::task::Wake;
 
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
@@ -287,6 +308,24 @@ mod tests {
         assert!(schedule.keep_first(&mut batch).is_empty(), "no batch may overtake `ab`");
         assert_eq!((entries(&batch), &batch.held[..]), (vec!["a"], &['a'][..]));
         assert_eq!(finish_completely(&mut schedule, batch), [["ab", "bc", "c"]]);
+    }
+
+    #[test]
+    fn a_holder_is_woken_once_as_many_entries_wait_as_it_expects() {
+        struct Woken(AtomicBool);
+        impl Wake for Woken {
+            fn wake(self: Arc<Self>) {
+                self.0.store(true, Ordering::Relaxed);
+            }
+        }
+        let (mut schedule, woken) = (LatchTable::default(), Arc::new(Woken(false.into())));
+        let (_holder, waker) = (schedule.push(vec!['a'], ()), Waker::from(Arc::clone(&woken)));
+        assert!(schedule.poll_waiters(&'a', 2, &Context::from_waker(&waker)).is_pending());
+        for (latch, is_woken) in [('a', false), ('b', false), ('a', true)] {
+            schedule.push(vec![latch], ());
+            assert_eq!(woken.0.load(Ordering::Relaxed), is_woken);
+        }
+        assert!(schedule.poll_waiters(&'a', 2, &Context::from_waker(&waker)).is_ready());
     }
 
     #[test]
