@@ -54,12 +54,15 @@ async fn overtaken(first: &str, second: &str) -> (Node, Vec<String>, Client) {
     let learning = Arc::new(Learning::default());
     let node = Node::replicated(|store| Arc::new(NeverSettles(local(store), Arc::clone(&learning)))).await;
     let shard = node.shard("", "default").await;
+    // A read joins a batch only if the size of its value is known from memory.
+    assert_eq!(node.typed("SET later 0").await, "+OK");
+    assert_eq!(node.typed("GET later").await, "$1 0");
     let mut subscriber = node.sent(b"SUBSCRIBE news\r\n").await;
     subscriber.read_to(":1\r\n").await;
     let mut client = node.sent(first.as_bytes()).await;
     until("chosen", async || learning.chosen.load(Ordering::SeqCst) == 1).await;
     client.send(second.as_bytes()).await;
-    until("overtaken", async || shard.get("later").await.unwrap().is_some()).await;
+    until("overtaken", async || shard.get("later").await.unwrap().unwrap().value.as_bytes() == b"1").await;
     // No message has left so far.
     subscriber.say(&["PING"], "*2\r\n$4\r\npong\r\n$0\r\n\r\n").await;
     learning.times_out.notify_one();
