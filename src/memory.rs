@@ -123,7 +123,7 @@ impl MemoryBounds {
             // The store and replication.
             cache: share(part, 2, 32),
             cache_extra: share(part, 1, 96),
-            feed: share(part, 2, 64),
+            feed: share(part / 2, 3, 64),
             undecided: share(part, 5, 512),
             journal: share(part, 5, 256),
             overlay: share(part, 5, 256),
@@ -159,6 +159,11 @@ impl MemoryBounds {
             org_load: min(part / 2, 8 * MIB),
             list_page: share(part, 1, 16),
         }
+    }
+
+    /// The keys and versions of recent changes, for comparisons with peers: half a part.
+    pub(crate) const fn change_log(&self) -> usize {
+        min(self.feed / 3, 16 * MIB)
     }
 
     /// Adjusts the bounds to fit the operator's settings: the largest value, and the replies that may wait for all clients.
@@ -229,6 +234,7 @@ mod tests {
             let store = bounds.cache
                 + bounds.cache_extra
                 + bounds.feed
+                + bounds.change_log()
                 + bounds.overlay
                 + bounds.outbox
                 + bounds.backup_changes;

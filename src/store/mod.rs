@@ -49,12 +49,12 @@ pub(crate) use manager::inconsistency::InconsistencyFlag;
 pub(crate) use manager::key_counts::{KeyCounter, StoredTotals};
 pub use manager::{Store, Store as Manager};
 pub use memory::backlog::BUFFERED_FRAMES_MAX;
-pub(crate) use outrigger_protocol::store::ShardFigures;
 pub use outrigger_protocol::store::{Frame, Rejection, RowState, Subscriber, digest, transaction, update};
 pub use outrigger_protocol::store::{
     Item, PAGE_BYTES_MAX, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats, Stored, StoredRow, Tombstones, should_fetch,
     was_collected_by_peer,
 };
+pub(crate) use outrigger_protocol::store::{ShardFigures, recent};
 pub use shard::applier::APPLIERS;
 pub use shard::backup::{COPY_FREE_BYTES_MIN, ShardCopy};
 pub use shard::context::{APPLY_BACKLOG_BYTES_MAX, APPLY_BACKLOG_FRAMES_MAX};
@@ -64,6 +64,7 @@ pub use shard::list::{LIST_STALL_MAX, LIST_WAIT_MAX, ListQuery, Rows};
 pub(crate) use shard::orphans::parse_anchor_owner;
 pub(crate) use shard::pages::ReplacedRows;
 pub use shard::reads::{Reads, VisibleValue};
+pub(crate) use shard::recent_changes::ChangeList;
 pub use shard::scrub::{CommittedChunk, FingerprintedRow};
 pub(crate) use shard::victims::{Footprint, Victim};
 pub use shard::{Shard, compare, expiry};

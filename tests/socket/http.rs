@@ -19,6 +19,8 @@ async fn a_value_is_written_read_and_deleted() {
     assert_eq!(get.header("content-type"), Some("application/octet-stream"));
     let quorum = node.http(&format!("GET {url}?consistency=quorum&timeout=50s"), b"").await;
     assert_eq!((quorum.status, quorum.header("etag")), (200, Some(&*etag)));
+    let list = node.http("GET /v1/kv/acme/payments?consistency=quorum&timeout=50s", b"").await;
+    assert!(list.status == 200 && list.text().contains("wf/payments/a/1"), "{}", list.text());
     assert_eq!(node.http(&format!("GET {url}\nif-none-match: {etag}"), b"").await.status, 304);
     let head = node.http(&format!("HEAD {url}"), b"").await;
     assert_eq!((head.status, head.header("content-length"), head.text()), (200, Some("5"), ""));

@@ -9,7 +9,8 @@
 //! 3. If they agree, no replica has an older value that could come back. G becomes the shard's *GC floor*, the ballot up to which
 //!    tombstones are removed.
 //!
-//! Every replica has to read all its rows for this, so a shard is collected at most about once per grace period.
+//! Digests take a read of all rows, and are needed only if recent changes do not explain how the replicas differ. Still,
+//! a shard is collected at most about once per grace period.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

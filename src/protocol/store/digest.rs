@@ -225,6 +225,10 @@ impl Digest {
         }
     }
 
+    pub(super) fn sums(&self) -> &[Sum] {
+        &self.sums
+    }
+
     /// The sum over all buckets.
     #[must_use]
     pub fn summary(&self) -> Summary {

@@ -3,6 +3,7 @@
 pub mod digest;
 mod frame;
 mod op;
+pub mod recent;
 mod rejection;
 mod rows;
 mod seen;

@@ -198,6 +198,9 @@ pub(super) enum HelperError {
     /// Catching up would have to remove more rows than it can keep track of.
     #[error("too many rows were deleted while this node was behind; start it with an empty data directory")]
     TooFarBehind,
+    /// Only a read of all rows can tell how two replicas differ.
+    #[error("recent changes do not explain how the replicas differ")]
+    Unexplained,
     /// In a scrub, the peer has far more rows in a key range than this node.
     #[error(
         "the peer has more than {} rows in a key range in which this node has few: start this node with an empty data directory",

@@ -10,10 +10,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use metrics::Counter;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 
 use super::copies::FollowMode;
 use super::handles::{CaughtUpWith, FINGERPRINTS_MAX, Handles, HelperError, SHARDS_MAX};
+use crate::cluster::hello::VERSION_WITH_RECENT_CHANGES;
 use crate::cluster::membership::Membership;
 use crate::replication::register::Record;
 use crate::replication::wire::{self, Answer, GcRound, Refused, Request, SHARDS_PER_ANSWER_MAX};
@@ -34,6 +36,11 @@ pub(super) struct PeerClient<'a> {
 impl<'a> PeerClient<'a> {
     pub(super) fn new(node: &'a NodeId, handles: &'a Handles) -> Self {
         Self { node, handles, bytes: metrics::counter!(telemetry::COMPARED_BYTES) }
+    }
+
+    /// Whether the peer answers a `RepairRequest`.
+    pub(super) fn lists_changes(&self) -> bool {
+        self.handles.handshake.peer_speaks(self.node, VERSION_WITH_RECENT_CHANGES)
     }
 
     /// For a scrub: the *fingerprints*, or hashes, of the peer's rows in a key range (start exclusive, end inclusive). If those of its live
@@ -223,9 +230,26 @@ impl PeerAnswers {
 
     /// The next part of the answer, or `None` after its end marker. A missing end marker is an error.
     pub(super) async fn next(&mut self) -> Result<Option<Answer>, HelperError> {
+        Self::decode(&self.next_part().await?)
+    }
+
+    /// Like `next`, for an answer whose parts have a type of their own.
+    pub(super) async fn next_of<T: DeserializeOwned>(&mut self) -> Result<Option<T>, HelperError> {
+        let part = self.next_part().await?;
+        match wire::decode(&part) {
+            Ok(answer) => Ok(Some(answer)),
+            Err(_) => Self::decode(&part)?.map_or(Ok(None), |_| Err(HelperError::UnexpectedAnswer)),
+        }
+    }
+
+    async fn next_part(&mut self) -> Result<Bytes, HelperError> {
         let part = self.parts.recv().await.ok_or(HelperError::UnexpectedAnswer)??;
         self.bytes.increment(part.len() as u64);
-        match wire::decode(&part)? {
+        Ok(part)
+    }
+
+    fn decode(part: &[u8]) -> Result<Option<Answer>, HelperError> {
+        match wire::decode(part)? {
             Answer::Done => Ok(None),
             Answer::Failed(reason) => Err(HelperError::Peer(reason)),
             answer => Ok(Some(answer)),

@@ -17,7 +17,8 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use super::Input;
 use super::catch_up::on_demand::settle;
-use super::catch_up::rows::{own_digest, wait_for_fetches};
+use super::catch_up::recent::{self, ChangesRequest, RepairRequest};
+use super::catch_up::rows::{RowFetcher, own_digest, wait_for_fetches};
 use super::catch_up::{on_demand, roots};
 use super::chunked::MessageChunk;
 use super::copies::FollowMode;
@@ -43,19 +44,29 @@ use crate::types::{Ballot, Key, NodeId, ShardId, Value};
 
 /// Calls of one kind that are served at once. Further calls wait; the transport limits their number per peer.
 const CALLS_MAX: usize = 16;
+/// The same for long lists of recent changes, which are held in memory.
+const LONG_LISTS_MAX: usize = 2;
 
 /// The permits for serving calls. Voters and observers have a set each, so that many observers that fetch their copies cannot
 /// keep a voter from catching up.
 struct CallPermits {
     /// For listings of keys. A peer fetches rows while its listing is still running, so one pool for both would deadlock.
     listings: Semaphore,
+    /// For short lists of recent changes, for which clients wait.
+    short_lists: Semaphore,
+    long_lists: Semaphore,
     /// For all other calls.
     others: Semaphore,
 }
 
 impl CallPermits {
     fn new() -> Arc<Self> {
-        Arc::new(Self { listings: Semaphore::new(CALLS_MAX), others: Semaphore::new(CALLS_MAX) })
+        Arc::new(Self {
+            listings: Semaphore::new(CALLS_MAX),
+            short_lists: Semaphore::new(CALLS_MAX),
+            long_lists: Semaphore::new(LONG_LISTS_MAX),
+            others: Semaphore::new(CALLS_MAX),
+        })
     }
 }
 
@@ -220,6 +231,15 @@ async fn answer_newer_request(
         }
         Err(_) => {}
     }
+    match wire::decode(&call.request) {
+        Ok(RepairRequest::Changes(request)) => return send_changes(call, handles, permits, request).await,
+        Ok(RepairRequest::CatchUp(gc_round)) => {
+            let _permit = permit(call, &permits.listings).await?;
+            floors::check_refused_and_settled(handles, &gc_round).await?;
+            return RowFetcher::new(&call.node, handles).catch_up_by_changes(&gc_round.shard).await;
+        }
+        Err(_) => {}
+    }
     let _permit = permit(call, &permits.others).await?;
     if let Ok(part) = wire::decode(&call.request) {
         return receive_chunk(call, handles, part).await;
@@ -261,6 +281,32 @@ async fn wait_until_peer_known(call: &Call, handles: &Handles) -> Result<(), Hel
 async fn send_digest(call: &Call, handles: &Handles, shard: &ShardId) -> Result<(), HelperError> {
     wait_for_fetches(handles, None).await;
     send_part(call, &Answer::Digest(own_digest(handles, shard).await?)).await
+}
+
+/// Sends the shard's checksums and recent changes. A list with a digest waits as in `send_digest`.
+async fn send_changes(
+    call: &Call,
+    handles: &Handles,
+    permits: &CallPermits,
+    request: ChangesRequest,
+) -> Result<(), HelperError> {
+    let is_long = request.buckets.is_some();
+    if is_long {
+        wait_for_fetches(handles, Some(&request.shard)).await;
+    }
+    let _permit = permit(call, if is_long { &permits.long_lists } else { &permits.short_lists }).await?;
+    if request.settle {
+        tokio::select! {
+            biased;
+            settled = settle(handles, request.shard.clone()) => settled?,
+            // The caller hangs up once a majority has answered.
+            () = call.answers.closed() => return Err(HelperError::RequestDropped),
+        }
+    }
+    for part in recent::list(handles, request).await? {
+        send_part(call, &part).await?;
+    }
+    Ok(())
 }
 
 /// Sends the key and version (a *pair*) of every row in these buckets of the shard's digest, tombstones included.

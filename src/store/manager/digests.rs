@@ -41,7 +41,8 @@ impl Store {
     fn summarize(&self, id: &ShardId) -> Result<Summary, Error> {
         // Check the overlay first: a frame that has left it is in the summary by then.
         let has_unapplied_frames = self.loaded_shard(id).is_some_and(|shard| !shard.state.overlay.is_empty());
-        match self.context.summaries.get(id).filter(|_| !has_unapplied_frames) {
+        let of_file = self.context.summaries.get(id).filter(|_| !has_unapplied_frames);
+        match of_file.or_else(|| self.loaded_shard(id)?.summary_in_memory()) {
             Some(summary) => Ok(summary),
             None => Ok(self.shard(id).digest()?.summary()),
         }

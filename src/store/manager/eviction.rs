@@ -65,6 +65,7 @@ fn evict_idle(context: &StoreContext, loaded_shards: &LoadedShards) {
     // Clear the row cache if all shards are idle. The system shard does not count: the cluster's configuration in it is read all the time.
     if shards.iter().all(|shard| shard.id().is_system() || is_past_idle_time(shard)) {
         context.cache.clear();
+        context.change_log.clear();
     }
     let mut checkpoints_left = CHECKPOINTS_PER_PASS;
     for shard in &shards {

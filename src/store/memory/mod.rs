@@ -3,5 +3,6 @@
 
 pub(super) mod backlog;
 pub(super) mod cache;
+pub(super) mod change_log;
 pub(super) mod overlay;
 pub(super) mod summaries;

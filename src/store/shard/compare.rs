@@ -7,7 +7,7 @@
 //! The digest is kept up to date with the rows:
 //!
 //! ```text
-//!   apply: the digest in memory changes with the rows; the same transaction saves it if it is small, else deletes the saved one
+//!   apply: the digest in memory changes with the rows; the same transaction saves it if it is small or the file large, else deletes it
 //!   sync, close: the digest goes into the file
 //!   open: the digest is read from the file; if there is none (after a crash) it is built from the rows on first use
 //! ```
@@ -19,6 +19,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::ops::ControlFlow;
 
 use super::Shard;
+use super::recent_changes::CommitPosition;
 use crate::store::digest::{BUCKETS, Buckets, Digest, bucket_of};
 use crate::store::memory::summaries::DigestState;
 pub use crate::store::sqlite::queries::Table;
@@ -218,6 +219,10 @@ impl Shard {
 
     /// The digest of all rows as reads see them at this moment. Blocking: after a crash it is built from the rows first.
     pub fn digest(&self) -> Result<Digest, Error> {
+        Ok(self.digest_and_position()?.0)
+    }
+
+    pub(super) fn digest_and_position(&self) -> Result<(Digest, CommitPosition), Error> {
         self.check_usable()?;
         for _ in 0..BUILDS_MAX {
             if let Some(digest) = self.maintained_digest()? {
@@ -235,14 +240,19 @@ impl Shard {
     }
 
     /// The maintained digest, including the overlay. `None` if it has to be built first.
-    fn maintained_digest(&self) -> Result<Option<Digest>, Error> {
+    fn maintained_digest(&self) -> Result<Option<(Digest, CommitPosition)>, Error> {
         let writer = self.file()?.writer()?;
         // While the writer is locked, no frame moves from the overlay to the file, so the two are consistent. The digest needs the file's
         // row for each key in the overlay, and the cache lookup saves reading it.
-        let overlay_copy = self.state.overlay.copy_all_committed();
+        let (generation, recent) = (self.state.overlay.cache_generation(), self.state.recent.lock());
+        let (overlay_copy, position) = (self.state.overlay.copy_all_committed(), recent.position);
+        drop(recent);
         let digest = writer.digest_with_overlay(&overlay_copy, self.state.overlay.cache_lookup_for_other_writer());
+        if let Ok(Some(digest)) = &digest {
+            self.state.recent.lock().base = Some((digest.summary(), position, generation));
+        }
         drop(writer);
-        self.check_fatal(digest)
+        Ok(self.check_fatal(digest)?.map(|digest| (digest, position)))
     }
 
     /// Builds the digest from the rows, one builder at a time. The writer is locked only while a snapshot is taken. It then tracks its

@@ -22,6 +22,7 @@ use crate::store::directory::files;
 use crate::store::feed::Feed;
 use crate::store::memory::backlog::ApplyBacklog;
 use crate::store::memory::cache::RowCache;
+use crate::store::memory::change_log::ChangeLog;
 use crate::store::memory::summaries::Summaries;
 use crate::store::sqlite::read_latency::ReadLatency;
 use crate::telemetry;
@@ -57,6 +58,7 @@ pub(in crate::store) struct StoreContext {
     pub(in crate::store) feed: Arc<Feed>,
     /// Each shard's checksum, for comparisons with peers.
     pub(in crate::store) summaries: Summaries,
+    pub(in crate::store) change_log: ChangeLog,
     pub(in crate::store) expiries: Expiries,
     pub(in crate::store) expiry_clock: ExpiryClock,
     /// The shards that may hold pages of a large collection whose key is gone.
@@ -91,6 +93,7 @@ impl StoreContext {
             backlog_gauge: metrics::gauge!(telemetry::APPLY_BACKLOG),
             apply_queue: ApplyQueue::default(),
             summaries: Summaries::default(),
+            change_log: ChangeLog::new(memory.change_log()),
             expiries: Expiries::default(),
             expiry_clock: ExpiryClock::default(),
             shards_to_sweep: Mutex::default(),

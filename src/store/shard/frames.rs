@@ -68,7 +68,7 @@ impl Shard {
             let is_same_file = state.discard_count.load(Ordering::SeqCst) == discards_before;
             record_event(frame, if is_same_file { previous_version_of(&previous, index) } else { Previous::Unknown });
         };
-        let has_inserted = state.overlay.insert(frames, notify_watchers);
+        let has_inserted = self.log_changes(frames, || state.overlay.insert(frames, notify_watchers));
         if has_inserted {
             context.apply_queue.push(self, || context.next_apply_at());
         }

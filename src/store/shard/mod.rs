@@ -14,7 +14,7 @@
 //! | `open_files`, `closed_file` | open and close files within their bound; work on a file that stays closed |
 //! | `admission`, `frames`, `queue`, `applier` | a write: disk space for it, its frame in memory, its row in the file |
 //! | `reads`, `value_size`, `scans`, `list`, `cursor`, `portable_scan` | read keys and ranges |
-//! | `compare`, `scrub`, `tombstones`, `expiry` | serve repair and garbage collection |
+//! | `compare`, `recent_changes`, `scrub`, `tombstones`, `expiry` | serve repair and garbage collection |
 //! | `pages`, `orphans` | serve collections that are stored in pages |
 //! | `backup`, `salvage` | copy the shard |
 //! | `victims` | picks the keys to evict from a shard that is used as a cache |
@@ -38,6 +38,7 @@ pub(super) mod pages;
 mod portable_scan;
 mod queue;
 pub(super) mod reads;
+pub(super) mod recent_changes;
 mod salvage;
 mod scans;
 pub(super) mod scrub;

@@ -199,9 +199,10 @@ impl Shard {
             let found = queries::digest(&snapshot, expected.floor()).map_err(to_error())?;
             let wrong_buckets = expected.differing(&found);
             if !wrong_buckets.is_empty() {
+                let mut writer = self.file()?.writer()?;
                 // The cached rows may not match the file either.
                 self.state.overlay.invalidate_cached_rows();
-                self.file()?.writer()?.correct_digest(&expected, &found);
+                writer.correct_digest(&expected, &found);
             }
             Ok(wrong_buckets)
         });

@@ -30,6 +30,7 @@ use super::context::StoreContext;
 use super::flag::WaitableFlag;
 use super::pages::PageState;
 use super::portable_scan::FileTag;
+use super::recent_changes::RecentChanges;
 use crate::store::memory::overlay::{Overlay, PendingFrame, Visibility};
 use crate::store::sqlite::queries::KeyRange;
 use crate::store::sqlite::writer::{FileFault, LeftoverWal};
@@ -46,6 +47,7 @@ pub(in crate::store) struct ShardState {
     pub(super) path: PathBuf,
     pub(in crate::store) context: Arc<StoreContext>,
     pub(in crate::store) overlay: Overlay,
+    pub(super) recent: Mutex<RecentChanges>,
     /// The GC floor: a missing row counts as deleted at this ballot. It is raised before the rows that it covers leave the file.
     /// Zero if the file has never been opened.
     gc_floor: AtomicI64,
@@ -113,6 +115,7 @@ impl ShardState {
             gc_floor: AtomicI64::default(),
             overlay: Overlay::new(Arc::clone(&context.backlog), Arc::clone(&context.cache), !has_file),
             context,
+            recent: Mutex::default(),
             unsettled: Mutex::default(),
             unsettled_count: AtomicUsize::new(0),
             inconsistent: WaitableFlag::default(),
@@ -190,6 +193,7 @@ impl Shard {
     pub(super) fn file_opened(&self, gc_floor: Ballot, is_empty: bool) {
         self.state.gc_floor.store(gc_floor.0, Ordering::SeqCst);
         self.state.overlay.file_opened(is_empty);
+        self.state.recent.lock().base = None;
     }
 
     /// Resets the state after the file was discarded, so that the next file starts fresh.
@@ -200,6 +204,7 @@ impl Shard {
         self.state.pages.reset();
         self.state.file_tag.renew();
         self.state.overlay.file_gone();
+        self.state.recent.lock().forget();
     }
 
     /// Fails if a reopened file has lost writes: the WAL that was left beside it is gone, and its contents are not in the file. The applier

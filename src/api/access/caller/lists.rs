@@ -10,6 +10,7 @@
 //! shards that the caller may not read.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::Notify;
 
@@ -31,6 +32,18 @@ impl Caller {
             Scope::Shard(shard) => self.admit(Permission::Read(shard), &shard.org),
             Scope::Org(org) => self.admit(Permission::Anything, org),
         }
+    }
+
+    /// Brings every acknowledged write into this node's copy. The list that follows is not charged to the rate limit again.
+    pub(crate) async fn catch_up_to_list(&mut self, scope: &Scope, timeout: Duration) -> Result<(), ApiError> {
+        let Scope::Shard(shard) = scope else {
+            let why = "consistency=quorum is not supported for the list of an org; list its namespaces one by one";
+            return Err(ApiError::NotSupported(why.to_owned()));
+        };
+        self.check(Permission::Read(shard))?;
+        self.prepay(shard, 1)?;
+        let caught_up = tokio::time::timeout(timeout, self.service.catch_up_before_listing(shard)).await;
+        caught_up.map_err(|_| self.list_timeout_error(scope, timeout))?
     }
 
     /// One page of a list.

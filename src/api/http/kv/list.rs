@@ -61,10 +61,7 @@ pub(super) async fn list(caller: &Caller, scope: Scope, parts: &Parts) -> Result
         return Ok(method_not_allowed(&parts.method, &format!("a list (a key is at {KEY_PATH})"), "GET,HEAD"));
     }
     let options: ListOptions = request::query(&parts.uri)?;
-    if request::consistency(options.consistency.as_deref(), Consistency::Local)? == Consistency::Quorum {
-        let why = "lists are of this node's copy; consistency=quorum is not supported, read the keys one by one";
-        return Err(ApiError::NotSupported(why.to_owned()));
-    }
+    let consistency = request::consistency(options.consistency.as_deref(), Consistency::Local)?;
     let timeout = caller.timeout(request::timeout(options.timeout.as_deref(), caller)?);
     let after = options.after.filter(|after| !after.is_empty());
     let list = List {
@@ -77,6 +74,11 @@ pub(super) async fn list(caller: &Caller, scope: Scope, parts: &Parts) -> Result
     if !(1..=PAGE_KEYS_MAX).contains(&list.limit) {
         return Err(ApiError::Invalid(format!("limit={} is out of range: want 1 to {PAGE_KEYS_MAX}", list.limit)));
     }
+    let mut caller = caller.clone();
+    if consistency == Consistency::Quorum {
+        caller.catch_up_to_list(&list.scope, timeout).await?;
+    }
+    let caller = &caller;
     let format =
         accept::preferred(&parts.headers, &[("application/json", ListFormat::Page), (NDJSON, ListFormat::Stream)]);
     if format == Some(ListFormat::Stream) {

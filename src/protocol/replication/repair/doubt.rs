@@ -15,7 +15,6 @@ use crate::store::digest::Root;
 /// a write may be in one node's root and not yet in the other's. This is twice that time.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// How long roots may keep differing while they change, as under load, or stay unknown, before rows are compared anyway.
-/// Such a comparison lists all recently changed rows on both nodes.
 const OVERDUE_AFTER: Duration = Duration::from_secs(120);
 /// How long after a comparison the next may come, at first and at most.
 const PAUSE_MIN: Duration = Duration::from_secs(2);

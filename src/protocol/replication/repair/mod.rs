@@ -7,6 +7,8 @@
 //!   root (gossip) ─► summaries of shards ─► digests of those that differ ─► keys of buckets that differ ─► rows newer there
 //! ```
 //!
+//! Keys are listed only for the buckets whose difference the nodes' recent changes do not explain (`store/recent/`).
+//!
 //! Each node fetches for itself, so two nodes that differ both end up with the newer row of every key.
 //!
 //! A comparison takes several *passes* over the digests. The first pass fetches the newer rows. But writes in flight also make buckets
@@ -92,10 +94,15 @@ impl Comparison {
         if self.passes_done > 0 {
             buckets = self.always_differing.get(shard).map_or_else(Buckets::default, |before| buckets.and(before));
         }
-        if !buckets.is_empty() {
-            self.differing_now.insert(shard.clone(), buckets.clone());
-        }
+        self.note_differing(shard, buckets.clone());
         buckets
+    }
+
+    /// Notes the buckets of `shard` that the next pass has to recheck.
+    pub fn note_differing(&mut self, shard: &ShardId, buckets: Buckets) {
+        if !buckets.is_empty() {
+            self.differing_now.insert(shard.clone(), buckets);
+        }
     }
 
     /// Ignores buckets of `shard` that changed here while the peer was being asked, since they prove nothing. Under load some

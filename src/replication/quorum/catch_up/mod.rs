@@ -1,6 +1,6 @@
 //! Catching up: fetching rows that this node lacks, such as those missed while a peer was unreachable, or a first copy of a shard.
 //!
-//! - `rows` compares with one peer and fetches the newer rows.
+//! - `rows` compares with one peer and fetches the newer rows. `recent` finds them among the recent changes.
 //! - `on_demand` does that with a majority.
 //! - `used_shards` fetches the shards that the application uses, and `unused_shards` drops the copies that are no longer needed.
 //! - `lost` refetches shards whose file failed.
@@ -14,6 +14,7 @@ pub(super) mod digest_check;
 pub(super) mod inconsistent;
 pub(super) mod lost;
 pub(super) mod on_demand;
+pub(super) mod recent;
 pub(super) mod roots;
 pub(super) mod rows;
 mod unused_shards;

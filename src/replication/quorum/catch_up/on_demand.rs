@@ -1,8 +1,8 @@
-//! Catches this node's copy of a shard up with every write that any node has acknowledged. Used before a shard is backed
+//! Catches this node's copy of a shard up with every write that any node has acknowledged. Used before a shard is listed, backed
 //! up or read for the first time.
 //!
 //! Every acknowledged write was accepted by a majority. So every majority has a member that has committed the write, or has voted for it
-//! or for a later record that builds on it. `fetch_shard` therefore takes two steps:
+//! or for a later record that builds on it. `fetch_shard` therefore does two things at once:
 //!
 //! 1. This node settles its own undecided votes on the shard.
 //! 2. It has each other member of a majority do the same, and then fetches that member's newer rows (`RowFetcher::catch_up_shard`).
@@ -11,10 +11,11 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::{BoxFuture, join_all, try_join};
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::{FutureExt, TryFutureExt};
 use tokio::sync::{mpsc, oneshot};
 
 use super::rows::RowFetcher;
@@ -24,12 +25,15 @@ use crate::replication::quorum::handles::{Handles, HelperError};
 use crate::replication::quorum::input::AvailableVoters;
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::Rejection;
-use crate::types::{NodeId, Org, ShardId};
+use crate::types::{NodeId, ShardId};
 
 /// The most requests that wait. Further ones are refused as busy.
 pub(in crate::replication::quorum) const QUEUED_MAX: usize = 4_096;
-/// The most requests that run at once.
-const RUNNING_MAX: usize = 4;
+/// The most requests that run at once, and the most of one org.
+const RUNNING_MAX: usize = 8;
+const ORG_RUNNING_MAX: usize = 3;
+/// How long this node waits for a configuration that a peer has already.
+const CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 type CatchUpReply<T> = oneshot::Sender<Result<T, Rejection>>;
 
@@ -43,9 +47,9 @@ pub(in crate::replication::quorum) enum CatchUpRequest {
 }
 
 impl CatchUpRequest {
-    fn org(&self) -> Option<Org> {
+    fn shard(&self) -> Option<&ShardId> {
         match self {
-            Self::Rows(shard, _) => Some(shard.org.clone()),
+            Self::Rows(shard, _) => Some(shard),
             Self::Shards(_) => None,
         }
     }
@@ -62,28 +66,32 @@ pub(in crate::replication::quorum) async fn request<T>(
     answer.await.unwrap_or_else(|_| Err(busy("this node is shutting down")))
 }
 
-/// Serves a few requests at once, at most one per org. One comparison serves all requests for its shard that arrived
+/// Serves a few requests at once, at most one per shard. One comparison serves all requests for its shard that arrived
 /// before it began.
 pub(in crate::replication::quorum) async fn serve(mut requests: mpsc::Receiver<CatchUpRequest>, handles: Handles) {
     let mut waiting: VecDeque<CatchUpRequest> = VecDeque::new();
     let mut running = FuturesUnordered::new();
-    // The orgs with a running request. `None` stands for a request for shard names.
-    let mut busy_orgs = BTreeSet::new();
+    // The shards with a running request. `None` stands for a request for shard names.
+    let mut busy = BTreeSet::new();
+    let may_run = |shard: Option<&ShardId>, busy: &BTreeSet<Option<ShardId>>| {
+        let of_org = busy.iter().flatten().filter(|other| shard.is_some_and(|shard| shard.org == other.org));
+        busy.iter().all(|other| other.as_ref() != shard) && of_org.count() < ORG_RUNNING_MAX
+    };
     loop {
         let capacity = QUEUED_MAX - waiting.len();
         waiting.extend(std::iter::from_fn(|| requests.try_recv().ok()).take(capacity));
         while running.len() < RUNNING_MAX
-            && let Some(index) = waiting.iter().position(|request| !busy_orgs.contains(&request.org()))
+            && let Some(index) = waiting.iter().position(|request| may_run(request.shard(), &busy))
             && let Some(request) = waiting.remove(index)
         {
-            let org = request.org();
+            let shard = request.shard().cloned();
             let other_replies = take_requests_for_same_shard(&request, &mut waiting);
-            busy_orgs.insert(org.clone());
-            running.push(execute(request, other_replies, &handles).map(|()| org));
+            busy.insert(shard.clone());
+            running.push(execute(request, other_replies, &handles).map(|()| shard));
         }
         tokio::select! {
             biased;
-            Some(org) = running.next() => drop(busy_orgs.remove(&org)),
+            Some(shard) = running.next() => drop(busy.remove(&shard)),
             request = requests.recv(), if waiting.len() < QUEUED_MAX => match request {
                 Some(request) => waiting.push_back(request),
                 None => return,
@@ -131,12 +139,28 @@ async fn execute(request: CatchUpRequest, mut replies: Vec<CatchUpReply<()>>, ha
 
 /// Fetches all rows of a shard that any node has acknowledged so far. Returns the peers that they were fetched from.
 pub(super) async fn fetch_shard(shard: &ShardId, handles: &Handles) -> Result<Vec<NodeId>, Rejection> {
-    settle(handles, shard.clone()).await.map_err(|error| Rejection::NoQuorum(error.to_string()))?;
     let fetch = |peer: NodeId| {
         let (handles, shard) = (handles.clone(), shard.clone());
-        async move { RowFetcher::new(&peer, &handles).catch_up_shard(&shard).await.map(|()| peer.clone()) }.boxed()
+        let fetch = async move {
+            let mut fetcher = RowFetcher::new(&peer, &handles);
+            fetcher.catch_up_shard(&shard).await?;
+            Ok((peer.clone(), fetcher.settled_in_epoch))
+        };
+        fetch.boxed()
     };
-    ask_majority(handles, Some(shard), fetch).await
+    let mut membership = handles.membership.subscribe();
+    loop {
+        let epoch = membership.borrow().epoch();
+        let settled = settle(handles, shard.clone()).map_err(|error| Rejection::NoQuorum(error.to_string()));
+        let ((), answers) = try_join(settled, ask_majority(handles, Some(shard), fetch)).await?;
+        let Some(later) = answers.iter().map(|(_, epoch)| *epoch).max().filter(|theirs| *theirs > epoch) else {
+            return Ok(answers.into_iter().map(|(peer, _)| peer).collect());
+        };
+        // The replicas of a later epoch may have acknowledged writes without those that were asked.
+        let installed = membership.wait_for(|membership| membership.epoch() >= later).map(drop);
+        let outdated = |_| Rejection::NoQuorum(format!("this node has not learned the voters of epoch {later} yet"));
+        tokio::time::timeout(CONFIGURATION_TIMEOUT, installed).await.map_err(outdated)?;
+    }
 }
 
 /// Fetches from a majority all rows of the shards that this node newly replicates under `next`.

@@ -3,11 +3,12 @@
 //! Each node does so for itself, on connecting and when gossiped digests keep differing. A comparison narrows down in four steps:
 //!
 //! 1. the *summary* of each shard, which is one checksum;
-//! 2. the *digest* of a shard that differs, which is a checksum for each bucket of keys;
-//! 3. the *pairs*, key and version, of the buckets that differ;
+//! 2. ever more of the recent changes of a shard that differs, at last with its *digest*, which is a checksum for each bucket of keys. An
+//!    older peer sends only the digest;
+//! 3. the *pairs*, key and version, of the buckets whose difference is still unexplained. Only this step reads the whole shard;
 //! 4. the newer rows. The driver *installs* them: they go through the journal like any chosen record.
 //!
-//! Only the first *pass* over the shards fetches rows. Later passes stop after step 2, and find out whether the peer has missed rows too.
+//! Only the first *pass* over the shards fetches rows. Later passes compare digests, and find out whether the peer has missed rows too.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use metrics::Counter;
 use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 
 use super::digest_check::check_suspect_digests;
+use super::recent::{self, ChangesRequest, LISTED_ROWS_MAX};
 use crate::clock::Clock as _;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::copies::FollowMode;
@@ -49,6 +51,12 @@ const VERSION_BYTES: usize = 16;
 const DELETED_KEYS_MAX: usize = 1 << 20;
 /// Maximum number of fetched chunks that are not durable yet.
 const INSTALLS_MAX: usize = 4;
+/// How many of its last changes a peer is asked for, until they explain the difference.
+const DEPTHS: [usize; 5] = [256, SHALLOW_DEPTH_MAX, 2 * SHALLOW_DEPTH_MAX, 32_768, LISTED_ROWS_MAX];
+/// Up to this depth, which covers commits in flight, one checksum is compared. Beyond it digests are, which wait for the files' writers.
+const SHALLOW_DEPTH_MAX: usize = 4_096;
+/// How long recently changed rows wait for another fetch that may bring them. That one's peer may have died.
+const OTHER_FETCH_WAIT: Duration = Duration::from_millis(250);
 
 /// Compares all shards with `node`, whose slot (its number in the configuration) is `peer`, and fetches the missed rows. Reports to the
 /// driver when this node has caught up, and then whether the peer has missed anything. A node that `is_caught_up` with a quorum starts
@@ -88,11 +96,29 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
     }
 }
 
+/// What is left to do after the rows that a peer changed recently were fetched.
+struct Remaining {
+    /// The buckets in which further rows may be newer on the peer.
+    unexplained: Buckets,
+    /// The buckets in which the peer lacks rows.
+    ahead: Buckets,
+    /// The peer's GC floor at its first answer, if that is above this node's.
+    higher_floor: Option<Ballot>,
+}
+
+impl Remaining {
+    fn is_nothing(&self) -> bool {
+        self.unexplained.is_empty() && self.higher_floor.is_none()
+    }
+}
+
 /// Fetches rows from one peer.
 pub(in crate::replication::quorum) struct RowFetcher<'a> {
     peer: PeerClient<'a>,
     handles: &'a Handles,
     fetched_rows: u64,
+    /// The epoch in which the peer has settled its votes. An older peer does not tell.
+    pub(super) settled_in_epoch: u64,
     /// One receiver for each fetched chunk that is not durable yet.
     installing: VecDeque<oneshot::Receiver<()>>,
     /// The metric that counts how many of the peer's rows were compared.
@@ -105,6 +131,7 @@ impl<'a> RowFetcher<'a> {
             peer: PeerClient::new(node, handles),
             handles,
             fetched_rows: 0,
+            settled_in_epoch: 0,
             installing: VecDeque::new(),
             compared_rows: metrics::counter!(telemetry::COMPARED_ROWS),
         }
@@ -138,9 +165,22 @@ impl<'a> RowFetcher<'a> {
 
     /// Fetches all rows of `shard` that are newer on the peer. The peer first settles its open votes, so that those are included.
     pub(super) async fn catch_up_shard(&mut self, shard: &ShardId) -> Result<(), HelperError> {
-        self.peer.send_acked(&Request::Settle(shard.clone())).await?;
+        if !self.peer.lists_changes() {
+            self.peer.send_acked(&Request::Settle(shard.clone())).await?;
+        } else if self.fetch_recent(shard, true, SHALLOW_DEPTH_MAX).await?.is_nothing() {
+            return Ok(());
+        }
         let _lock = self.lock_fetches().await;
         self.fetch_newer(&mut Comparison::default(), shard).await
+    }
+
+    /// Like `catch_up_shard`, but fails rather than read the whole shard.
+    pub(in crate::replication::quorum) async fn catch_up_by_changes(
+        &mut self,
+        shard: &ShardId,
+    ) -> Result<(), HelperError> {
+        let remaining = self.fetch_recent(shard, true, LISTED_ROWS_MAX).await?;
+        if remaining.is_nothing() { Ok(()) } else { Err(HelperError::Unexplained) }
     }
 
     /// During a change of voters, fetches from a peer that was a voter before the change. `slot` is the peer's slot, and `epoch` the joint
@@ -246,12 +286,82 @@ impl<'a> RowFetcher<'a> {
 
     /// The first pass over one shard: records in `comparison` which buckets differ, and fetches the peer's newer rows in them.
     async fn fetch_newer(&mut self, comparison: &mut Comparison, shard: &ShardId) -> Result<(), HelperError> {
-        let theirs = self.peer.ask_digest(&Request::Digest(shard.clone())).await?;
-        let mine = own_digest(self.handles, shard).await?;
-        let buckets = comparison.buckets(shard, &mine, &theirs);
-        // A peer with a higher GC floor has dropped tombstones, so some deletions cannot be fetched as rows.
-        let peer_floor_is_higher = theirs.floor() > mine.floor();
-        if buckets.is_empty() && !peer_floor_is_higher {
+        if !self.peer.lists_changes() {
+            let theirs = self.peer.ask_digest(&Request::Digest(shard.clone())).await?;
+            let mine = own_digest(self.handles, shard).await?;
+            let higher_floor = Some(theirs.floor()).filter(|floor| *floor > mine.floor());
+            return self.fetch_buckets(shard, comparison.buckets(shard, &mine, &theirs), higher_floor).await;
+        }
+        loop {
+            let Remaining { unexplained, ahead, higher_floor } =
+                self.fetch_recent(shard, false, LISTED_ROWS_MAX).await?;
+            comparison.note_differing(shard, ahead.or(&unexplained));
+            self.fetch_buckets(shard, unexplained, higher_floor).await?;
+            // Tombstones are compared only once the floors are equal.
+            if higher_floor.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Fetches the newer rows among the peer's last changes, going back as far as needed, up to `depth_max`.
+    async fn fetch_recent(
+        &mut self,
+        shard: &ShardId,
+        settle: bool,
+        depth_max: usize,
+    ) -> Result<Remaining, HelperError> {
+        let (mut unexplained, mut ahead) = (Buckets::all(), Buckets::default());
+        let (mut peer_floor, mut is_all) = (None, false);
+        for depth in DEPTHS.into_iter().filter(|depth| *depth <= depth_max) {
+            // If the peer knows no earlier changes, the last depth may still find that this node has some which the peer lacks.
+            if unexplained.is_empty() || (is_all && depth < LISTED_ROWS_MAX) {
+                continue;
+            }
+            let buckets = (depth > SHALLOW_DEPTH_MAX).then_some(unexplained);
+            if buckets.is_some() {
+                wait_for_fetches(self.handles, Some(shard)).await;
+            }
+            let is_first = peer_floor.is_none();
+            let since =
+                self.handles.store.loaded_shard(shard).filter(|_| is_first).and_then(|copy| copy.summary_in_memory());
+            let request = ChangesRequest { shard: shard.clone(), settle: settle && is_first, since, depth, buckets };
+            let compared = recent::compare(&self.peer, self.handles, request).await?;
+            if settle && is_first {
+                self.settled_in_epoch = compared.peer_epoch;
+            }
+            peer_floor.get_or_insert(compared.peer_floor);
+            self.fetch_listed(shard, compared.difference.missed).await?;
+            (unexplained, ahead, is_all) =
+                (compared.difference.unexplained, ahead.or(&compared.difference.ahead), compared.is_all);
+        }
+        let own_floor = self.handles.store.find(shard).await?.map_or(Ballot::ZERO, |copy| copy.gc_floor());
+        Ok(Remaining { unexplained, ahead, higher_floor: peer_floor.filter(|floor| *floor > own_floor) })
+    }
+
+    /// Fetches the rows of those keys that are not here in these versions by now, and waits until they are durable.
+    async fn fetch_listed(&mut self, shard: &ShardId, missed: Vec<(Key, Ballot)>) -> Result<(), HelperError> {
+        if missed.is_empty() {
+            return Ok(());
+        }
+        let _ = tokio::time::timeout(OTHER_FETCH_WAIT, wait_for_fetches(self.handles, Some(shard))).await;
+        let _fetching = FetchGuard::begin(&self.handles.shards_being_fetched, shard);
+        let copy = self.handles.store.get(shard).await?;
+        for keys in split_into_requests(blocking(move || missed_keys(&copy, &Versions::default(), missed)).await?) {
+            self.fetch(shard, keys).await?;
+        }
+        self.wait_installed(0).await
+    }
+
+    /// Fetches the peer's newer rows in these buckets. A peer with a higher GC floor has dropped tombstones, so some deletions cannot be
+    /// fetched as rows.
+    async fn fetch_buckets(
+        &mut self,
+        shard: &ShardId,
+        buckets: Buckets,
+        higher_floor: Option<Ballot>,
+    ) -> Result<(), HelperError> {
+        if buckets.is_empty() && higher_floor.is_none() {
             return Ok(());
         }
         // Some fetches do not share the fetch lock. Wait for those of this shard, so that the same rows are not fetched twice.
@@ -260,12 +370,13 @@ impl<'a> RowFetcher<'a> {
         // Open the shard only now, so that merely asking for a shard that no node stores does not create it.
         let copy = self.handles.store.get(shard).await?;
         if !buckets.is_empty() {
+            tracing::debug!(%shard, peer = %self.peer.node, buckets = buckets.len(), "all keys are read to compare them");
             self.fetch_missed(&copy, shard, buckets.clone()).await?;
         }
         // Wait until every fetched chunk is durable. Only then may the floor be adopted.
         self.wait_installed(0).await?;
-        if peer_floor_is_higher {
-            self.adopt_floor(copy, theirs.floor(), buckets).await?;
+        if let Some(floor) = higher_floor {
+            self.adopt_floor(copy, floor, buckets).await?;
         }
         Ok(())
     }

@@ -5,7 +5,8 @@
 //! write can take effect. A *collection* picks a ballot G from one grace period ago as the shard's new *GC floor*, and takes three steps:
 //!
 //! 1. Every replica durably refuses all ballots up to G, and settles its open votes among them. Nothing more can be chosen up to G.
-//! 2. The replicas' digests of their rows up to G are compared until they agree. Then each replica has all that was chosen up to G.
+//! 2. The coordinator catches up with every replica, and then they with it. If recent changes do not suffice for that, the digests of
+//!    their rows up to G are compared until they agree. Either way, each replica then has all that was chosen up to G.
 //! 3. Every replica raises its GC floor to G and drops the tombstones up to it. That is safe now: if a record up to G arrives late
 //!    for a key that has no row, the key must have been deleted since, so the record is ignored.
 //!
@@ -27,6 +28,8 @@ use tokio::sync::Notify;
 
 use super::floors;
 use crate::clock::{Clock as _, nanos};
+use crate::replication::quorum::catch_up::recent::RepairRequest;
+use crate::replication::quorum::catch_up::rows::RowFetcher;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::Replicas;
 use crate::replication::quorum::peer_client::PeerClient;
@@ -81,7 +84,7 @@ pub(in crate::replication::quorum) async fn collect(handles: Handles, grace: Dur
         let (due, floor) = collector.schedule.due(now);
         for shard in due {
             collect_shard(&collector.handles, &shard, floor).await;
-            // Whatever the outcome, skip the shard for a few checks: an attempt makes every replica read all its rows.
+            // Whatever the outcome, skip the shard for a few checks: an attempt may make every replica read all its rows.
             let skip_until = collector.handles.clock.monotonic() + check_interval * SKIPPED_CHECKS;
             collector.schedule.postpone(&shard, skip_until);
         }
@@ -194,7 +197,11 @@ async fn run_steps(handles: &Handles, gc_round: &GcRound, peers: &[NodeId]) -> R
         return Ok(Collected::Waiting);
     }
     // Step 2.
-    if !old_rows_agree(handles, gc_round, &peers, highest_floor).await? {
+    let are_floors_equal = theirs.iter().all(|refused| refused.floor == mine.floor);
+    let have_caught_up = are_floors_equal
+        && peers.iter().all(PeerClient::lists_changes)
+        && exchange_changes(handles, gc_round, &peers).await.is_ok();
+    if !have_caught_up && !old_rows_agree(handles, gc_round, &peers, highest_floor).await? {
         return Ok(Collected::Different);
     }
     // Step 3: raise the floors. A replica whose disk was replaced since step 1 declines, because the new disk was not compared.
@@ -202,6 +209,15 @@ async fn run_steps(handles: &Handles, gc_round: &GcRound, peers: &[NodeId]) -> R
     try_join_all(peers.iter().zip(&theirs).map(|(peer, refused)| peer.raise_gc_floor(gc_round, refused.storage_id)))
         .await?;
     Ok(Collected::Done)
+}
+
+/// Gives every replica each row that any of them has, or a newer one, without a read of the whole shard.
+async fn exchange_changes(handles: &Handles, gc_round: &GcRound, peers: &[PeerClient<'_>]) -> Result<(), HelperError> {
+    for peer in peers {
+        RowFetcher::new(peer.node, handles).catch_up_by_changes(&gc_round.shard).await?;
+    }
+    let request = RepairRequest::CatchUp(gc_round.clone());
+    try_join_all(peers.iter().map(|peer| peer.send_acked(&request))).await.map(drop)
 }
 
 /// Compares the replicas' digests of their old rows, in up to `COMPARISONS_MAX` passes. The digests leave out the tombstones up to

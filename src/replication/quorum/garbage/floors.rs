@@ -4,7 +4,7 @@
 //! A coordinator (`collect.rs`) proposes a new floor in a `GcRound`, and has every replica take three steps:
 //!
 //! 1. `refuse_old_ballots`: journal a *refusal*, a promise never to vote in the shard on a ballot up to the new floor.
-//! 2. `old_rows_digest`: report a digest of the rows up to the new floor. The coordinator goes on once all digests agree.
+//! 2. Catch up with the coordinator, or else, in `old_rows_digest`, report a digest of the rows up to the new floor.
 //! 3. `raise_gc_floor`: raise the floor, and drop the tombstones up to it.
 //!
 //! No step ever has to be undone. A refusal does no harm if the floor is never raised, and a floor is raised only on a replica that had all
@@ -90,7 +90,7 @@ pub(in crate::replication::quorum) async fn adopt(
 }
 
 /// Fails unless this node, in this epoch, refuses all ballots up to the floor and has no undecided vote among them.
-async fn check_refused_and_settled(
+pub(in crate::replication::quorum) async fn check_refused_and_settled(
     handles: &Handles,
     GcRound { shard, floor, epoch }: &GcRound,
 ) -> Result<(), HelperError> {

@@ -39,6 +39,11 @@ impl NodeHandshake {
         older.map(|(peer, _)| peer.clone()).collect()
     }
 
+    /// Whether the peer is connected, and speaks this version.
+    pub(in crate::replication::quorum) fn peer_speaks(&self, peer: &NodeId, version: u16) -> bool {
+        self.state.lock().connected.get(peer).is_some_and(|peer| peer.version.version() >= version)
+    }
+
     /// The disk and protocol version in the last hello of each voter and each connected observer, and this node's own.
     pub(in crate::replication::quorum) fn seen_versions(&self) -> Vec<(NodeId, StorageId, SeenVersion)> {
         let state = self.state.lock();

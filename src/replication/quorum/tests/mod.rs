@@ -23,6 +23,7 @@ mod patches;
 pub(crate) mod paused;
 mod placement;
 mod protocol_level;
+mod recent_changes;
 mod repair;
 mod scripted;
 mod scrub;

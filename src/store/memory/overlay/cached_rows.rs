@@ -9,7 +9,7 @@
 
 use super::{FileVersion, FrameBatch, Overlay};
 use crate::store::StoredRow;
-use crate::store::memory::cache::CacheLookup;
+use crate::store::memory::cache::{CacheGeneration, CacheLookup};
 use crate::types::Key;
 
 impl Overlay {
@@ -46,6 +46,11 @@ impl Overlay {
     /// Invalidates the shard's cached rows. Call it if rows of the file may have changed other than by a batch.
     pub(crate) fn invalidate_cached_rows(&self) {
         self.state.lock().invalidate_cache(&self.cache);
+    }
+
+    /// Changes with each invalidation.
+    pub(crate) fn cache_generation(&self) -> CacheGeneration {
+        self.state.lock().file_version.cache_generation
     }
 
     /// Records whether the file has any rows, as it is opened.

@@ -42,6 +42,9 @@ use crate::types::{Ballot, Key, StorageId};
 /// once would delay the journal on the same disk.
 const TRANSACTION_FRAMES_MAX: usize = 1_024;
 
+/// A larger file gets its digest with every transaction, so that a crash does not cost a read of all rows.
+const REBUILT_DIGEST_FILE_BYTES_MAX: u64 = 32 * 1024 * 1024;
+
 /// Whether the file holds a saved copy of the digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DigestInFile {
@@ -180,7 +183,9 @@ impl Writer {
             changes.push((bucket_of(key.as_str()), change.unwrap_or_default()));
         }
         // A small digest is cheaper to save with the rows than separately when the file is closed.
-        let digest_in_file = if let Some(mut digest) = self.digest.known().filter(|digest| digest.is_small()).cloned() {
+        let is_large_file = || queries::used_bytes(&tx).is_ok_and(|bytes| bytes > REBUILT_DIGEST_FILE_BYTES_MAX);
+        let to_save = self.digest.known().filter(|digest| digest.is_small() || is_large_file());
+        let digest_in_file = if let Some(mut digest) = to_save.cloned() {
             changes.iter().for_each(|(bucket, change)| digest.add(*bucket, *change));
             schema::save_digest(&tx, &digest)?;
             DigestInFile::Current

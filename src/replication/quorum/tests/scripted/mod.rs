@@ -27,10 +27,12 @@ use super::*;
 use crate::cluster::change::VoterChange;
 use crate::cluster::hello::{Hello, Versions};
 use crate::cluster::memory::{LastSeenDisk, PeerDiskRecords};
+use crate::replication::quorum::catch_up::recent::{ChangesAnswer, ChangesRequest, RepairRequest};
 use crate::replication::quorum::voters::installed::configuration_address;
 use crate::replication::register::{Body, Message};
 use crate::replication::wire::{Answer, Refused, Request};
 use crate::store::digest::{Digest, Sum, bucket_of};
+use crate::store::recent::Checksums;
 use crate::types::{Slot, StorageId};
 
 /// The indexes, and slots, of the scripted peers. The real node has index 0. A node's disk id is its index plus one.
@@ -170,17 +172,29 @@ struct PeerBehavior {
 
 impl PeerBehavior {
     async fn answer(self: Arc<Self>, call: Call, script: Arc<PeerScript>) {
-        let request: Request = wire::decode(&call.request).unwrap();
-        let answer = script.answer(&request);
+        let (request, answer) = match wire::decode(&call.request) {
+            // A scripted peer remembers no changes, so it answers with its digest alone.
+            Ok(RepairRequest::Changes(ChangesRequest { shard: asked, settle, .. })) => {
+                let digest = if asked == shard() { script.digest() } else { Digest::new(Ballot::ZERO) };
+                let head = ChangesAnswer::Head { epoch: 0, checksums: Checksums::ByBucket(digest), is_all: true };
+                (if settle { Request::Settle(asked) } else { Request::Digest(asked) }, Some(wire::encode(&head)))
+            }
+            Ok(_) => return,
+            Err(_) => {
+                let request = wire::decode(&call.request).unwrap();
+                let answer = script.answer(&request);
+                (request, answer.as_ref().map(wire::encode))
+            }
+        };
         self.requests.lock().push(request);
         while self.is_slow.load(Ordering::SeqCst) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         let fails_calls = self.fails_calls.load(Ordering::SeqCst);
         let last = if fails_calls { Answer::Failed("not now".to_owned()) } else { Answer::Done };
-        for part in answer.into_iter().chain([last]) {
+        for part in answer.into_iter().chain([wire::encode(&last)]) {
             // The caller may have gone.
-            let _ = call.answers.send(wire::encode(&part).unwrap()).await;
+            let _ = call.answers.send(part.unwrap()).await;
         }
     }
 

@@ -1,0 +1,172 @@
+//! A shard's part in comparing by recent changes (`protocol/store/recent/`).
+//!
+//! Each commit enters the store's change log with what it adds to the shard's checksum. The last digest that was taken, plus those
+//! additions, is the shard's summary at any moment, without a read of the file or a wait for its writer.
+
+use super::Shard;
+use crate::store::digest::{Buckets, Sum, Summary};
+use crate::store::memory::cache::CacheGeneration;
+use crate::store::recent::{Checksums, Difference, ListedRow, RowChange, RowVersion, changes_since, explain};
+use crate::store::update::Op;
+use crate::store::{Error, Frame, Stored};
+use crate::types::{Key, KeyMap};
+
+/// How far a shard looks back for the moment at which it had a peer's summary.
+const SEARCHED_CHANGES_MAX: usize = 4_096;
+
+/// A moment in the order of a shard's commits.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct CommitPosition {
+    /// The shard's newest entry in the change log.
+    newest: u64,
+    changes: usize,
+    /// How many commits had an unknown effect on the checksum.
+    unknown: u64,
+    /// What the others have added to it.
+    added: Sum,
+}
+
+/// Locked while frames enter the overlay, so that the position matches what reads see.
+#[derive(Debug, Default)]
+pub(super) struct RecentChanges {
+    pub(super) position: CommitPosition,
+    /// The summary at an earlier position. The cache generation changes if rows change other than by a commit.
+    pub(super) base: Option<(Summary, CommitPosition, CacheGeneration)>,
+}
+
+impl RecentChanges {
+    /// Unlinks the changes so far, because their rows are gone.
+    pub(super) fn forget(&mut self) {
+        (self.position.newest, self.base) = (0, None);
+    }
+
+    fn summary(&self, generation: CacheGeneration) -> Option<Summary> {
+        let (base, at, _) = self.base.filter(|(_, at, of)| at.unknown == self.position.unknown && *of == generation)?;
+        Some(Summary { sum: base.sum.plus(self.position.added.minus(at.added)), ..base })
+    }
+}
+
+/// A copy's checksums, and the rows that it had changed last at that moment.
+#[derive(Debug)]
+pub(crate) struct ChangeList {
+    pub(crate) checksums: Checksums,
+    pub(crate) rows: KeyMap<Key, RowVersion>,
+    /// No earlier change is known.
+    pub(crate) is_all: bool,
+}
+
+impl Shard {
+    /// Runs `insert`, which puts the frames into the overlay, and logs them.
+    pub(super) fn log_changes<T>(&self, frames: &[Frame], insert: impl FnOnce() -> T) -> T {
+        let (context, state) = (self.context(), &self.state);
+        let generation = state.overlay.cache_generation();
+        let mut recent = state.recent.lock();
+        // A store without a journal has no peers.
+        if context.has_no_journal() {
+            recent.position.unknown += 1;
+            return insert();
+        }
+        // The driver has just read these rows, so they are seldom in the file alone.
+        let may_read_file = recent.summary(generation).is_some() && !context.read_latency.is_slow();
+        let position = recent.position;
+        drop(recent);
+        let stored = |key| match may_read_file {
+            true => self.committed_row_without_opening(key).ok().flatten(),
+            false => self.committed_in_memory(key),
+        };
+        let changes: Vec<_> = frames.iter().filter_map(|frame| change_by(frame, stored(&frame.key))).collect();
+        let mut recent = state.recent.lock();
+        let are_rows_unchanged = recent.position == position && state.overlay.cache_generation() == generation;
+        let position = &mut recent.position;
+        for mut change in changes {
+            change.delta = change.delta.filter(|_| are_rows_unchanged);
+            position.changes += 1;
+            position.unknown += u64::from(change.delta.is_none());
+            position.added = position.added.plus(change.delta.unwrap_or_default());
+            position.newest = context.change_log.push(position.newest, change);
+        }
+        insert()
+    }
+
+    /// The summary of all rows as reads see them, if it is known without a digest.
+    pub(crate) fn summary_in_memory(&self) -> Option<Summary> {
+        self.summary_and_position().map(|(summary, _)| summary)
+    }
+
+    fn summary_and_position(&self) -> Option<(Summary, CommitPosition)> {
+        let recent = self.state.recent.lock();
+        let summary = recent.summary(self.state.overlay.cache_generation())?;
+        (summary.floor == self.gc_floor() && !self.is_poisoned()).then_some((summary, recent.position))
+    }
+
+    fn checksums(&self, by_bucket: bool) -> Result<(Checksums, CommitPosition), Error> {
+        if let Some((summary, position)) = self.summary_and_position().filter(|_| !by_bucket) {
+            return Ok((Checksums::Total(summary), position));
+        }
+        let (digest, position) = self.digest_and_position()?;
+        Ok((if by_bucket { Checksums::ByBucket(digest) } else { Checksums::Total(digest.summary()) }, position))
+    }
+
+    fn changes_before(&self, position: CommitPosition) -> impl Iterator<Item = RowChange> {
+        self.context().change_log.back_from(position.newest)
+    }
+
+    /// Lists the changes since this copy had the summary `since`, or else the last `depth`. With `buckets`, it lists only theirs, and
+    /// gives a checksum for each bucket. Blocking.
+    pub(crate) fn list_changes(
+        &self,
+        since: Option<Summary>,
+        depth: usize,
+        buckets: Option<&Buckets>,
+    ) -> Result<ChangeList, Error> {
+        let (checksums, position) = self.checksums(buckets.is_some())?;
+        let exact_depth = match (&checksums, since) {
+            (Checksums::Total(now), Some(then)) => {
+                changes_since(*now, &then, self.changes_before(position).take(SEARCHED_CHANGES_MAX))
+            }
+            _ => None,
+        };
+        let (mut changes, mut rows) = (self.changes_before(position), KeyMap::default());
+        for RowChange { key, row, delta } in changes.by_ref().take(exact_depth.unwrap_or(depth)) {
+            if buckets.is_none_or(|buckets| buckets.contains_key(&key)) && !rows.contains_key(&key) {
+                let row = if delta.is_some() { Some(row) } else { self.stored(&key)?.as_ref().map(RowVersion::of) };
+                rows.extend(row.map(|row| (key, row)));
+            }
+        }
+        Ok(ChangeList { checksums, rows, is_all: changes.next().is_none() })
+    }
+
+    /// Compares these buckets with a peer's list, going back at most `depth` changes here. Blocking.
+    pub(crate) fn compare_changes(
+        &self,
+        theirs: ChangeList,
+        within: &Buckets,
+        depth: usize,
+    ) -> Result<Difference, Error> {
+        let mut listed: KeyMap<_, _> =
+            theirs.rows.into_iter().map(|(key, theirs)| (key, ListedRow { theirs, mine: None })).collect();
+        let note = |listed: &mut KeyMap<Key, ListedRow>, change: RowChange| {
+            listed.get_mut(&change.key).into_iter().for_each(|row| row.mine = row.mine.max(Some(change.row)));
+        };
+        // Most listed keys have changed here too, so the log saves reading their rows.
+        let before = self.state.recent.lock().position;
+        let known = self.changes_before(before).take(2 * listed.len()).take_while(|change| change.delta.is_some());
+        known.for_each(|change| note(&mut listed, change));
+        for (key, row) in listed.iter_mut().filter(|(_, row)| row.mine.is_none()) {
+            row.mine = self.stored(key)?.as_ref().map(RowVersion::of);
+        }
+        let (mine, position) = self.checksums(matches!(theirs.checksums, Checksums::ByBucket(_)))?;
+        let meanwhile = self.changes_before(position).take(position.changes - before.changes);
+        meanwhile.for_each(|change| note(&mut listed, change));
+        Ok(explain(&mine, &theirs.checksums, within, &listed, self.changes_before(position).take(depth)))
+    }
+}
+
+/// The change that a frame makes to its key's row, if that is known. `None` if the version stays.
+fn change_by(frame: &Frame, stored: Option<Stored>) -> Option<RowChange> {
+    let (key, row) = (frame.key.clone(), RowVersion { upd: frame.upd, is_live: frame.op != Op::Del });
+    let Some(stored) = stored else { return Some(RowChange { key, row, delta: None }) };
+    let before = stored.row.as_ref().map(RowVersion::of);
+    let is_newer = frame.ballot > stored.ballot() && before.is_none_or(|before| before != row && before.upd <= row.upd);
+    is_newer.then(|| RowChange { delta: Some(row.replacing(before, &key, stored.floor)), key, row })
+}
