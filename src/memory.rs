@@ -123,7 +123,7 @@ impl MemoryBounds {
             // The store and replication.
             cache: share(part, 2, 32),
             cache_extra: share(part / 2, 1, 96),
-            feed: share(part, 2, 64),
+            feed: share(part / 2, 3, 64),
             undecided: share(part, 5, 512),
             journal: share(part, 5, 256),
             overlay: share(part, 5, 256),
@@ -166,6 +166,11 @@ impl MemoryBounds {
     pub(crate) fn lease_table(&self, is_voter: bool) -> usize {
         let part = self.limit.map_or(usize::MAX, |bytes| (bytes.max(MEMORY_BYTES_MIN) / PARTS as u64) as usize);
         if is_voter { share(part / 2, 1, 32) } else { share(part, 3, 32) }
+    }
+
+    /// The keys and versions of recent changes, for comparisons with peers: half a part.
+    pub(crate) const fn change_log(&self) -> usize {
+        min(self.feed / 3, 16 * MIB)
     }
 
     /// Adjusts the bounds to fit the operator's settings: the largest value, and the replies that may wait for all clients.
@@ -236,6 +241,7 @@ mod tests {
             let store = bounds.cache
                 + bounds.cache_extra
                 + bounds.feed
+                + bounds.change_log()
                 + bounds.overlay
                 + bounds.outbox
                 + (bounds.backup_changes + 2 * bounds.lease_table(true)).max(bounds.lease_table(false));
