@@ -64,6 +64,7 @@ async fn without_a_majority_plain_reads_come_from_the_copy_and_the_node_says_so(
     }
     assert_eq!(replies(&mut redis, "GET a; GET b; MGET a b; KEYS a; DBSIZE").await.join(" "), "1 2 1 2 a 2");
     assert!(over_http(node, "kv/_/default/b?consistency=fresh").ends_with('2'));
+    assert!(over_http(node, "kv/_/default?consistency=fresh").starts_with("HTTP/1.1 200"));
     let mixed = replies(&mut redis, "SET x 1; GET a; SET y 1; MGET a b").await;
     assert_eq!(mixed.join(" "), "-NOQUORUM 1 -NOQUORUM 1 2");
     assert_eq!(replies(&mut redis, "READWRITE; GET a; RESET").await, ["OK", "-NOQUORUM", "RESET"]);

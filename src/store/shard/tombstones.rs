@@ -20,12 +20,14 @@ use crate::store::sqlite::writer::Writer;
 use crate::types::{Ballot, Key};
 
 impl Shard {
-    /// Counts the tombstones in the file. Blocking: it reads each one.
+    /// Counts the tombstones in the file. Their age goes by their ballots, as their collection does. Blocking: it reads each one.
     pub fn count_tombstones(&self) -> Result<Tombstones, Error> {
         self.check_usable()?;
         self.query("counting the deletions of", |conn| {
-            let mut count =
-                conn.prepare_cached("SELECT count(*), CAST(min(upd) AS INTEGER) FROM tombstone WHERE upd > ?1")?;
+            let mut count = conn.prepare_cached(
+                "SELECT count(*), CAST(min(coalesce(ballot, upd)) AS INTEGER) \
+                 FROM tombstone LEFT JOIN outrigger_ballot USING (key) WHERE upd > ?1",
+            )?;
             count.query_row([self.gc_floor().0], |row| {
                 let count: i64 = row.get(0)?;
                 let oldest: Option<i64> = row.get(1)?;

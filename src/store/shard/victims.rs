@@ -107,7 +107,8 @@ impl Shard {
 }
 
 fn footprint(conn: &Connection) -> rusqlite::Result<Footprint> {
-    let sizes = "SELECT count(*), coalesce(sum(octet_length(key)), 0), CAST(min(upd) AS INTEGER) FROM tombstone";
+    let sizes = "SELECT count(*), coalesce(sum(octet_length(key)), 0), CAST(min(coalesce(ballot, upd)) AS INTEGER) \
+        FROM tombstone LEFT JOIN outrigger_ballot USING (key)";
     let (count, key_bytes, oldest): (i64, i64, Option<i64>) = conn.query_row(sizes, [], |row| row.try_into())?;
     let tombstone_bytes = count.unsigned_abs() * TOMBSTONE_OVERHEAD_BYTES + 2 * key_bytes.unsigned_abs();
     Ok(Footprint { used_bytes: queries::used_bytes(conn)?, tombstone_bytes, oldest_tombstone: oldest.map(Ballot) })

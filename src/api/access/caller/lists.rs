@@ -18,7 +18,7 @@ use super::Caller;
 use crate::api::access::rules::Permission;
 use crate::api::admission::budget::{Budget, Stop};
 use crate::api::error::{ApiError, Written};
-use crate::api::execution::command::{Address, List, Scope};
+use crate::api::execution::command::{Address, List, ReadConsistency, Scope};
 use crate::api::execution::list::{FullListing, Listing};
 use crate::api::execution::watch::Watching;
 use crate::cluster::status::ShardStatus;
@@ -35,14 +35,19 @@ impl Caller {
     }
 
     /// Brings every acknowledged write into this node's copy. The list that follows is not charged to the rate limit again.
-    pub(crate) async fn catch_up_to_list(&mut self, scope: &Scope, timeout: Duration) -> Result<(), ApiError> {
+    pub(crate) async fn catch_up_to_list(
+        &mut self,
+        scope: &Scope,
+        consistency: ReadConsistency,
+        timeout: Duration,
+    ) -> Result<(), ApiError> {
         let Scope::Shard(shard) = scope else {
-            let why = "consistency=quorum is not supported for the list of an org; list its namespaces one by one";
+            let why = "consistency=quorum is not supported for the list of an org, nor is fresh; list its namespaces one by one";
             return Err(ApiError::NotSupported(why.to_owned()));
         };
         self.check(Permission::Read(shard))?;
         self.prepay(shard, 1)?;
-        let caught_up = tokio::time::timeout(timeout, self.service.catch_up_before_listing(shard)).await;
+        let caught_up = tokio::time::timeout(timeout, self.service.catch_up_for(shard, consistency)).await;
         caught_up.map_err(|_| self.list_timeout_error(scope, timeout))?
     }
 

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::{KEY_PATH, method_not_allowed};
 use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
-use crate::api::execution::command::{Consistency, List, Scope};
+use crate::api::execution::command::{List, ReadConsistency, Scope};
 use crate::api::execution::list::{FullListing, PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX};
 use crate::api::http::accept;
 use crate::api::http::entries::{self, ListEntry, Placeholder};
@@ -61,7 +61,7 @@ pub(super) async fn list(caller: &Caller, scope: Scope, parts: &Parts) -> Result
         return Ok(method_not_allowed(&parts.method, &format!("a list (a key is at {KEY_PATH})"), "GET,HEAD"));
     }
     let options: ListOptions = request::query(&parts.uri)?;
-    let consistency = request::consistency(options.consistency.as_deref(), Consistency::Local)?;
+    let consistency = request::read_consistency(options.consistency.as_deref())?;
     let timeout = caller.timeout(request::timeout(options.timeout.as_deref(), caller)?);
     let after = options.after.filter(|after| !after.is_empty());
     let list = List {
@@ -75,8 +75,8 @@ pub(super) async fn list(caller: &Caller, scope: Scope, parts: &Parts) -> Result
         return Err(ApiError::Invalid(format!("limit={} is out of range: want 1 to {PAGE_KEYS_MAX}", list.limit)));
     }
     let mut caller = caller.clone();
-    if consistency == Consistency::Quorum {
-        caller.catch_up_to_list(&list.scope, timeout).await?;
+    if consistency != ReadConsistency::Local {
+        caller.catch_up_to_list(&list.scope, consistency, timeout).await?;
     }
     let caller = &caller;
     let format =
