@@ -147,7 +147,8 @@ pub fn explain(
         let (bucket, own_version) = (bucket_of(key.as_str()), row.mine.map(|mine| mine.upd));
         // A tombstone that may be garbage-collected cannot be fetched, so it explains nothing.
         let can_be_fetched = row.theirs.is_live || row.theirs.upd > theirs.floor();
-        if own_version > Some(row.theirs.upd) {
+        // Nor is a later row below the peer's floor ahead: the peer may have adopted that floor, and with it a later deletion.
+        if own_version > Some(row.theirs.upd) && (can_be_fetched || own_version > Some(theirs.floor())) {
             ahead.push(bucket);
         } else if can_be_fetched && should_fetch(row.theirs.upd, own_version, mine.floor()) {
             missed.push((key.clone(), row.theirs.upd));

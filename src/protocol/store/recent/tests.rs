@@ -133,3 +133,14 @@ fn each_bucket_is_explained_by_itself() {
         |then: &ModelCopy| changes_since(theirs.digest().summary(), &then.digest().summary(), theirs.newest_first());
     assert_eq!([since(&theirs), since(&copy(&[("unlisted", 9, true)])), since(&mine)], [Some(0), Some(2), None]);
 }
+
+/// A deleted key was kept, because the peer listed an older tombstone of it from before it adopted its GC floor.
+#[test]
+fn a_row_below_an_adopted_floor_is_not_ahead() {
+    let mine = ModelCopy::default().with(("a", 2, true)).unwrap();
+    let theirs =
+        ModelCopy { rows: BTreeMap::new(), floor: Ballot(3), ..ModelCopy::default().with(("a", 1, false)).unwrap() };
+    let [own, other] = [&mine, &theirs].map(|copy| Checksums::ByBucket(copy.digest()));
+    let found = explain(&own, &other, &Buckets::all(), &theirs.listed_for(&mine, 1), mine.newest_first());
+    assert_eq!(found.unexplained, Buckets::from_iter([bucket_of("a")]));
+}
