@@ -12,7 +12,7 @@ use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{ITEM_STEPS, TimeSlice};
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
-use crate::api::execution::command::{Address, ReadConsistency};
+use crate::api::execution::command::Address;
 use crate::api::execution::transaction_buffer::RowVersion;
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::types::Key;
@@ -94,8 +94,7 @@ impl Context {
     /// Reads the keys, and records their current versions in `watched`.
     async fn record_versions(&mut self, keys: HashSet<Address>, watched: &SharedWatched) -> Result<(), ApiError> {
         let names: Vec<_> = keys.iter().map(|address| address.key.clone()).collect();
-        let is_quorum = |shard: &_| self.read_consistency_of(shard) == ReadConsistency::Quorum;
-        if let Some(shard) = self.shard_of_checked_read(&names).filter(is_quorum) {
+        if let Some(shard) = self.shard_of_checked_read(&names) {
             self.caller.check(Permission::Read(&shard))?;
             self.caller.prepay(&shard, names.len())?;
             let deadline = self.caller.deadline(self.caller.timeout(None));
