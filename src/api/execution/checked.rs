@@ -185,7 +185,7 @@ impl Service {
                 CheckOutcome::Confirmed => return Ok(SnapshotRead::Found(set.rows)),
                 CheckOutcome::Unavailable => break,
                 CheckOutcome::Outdated(outdated) => {
-                    needs_round.extend(outdated.iter().filter_map(|at| positions.get(*at)))
+                    needs_round.extend(outdated.iter().filter_map(|at| positions.get(*at)));
                 }
             }
         }

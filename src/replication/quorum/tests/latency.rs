@@ -197,10 +197,10 @@ async fn a_busy_replica_of_three_needs_two_round_trips_for_a_transaction() {
     let round_trips = async |names: [&str; 2]| {
         let transaction =
             Transaction { then: names.map(|name| (key(name), Change::Add(1))).to_vec(), ..Transaction::default() };
-        let began = tokio::time::Instant::now();
+        let began = cluster.nodes[0].clock.monotonic();
         let decision = cluster.nodes[0].replicator.try_transact(&shard(), transaction, Some(TIMEOUT), None).await;
         assert!(matches!(decision, Ok(Decision::Accept(_))), "{decision:?}");
-        began.elapsed().as_millis() / u128::from(2 * ONE_WAY_MILLIS)
+        (cluster.nodes[0].clock.monotonic() - began).as_millis() / u128::from(2 * ONE_WAY_MILLIS)
     };
     round_trips(["a", "b"]).await;
     assert_eq!([round_trips(["a", "b"]).await, round_trips(["b", "new"]).await], [2, 2]);

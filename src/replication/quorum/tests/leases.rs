@@ -109,9 +109,9 @@ async fn a_holder_that_hears_nothing_delays_writes_for_one_term() {
         let writing = async {
             let write = async {
                 if is_bundle {
-                    writer.write_beside_k(&["x"]).await
+                    writer.write_beside_k(&["x"]).await;
                 } else {
-                    drop(writer.update_ok("x", put("new")).await)
+                    drop(writer.update_ok("x", put("new")).await);
                 }
             };
             assert!(writer.time_of(write).await < 300 * MS);

@@ -207,9 +207,10 @@ impl LeaseGrantor {
             return None;
         }
         // A version that the row has is chosen already.
-        let changed = records.into_iter().filter_map(|(key, record, stored)| {
-            stored.row.as_ref().is_none_or(|row| row.upd != record.upd).then(|| KeyHash::of(shard, key))
-        });
+        let changed = records
+            .into_iter()
+            .filter(|(_, record, stored)| stored.row.as_ref().is_none_or(|row| row.upd != record.upd))
+            .map(|(key, ..)| KeyHash::of(shard, key));
         let mut awaited = None;
         for hash in changed.clone() {
             self.recall(now, hash);

@@ -161,7 +161,7 @@ impl World {
             match self.fault {
                 Some(Fault::BasesNotCompared) => record.lineage = Lineage::built_on(bundle.ballot, &record.lineage),
                 Some(Fault::IntentsNotCompared) => {
-                    self.nodes[n].acceptor.remove_intent_up_to(&address(key), bundle.ballot)
+                    self.nodes[n].acceptor.remove_intent_up_to(&address(key), bundle.ballot);
                 }
                 _ => {}
             }

@@ -375,14 +375,14 @@ impl<'a> LeaseWorld<'a> {
         if let Some(known) = holder.terms.iter_mut().find(|term| term.slot == from).map(|term| &mut term.last_recall) {
             match (self.scenario.fault, &mut notice.granted) {
                 (Some(LeaseFault::TermCountedFromAnswer), Some(granted)) => {
-                    granted.sent_at = (nanos(now.monotonic), now.wall)
+                    granted.sent_at = (nanos(now.monotonic), now.wall);
                 }
                 (Some(LeaseFault::RenewalWithoutRecalls), Some(_)) => {
                     notice.last_recall -= std::mem::take(&mut notice.recalls).len() as u64;
                 }
                 (Some(LeaseFault::LateGrantTaken), _) => notice.last_recall = notice.last_recall.max(*known),
                 (Some(LeaseFault::GapIgnored), _) => {
-                    *known = (notice.last_recall - notice.recalls.len() as u64).max(*known)
+                    *known = (notice.last_recall - notice.recalls.len() as u64).max(*known);
                 }
                 _ => {}
             }
