@@ -14,7 +14,6 @@ use crate::api::Service;
 use crate::cluster::status::Vitals;
 use crate::disk::Disk;
 use crate::replication::quorum::IdleTimer;
-use crate::store::KeyCounter;
 use crate::{blocking, telemetry};
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(2);
@@ -116,15 +115,11 @@ pub(super) async fn publish_pool_metrics(service: Arc<Service>, idle: IdleTimer)
 
 /// Counts the stored keys and bytes periodically.
 pub(super) async fn count_stored(view: Arc<NodeView>) {
-    let (clock, mut key_counter, mut pause) = (view.store.clock(), KeyCounter::default(), KEY_COUNT_PAUSE_MIN);
+    let (clock, mut pause) = (view.store.clock(), KEY_COUNT_PAUSE_MIN);
     loop {
         tokio::time::sleep(pause).await;
         let (store, began) = (view.store.clone(), clock.monotonic());
-        // Count the keys and bytes of each org. The counter moves to the blocking thread, and is returned with the counts.
-        let Ok((orgs, returned_counter)) = blocking::run(move || (key_counter.count(&store), key_counter)).await else {
-            return;
-        };
-        key_counter = returned_counter;
+        let Ok(orgs) = blocking::run(move || store.totals_by_org()).await else { return };
         match orgs {
             Ok(orgs) => view.samples.lock().set_stored(orgs),
             Err(error) => tracing::debug!(%error, "keys and bytes stay as they were last counted"),

@@ -25,6 +25,7 @@
 
 mod attachment;
 mod config;
+mod counts;
 mod directory;
 pub mod error;
 pub mod feed;
@@ -39,6 +40,7 @@ mod throttle;
 mod tests;
 
 pub use config::{IDLE_EVICT_AFTER, KEY_BYTES_MAX, OPEN_SHARDS_MAX, StoreConfig, VALUE_BYTES_MAX};
+pub(crate) use counts::KeyCounts;
 pub(crate) use directory::disk_budget::{DISK_FULL_MESSAGE, FreeSpace};
 pub(crate) use directory::files::OWN_DIRECTORY;
 pub use directory::files::copy_file;
@@ -46,7 +48,7 @@ pub(crate) use directory::reserve::free_space_to_start;
 pub use error::Error;
 pub use keys::{CANONICAL_KINDS, CROSS_NAMESPACE_KINDS, is_cross_namespace_prefix, ns_from_key, split_prefix};
 pub(crate) use manager::inconsistency::InconsistencyFlag;
-pub(crate) use manager::key_counts::{KeyCounter, StoredTotals};
+pub(crate) use manager::key_counts::StoredTotals;
 pub use manager::{Store, Store as Manager};
 pub use memory::backlog::BUFFERED_FRAMES_MAX;
 pub(crate) use outrigger_protocol::store::ShardFigures;
@@ -67,7 +69,6 @@ pub use shard::reads::{Reads, VisibleValue};
 pub use shard::scrub::{CommittedChunk, FingerprintedRow};
 pub(crate) use shard::victims::{Footprint, Victim};
 pub use shard::{Shard, compare, expiry};
-pub(crate) use sqlite::queries::KeyCounts;
 pub use sqlite::readers::FILES_PER_SHARD_MAX;
 pub use sqlite::writer::RowRepair;
 pub(crate) use throttle::{ROW_OVERHEAD_BYTES, Throttle};

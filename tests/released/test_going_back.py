@@ -84,3 +84,12 @@ def test_the_probe_that_earlier_builds_take_still_tries_the_socket(node: Node) -
         assert node.admin("/livez") == "alive\n"
         with pytest.raises(urllib.error.HTTPError, match="503"):
             node.admin("/livez?socket")
+
+
+@pytest.mark.parametrize("commit", ["486adcdb", "2a3430ef", "a84aa74"])
+def test_counts_are_right_after_an_earlier_build_has_written(node: Node, built: Callable[[str], str], commit: str) -> None:
+    earlier = Node(built(commit), node.directory)
+    for number, writer in enumerate([node, earlier, node, earlier, node], start=1):
+        with writer.serving():
+            writer.run("put", f"key {number}", "v")
+            assert f'"keys":{number},' in "".join(writer.run("shards", "--json").split())

@@ -23,7 +23,7 @@ const BEST_EFFORT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The most large shards whose last counts are cached.
 const CACHED_SHARDS_MAX: usize = 1_024;
 
-/// The cache of key counts. Counting reads the whole shard, and client libraries send `INFO` whenever they connect.
+/// The cache of key counts. Counting is slow under a flood of writes or expiries, and client libraries send `INFO` whenever they connect.
 #[derive(Debug, Default)]
 pub(super) struct KeyCountCache {
     /// The last counts of large shards, each with the time until which it is valid.

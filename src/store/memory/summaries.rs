@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 
 use crate::store::ShardFigures;
+use crate::store::counts::Counts;
 use crate::store::digest::{Digest, Root, Sum, Summary};
 use crate::types::{Ballot, ShardId};
 
@@ -73,6 +74,8 @@ pub(crate) struct Summaries {
     all: Mutex<SummaryTable>,
     /// The statistics (*figures*) of each file whose rows have been counted, kept until the file is opened or changed.
     figures: Mutex<HashMap<ShardId, Arc<Mutex<Option<ShardFigures>>>>>,
+    /// The counts of the files, as far as they have been known since the start.
+    counts: Mutex<HashMap<ShardId, Counts>>,
     /// Whether `all` has an entry for every shard that has a file. The directory is searched only once, as later files are entered by
     /// [`Summaries::set`].
     pub(crate) is_complete: AtomicBool,
@@ -107,6 +110,7 @@ impl Summaries {
 
     /// Removes a shard that this node no longer has.
     pub(crate) fn forget(&self, shard: &ShardId) {
+        self.set_counts(shard, None);
         self.invalidate_figures(shard);
         let mut all = self.all.lock();
         if let Some(before) = all.by_shard.remove(shard) {
@@ -117,6 +121,17 @@ impl Summaries {
 
     pub(crate) fn get(&self, shard: &ShardId) -> Option<Summary> {
         self.all.lock().by_shard.get(shard).copied().flatten()
+    }
+
+    pub(crate) fn set_counts(&self, shard: &ShardId, counts: Option<Counts>) {
+        match counts {
+            Some(counts) => self.counts.lock().insert(shard.clone(), counts),
+            None => self.counts.lock().remove(shard),
+        };
+    }
+
+    pub(crate) fn counts(&self, shard: &ShardId) -> Option<Counts> {
+        self.counts.lock().get(shard).copied()
     }
 
     pub(crate) fn figures(&self, shard: &ShardId) -> Option<ShardFigures> {

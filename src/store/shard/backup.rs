@@ -221,6 +221,7 @@ pub(super) fn convert_expiry_to_dates(copy: &Connection, clock_offset: ClockOffs
     if clock_offset != ClockOffset::NONE {
         // A difference that overflows is a real number, which the cast brings back into range.
         copy.execute("UPDATE outrigger_expiry SET expires = CAST(expires - ?1 AS INTEGER)", [clock_offset.nanos()])?;
+        schema::drop_digest(copy)?;
     }
     Ok(())
 }

@@ -63,7 +63,7 @@ impl ShardFile {
         let summary = writer.summary();
         let is_empty = summary.is_some_and(|summary| summary.sum == Sum::default());
         shard.file_opened(gc_floor, is_empty);
-        context.summaries.set(id, summary);
+        shard.publish_totals(&writer);
         Ok(Self {
             readers: Readers::new(Arc::clone(disk), path.to_owned(), context.memory.reader_cache),
             writer: Mutex::new(Some(writer)),
@@ -154,12 +154,6 @@ impl Shard {
         self.query("sizing", queries::used_bytes)
     }
 
-    /// The number of rows with a value in the file. Blocking: it reads the key index. A failure does not poison the shard, as no client
-    /// needs this.
-    pub(in crate::store) fn key_count_in_file(&self) -> Result<u64, Error> {
-        self.file()?.scanner()?.run(|conn| queries::key_count(conn).map_err(Error::sqlite("counting", self.path())))
-    }
-
     /// Runs `work` with the writing connection. The caller has to pass an error of `work` through `check_fatal`.
     pub(in crate::store) fn with_writer<T>(&self, work: impl FnOnce(&mut Writer) -> T) -> Result<T, Error> {
         Ok(work(&mut *self.file()?.writer()?))
@@ -168,7 +162,13 @@ impl Shard {
     /// Copies the total of the file's checksums into the store's `summaries`, which peers compare.
     pub(super) fn publish_summary(&self) {
         // A file that was closed meanwhile publishes it when it is opened.
-        let _ = self.with_writer(|writer| self.context().summaries.set(self.id(), writer.summary()));
+        let _ = self.with_writer(|writer| self.publish_totals(writer));
+    }
+
+    /// The same, with the file's counts, for a caller that holds the writer.
+    pub(super) fn publish_totals(&self, writer: &Writer) {
+        self.context().summaries.set(self.id(), writer.summary());
+        self.context().summaries.set_counts(self.id(), writer.known_counts());
     }
 
     /// Makes every applied frame durable; a failure poisons the shard.

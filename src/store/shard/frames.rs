@@ -179,7 +179,7 @@ impl Shard {
         let file_exists = self.context().expected_files.check_exists(self.id(), self.path());
         let written = file_exists.and_then(|()| writer.with_busy_timeout(lock_timeout, apply));
         self.context().schedule_shrink(self.id());
-        self.context().summaries.set(self.id(), writer.summary());
+        self.publish_totals(&writer);
         Some(written)
     }
 

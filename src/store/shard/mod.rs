@@ -16,6 +16,7 @@
 //! | `reads`, `value_size`, `scans`, `list`, `cursor`, `portable_scan` | read keys and ranges |
 //! | `compare`, `scrub`, `tombstones`, `expiry` | serve repair and garbage collection |
 //! | `pages`, `orphans` | serve collections that are stored in pages |
+//! | `counts` | numbers of keys and bytes |
 //! | `backup`, `salvage` | copy the shard |
 //! | `victims` | picks the keys to evict from a shard that is used as a cache |
 //! | `flag` | the flag that marks a copy as inconsistent, and on which readers wait |
@@ -26,6 +27,7 @@ pub(super) mod backup;
 mod closed_file;
 pub mod compare;
 pub(super) mod context;
+mod counts;
 pub(super) mod cursor;
 pub mod expiry;
 mod file;

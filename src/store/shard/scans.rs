@@ -4,8 +4,8 @@
 //! - `walk` calls back for each row.
 //! - `rows` and `list` stream chunks from another thread.
 //!
-//! These return *live* rows, those with a value, and wait while the copy is *inconsistent*: it may hold part of a transaction. `stats` and
-//! `key_counts` only count, and do not wait. An `on_snapshot` callback runs at the moment of the snapshot, so that a watch can start there.
+//! These return *live* rows, those with a value, and wait while the copy is *inconsistent*: it may hold part of a transaction.
+//! An `on_snapshot` callback runs at the moment of the snapshot, so that a watch can start there.
 
 use std::cell::Cell;
 use std::fmt;
@@ -15,12 +15,11 @@ use std::time::Duration;
 
 use super::Shard;
 use super::list::{LIST_CHUNK_BYTES, LIST_CHUNK_ITEMS, ListQuery, Rows};
-use crate::store::directory::files;
 use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries::{KeyRange, ScanEnd, ScanFor, Snapshot};
 use crate::store::update::Row;
 use crate::store::{Error, Rejection};
-use crate::store::{Item, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats};
+use crate::store::{Item, PAGE_ITEMS_MAX, Page, PageQuery};
 use crate::types::Key;
 
 /// How long a list waits for a permit to use one of the few SQLite connections that lists may hold.
@@ -106,22 +105,6 @@ impl Shard {
         self.walk_with_hook(query, &mut || (), each)
     }
 
-    /// Computes the shard's statistics. Blocking, and reads all of it.
-    pub fn stats(&self) -> Result<ShardStats, Error> {
-        let range = KeyRange::for_clients("", None);
-        let (keys, last_upd) = self.snapshot(Visibility::Client, &range, usize::MAX, &mut || (), |snapshot| {
-            snapshot.live_keys_and_highest_version()
-        })?;
-        let bytes = files::bytes_on_disk(&*self.config().disk, self.path());
-        Ok(ShardStats { keys, bytes, last_upd, tombstones: self.count_tombstones()?.count })
-    }
-
-    /// Counts the keys. Blocking: it reads the index of keys, and the times of those that expire.
-    pub(crate) fn key_counts(&self) -> Result<crate::store::KeyCounts, Error> {
-        let range = KeyRange::for_clients("", None);
-        self.snapshot(Visibility::Client, &range, usize::MAX, &mut || (), |snapshot| snapshot.key_counts())
-    }
-
     /// Fails if a key of `range`, up to `last`, has a write from before a restart that is still undecided, or if rows are being
     /// restored.
     pub(super) fn check_settled(&self, range: &KeyRange, last: Option<&Key>) -> Result<(), Error> {
@@ -129,7 +112,7 @@ impl Shard {
     }
 
     /// Runs `read` on a snapshot of the file and of at most `frames_max` frames of the overlay.
-    fn snapshot<T>(
+    pub(super) fn snapshot<T>(
         &self,
         visibility: Visibility,
         range: &KeyRange,

@@ -67,13 +67,14 @@ impl Shard {
         })
     }
 
-    /// Checks the digest against the file's rows and corrects it. Returns the buckets that were wrong. Blocking: it reads
+    /// Checks the digest and the counts against the rows, and corrects them. Returns the buckets that were wrong. Blocking: it reads
     /// all versions from one snapshot.
     pub fn verify_digest(&self) -> Result<Buckets, Error> {
         self.check_usable()?;
         // Builds the digest if there is none yet.
         self.digest()?;
         let wrong_buckets = self.correct_digest()?;
+        self.verify_counts()?;
         self.publish_summary();
         Ok(wrong_buckets)
     }
@@ -153,7 +154,7 @@ impl Shard {
             None => {
                 let repaired = writer.repair(repair);
                 overlay.invalidate_cached_rows();
-                context.summaries.set(self.id(), writer.summary());
+                self.publish_totals(writer);
                 repaired
             }
         });

@@ -7,10 +7,12 @@ use std::time::Duration;
 use rusqlite::config::DbConfig;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::{Connection, OpenFlags, OptionalExtension, ToSql};
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 use crate::disk::Disk;
 use crate::messagepack;
+use crate::store::counts::Counts;
 use crate::store::digest::{Digest, bucket_of};
 use crate::store::directory::files;
 use crate::store::error::Error;
@@ -67,6 +69,8 @@ pub(crate) struct FileMeta {
     pub(crate) last_batch_number: u64,
     /// The digest of the rows. `None` if it has to be rebuilt from them.
     pub(crate) digest: Option<Digest>,
+    /// `None` if the rows have to be counted.
+    pub(crate) counts: Option<Counts>,
     /// The digest was read from the file.
     pub(crate) is_digest_saved: bool,
     /// The file was synced and closed with all that it holds, and nothing was written to it since.
@@ -75,13 +79,15 @@ pub(crate) struct FileMeta {
     pub(crate) wal_bytes: u64,
 }
 
-/// The digest as it is stored in the meta table. The first transaction that changes rows removes it, so a stored digest
-/// always matches the file's rows, even after a crash.
+/// The row `digest` of the meta table. Every release replaces or removes that row in its first transaction that changes rows, even if it
+/// cannot read it. So what is stored here matches the file's rows, after a crash and after an older build has written the file.
 #[derive(Debug, Serialize, Deserialize)]
-struct SavedDigest<D> {
+struct SavedTotals<D> {
     /// The version of the algorithm behind [`Digest`]. Another build may compute it differently.
     format: u8,
-    digest: D,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    digest: Option<D>,
+    counts: Option<Counts>,
 }
 
 /// A stored digest of any other format is ignored.
@@ -179,28 +185,42 @@ fn read_meta(conn: &Connection, fresh: bool) -> rusqlite::Result<FileMeta> {
     let saved = saved_digest(conn, gc_floor)?;
     let is_digest_saved = saved.is_some();
     let digest = saved.or_else(|| fresh.then(|| Digest::new(gc_floor)));
-    Ok(FileMeta { gc_floor, last_batch_number: batch, digest, is_digest_saved, is_synced: false, wal_bytes: 0 })
+    let counts = match saved_counts(conn)? {
+        None if fresh || !conn.prepare("SELECT 1 FROM kv UNION ALL SELECT 1 FROM tombstone")?.exists([])? => {
+            Some(Counts::default())
+        }
+        saved => saved,
+    };
+    Ok(FileMeta { gc_floor, last_batch_number: batch, digest, counts, is_digest_saved, is_synced: false, wal_bytes: 0 })
+}
+
+fn saved_totals<D: DeserializeOwned>(conn: &Connection) -> rusqlite::Result<Option<SavedTotals<D>>> {
+    let mut get =
+        conn.prepare_cached("SELECT value FROM outrigger_meta WHERE key = 'digest' AND typeof(value) = 'blob'")?;
+    let saved: Option<Vec<u8>> = get.query_row([], |row| row.get(0)).optional()?;
+    Ok(saved.and_then(|bytes| messagepack::decode(&bytes).ok()))
 }
 
 fn saved_digest(conn: &Connection, gc_floor: Ballot) -> rusqlite::Result<Option<Digest>> {
-    let mut get = conn.prepare("SELECT value FROM outrigger_meta WHERE key = 'digest' AND typeof(value) = 'blob'")?;
-    let saved: Option<Vec<u8>> = get.query_row([], |row| row.get(0)).optional()?;
-    let saved = saved.and_then(|bytes| messagepack::decode::<SavedDigest<Digest>>(&bytes).ok());
-    let saved = saved.filter(|saved| saved.format == DIGEST_FORMAT);
-    Ok(saved.map(|saved| saved.digest).filter(|digest| digest.summary().floor == gc_floor))
+    let saved = saved_totals::<Digest>(conn)?.filter(|saved| saved.format == DIGEST_FORMAT);
+    Ok(saved.and_then(|saved| saved.digest).filter(|digest| digest.summary().floor == gc_floor))
 }
 
-/// Removes the stored digest, because the rows are changing.
+pub(crate) fn saved_counts(conn: &Connection) -> rusqlite::Result<Option<Counts>> {
+    Ok(saved_totals::<IgnoredAny>(conn)?.and_then(|saved| saved.counts))
+}
+
+/// Removes the stored digest and counts, because the rows are changing.
 pub(crate) fn drop_digest(conn: &Connection) -> rusqlite::Result<()> {
     conn.execute("DELETE FROM outrigger_meta WHERE key = 'digest'", []).map(drop)
 }
 
-/// Stores the digest of the current rows.
-pub(crate) fn save_digest(conn: &Connection, digest: &Digest) -> rusqlite::Result<()> {
-    let saved = SavedDigest { format: DIGEST_FORMAT, digest };
+/// Replaces the stored digest and counts with those of the current rows, as far as they are given.
+pub(crate) fn save_totals(conn: &Connection, digest: Option<&Digest>, counts: Option<Counts>) -> rusqlite::Result<()> {
+    let saved = SavedTotals { format: DIGEST_FORMAT, digest, counts };
     let bytes =
         rmp_serde::to_vec_named(&saved).map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))?;
-    conn.execute("INSERT OR REPLACE INTO outrigger_meta(key, value) VALUES('digest', ?1)", [bytes]).map(drop)
+    set_meta(conn, "digest", bytes)
 }
 
 /// Whether the file is marked as a complete copy of its shard, for this disk ID.

@@ -6,6 +6,7 @@
 mod basics;
 mod compare;
 mod copying;
+mod counts;
 mod crash;
 mod discarding;
 mod expiry;

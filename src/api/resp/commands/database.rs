@@ -25,7 +25,7 @@ use crate::types::{Key, ValueType};
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("dbsize", 1, "readonly", NO_KEY, |_, _| Ok(Job::reading(size).into()))
-        .about("server", "1.0.0", O_KEYS, "How many keys the selected database has"),
+        .about("server", "1.0.0", O_1, "How many keys the selected database has"),
     Spec::new("flushdb", -1, "write", NO_KEY, |a, _| flush(a, |_| Vec::new()))
         .about("server", "1.0.0", O_KEYS, "Deletes all keys of the selected database"),
     Spec::new("flushall", -1, "write", NO_KEY, |a, _| flush(a, Keyspace::databases))

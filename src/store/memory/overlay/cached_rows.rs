@@ -34,6 +34,19 @@ impl Overlay {
         move |key| file_version.map_or(CacheLookup::Miss, |file_version| self.cached_row(file_version, key))
     }
 
+    /// The same for a snapshot that is opened after this call. Lookups miss as soon as the file may differ from what it is now.
+    pub(crate) fn cache_lookup_for_snapshot(&self) -> impl Fn(&Key) -> CacheLookup {
+        let version_at_rest = || {
+            let state = self.state.lock();
+            state.in_flight_seq.is_none().then_some(state.file_version)
+        };
+        let at_first = version_at_rest();
+        move |key| {
+            let found = at_first.map(|file_version| self.cached_row(file_version, key));
+            found.filter(|_| version_at_rest() == at_first).unwrap_or(CacheLookup::Miss)
+        }
+    }
+
     /// Caches a row that was read from the file. `file_version` must have been taken before that read.
     pub(crate) fn cache_row(&self, file_version: FileVersion, key: &Key, row: &Option<StoredRow>) {
         let state = self.state.lock();

@@ -5,10 +5,12 @@
 //! | `rows` | the row of one key |
 //! | `snapshot`, `key_range` | ranges of keys, merged with the committed writes that are still in memory |
 //! | `digests` | checksums and versions, for comparisons with peers |
+//! | `counts` | numbers of keys and bytes |
 //! | `expiry` | values that have expired |
 //!
 //! This file has the queries about the file as a whole, and the functions that decode columns.
 
+mod counts;
 mod digests;
 mod expiry;
 mod key_range;
@@ -18,6 +20,7 @@ mod snapshot;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, params_from_iter};
 
+pub(crate) use self::counts::{count_all, count_tombstones};
 pub use self::digests::Table;
 pub(super) use self::digests::add_rows;
 pub(crate) use self::digests::{digest, digest_of_live, keys_with_raised_ballot, pairs_by_rowid, tombstone};
@@ -25,15 +28,12 @@ pub use self::expiry::Expired;
 pub(crate) use self::expiry::{expired, expired_size, first_expiry_from};
 pub(crate) use self::key_range::KeyRange;
 pub(crate) use self::rows::{ValueSize, row_by_key, row_by_rowid, row_if_small, rowid_of};
-pub(crate) use self::snapshot::{KeyCounts, ScanEnd, ScanFor, Snapshot};
+pub(crate) use self::snapshot::{ScanEnd, ScanFor, Snapshot};
 use crate::collections::paged::ANCHORS_PREFIX;
 use crate::types::{Ballot, Expiry, Key, Value, ValueType};
 
 /// The most rows without a client's key that one step of a cursor walk skips.
 const SKIPPED_ROWS_MAX: usize = 4_096;
-
-/// Counts the clients' keys as all keys minus the internal ones, because counting all rows is faster than counting a range.
-const KEY_COUNT: &str = "SELECT (SELECT count(*) FROM kv) - (SELECT count(*) FROM kv WHERE key < char(1))";
 
 /// The first thing that SQLite finds wrong with the file, if it finds anything.
 pub(crate) fn integrity_check(conn: &Connection) -> rusqlite::Result<Option<String>> {
@@ -57,11 +57,6 @@ pub(crate) fn required_backup_format(conn: &Connection) -> rusqlite::Result<Opti
         return Ok(Some(super::schema::FORMAT_STREAMS));
     }
     Ok(has_internal_keys(conn)?.then_some(super::schema::FORMAT_PAGES))
-}
-
-/// Clients' rows with a value, expired or not.
-pub(crate) fn key_count(conn: &Connection) -> rusqlite::Result<u64> {
-    conn.query_row(KEY_COUNT, [], |row| row.get(0).map(i64::unsigned_abs))
 }
 
 /// Whether both row tables have rowids.

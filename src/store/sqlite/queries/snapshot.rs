@@ -5,25 +5,25 @@
 //! of frames in between, the two do not fit together. So the file records the number of its last batch, and if that is too high, the
 //! snapshot starts over.
 //!
-//! A *live* row has a value, unlike a tombstone. A *pair* is a key and its version (`upd`). Internal keys begin with a NUL, so the SQL
-//! condition `key >= char(1)` selects the keys of clients.
+//! A *live* row has a value, unlike a tombstone. A *pair* is a key and its version (`upd`).
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::time::Duration;
 
 use rusqlite::types::Value as SqlValue;
 use rusqlite::{Connection, params_from_iter};
 
+use super::counts::{count_expired, counts};
 use super::key_range::KeyRange;
 use super::rows::row_by_key;
-use super::{KEY_COUNT, decode_value_type, expires, key_count, value, version};
+use super::{decode_value_type, expires, value, version};
+use crate::store::counts::{Counts, ShardCounts};
 use crate::store::digest::Buckets;
 use crate::store::error::Error;
+use crate::store::memory::cache::CacheLookup;
 use crate::store::memory::overlay::{OverlayCopy, PendingFrame, Visibility};
 use crate::store::sqlite::schema;
-use crate::store::update::Op;
 use crate::store::{Item, Rejection};
 use crate::types::{Ballot, Expiry, Key, Value};
 
@@ -221,68 +221,27 @@ impl<'a> Snapshot<'a> {
         Ok(FoundRow { item: Item { key, value, upd }, expires })
     }
 
-    /// The number of clients' keys with a value that has not expired, and the highest version of any row or tombstone.
-    pub(crate) fn live_keys_and_highest_version(&self) -> Result<(u64, Ballot), Error> {
-        let to_error = || Error::sqlite("counting the rows of", self.path);
-        let query_number = |sql: &str| self.conn.query_row(sql, [], |row| row.get::<_, i64>(0)).map_err(to_error());
-        let expired = "SELECT count(*) FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd \
-            WHERE e.expires <= ?1 AND e.key >= char(1)";
-        let expired: i64 = self.conn.query_row(expired, [self.time], |row| row.get(0)).map_err(to_error())?;
-        let mut keys = query_number(KEY_COUNT)? - expired;
-        let is_live = |op: &Op| op.value().is_some_and(|value| !value.has_expired(self.time));
-        let mut highest_version = query_number(
-            "SELECT max(coalesce((SELECT max(upd) FROM kv), 0), coalesce((SELECT max(upd) FROM tombstone), 0))",
-        )?;
-        for (key, pending) in &self.overlay_copy.frames {
-            let stored = row_by_key(&self.conn, key).map_err(to_error())?;
-            if pending.is_newer_than_file() || pending.supersedes(stored.as_ref(), self.gc_floor) {
-                let was_live = stored.is_some_and(|row| is_live(&row.op));
-                keys += i64::from(is_live(&pending.op)) - i64::from(was_live);
-                highest_version = highest_version.max(pending.upd.0);
-            }
-        }
-        Ok((u64::try_from(keys).unwrap_or(0), Ballot(highest_version)))
-    }
-
-    /// The number of clients' keys with a value that has not expired, how many of them have a time to live, and its mean.
-    pub(crate) fn key_counts(&self) -> Result<KeyCounts, Error> {
-        let to_error = || Error::sqlite("counting the rows of", self.path);
-        // Three columns: the values with a time to live, those of them that have not expired, and the milliseconds that they have left.
-        let sql = "SELECT count(*), count(*) FILTER (WHERE e.expires > ?1), total(max(e.expires / 1000000 - ?1 / 1000000, 0)) \
-            FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd WHERE e.key >= char(1)";
-        let (with_ttl, mut expiring, mut millis_left): (i64, i64, f64) =
-            self.conn.query_row(sql, [self.time], |row| row.try_into()).map_err(to_error())?;
-        let expired = with_ttl - expiring;
-        let mut keys = key_count(&self.conn).map_err(to_error())?.cast_signed() - expired;
-        for (key, pending) in &self.overlay_copy.frames {
-            let stored = row_by_key(&self.conn, key).map_err(to_error())?;
-            if !pending.is_newer_than_file() && !pending.supersedes(stored.as_ref(), self.gc_floor) {
-                continue;
-            }
-            // Add the frame's value to the counts, and subtract the value that it replaces.
-            for (op, sign) in [(Some(&pending.op), 1), (stored.as_ref().map(|row| &row.op), -1)] {
-                let Some(value) = op.and_then(Op::value).filter(|value| !value.has_expired(self.time)) else {
+    /// The file's counts, changed by the overlay's frames. A hit in `cached_row` saves reading the row that a frame replaces.
+    pub(crate) fn counts(&self, cached_row: impl Fn(&Key) -> CacheLookup) -> Result<ShardCounts, Error> {
+        let count = || {
+            let expired = count_expired(&self.conn, self.time)?;
+            let mut all = ShardCounts { current: counts(&self.conn)?.minus(expired), expired, time: self.time };
+            for (key, pending) in &self.overlay_copy.frames {
+                let stored = cached_row(key).or_read(|| row_by_key(&self.conn, key))?;
+                if !pending.is_newer_than_file() && !pending.supersedes(stored.as_ref(), self.gc_floor) {
                     continue;
-                };
-                keys += sign;
-                if let Some(expires) = value.expires() {
-                    expiring += sign;
-                    millis_left += (sign * (expires.0 / 1_000_000 - self.time / 1_000_000)) as f64;
                 }
+                if let Some(row) = &stored {
+                    let part = all.part_for(&row.op);
+                    *part = part.minus(Counts::of_row(key, &row.op, row.upd, self.gc_floor));
+                }
+                let part = all.part_for(&pending.op);
+                *part = part.plus(Counts::of_row(key, &pending.op, pending.upd, self.gc_floor));
             }
-        }
-        let [keys, expiring] = [keys, expiring].map(|count| u64::try_from(count).unwrap_or(0));
-        let mean_ttl = Duration::try_from_secs_f64(millis_left / 1_000.0 / expiring as f64).unwrap_or_default();
-        Ok(KeyCounts { keys, expiring, mean_ttl })
+            Ok(all)
+        };
+        count().map_err(Error::sqlite("counting the rows of", self.path))
     }
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct KeyCounts {
-    pub(crate) keys: u64,
-    /// Those of them with a time to live.
-    pub(crate) expiring: u64,
-    pub(crate) mean_ttl: Duration,
 }
 
 /// A row that a scan has found, and when it expires.

@@ -2,8 +2,9 @@
 
 use rusqlite::TransactionBehavior;
 
+use super::Writer;
 use super::wal::{WAL_BYTES_PER_ROW, WAL_BYTES_SOFT_MAX};
-use super::{DigestInFile, Writer};
+use crate::store::counts::Counts;
 use crate::store::digest::{Digest, Sum, bucket_of};
 use crate::store::error::Error;
 use crate::store::sqlite::deletions::{self, Dropped};
@@ -24,7 +25,7 @@ impl Writer {
         let (removed, dropped) = self.forget_digest_if_fatal(raised)?;
         self.gc_floor = floor;
         self.digest.raise_gc_floor(floor, &removed);
-        self.digest_in_file = DigestInFile::Absent;
+        self.is_digest_saved = false;
         self.sync()?;
         Ok(dropped)
     }
@@ -33,9 +34,11 @@ impl Writer {
     fn try_raise_floor(&mut self, floor: Ballot, missed_deletions: &[Key]) -> rusqlite::Result<(Digest, Dropped)> {
         let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let mut removed = Digest::new(self.gc_floor);
+        let mut counts = self.counts.minus(queries::count_tombstones(&tx, self.gc_floor, floor)?);
         for key in missed_deletions {
             let stored = queries::row_by_key(&tx, key)?.filter(|row| row.op != Op::Del && row.ballot <= floor);
             if let Some(row) = stored {
+                counts = counts.minus(Counts::of_row(key, &row.op, row.upd, floor));
                 removed.add(bucket_of(key.as_str()), Sum::of(key.as_str(), row.upd, true));
                 tx.prepare_cached("DELETE FROM kv WHERE key = ?1")?.execute([key.as_str()])?;
                 tx.prepare_cached("DELETE FROM outrigger_ballot WHERE key = ?1")?.execute([key.as_str()])?;
@@ -44,12 +47,12 @@ impl Writer {
             }
         }
         deletions::add_tombstones_to_digest(&tx, self.gc_floor, floor, &mut removed)?;
-        if self.digest_in_file != DigestInFile::Absent {
-            schema::drop_digest(&tx)?;
-        }
+        schema::save_totals(&tx, None, self.is_counted.then_some(counts))?;
         schema::set_meta(&tx, "gc_floor", floor.0)?;
         let dropped = deletions::drop_tombstone_chunk(&tx, floor, "")?;
-        tx.commit().map(|()| (removed, dropped))
+        tx.commit()?;
+        self.counts = counts;
+        Ok((removed, dropped))
     }
 
     /// Drops more of the tombstones that the GC floor covers, after this key.

@@ -1,7 +1,7 @@
 //! The single write connection of a shard file. This file applies committed changes (*frames*) to the rows.
 //!
 //! - A *batch* is a numbered group of frames from the overlay. It has nothing to do with the journal's batches.
-//! - The *digest* holds the checksums of the rows, which peers compare. The writer keeps it up to date with every change.
+//! - The *digest* holds the checksums of the rows, which peers compare. The writer keeps it and the counts up to date with every change.
 //!
 //! | file | what else the writer does |
 //! | --- | --- |
@@ -31,6 +31,7 @@ use super::queries;
 use super::schema::{self, FileMeta};
 use super::upserts::{self, FrameWithRowid, apply_one};
 use crate::disk::Disk;
+use crate::store::counts::Counts;
 use crate::store::digest::{Digest, Sum, Summary, bucket_of};
 use crate::store::error::Error;
 use crate::store::memory::cache::CacheLookup;
@@ -41,15 +42,6 @@ use crate::types::{Ballot, Key, StorageId};
 /// The most frames in one transaction. A batch may be larger, so that more of its rows share pages, but syncing all of it at
 /// once would delay the journal on the same disk.
 const TRANSACTION_FRAMES_MAX: usize = 1_024;
-
-/// Whether the file holds a saved copy of the digest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DigestInFile {
-    Absent,
-    /// The file may hold an outdated digest.
-    MaybeStale,
-    Current,
-}
 
 #[derive(Debug)]
 pub(crate) struct Writer {
@@ -70,8 +62,11 @@ pub(crate) struct Writer {
     /// The number of the last batch in the file.
     batch: u64,
     digest: DigestState,
-    /// Unless it is absent, the next change of rows has to update or remove it.
-    digest_in_file: DigestInFile,
+    /// The file holds the current digest.
+    is_digest_saved: bool,
+    /// Unless `is_counted`, these are only the changes since the file was opened.
+    counts: Counts,
+    is_counted: bool,
     /// Whether the file's tables have rowids. Looked up on first use.
     has_rowids: Option<bool>,
 }
@@ -91,7 +86,9 @@ impl Writer {
             wal_bytes: meta.wal_bytes,
             gc_floor: meta.gc_floor,
             batch: meta.last_batch_number,
-            digest_in_file: if meta.is_digest_saved { DigestInFile::Current } else { DigestInFile::MaybeStale },
+            is_digest_saved: meta.is_digest_saved,
+            counts: meta.counts.unwrap_or_default(),
+            is_counted: meta.counts.is_some(),
             digest: meta.digest.map_or(DigestState::Unknown, DigestState::Known),
             has_rowids: None,
         }
@@ -122,9 +119,8 @@ impl Writer {
         must_sync: bool,
     ) -> Result<(), Error> {
         let applied = self.try_apply(batch_number, frames, &lookup_cached_row, must_sync);
-        let (changes, digest_in_file) = self.forget_digest_if_fatal(applied)?;
+        let changes = self.forget_digest_if_fatal(applied)?;
         self.digest.change(&changes);
-        self.digest_in_file = digest_in_file;
         self.batch = batch_number;
         if must_sync {
             self.sync_directories()?;
@@ -133,11 +129,11 @@ impl Writer {
     }
 
     /// Passes on the result of a change of rows. After a fatal error the change may or may not be in the file, so the
-    /// digest becomes unknown.
+    /// digest and the counts become unknown.
     fn forget_digest_if_fatal<T>(&mut self, result: rusqlite::Result<T>) -> Result<T, Error> {
         result.map_err(Error::sqlite("writing", &self.path)).inspect_err(|error| {
             if FileFault::of(&*self.disk, error) == FileFault::Fatal {
-                self.digest = DigestState::Unknown;
+                (self.digest, self.is_counted) = (DigestState::Unknown, false);
             }
         })
     }
@@ -150,48 +146,48 @@ impl Writer {
         }
     }
 
-    /// The transaction of `apply_in_one_transaction`. Returns each frame's bucket and change to the digest, and the state of the saved
-    /// digest.
+    /// The transaction of `apply_in_one_transaction`. Returns each frame's bucket and change to the digest.
     fn try_apply(
         &mut self,
         batch_number: u64,
         frames: &[FrameWithRowid<'_>],
         lookup_cached_row: impl Fn(&Key) -> CacheLookup,
         must_sync: bool,
-    ) -> rusqlite::Result<(Vec<(u16, Sum)>, DigestInFile)> {
+    ) -> rusqlite::Result<Vec<(u16, Sum)>> {
         if self.syncs_commits != must_sync {
             self.conn.pragma_update(None, "synchronous", if must_sync { "FULL" } else { "NORMAL" })?;
             self.syncs_commits = must_sync;
         }
         self.is_unsynced = true;
         let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let mut changes = Vec::with_capacity(frames.len());
+        let (mut changes, mut counts) = (Vec::with_capacity(frames.len()), self.counts);
         for &frame in frames {
-            let FrameWithRowid { key, rowid, .. } = frame;
+            let FrameWithRowid { key, rowid, pending } = frame;
             // The key's current row: from the cache, else by its rowid, else by its key.
             let stored = lookup_cached_row(key).or_read(|| {
                 let by_rowid = rowid.map_or(Ok(None), |rowid| queries::row_by_rowid(&tx, key, rowid))?;
                 if by_rowid.is_some() { Ok(by_rowid) } else { queries::row_by_key(&tx, key) }
             })?;
+            let replaced = Counts::of_stored(key, stored.as_ref(), self.gc_floor);
             let change = apply_one(&tx, frame, stored, self.gc_floor)?;
+            if change.is_some() {
+                counts = counts.minus(replaced).plus(Counts::of_row(key, &pending.op, pending.upd, self.gc_floor));
+            }
             // Record whether the frame has won against the file's row. If so, reads return it without a query while it is still in the
             // overlay, and it goes into the row cache when the batch is finished.
             frame.pending.set_newer_than_file(change.is_some());
             changes.push((bucket_of(key.as_str()), change.unwrap_or_default()));
         }
         // A small digest is cheaper to save with the rows than separately when the file is closed.
-        let digest_in_file = if let Some(mut digest) = self.digest.known().filter(|digest| digest.is_small()).cloned() {
+        let mut digest = self.digest.known().filter(|digest| digest.is_small()).cloned();
+        if let Some(digest) = &mut digest {
             changes.iter().for_each(|(bucket, change)| digest.add(*bucket, *change));
-            schema::save_digest(&tx, &digest)?;
-            DigestInFile::Current
-        } else {
-            if self.digest_in_file != DigestInFile::Absent {
-                schema::drop_digest(&tx)?;
-            }
-            DigestInFile::Absent
-        };
+        }
+        schema::save_totals(&tx, digest.as_ref(), self.is_counted.then_some(counts))?;
         schema::set_meta(&tx, "batch", i64::try_from(batch_number).unwrap_or(i64::MAX))?;
-        tx.commit().map(|()| (changes, digest_in_file))
+        tx.commit()?;
+        (self.counts, self.is_digest_saved) = (counts, digest.is_some());
+        Ok(changes)
     }
 
     /// The batch's frames, sorted for writing: overwrites first, by rowid, and then new rows and deletions, by key.
@@ -259,17 +255,34 @@ impl Writer {
 
     /// Saves the digest in the file for the next process. A later change of rows updates or removes it.
     fn save_digest(&mut self) -> Result<(), Error> {
-        if self.digest_in_file == DigestInFile::Current {
+        if self.is_digest_saved || self.digest.known().is_none() { Ok(()) } else { self.save_totals() }
+    }
+
+    fn save_totals(&mut self) -> Result<(), Error> {
+        let digest = self.digest.known();
+        let saved = schema::save_totals(&self.conn, digest, self.known_counts());
+        // If the disk is full, they are rebuilt when they are needed.
+        self.is_digest_saved = self.ignore_transient_error("writing", saved)?.is_some() && digest.is_some();
+        Ok(())
+    }
+
+    pub(crate) fn known_counts(&self) -> Option<Counts> {
+        self.is_counted.then_some(self.counts)
+    }
+
+    /// What [`Writer::correct_counts`] takes as `expected`.
+    pub(crate) fn counts(&self) -> Counts {
+        self.counts
+    }
+
+    /// Takes the counts that were `found` in a snapshot, from the moment at which this writer had `expected`.
+    pub(crate) fn correct_counts(&mut self, expected: Counts, found: Counts) -> Result<(), Error> {
+        let counts = self.counts.minus(expected).plus(found);
+        if self.is_counted && counts == self.counts {
             return Ok(());
         }
-        let Some(digest) = self.digest.known() else { return Ok(()) };
-        let saved = schema::save_digest(&self.conn, digest);
-        self.digest_in_file = DigestInFile::MaybeStale;
-        // If the disk is full, the digest is rebuilt when it is needed.
-        if self.ignore_transient_error("writing", saved)?.is_some() {
-            self.digest_in_file = DigestInFile::Current;
-        }
-        Ok(())
+        (self.counts, self.is_counted, self.is_unsynced) = (counts, true, true);
+        self.save_totals()
     }
 
     /// Whether the file is marked as a complete copy of its shard, for this disk ID.

@@ -5,8 +5,9 @@
 
 use rusqlite::TransactionBehavior;
 
+use super::Writer;
 use super::wal::WAL_BYTES_PER_ROW;
-use super::{DigestInFile, Writer};
+use crate::store::counts::Counts;
 use crate::store::digest::{Digest, Sum, bucket_of};
 use crate::store::error::Error;
 use crate::store::sqlite::upserts::{INSERT_TOMBSTONE, RAISE_BALLOT, UPSERT, set_attributes};
@@ -53,9 +54,7 @@ impl Writer {
     /// Corrects the digest after a check that `expected` this digest, but `found` that the rows add up to another.
     pub(crate) fn correct_digest(&mut self, expected: &Digest, found: &Digest) {
         self.digest.correct(expected, found);
-        if self.digest_in_file == DigestInFile::Current {
-            self.digest_in_file = DigestInFile::MaybeStale;
-        }
+        self.is_digest_saved = false;
         self.is_unsynced = true;
     }
 
@@ -68,7 +67,7 @@ impl Writer {
         let repaired = self.try_repair(repair);
         let Some(change) = self.forget_digest_if_fatal(repaired)? else { return Ok(false) };
         self.digest.change(&[(bucket_of(repair.key.as_str()), change)]);
-        self.digest_in_file = DigestInFile::Absent;
+        self.is_digest_saved = false;
         self.wal_bytes += 2 * WAL_BYTES_PER_ROW;
         Ok(true)
     }
@@ -104,12 +103,14 @@ impl Writer {
             }
             _ => run("DELETE FROM outrigger_ballot WHERE key = ?1")?,
         }
-        if self.digest_in_file != DigestInFile::Absent {
-            schema::drop_digest(&tx)?;
-        }
+        let [old, new] = [&stored, to].map(|row| Counts::of_stored(key, row.as_ref(), *floor));
+        let counts = self.counts.minus(old).plus(new);
+        schema::save_totals(&tx, None, self.is_counted.then_some(counts))?;
         let sum = |row: Option<&StoredRow>| Sum::of_stored(*floor, key.as_str(), row);
         let change = sum(to.as_ref()).minus(sum(stored.as_ref()));
-        tx.commit().map(|()| Some(change))
+        tx.commit()?;
+        self.counts = counts;
+        Ok(Some(change))
     }
 
     /// When the shard was last fully scrubbed, in Unix seconds; 0 for never.

@@ -1,0 +1,52 @@
+//! Reads the counts that a shard file keeps, and counts rows where it keeps none.
+
+use rusqlite::{Connection, Params};
+
+use super::{expires, version};
+use crate::store::counts::Counts;
+use crate::store::sqlite::schema;
+use crate::types::Ballot;
+
+const ALL_VALUES: &str = "\
+    SELECT key, upd, octet_length(value), expires FROM kv NOT INDEXED LEFT JOIN outrigger_expiry USING (key, upd)";
+const EXPIRED_VALUES: &str = "\
+    SELECT key, upd, octet_length(value), expires FROM outrigger_expiry CROSS JOIN kv USING (key, upd) WHERE expires <= ?1";
+
+/// The counts of the file. It has none saved while it is new, or if the disk had no space for them.
+pub(super) fn counts(conn: &Connection) -> rusqlite::Result<Counts> {
+    schema::saved_counts(conn)?.map_or_else(|| count_all(conn), Ok)
+}
+
+/// Reads all rows.
+pub(crate) fn count_all(conn: &Connection) -> rusqlite::Result<Counts> {
+    let gc_floor = Ballot(schema::meta(conn, "gc_floor")?);
+    Ok(count_values(conn, ALL_VALUES, [])?.plus(count_tombstones(conn, gc_floor, Ballot(i64::MAX))?))
+}
+
+/// Counts the values that have expired at `time`, and reads no others.
+pub(super) fn count_expired(conn: &Connection, time: i64) -> rusqlite::Result<Counts> {
+    count_values(conn, EXPIRED_VALUES, [time])
+}
+
+fn count_values(conn: &Connection, sql: &str, parameters: impl Params) -> rusqlite::Result<Counts> {
+    let (mut statement, mut counts) = (conn.prepare_cached(sql)?, Counts::default());
+    let mut rows = statement.query(parameters)?;
+    while let Some(row) = rows.next()? {
+        // No client can read a row without a valid key.
+        let Ok(key) = row.get_ref(0)?.as_str() else { continue };
+        let bytes = row.get_ref(2)?.as_i64().map_or(0, i64::unsigned_abs);
+        counts = counts.plus(Counts::of_value(key, version(row.get_ref(1)?), bytes, expires(row.get_ref(3)?)));
+    }
+    Ok(counts)
+}
+
+/// Counts the tombstones with a version above `above` and up to `upto`.
+pub(crate) fn count_tombstones(conn: &Connection, above: Ballot, upto: Ballot) -> rusqlite::Result<Counts> {
+    let mut statement = conn.prepare_cached("SELECT key, upd FROM tombstone WHERE upd > ?1 AND upd <= ?2")?;
+    let (mut rows, mut counts) = (statement.query([above.0, upto.0])?, Counts::default());
+    while let Some(row) = rows.next()? {
+        let Ok(key) = row.get_ref(0)?.as_str() else { continue };
+        counts = counts.plus(Counts::of_tombstone(key, version(row.get_ref(1)?)));
+    }
+    Ok(counts)
+}
