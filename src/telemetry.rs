@@ -95,7 +95,7 @@ metrics_table! {
     EXPIRED, Counter, "outrigger_expired_values_total", "Expired values whose deletion this node initiated.";
     EVICTED, Counter, "outrigger_evicted_keys_total", "Keys that this node evicted to free space in a cache.";
     SWEPT_PAGES, Counter, "outrigger_swept_pages_total", "Pages of deleted, replaced or trimmed collections whose deletion this node initiated.";
-    THROTTLED_WRITES, Counter, "outrigger_throttled_writes_total", "Writes that waited for space to be freed in their shard, by eviction or by deleting expired or dropped data.";
+    THROTTLED_WRITES, Counter, "outrigger_throttled_writes_total", "Writes that waited for shard files to keep up, or for eviction or the deletion of expired or dropped data.";
     TORN_SHARDS, Gauge, "outrigger_torn_shards", "Shards whose copy on this node may be inconsistent, holding only part of a transaction. Their lists, watches and backups wait until the node has caught up.";
     LOST_SHARDS, Gauge, "outrigger_lost_shards", "Shards whose files failed on this node. It does not vote on them until it has fetched their data from other replicas.";
     BACKUP_LAST, Gauge, "outrigger_backup_last_success_timestamp_seconds", "When the cluster's last good backup ended, in Unix seconds; 0 before the first. Only with backup.to.";

@@ -120,12 +120,12 @@ groups:
           description: Every write waits for the disks of a majority.
           runbook: docs/alerts.md#outriggerslowdisk
       - alert: OutriggerBacklog
-        expr: outrigger_apply_backlog_frames{job="@JOB@"} > 32768
+        expr: outrigger_apply_backlog_frames{job="@JOB@"} > 114688
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: '{{ $value }} committed frames wait for their files on {{ $labels.pod }}'
-          description: At 65,536 the node answers BUSY.
+          description: From 131,072 on writers are slowed.
           runbook: docs/alerts.md#outriggerbacklog
       - alert: OutriggerErrors
         expr: >-

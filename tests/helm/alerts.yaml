@@ -182,11 +182,11 @@ cases:
     labels: { severity: warning, pod: p-0 }
     summary: The disk of p-0 takes 497ms to sync
   - alert: OutriggerBacklog
-    series: [{ series: 'outrigger_apply_backlog_frames{job="J", pod="p-0"}', values: '100x10 40000x60' }]
+    series: [{ series: 'outrigger_apply_backlog_frames{job="J", pod="p-0"}', values: '100x10 120000x60' }]
     quiet: 15m
     fires: 17m
     labels: { severity: warning, job: J, pod: p-0 }
-    summary: 40000 committed frames wait for their files on p-0
+    summary: 120000 committed frames wait for their files on p-0
   - alert: OutriggerErrors
     series: [{ series: 'outrigger_request_errors_total{job="J", pod="p-0", error="busy"}', values: '0x10 60+60x60' }]
     quiet: 15m

@@ -1,7 +1,7 @@
 //! Health checks: whether the shard files keep up with the committed frames, and if not, why.
 //!
-//! The *backlog* is all committed frames that wait in memory for their files. As it grows, the store is first *falling behind*, and then
-//! *overloaded*, which stops further writes.
+//! The *backlog* is all committed frames that wait in memory for their files. As it grows, the store is first *falling behind*, which slows
+//! large writes, then *nearly overloaded*, which slows all, and then *overloaded*, which stops further writes.
 //!
 //! A single shard can be in trouble in two ways:
 //!
@@ -14,11 +14,11 @@
 use std::sync::atomic::Ordering;
 
 use super::Store;
-use crate::store::Error;
 use crate::store::StoredRow;
 use crate::store::directory::disk_budget::FreeSpace;
 use crate::store::shard::Shard;
 use crate::store::sqlite::writer::FileFault;
+use crate::store::{APPLY_BACKLOG_FRAMES_MAX, Error};
 use crate::types::{Key, ShardId};
 
 impl Store {
@@ -34,9 +34,17 @@ impl Store {
         self.context.is_overloaded()
     }
 
-    /// Whether values come faster than files take them: the backlog fills a quarter of the overlay's memory, although the disk has space.
+    /// Whether values come faster than files take them: the backlog is well beyond what is gathered, although the disk has space.
     pub(crate) fn is_falling_behind(&self) -> bool {
-        self.context.backlog.bytes.load(Ordering::Relaxed) >= self.memory().overlay as u64 / 4
+        let backlog = &self.context.backlog;
+        backlog.bytes.load(Ordering::Relaxed) >= backlog.gathered_bytes_max() + self.memory().overlay as u64 / 8
+            && self.free_space() == FreeSpace::Plenty
+    }
+
+    /// Whether the backlog has reached two thirds of a limit, although the disk has space.
+    pub(crate) fn is_nearly_overloaded(&self) -> bool {
+        let bytes = self.context.backlog.bytes.load(Ordering::Relaxed);
+        (self.apply_backlog() >= APPLY_BACKLOG_FRAMES_MAX / 3 * 2 || bytes >= self.memory().overlay as u64 / 3 * 2)
             && self.free_space() == FreeSpace::Plenty
     }
 

@@ -8,8 +8,10 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
 /// With this many waiting frames, or this many bytes, frames are applied without further delay.
-pub const BUFFERED_FRAMES_MAX: u64 = 32_768;
-const GATHERED_BYTES_MAX: u64 = 16 * 1024 * 1024;
+pub const BUFFERED_FRAMES_MAX: u64 = 98_304;
+const GATHERED_BYTES_MAX: u64 = 48 * 1024 * 1024;
+/// A small bound on the overlays leaves at least this much of its first half to large values that are under way.
+const HEADROOM_BYTES: u64 = 10 * 1024 * 1024;
 
 /// The totals of all overlays of a store.
 #[derive(Debug, Default)]
@@ -29,13 +31,13 @@ pub(crate) struct ApplyBacklog {
 }
 
 impl ApplyBacklog {
-    /// A backlog for overlays that may hold this many bytes. Writers are slowed once the overlays hold a quarter of that,
-    /// so applying becomes urgent at an eighth at the latest.
+    /// A backlog for overlays that may hold this many bytes. Applying becomes urgent at between an eighth and a half of that.
     pub(crate) fn with_limit(bytes_max: u64) -> Self {
-        Self { gathered_bytes_max: Some(GATHERED_BYTES_MAX.min(bytes_max / 8)), ..Self::default() }
+        let gathered = (bytes_max / 8).max((bytes_max / 2).saturating_sub(HEADROOM_BYTES));
+        Self { gathered_bytes_max: Some(GATHERED_BYTES_MAX.min(gathered)), ..Self::default() }
     }
 
-    fn gathered_bytes_max(&self) -> u64 {
+    pub(crate) fn gathered_bytes_max(&self) -> u64 {
         self.gathered_bytes_max.unwrap_or(GATHERED_BYTES_MAX)
     }
 

@@ -13,7 +13,7 @@ use super::context::StoreContext;
 use super::frames::AfterBatch;
 use super::open_files::OpenedBy;
 use crate::blocking::{self, Worker};
-use crate::store::Error;
+use crate::store::{Error, FreeSpace};
 use crate::telemetry;
 
 /// Threads that apply; each has one shard at a time.
@@ -21,6 +21,19 @@ pub const APPLIERS: usize = 2;
 /// How long a failed batch waits for its next try, at first and at most.
 const RETRY_AFTER_MIN: Duration = Duration::from_millis(20);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(1);
+
+/// Frames gather for longer than usual until there is one for this many rows of the file ...
+const ROWS_PER_GATHERED_FRAME: u64 = 8;
+/// ... as long as this many further keys are written each second.
+const GATHERING_KEYS_PER_SECOND_MIN: f64 = 1_000.0;
+
+/// Whether `waiting` frames should wait for more, if `added` of them have come within `period`, and the file has this many `rows`.
+///
+/// An index page holds some dozens of keys, and is written whole for a single new one. So the cost of a key stays the same only if the
+/// frames that are written together grow with the file.
+fn is_worth_gathering(waiting: u64, added: u64, period: Duration, rows: u64) -> bool {
+    waiting < rows / ROWS_PER_GATHERED_FRAME && added as f64 > GATHERING_KEYS_PER_SECOND_MIN * period.as_secs_f64()
+}
 
 /// Starts the threads.
 pub(in crate::store) fn start(context: &Arc<StoreContext>) -> Result<Vec<Worker>, Error> {
@@ -85,6 +98,9 @@ impl Applier {
             let work = self.next_work(&failed).await;
             let began = now();
             match work {
+                NextWork::Apply(shard) if self.should_gather(&shard) => {
+                    self.context.apply_queue.push_again(shard, self.context.next_apply_at());
+                }
                 NextWork::Apply(shard) => {
                     let had_no_failures = failed.shards.is_empty();
                     self.apply_and_requeue(shard, &mut failed).await;
@@ -121,6 +137,22 @@ impl Applier {
         }
     }
 
+    /// Whether a shard that is due is put off once more.
+    fn should_gather(&self, shard: &Shard) -> bool {
+        let context = &self.context;
+        let must_apply = context.backlog.is_urgent()
+            || context.has_no_journal()
+            || context.apply_queue.stopping.is_cancelled()
+            || context.disk_budget.free_space() != FreeSpace::Plenty;
+        if must_apply {
+            return false;
+        }
+        let (now, (waiting, added)) = (context.clock.monotonic(), shard.state.overlay.entry_counts());
+        let (then, added_then) = std::mem::replace(&mut *shard.state.last_gathering_check.lock(), (now, added));
+        let rows = context.summaries.counts(shard.id()).map_or(0, |counts| counts.keys() + counts.tombstones());
+        is_worth_gathering(waiting, added - added_then, now.saturating_sub(then), rows)
+    }
+
     /// Applies one batch, and queues the shard again or sets it aside for a retry.
     async fn apply_and_requeue(&self, shard: Shard, failed: &mut FailedShards) {
         let context = &self.context;
@@ -151,5 +183,19 @@ impl Applier {
                 }
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_large_shard_under_many_writes_gathers_for_longer() {
+        let gathers = |added, rows| is_worth_gathering(40_000, added, Duration::from_secs(5), rows);
+        assert_eq!(
+            [gathers(40_000, 1_000_000), gathers(40_000, 100_000), gathers(500, 1_000_000)],
+            [true, false, false]
+        );
     }
 }

@@ -28,12 +28,12 @@ use crate::telemetry;
 use crate::types::{Expiry, ShardId, Value};
 
 /// Frames waiting for their shard files above which the store is overloaded.
-pub const APPLY_BACKLOG_FRAMES_MAX: u64 = 65_536;
+pub const APPLY_BACKLOG_FRAMES_MAX: u64 = 196_608;
 /// The same limit in bytes of memory. It is lower under a memory limit.
 pub const APPLY_BACKLOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// The backlog counts as long from these fractions of its limits on: a quarter of the frames, or an eighth of the bytes.
-const LONG_BACKLOG_FRAMES_DIVISOR: u64 = 4;
+/// The backlog counts as long from these fractions of its limits on: a twelfth of the frames, or an eighth of the bytes.
+const LONG_BACKLOG_FRAMES_DIVISOR: u64 = 12;
 const LONG_BACKLOG_BYTES_DIVISOR: u64 = 8;
 
 /// When a scan finds expired values in a shard, the next scan is scheduled this much later, to see whether they have been deleted.

@@ -39,7 +39,7 @@ const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 pub(super) enum AfterBatch {
     /// The batch is written. Further frames may accumulate before the next one.
     More,
-    /// The batch is written, and had the most frames that a batch may have. The next one is due at once.
+    /// The batch is written, and could not take all frames. The next one is due at once.
     MoreAtOnce,
     /// The batch failed, and is retried later.
     Failed,
@@ -128,7 +128,7 @@ impl Shard {
         }
         self.set_stuck(None);
         self.state.overlay.finish_batch(&batch);
-        if batch.frames.len() < APPLY_BATCH_FRAMES_MAX { AfterBatch::More } else { AfterBatch::MoreAtOnce }
+        if batch.is_partial { AfterBatch::MoreAtOnce } else { AfterBatch::More }
     }
 
     /// Poisons the shard after a fatal error. After any other, marks it as stuck until a retry works.

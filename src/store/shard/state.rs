@@ -73,6 +73,8 @@ pub(in crate::store) struct ShardState {
     pub(in crate::store) open_close_lock: Mutex<()>,
     /// The shard is in the apply queue, or an applier is serving it.
     pub(in crate::store) is_queued: AtomicBool,
+    /// When an applier last considered letting frames gather, and how many entries had been added to the overlay by then.
+    pub(super) last_gathering_check: Mutex<(Duration, u64)>,
     /// The size of the free SQLite pages that stay in the file and that writes can reuse, as last measured.
     pub(in crate::store) reusable_bytes: AtomicU64,
     /// In nanoseconds on the monotonic clock.
@@ -124,6 +126,7 @@ impl ShardState {
             leftover_wal: Mutex::default(),
             open_close_lock: Mutex::default(),
             is_queued: AtomicBool::new(false),
+            last_gathering_check: Mutex::default(),
             reusable_bytes: AtomicU64::new(0),
             last_used: AtomicU64::new(0),
             is_poisoned: AtomicBool::new(false),

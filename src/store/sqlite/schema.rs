@@ -33,7 +33,7 @@ const WAL_BYTES_KEPT: i64 = 4 * 1024 * 1024;
 /// Prepared statements that a connection keeps.
 const STATEMENTS_MAX: usize = 32;
 /// The size of a connection's page cache. What a transaction changes beyond that spills to the log early.
-const CACHE_BYTES: usize = 1024 * 1024;
+pub(super) const CACHE_BYTES: usize = 1024 * 1024;
 
 /// Each table's name and definition. `kv` holds the values and `tombstone` the deletions, each with its version, `upd`. `outrigger_meta`
 /// holds facts about the file. `outrigger_ballot` holds a row's ballot only if that is above its version, as after a later round has

@@ -195,7 +195,7 @@ async fn frames_do_not_gather_once_there_are_many() {
     write(0..1, 1);
     appliers_are_idle().await;
     assert_eq!(store.apply_backlog(), 1, "little waits");
-    for (count, bytes) in [(16, 1024 * 1024), (crate::store::BUFFERED_FRAMES_MAX, 1)] {
+    for (count, bytes) in [(48, 1024 * 1024), (crate::store::BUFFERED_FRAMES_MAX, 1)] {
         write(1..count + 1, bytes);
         eventually("they are applied at once", || store.apply_backlog() < count).await;
     }

@@ -318,10 +318,10 @@ spec:
         severity: warning
     - alert: OutriggerBacklog
       annotations:
-        description: At 65,536 the node answers BUSY.
+        description: From 131,072 on writers are slowed.
         runbook: docs/alerts.md#outriggerbacklog
         summary: '{{ $value }} committed frames wait for their files on {{ $labels.pod }}'
-      expr: outrigger_apply_backlog_frames{job="prod/shop"} > 32768
+      expr: outrigger_apply_backlog_frames{job="prod/shop"} > 114688
       for: 5m
       labels:
         severity: warning

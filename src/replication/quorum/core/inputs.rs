@@ -26,9 +26,11 @@ impl Core {
         match input {
             // Clients' updates. `on_conflict` says whether one that loses to another node's round is retried, or returned to its caller.
             Input::Propose { proposal, reply } => {
+                members.apply_backpressure(&proposal.shard, rounds);
                 requests.propose(now, proposal, reply, members, rounds, files);
             }
             Input::Transact { shard, transaction, timeout, reply } => {
+                members.apply_backpressure(&shard, rounds);
                 block_in_place_if_costly(transaction.cost(), || {
                     match requests.rejection_of_transaction(&shard, &transaction, members, rounds, files) {
                         Some(rejection) => requests.send_reply(reply, Decision::Reject(rejection)),
@@ -37,6 +39,7 @@ impl Core {
                 });
             }
             Input::WriteLocally { proposal, reply } => {
+                members.apply_backpressure(&proposal.shard, rounds);
                 if let Some(task) = requests.admit_local_write(now, proposal, reply, members, rounds, files) {
                     self.run_task(now, task);
                 }

@@ -12,7 +12,7 @@
 
 use bytes::Bytes;
 
-use super::members::DISK_FULL_NOTICE;
+use super::members::{BACKLOG_NOTICE, DISK_FULL_NOTICE};
 use super::{Core, Effect, Task};
 use crate::clock::Now;
 use crate::messagepack;
@@ -175,6 +175,7 @@ impl Core {
         let voted_ballot = match message.body {
             // A special refusal, which answers no round: the peer announces that its disk is full.
             Body::Refused { .. } if message.body == DISK_FULL_NOTICE => return self.members.on_peer_full(now, from),
+            Body::Refused { .. } if message.body == BACKLOG_NOTICE => return self.members.on_peer_backlog(now, from),
             Body::Promised { ballot, .. } | Body::Accepted { ballot, .. } => Some(ballot),
             Body::Refused { .. } => {
                 // After a refusal every replica's vote may be needed, so no request is delayed any more.

@@ -330,6 +330,7 @@ impl Core {
         members.save_peer_disks_if_due(now, files);
         files.on_slow_tick(now);
         members.announce_if_disk_full(now, files);
+        members.update_backpressure(now, rounds);
     }
 
     fn update_metrics(&mut self, now: Now, queued_inputs: usize) {

@@ -2,7 +2,7 @@
 //! file. It has one *entry* for each key, with the key's newest frame.
 //!
 //! 1. `insert` puts a frame into its key's entry.
-//! 2. The applier calls `take_batch` for the entries that have waited longest. That *batch* is now *in flight*.
+//! 2. The applier calls `take_batch` for the next entries in key order. That *batch* is now *in flight*.
 //! 3. Once the batch is in the file, `finish_batch` moves its rows to the [`RowCache`] (see `cached_rows.rs`). If the write has failed,
 //!    `requeue_batch` makes its entries wait again.
 //!
@@ -35,6 +35,9 @@ use crate::types::{Ballot, Key, KeyMap};
 
 /// What a frame costs in memory beside its key and value, roughly.
 const FRAME_OVERHEAD_BYTES: u64 = 160;
+
+/// An entry is overdue once this many times as many have been queued after it as the overlay holds. Random keys reach a factor of two.
+const OVERDUE_FACTOR: usize = 4;
 
 /// A frame in the overlay. `upd` is its version.
 #[derive(Debug)]
@@ -104,6 +107,10 @@ struct OverlayState {
     /// The keys whose entries are not in flight, each with its `first_unapplied_seq`, oldest first. An element that no longer matches its
     /// entry is *stale*, and is skipped.
     waiting: VecDeque<(u64, Key)>,
+    /// The last key of the last batch that was written.
+    written_up_to: Option<Key>,
+    /// How many entries were ever added.
+    entries_added: u64,
     /// The lowest sequence number in the batch in flight, if there is one.
     in_flight_seq: Option<u64>,
     /// The number of the last batch taken.
@@ -130,6 +137,8 @@ impl OverlayState {
             by_key: KeyMap::default(),
             sorted_keys: BTreeSet::new(),
             waiting: VecDeque::new(),
+            written_up_to: None,
+            entries_added: 0,
             in_flight_seq: None,
             last_batch_number: 0,
             last_frame_seq: 0,
@@ -172,6 +181,8 @@ pub(crate) struct FrameBatch {
     /// Rises from batch to batch of a shard, across restarts too.
     pub(crate) number: u64,
     pub(crate) frames: Vec<(Key, Arc<PendingFrame>)>,
+    /// It has left frames waiting.
+    pub(crate) is_partial: bool,
     /// The `first_unapplied_seq` of each frame's entry, to restore if the batch fails.
     first_unapplied_seq: Vec<u64>,
     cache_generation: CacheGeneration,
@@ -272,6 +283,7 @@ impl Overlay {
             1
         };
         state.last_frame_seq = seq;
+        state.entries_added += entries_added;
         self.backlog.add(entries_added, memory_bytes(&frame.key, &frame.op));
         true
     }
@@ -327,6 +339,12 @@ impl Overlay {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.state.lock().by_key.is_empty()
+    }
+
+    /// The number of entries, and how many were ever added.
+    pub(crate) fn entry_counts(&self) -> (u64, u64) {
+        let state = self.state.lock();
+        (state.by_key.len() as u64, state.entries_added)
     }
 
     /// Whether a batch is on its way into the file.
@@ -385,7 +403,10 @@ impl Overlay {
         state.last_batch_number = state.last_batch_number.max(last_in_file);
     }
 
-    /// Takes the oldest frames for one transaction; `None` if nothing waits. One batch is in flight at a time.
+    /// Takes the next frames for the file; `None` if nothing waits. One batch is in flight at a time.
+    ///
+    /// Batches go round the keys like an elevator, so that each rewrites only a part of the file's indexes. New keys can keep it from
+    /// coming round, so overdue entries are taken by age.
     pub(crate) fn take_batch(&self, frames_max: usize, bytes_max: u64) -> Option<FrameBatch> {
         let mut state = self.state.lock();
         let state = &mut *state;
@@ -394,20 +415,33 @@ impl Overlay {
         let mut batch = FrameBatch {
             number: state.last_batch_number + 1,
             frames: Vec::new(),
+            is_partial: false,
             first_unapplied_seq: Vec::new(),
             cache_generation,
         };
+        state.drop_stale();
+        let OverlayState { by_key, sorted_keys, waiting, written_up_to, .. } = &mut *state;
+        let is_overdue = waiting.len() > OVERDUE_FACTOR * by_key.len();
+        let by_age = waiting.iter().take_while(|_| is_overdue).map(|(seq, key)| (Some(*seq), key));
+        let after = Bound::Excluded(written_up_to.as_ref().map_or("", Key::as_str));
+        let in_key_order = sorted_keys.range::<str, _>((after, Bound::Unbounded)).chain(&*sorted_keys);
         let mut bytes = 0;
-        while batch.frames.len() < frames_max && bytes < bytes_max {
-            state.drop_stale();
-            let Some((first_unapplied_seq, key)) = state.waiting.pop_front() else { break };
-            let Some(entry) = state.by_key.get_mut(&key) else { continue };
+        for (seq, key) in by_age.chain(in_key_order.map(|key| (None, key))) {
+            if batch.frames.len() >= frames_max.min(by_key.len()) || bytes >= bytes_max {
+                break;
+            }
+            let Some(entry) = by_key.get_mut(key) else { continue };
+            if entry.is_in_flight || seq.is_some_and(|seq| seq != entry.first_unapplied_seq) {
+                continue;
+            }
             entry.is_in_flight = true;
-            bytes += memory_bytes(&key, &entry.pending.op);
-            batch.frames.push((key, Arc::clone(&entry.pending)));
-            batch.first_unapplied_seq.push(first_unapplied_seq);
+            bytes += memory_bytes(key, &entry.pending.op);
+            batch.frames.push((key.clone(), Arc::clone(&entry.pending)));
+            batch.first_unapplied_seq.push(entry.first_unapplied_seq);
         }
-        state.in_flight_seq = Some(*batch.first_unapplied_seq.first()?);
+        batch.is_partial = batch.frames.len() < by_key.len();
+        state.drop_stale();
+        state.in_flight_seq = Some(*batch.first_unapplied_seq.iter().min()?);
         state.last_batch_number = batch.number;
         Some(batch)
     }
@@ -461,23 +495,29 @@ impl Overlay {
             }
         }
         state.in_flight_seq = None;
+        state.written_up_to = batch.frames.last().map(|(key, _)| key.clone());
         if state.by_key.is_empty() {
+            state.waiting = VecDeque::new();
             state.by_key.shrink_to_fit();
         }
     }
 
-    /// Requeues a failed batch ahead of all other frames. It may or may not have reached the file.
+    /// Requeues a failed batch. It may or may not have reached the file.
     pub(crate) fn requeue_batch(&self, batch: &FrameBatch) {
         let mut state = self.state.lock();
         let state = &mut *state;
         state.invalidate_cache(&self.cache);
-        for ((key, _), first_unapplied_seq) in batch.frames.iter().zip(&batch.first_unapplied_seq).rev() {
+        for ((key, _), first_unapplied_seq) in batch.frames.iter().zip(&batch.first_unapplied_seq) {
             if let Some(entry) = state.by_key.get_mut(key) {
                 entry.is_in_flight = false;
                 entry.first_unapplied_seq = *first_unapplied_seq;
-                state.waiting.push_front((*first_unapplied_seq, key.clone()));
+                state.waiting.push_back((*first_unapplied_seq, key.clone()));
             }
         }
+        let mut waiting = Vec::from(std::mem::take(&mut state.waiting));
+        waiting.sort_by_key(|(seq, _)| *seq);
+        waiting.dedup_by_key(|(seq, _)| *seq);
+        state.waiting = waiting.into();
         state.in_flight_seq = None;
     }
 

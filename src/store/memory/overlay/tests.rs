@@ -220,3 +220,27 @@ proptest! {
         prop_assert_eq!(overlay.backlog.bytes.load(Ordering::Relaxed), 0);
     }
 }
+
+#[test]
+fn batches_go_round_the_keys_and_leave_none_behind() {
+    let overlay = overlay();
+    let write_two = || {
+        let batch = take(&overlay, 2).unwrap();
+        overlay.finish_batch(&batch);
+        batch.frames.iter().map(|(key, _)| key.as_str()).collect::<String>()
+    };
+    for name in ["e", "b", "d", "c"] {
+        insert(&overlay, &frame(name, 1));
+    }
+    assert_eq!(write_two(), "bc");
+    assert!(!overlay.is_applied_up_to(1));
+    insert(&overlay, &frame("a", 1));
+    assert_eq!(write_two(), "de");
+    // Ascending keys arrive as fast as they are written.
+    for n in 0..8 {
+        insert(&overlay, &frame(&format!("f{n}a"), 1));
+        insert(&overlay, &frame(&format!("f{n}b"), 1));
+        write_two();
+    }
+    assert!(overlay.is_applied_up_to(5));
+}

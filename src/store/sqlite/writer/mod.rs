@@ -42,6 +42,12 @@ use crate::types::{Ballot, Key, StorageId};
 /// The most frames in one transaction. A batch may be larger, so that more of its rows share pages, but syncing all of it at
 /// once would delay the journal on the same disk.
 const TRANSACTION_FRAMES_MAX: usize = 1_024;
+/// New rows and deletions take at most this many transactions of a batch. They come in key order, so each transaction rewrites the same
+/// pages of the index of expiry times.
+const KEY_ORDER_TRANSACTIONS_MAX: usize = 4;
+/// The page cache for those pages, in bytes for each frame of such a transaction.
+const CACHE_BYTES_PER_FRAME: usize = 512;
+const CACHE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 #[derive(Debug)]
 pub(crate) struct Writer {
@@ -104,10 +110,25 @@ impl Writer {
     ) -> Result<(), Error> {
         let frames = self.in_file_order(batch).map_err(Error::sqlite("reading", &self.path))?;
         // Without a journal, nothing would complete a partly applied batch after a crash, so use one transaction.
-        let frames_max = if must_sync { frames.len().max(1) } else { TRANSACTION_FRAMES_MAX };
-        frames
-            .chunks(frames_max)
-            .try_for_each(|frames| self.apply_in_one_transaction(batch.number, frames, &lookup_cached_row, must_sync))
+        if must_sync {
+            return self.apply_in_one_transaction(batch.number, &frames, &lookup_cached_row, must_sync);
+        }
+        let (overwrites, others) = frames.split_at(frames.partition_point(|frame| frame.rowid.is_some()));
+        let others_max = others.len().div_ceil(KEY_ORDER_TRANSACTIONS_MAX);
+        let apply = |writer: &mut Self, frames| {
+            writer.apply_in_one_transaction(batch.number, frames, &lookup_cached_row, false)
+        };
+        if others_max <= TRANSACTION_FRAMES_MAX {
+            return frames.chunks(TRANSACTION_FRAMES_MAX).try_for_each(|frames| apply(self, frames));
+        }
+        self.set_cache((others_max * CACHE_BYTES_PER_FRAME).clamp(schema::CACHE_BYTES, CACHE_BYTES_MAX))?;
+        let mut transactions = overwrites.chunks(TRANSACTION_FRAMES_MAX).chain(others.chunks(others_max));
+        let applied = transactions.try_for_each(|frames| apply(self, frames));
+        applied.and(self.set_cache(schema::CACHE_BYTES))
+    }
+
+    fn set_cache(&self, bytes: usize) -> Result<(), Error> {
+        schema::set_cache(&self.conn, bytes).map_err(Error::sqlite("writing", &self.path))
     }
 
     /// Applies frames of this batch in one transaction.

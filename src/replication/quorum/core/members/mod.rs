@@ -3,6 +3,7 @@
 //! restart.
 
 mod announcements;
+mod backpressure;
 mod batch_queue;
 mod comparisons;
 mod configuration;
@@ -22,6 +23,7 @@ use std::time::Duration;
 use metrics::Gauge;
 use tokio::sync::oneshot;
 
+pub(super) use self::backpressure::BACKLOG_NOTICE;
 use self::configuration::Configuration;
 pub(super) use self::free_space::DISK_FULL_NOTICE;
 use self::peer::PeerState;
@@ -34,8 +36,9 @@ use crate::cluster::memory::PeerDiskRecords;
 use crate::replication::quorum::handles::Handles;
 use crate::replication::quorum::{InstalledMembership, QuorumConfig};
 use crate::replication::register::{BundleMessage, Message};
+use crate::store::Throttle;
 use crate::telemetry;
-use crate::types::{NodeId, Slot, StorageId};
+use crate::types::{NodeId, ShardId, Slot, StorageId};
 
 /// A member is addressed by its *slot*: the number that the configuration gives its disk.
 pub(super) struct Members {
@@ -63,6 +66,8 @@ pub(super) struct Members {
     /// The record of the peers' disks that the periodic save wrote last (`links.rs`), and when the next save is due.
     saved_peer_disks: Option<PeerDiskRecords>,
     peer_disks_save_due: Duration,
+    /// The shards whose writers are slowed (`backpressure.rs`).
+    throttles: BTreeMap<ShardId, Throttle>,
     time: Time,
     peers_live: Gauge,
     /// The node's readiness may have changed, so the status has to be published again.
@@ -91,6 +96,7 @@ impl Members {
             caught_up_epoch: handles.handshake.caught_up_epoch(),
             saved_peer_disks: None,
             peer_disks_save_due: Duration::ZERO,
+            throttles: BTreeMap::new(),
             time,
             peers_live: metrics::gauge!(telemetry::PEERS_LIVE),
             readiness_changed: false,

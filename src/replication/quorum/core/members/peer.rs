@@ -42,6 +42,8 @@ pub(super) struct PeerState {
     pub(super) wrote_at: Option<Duration>,
     /// Until when the peer's disk counts as full.
     pub(super) disk_full_until: Option<Duration>,
+    /// Until when the peer counts as nearly overloaded.
+    pub(super) backlog_until: Option<Duration>,
 
     /// The task that compares rows with the peer, or that did so last.
     pub(super) comparison: Option<AbortHandle>,
@@ -105,6 +107,7 @@ impl PeerState {
             answered_at: None,
             wrote_at: None,
             disk_full_until: None,
+            backlog_until: None,
             comparison: None,
             is_fetching: false,
             repair_due: None,

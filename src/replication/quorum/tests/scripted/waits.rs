@@ -103,3 +103,24 @@ async fn a_stalled_journal_makes_the_node_refuse_patches_and_then_votes() {
     // Before the backlog has grown by another 300 MiB, it refuses votes too.
     assert!(writes_until_refused(&mut b, 300).await);
 }
+
+/// Writers ran on until the replicas were overloaded, and then timed out.
+#[tokio::test(start_paused = true)]
+async fn writers_are_slowed_while_no_quorum_keeps_up() {
+    let real = RealNode::start(epoch_one(), Vec::new()).await;
+    let peers = [ScriptedPeer::join(&real, B).await, ScriptedPeer::join(&real, C).await];
+    let throttles = real.node.store.throttles();
+    for (peer, is_slowed) in peers.iter().zip([false, true]) {
+        peer.send(
+            configuration_address(),
+            Body::Refused { ballot: Ballot::ZERO, above: Ballot(1), why: Refusal::Full },
+        );
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        let _unanswered = tokio::time::timeout(Duration::from_millis(20), real.node.update("k", put("v"))).await;
+        throttles.spend(&shard(), 100);
+        assert!(!throttles.is_exhausted(&shard()), "a little passes");
+        throttles.spend(&shard(), 1 << 30);
+        assert_eq!(throttles.is_exhausted(&shard()), is_slowed);
+    }
+    wait_until("the notices have expired", async || !throttles.is_exhausted(&shard())).await;
+}
