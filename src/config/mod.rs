@@ -204,6 +204,12 @@ impl Setup {
         ))
     }
 
+    /// A warning for each entry of `[limits]` that can never apply.
+    #[must_use]
+    pub fn limit_warnings(&self) -> Vec<String> {
+        crate::api::limits::limit_warnings(&self.config.limits, &self.shard_limits)
+    }
+
     pub(crate) fn memory_bounds(&self) -> MemoryBounds {
         let Config { store, socket, .. } = &self.config;
         MemoryBounds::of(self.memory_max).with_settings(store.value_size_max, socket.replies_total_size_max)

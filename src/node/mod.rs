@@ -200,6 +200,7 @@ impl Node {
     /// `start_kind` tells a first start from a restart within this process. A restart that finds no journal has lost its data directory.
     async fn start_as(start_kind: StartKind, setup: Setup, environment: NodeEnvironment) -> Result<Self, Error> {
         let memory = setup.memory_bounds();
+        setup.limit_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
         let Setup { config, quorum_reads, shard_limits, org_metrics_max, browser, tls, traces, backup, .. } = setup;
         let metrics = admin::install_metrics()?;
         let authorizer = Authorizer::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;

@@ -36,11 +36,15 @@ pub(super) async fn reload_periodically(
         let (authorizer, service, read) = (Arc::clone(&authorizer), Arc::clone(&service), Arc::clone(&read));
         let reload = move || {
             let (config, shard_limits) = read().map_err(|why| why.to_string())?;
+            let warnings =
+                crate::api::limits::limit_warnings(&config.limits, shard_limits.as_deref().unwrap_or_default());
             // Refuse rules that would leave an open TCP port unprotected from other machines.
             authorizer.check_ports(&config.access).map_err(|why| why.to_string())?;
             let has_changed =
                 authorizer.renew(config.access, config.limits).map_err(|why| format!("access.rules: {why}"))?;
-            Ok::<_, String>(shard_limits.is_some_and(|limits| service.quotas.set_limits(limits)) || has_changed)
+            let has_changed = shard_limits.is_some_and(|limits| service.quotas.set_limits(limits)) || has_changed;
+            warnings.iter().filter(|_| has_changed).for_each(|warning| tracing::warn!("{warning}"));
+            Ok::<_, String>(has_changed)
         };
         let Ok(reloaded) = blocking::run(reload).await else { continue };
         outdated.set(if reloaded.is_err() { 1.0 } else { 0.0 });

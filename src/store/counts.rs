@@ -117,7 +117,7 @@ fn at_least_zero(count: i64) -> u64 {
 
 /// A shard's counts at one moment, as its clients see it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct ShardCounts {
+pub(crate) struct VisibleCounts {
     /// All rows but the `expired` ones.
     pub(crate) current: Counts,
     /// The values that have expired, and are not deleted yet.
@@ -126,7 +126,7 @@ pub(crate) struct ShardCounts {
     pub(super) time: i64,
 }
 
-impl ShardCounts {
+impl VisibleCounts {
     /// The counts to which a row with this content belongs.
     pub(super) fn part_for(&mut self, op: &Op) -> &mut Counts {
         if op.value().is_some_and(|value| value.has_expired(self.time)) { &mut self.expired } else { &mut self.current }

@@ -1,6 +1,9 @@
 //! Bounds of single shards: caches evict, others refuse, and what frees room always passes.
 
+use std::collections::BTreeMap;
+
 use futures_util::future::join_all;
+use rand::prelude::*;
 
 use super::redis::Redis;
 use crate::common::{Cluster, Node, until};
@@ -126,4 +129,105 @@ async fn a_shard_far_beyond_its_bound_takes_no_move_to_a_new_key() {
     }
     assert_eq!(redis.ask("BLMOVE queue active LEFT RIGHT 1").await, ["1"]);
     assert_eq!(redis.ask("BLPOP queue 1").await, ["queue", "2"]);
+}
+
+const BOUND: usize = 256 * 1024;
+
+/// A plain model of a shard: the bytes that each key counts.
+type Sizes = BTreeMap<String, usize>;
+
+/// One of 400 keys with long names, the bytes that it is going to count, and its `SET`.
+fn random_set(random: &mut StdRng) -> (String, usize, String) {
+    let (key, value) = (format!("{:0200}", random.random_range(0..400)), "v".repeat(random.random_range(1..12_000)));
+    let set = format!("SET {key} {value}{}", if random.random() { " EX 3600" } else { "" });
+    (key, 232 + value.len(), set)
+}
+
+/// A write is refused exactly if the model has no room for it.
+async fn play_quota(redis: &mut Redis, model: &mut Sizes, random: &mut StdRng) {
+    // This also brings the node's copy up to date.
+    assert_eq!(redis.number("DBSIZE").await, model.len());
+    for _ in 0..40 {
+        let (key, bytes, set) = random_set(random);
+        if random.random_ratio(1, 5)
+            && let Some((key, _)) = model.pop_first()
+        {
+            assert_eq!(redis.number(&format!("DEL {key}")).await, 1);
+        }
+        let (used, reply) = (model.values().sum::<usize>(), redis.ask(&set).await.concat());
+        if used + bytes <= BOUND {
+            assert_eq!(reply, "OK", "{used} + {bytes}");
+            model.insert(key, bytes);
+        } else {
+            assert!(reply.starts_with("-QUOTA"), "{used} + {bytes}: {reply}");
+        }
+    }
+}
+
+/// Keys go only once the model is full, and then little more than need to.
+async fn play_cache(redis: &mut Redis, model: &mut Sizes, random: &mut StdRng) {
+    let full = BOUND / 10 * 9;
+    for _ in 0..20 {
+        let (key, bytes, set) = random_set(random);
+        assert_eq!(redis.ask(&set).await, ["OK"]);
+        model.insert(key, bytes);
+        if model.values().sum::<usize>() > full {
+            until("keys are evicted", async || {
+                let keys = redis.ask("KEYS *").await;
+                model.retain(|key, _| keys.contains(key));
+                model.values().sum::<usize>() <= full
+            })
+            .await;
+            assert!(model.values().sum::<usize>() > BOUND / 2, "{} keys are left", model.len());
+        }
+    }
+    if model.values().sum::<usize>() + 12_000 < full {
+        for _ in 0..4 {
+            let names: Vec<_> = (0..40).map(|_| format!("{:0200}", random.random::<u64>())).collect();
+            assert_eq!(redis.number(&format!("MSET {} v; DEL {}", names.join(" v "), names.join(" "))).await, 40);
+        }
+        for _ in 0..8 {
+            let name = random.random::<u64>();
+            redis.ask(&format!("SET {name} {} PX 1", "v".repeat(11_000))).await;
+            until("it has expired", async || redis.number(&format!("EXISTS {name}")).await == 0).await;
+        }
+    }
+    assert_eq!(redis.number("DBSIZE").await, model.len());
+}
+
+/// Tombstones, expired values and overwritten ones took the room of live keys. `SEED` plays another game.
+#[tokio::test(flavor = "multi_thread")]
+async fn quotas_and_caches_follow_a_plain_model() {
+    let shards =
+        r#"{ shard = "t/cache", bytes_max = "256KiB", evict = true }, { shard = "t/quota", bytes_max = "256KiB" }"#;
+    let limits = format!("[limits]\nshards = [{shards}]\norgs = [{{ org = \"u\", bytes_max = \"256KiB\" }}]\n");
+    let mut cluster = Cluster::start_with(3, &limits).await;
+    let random = &mut StdRng::seed_from_u64(std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap()));
+    let (mut cache, mut quotas) = (Sizes::new(), [("t/quota~quorum", Sizes::new()), ("u/any~quorum", Sizes::new())]);
+    for (turn, writer) in [0, 2, 1, 0, 1, 0].into_iter().enumerate() {
+        if turn == 3 {
+            cluster.nodes[2].kill();
+        }
+        let node = &cluster.nodes[writer];
+        play_cache(&mut client(node, "t/cache~quorum").await, &mut cache, random).await;
+        for (shard, model) in &mut quotas {
+            let mut redis = client(node, shard).await;
+            if turn == 4 {
+                assert_eq!(redis.ask("FLUSHDB").await, ["OK"]);
+                model.clear();
+            }
+            play_quota(&mut redis, model, random).await;
+        }
+    }
+}
+
+/// Writes in flight count, but those of one key only once.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pipeline_neither_overruns_a_quota_nor_fills_it_with_one_key() {
+    let cluster = Cluster::start_with(1, "[limits]\nshards = [{ shard = \"t/*\", bytes_max = \"256KiB\" }]\n").await;
+    let (mut redis, value) = (client(&cluster.nodes[0], "t/quota").await, "v".repeat(20_000));
+    redis.all((0..50).map(|_| format!("SET page {value}"))).await;
+    let sets: Vec<_> = (0..50).map(|n| format!("SET {n} {value}")).collect();
+    let keys = redis.number(&format!("{}; DBSIZE", sets.join("; "))).await;
+    assert!((7..=13).contains(&keys), "{keys}");
 }

@@ -1,4 +1,4 @@
-//! The authorizer. It holds the access rules, the current tokens and each org's usage, checks requests against them, and logs refusals at a
+//! The authorizer. It holds the access rules, the current tokens and each org's limits, checks requests against them, and logs refusals at a
 //! limited rate.
 
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 
-use super::limits::{Buckets, DEBT_SECONDS_MAX, OrgLimit, Usage, limit_of};
+use super::limits::{Buckets, DEBT_SECONDS_MAX, OrgLimit, limit_of};
 use super::rules::{self, ClientIdentity, Denial, Permission, Rule, ShardPattern, Tokens};
 use crate::api::error::ApiError;
 use crate::api::execution::command::Consistency;
@@ -28,7 +28,6 @@ pub struct Authorizer {
     policy: RwLock<Policy>,
     /// The token buckets of the orgs' rate limits. Unrelated to access tokens.
     buckets: Mutex<Buckets>,
-    usage: Mutex<Usage>,
     log: Mutex<Log>,
     /// The shards whose keys are always read through a quorum.
     quorum_reads: Vec<ShardPattern>,
@@ -94,7 +93,6 @@ impl Authorizer {
         Self {
             policy: RwLock::new(Policy { rules, limits, tokens }),
             buckets: Mutex::default(),
-            usage: Mutex::default(),
             log: Mutex::default(),
             quorum_reads: Vec::new(),
             ports: Mutex::default(),
@@ -214,39 +212,9 @@ impl Authorizer {
         limit_of(&self.policy.read().limits, org).and_then(|limit| limit.bytes_max)
     }
 
-    /// The bytes that `org` has stored, or `None` if the caller should measure them.
-    pub(in crate::api) fn stored_bytes(&self, org: &Org, now: Duration) -> Option<u64> {
-        self.usage.lock().of(org, now)
-    }
-
-    /// Records the result of a measurement that started at `now`.
-    pub(in crate::api) fn record_measurement(&self, org: &Org, bytes: u64, now: Duration) {
-        self.usage.lock().found(org, bytes, now);
-    }
-
-    /// Adds the `added_bytes` of a write to the org's last measurement.
-    pub(in crate::api) fn record_stored_bytes(&self, org: &Org, added_bytes: u64) {
-        self.usage.lock().add(org, added_bytes);
-    }
-
-    /// Admits a write of `added_bytes`, or refuses it if the org, which has `stored` bytes, would exceed its quota of `max`.
-    pub(super) fn admit_write(
-        &self,
-        org: &Org,
-        added_bytes: u64,
-        stored: u64,
-        max: u64,
-        now: Duration,
-    ) -> Result<(), ApiError> {
-        if stored.saturating_add(added_bytes) <= max {
-            self.record_stored_bytes(org, added_bytes);
-            return Ok(());
-        }
+    /// Logs that a write was refused, because the org has `stored` bytes and a quota of `max`.
+    pub(super) fn log_full_quota(&self, org: &Org, stored: u64, max: u64, now: Duration) {
         self.log(now, |suppressed| tracing::warn!(%org, stored, max, untold = suppressed, "an org has stored all that [limits] allow"));
-        Err(ApiError::QuotaExceeded(format!(
-            "org {org} has about {stored} bytes on this node and may have {max}; delete something, which is always allowed. \
-             The names of deleted keys count until store.tombstone_grace is over. `outrigger status` names its largest shard"
-        )))
     }
 
     /// Calls `write_line` with the number of refusals that were not logged, unless one was logged too recently.

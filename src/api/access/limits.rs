@@ -1,8 +1,7 @@
-//! The limits of the configuration's `[limits]` section: an org's bytes on disk and requests per second, and a shard's bytes on disk.
-//! `Buckets` enforces the rates, and `Usage` tracks the bytes. Pure: time is passed in.
+//! The limits of the configuration's `[limits]` section: an org's bytes and requests per second, and a shard's bytes.
+//! `Buckets` enforces the rates. Pure: time is passed in.
 
 use std::collections::HashMap;
-use std::hash::Hash;
 use std::time::Duration;
 
 use super::rules::{Pattern, ShardPattern};
@@ -24,7 +23,7 @@ pub(in crate::api) const INTEGER_BYTES_MAX: usize = 20;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OrgLimit {
     pub org: Pattern,
-    /// The approximate bytes that the org's shards may use together on this node's disk.
+    /// The bytes of keys and values that the org's shards may hold together on this node.
     pub bytes_max: Option<u64>,
     /// The org's operations per second, with a burst of one second's worth.
     pub requests_per_second_max: Option<u32>,
@@ -41,7 +40,7 @@ pub fn limit_of<'a>(limits: &'a [OrgLimit], org: &Org) -> Option<&'a OrgLimit> {
 #[non_exhaustive]
 pub struct ShardLimit {
     pub shard: ShardPattern,
-    /// The approximate bytes that the shard may use on this node's disk.
+    /// The bytes of keys and values that the shard may hold.
     pub bytes_max: u64,
     /// The shard is a cache: at its limit, keys are evicted instead of writes being refused.
     pub evict: bool,
@@ -49,6 +48,46 @@ pub struct ShardLimit {
 
 pub(in crate::api) fn shard_limit_of<'a>(limits: &'a [ShardLimit], shard: &ShardId) -> Option<&'a ShardLimit> {
     limits.iter().find(|limit| limit.shard.matches(shard))
+}
+
+/// A warning for each entry that can never apply.
+pub(crate) fn limit_warnings(orgs: &[OrgLimit], shards: &[ShardLimit]) -> Vec<String> {
+    let hidden = |list: &str, entry: String, by: String| {
+        format!(
+            "limits.{list}: the entry {entry:?} never applies, because {by:?} matches first; move it up, or remove it"
+        )
+    };
+    let mut warnings = Vec::new();
+    for (index, OrgLimit { org, .. }) in orgs.iter().enumerate() {
+        let earlier = orgs.iter().take(index).find(|earlier| earlier.org.covers(org));
+        warnings.extend(earlier.map(|earlier| hidden("orgs", org.to_string(), earlier.org.to_string())));
+    }
+    for (index, ShardLimit { shard, bytes_max, evict }) in shards.iter().enumerate() {
+        let earlier = shards.iter().take(index).find(|earlier| earlier.shard.covers(shard));
+        warnings.extend(earlier.map(|earlier| hidden("shards", shard.to_string(), earlier.shard.to_string())));
+        let applies_at = if *evict { cache_full_bytes(*bytes_max) } else { *bytes_max };
+        if let Some(first) = orgs.iter().find(|limit| limit.org.covers(shard.orgs()) || shard.orgs().covers(&limit.org))
+            && first.org.covers(shard.orgs())
+            && first.bytes_max.is_some_and(|org_max| org_max < applies_at)
+        {
+            warnings.push(format!(
+                "limits.shards: the entry \"{shard}\" never applies, because the quota of \"{}\" in limits.orgs refuses writes first; \
+                 lower the shard's bytes_max, or raise the org's",
+                first.org
+            ));
+        }
+    }
+    warnings
+}
+
+/// Above this many bytes, a cache with this limit evicts.
+pub(in crate::api) fn cache_full_bytes(limit: u64) -> u64 {
+    limit / 10 * 9
+}
+
+/// The key of a change that replaces its whole value.
+pub(in crate::api) fn replaced_key<'a>(key: &'a Key, change: &Change) -> Option<&'a Key> {
+    matches!(change, Change::Put(_) | Change::PutKeepingExpiry(_) | Change::Add(_)).then_some(key)
 }
 
 /// The bytes that a change adds to storage. `None` if it adds nothing, in which case no quota refuses it.
@@ -119,19 +158,9 @@ impl Buckets {
     }
 }
 
-/// Each org's stored bytes: a recent measurement, plus the writes admitted since.
+/// Each org's stored bytes: a recent measurement, plus the writes admitted since. Nodes no longer use it, but a release has exported it.
 #[derive(Debug, Default)]
-pub struct Usage(UsageBy<Org>);
-
-/// [`Usage`] of orgs or of shards.
-#[derive(Debug)]
-pub(in crate::api) struct UsageBy<K>(HashMap<K, StoredBytes>);
-
-impl<K> Default for UsageBy<K> {
-    fn default() -> Self {
-        Self(HashMap::new())
-    }
-}
+pub struct Usage(HashMap<Org, StoredBytes>);
 
 #[derive(Debug)]
 struct StoredBytes {
@@ -144,23 +173,7 @@ struct StoredBytes {
 impl Usage {
     /// The bytes that `org` has stored. `None` if this caller should measure them again, while other callers use the old figure.
     pub fn of(&mut self, org: &Org, now: Duration) -> Option<u64> {
-        self.0.recent_bytes(org, now)
-    }
-
-    /// Records a measurement that started at `now`.
-    pub fn found(&mut self, org: &Org, bytes: u64, now: Duration) {
-        self.0.record_measurement(org, bytes, now);
-    }
-
-    /// Records an admitted write of `bytes`.
-    pub fn add(&mut self, org: &Org, bytes: u64) {
-        self.0.add(org, bytes);
-    }
-}
-
-impl<K: Clone + Eq + Hash> UsageBy<K> {
-    pub(in crate::api) fn recent_bytes(&mut self, owner: &K, now: Duration) -> Option<u64> {
-        let stored = self.0.get_mut(owner)?;
+        let stored = self.0.get_mut(org)?;
         if now.saturating_sub(stored.at) > STORED_AGE_MAX {
             // Restart the age, so that only this caller measures again.
             stored.at = now;
@@ -169,15 +182,17 @@ impl<K: Clone + Eq + Hash> UsageBy<K> {
         Some(stored.bytes.saturating_add(stored.admitted_bytes))
     }
 
-    pub(in crate::api) fn record_measurement(&mut self, owner: &K, bytes: u64, now: Duration) {
-        if self.0.len() >= ORGS_MAX && !self.0.contains_key(owner) {
+    /// Records a measurement that started at `now`.
+    pub fn found(&mut self, org: &Org, bytes: u64, now: Duration) {
+        if self.0.len() >= ORGS_MAX && !self.0.contains_key(org) {
             self.0.clear();
         }
-        self.0.insert(owner.clone(), StoredBytes { bytes, admitted_bytes: 0, at: now });
+        self.0.insert(org.clone(), StoredBytes { bytes, admitted_bytes: 0, at: now });
     }
 
-    pub(in crate::api) fn add(&mut self, owner: &K, bytes: u64) {
-        if let Some(stored) = self.0.get_mut(owner) {
+    /// Records an admitted write of `bytes`.
+    pub fn add(&mut self, org: &Org, bytes: u64) {
+        if let Some(stored) = self.0.get_mut(org) {
             stored.admitted_bytes = stored.admitted_bytes.saturating_add(bytes);
         }
     }
@@ -189,6 +204,25 @@ mod tests {
 
     fn org(name: &str) -> Org {
         Org::parse(name).unwrap()
+    }
+
+    #[test]
+    fn entries_that_never_apply_get_a_warning() {
+        let warned = |orgs: &[(&str, u64)], shards: &[&str]| {
+            let org = |&(name, max)| OrgLimit {
+                org: Pattern::of_orgs(name).unwrap(),
+                bytes_max: Some(max),
+                requests_per_second_max: None,
+            };
+            let shard =
+                |name: &&str| ShardLimit { shard: ShardPattern::parse(name).unwrap(), bytes_max: 100, evict: true };
+            let warnings =
+                limit_warnings(&Vec::from_iter(orgs.iter().map(org)), &Vec::from_iter(shards.iter().map(shard)));
+            warnings.iter().map(|warning| warning.split('"').nth(1).unwrap()).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(warned(&[], &["a/jobs", "a/j*", "a/*", "*/jobs"]), "");
+        assert_eq!(warned(&[], &["a/j*", "a/jobs", "a/jo*", "b/x", "b/x"]), "a/jobs a/jo* b/x");
+        assert_eq!(warned(&[("a*", 100), ("ab", 100), ("*", 50)], &["a/x", "b/x", "*/y"]), "ab b/x");
     }
 
     /// How many of 100 requests at `now` are admitted, at a limit of 10 per second.

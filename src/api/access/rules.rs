@@ -56,6 +56,14 @@ impl Pattern {
         }
     }
 
+    /// Whether it matches every name that `other` does.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        match (self, other) {
+            (_, Self::Exact(name)) | (Self::Prefix(_), Self::Prefix(name)) => self.matches(name),
+            _ => *self == Self::Any,
+        }
+    }
+
     /// Whether the pattern matches `name`.
     #[must_use]
     pub fn matches(&self, name: &str) -> bool {
@@ -87,6 +95,14 @@ impl ShardPattern {
     pub fn parse(text: &str) -> Option<Self> {
         let (org, namespace) = text.split_once('/')?;
         Some(Self(Pattern::of_orgs(org)?, Pattern::of_namespaces(namespace)?))
+    }
+
+    pub(super) fn orgs(&self) -> &Pattern {
+        &self.0
+    }
+
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        self.0.covers(&other.0) && self.1.covers(&other.1)
     }
 
     pub(in crate::api) fn matches(&self, shard: &ShardId) -> bool {

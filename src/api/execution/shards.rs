@@ -43,7 +43,7 @@ impl Service {
     }
 
     /// The shard if it is stored here.
-    async fn find_here(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
+    pub(in crate::api) async fn find_here(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         self.store().find(shard).await.map_err(|error| ApiError::from_store(error, Written::No))
     }
 
@@ -59,15 +59,6 @@ impl Service {
     /// Waits until this node has a copy of the shard, fetching one if necessary.
     pub(super) async fn fetch_copy(&self, shard: &ShardId) -> Result<(), StoreError> {
         if self.replicator.has_copy(shard) { Ok(()) } else { Ok(self.replicator.fetch_copy(shard).await?) }
-    }
-
-    /// The approximate bytes that the shards of `shard`'s org use on this node's disk. Opens `shard` if it exists, because space freed by
-    /// deletions is left out only for open shards.
-    pub(in crate::api) async fn stored_bytes(&self, shard: &ShardId) -> Result<u64, ApiError> {
-        let (store, org) = (Arc::clone(self.store()), shard.org.clone());
-        let _held_open = self.find_here(shard).await?;
-        // Runs as the node's own work: writes wait for this, and should not queue behind their org's lists.
-        self.blocking(None, move |_| store.stored_bytes(&org)).await
     }
 
     /// The number of live keys of a shard; 0 if it is not stored here.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::command::Consistency;
 use super::service::{REPLICATOR_TIMEOUT_MARGIN, Service};
 use crate::api::access::Permission;
-use crate::api::access::caller::Caller;
+use crate::api::access::caller::{Caller, QuotaCharge};
 use crate::api::access::limits::growth;
 use crate::api::admission::budget::Stop;
 use crate::api::admission::load::{Demand, LoadPermit, MULTI_KEY_ROW_FACTOR};
@@ -143,7 +143,7 @@ impl Caller {
         &self,
         shard: &ShardId,
         transaction: &Transaction,
-    ) -> Result<&Service, ApiError> {
+    ) -> Result<(&Service, QuotaCharge), ApiError> {
         // Validate first, so that an invalid transaction is not charged to the org.
         check(transaction)?;
         let permission = if transaction.is_read() { Permission::Read(shard) } else { Permission::Write(shard) };
@@ -153,7 +153,7 @@ impl Caller {
         if added_bytes.is_some() && self.may(permission) {
             self.service().wait_while_throttled(shard).await;
         }
-        self.admit_operations(permission, shard, key_count, added_bytes).await
+        Ok((self.service(), self.admit_operations(permission, shard, key_count, added_bytes, None).await?))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Keeps a cache shard within its size limit while it is being written.
 //!
-//! Each node that holds the shard measures its own file, and grants its own writers credit in bytes. The shard's home node evicts keys by
+//! Each node that holds the shard counts its own copy, and grants its own writers credit in bytes. The shard's home node evicts keys by
 //! ordinary deletions. Their tombstones are garbage-collected within seconds, or they would outgrow the live keys.
 //!
 //! A *cache* is a shard that evicts keys at its limit instead of refusing writes. Its *home* is the reachable replica that ranks first for
@@ -11,16 +11,19 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use super::pressure::{EvictionPlan, Pressure};
+use super::pressure::{EvictionPlan, Footprint, Pressure};
 use super::state::ShardBound;
+use crate::api::access::limits::cache_full_bytes;
 use crate::api::error::ApiError;
 use crate::api::execution::service::Service;
-use crate::clock::nanos;
-use crate::store::{Footprint, Throttle};
+use crate::store::{Throttle, VisibleCounts};
 use crate::types::{Ballot, NodeId, ShardId};
 
-/// The longest time between two measurements, and between two checks for caches that other nodes write.
+/// The usual time between two measurements, and between two checks for caches that other nodes write.
 const MEASURE_EVERY: Duration = Duration::from_millis(200);
+/// While writers have credit, the pause after a measurement is at least this many times as long as it took, up to the maximum.
+const PAUSE_FACTOR: u32 = 20;
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A cache that has not changed for this long is left alone, so that its file can be closed.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// The pause after an eviction that has deleted nothing, or a measurement that has failed. Writers are not throttled meanwhile.
@@ -32,6 +35,9 @@ const NO_LIMITS_POLL_EVERY: Duration = Duration::from_secs(2);
 const TOMBSTONE_GRACE: Duration = Duration::from_secs(2);
 /// Tombstones are collected early once they take the limit divided by this. Each garbage collection reads all rows.
 const TOMBSTONE_LIMIT_DIVISOR: u64 = 16;
+/// After a garbage collection, every copy that is no replica is compared again. So with observers, this many bytes of tombstones are
+/// tolerated besides.
+const OBSERVED_TOMBSTONE_BYTES: u64 = 4 * 1024 * 1024;
 /// How long to wait for a garbage collection of tombstones before giving up on it.
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -77,6 +83,9 @@ struct CacheTask {
 struct CacheState {
     pressure: Pressure,
     last_footprint: Footprint,
+    gc_floor: Ballot,
+    /// Since when the cache has had tombstones.
+    has_tombstones_since: Option<Duration>,
     /// When the cache last changed its size, used up its credit, or was evicting with success.
     last_active: Duration,
     /// Since when a garbage collection of tombstones has been needed.
@@ -105,8 +114,13 @@ impl CacheTask {
             && !service.is_draining()
             && service.monotonic() < state.last_active + IDLE_AFTER
         {
-            let footprint = self.measure().await?;
+            let began = service.monotonic();
+            let (footprint, gc_floor) = self.measure().await?;
             let now = service.monotonic();
+            let pause = (now.saturating_sub(began) * PAUSE_FACTOR).clamp(MEASURE_EVERY, PAUSE_MAX);
+            if std::mem::replace(&mut state.gc_floor, gc_floor) != gc_floor {
+                state.gc_awaited_since = None;
+            }
             let is_gc_expected = self.update_gc(&mut state, footprint, limit, now);
             let plan = state.pressure.plan(limit, footprint, is_gc_expected, self.is_home(), now);
             self.apply_plan(&plan, &mut state, limit, now);
@@ -123,7 +137,7 @@ impl CacheTask {
                     state.back_off_until = if has_freed { None } else { Some(service.monotonic() + BACK_OFF) };
                 }
                 () = throttle.wait_until_spent() => state.last_active = service.monotonic(),
-                () = tokio::time::sleep(MEASURE_EVERY) => {}
+                () = tokio::time::sleep(if plan.credit == 0 { MEASURE_EVERY } else { pause }) => {}
             }
         }
         Ok(())
@@ -131,15 +145,11 @@ impl CacheTask {
 
     /// Requests a garbage collection if tombstones take too much space. Returns whether they can be expected to go soon.
     fn update_gc(&self, state: &mut CacheState, footprint: Footprint, limit: u64, now: Duration) -> bool {
-        let has_gc_run = footprint.oldest_tombstone != state.last_footprint.oldest_tombstone;
-        if has_gc_run {
-            state.gc_awaited_since = None;
-        }
+        state.has_tombstones_since = (footprint.tombstone_bytes > 0).then(|| state.has_tombstones_since.unwrap_or(now));
         if footprint.tombstone_bytes > limit / TOMBSTONE_LIMIT_DIVISOR {
             // Start the timeout even if the tombstones never become old enough, which happens if versions are ahead of the clock.
             state.gc_awaited_since.get_or_insert(now);
-            let is_past_grace = |oldest: Ballot| oldest.nanos() < self.service.store().time() - nanos(TOMBSTONE_GRACE);
-            if footprint.oldest_tombstone.is_some_and(is_past_grace) {
+            if state.has_tombstones_since.is_some_and(|since| now >= since + TOMBSTONE_GRACE) {
                 self.service.replicator.collect_early(&self.shard, TOMBSTONE_GRACE);
             }
         }
@@ -157,7 +167,11 @@ impl CacheTask {
             && state.eviction.is_empty()
             && state.back_off_until.is_none_or(|until| now >= until)
         {
-            state.eviction.spawn(Arc::clone(&self.service).evict(self.shard.clone(), target_bytes));
+            state.eviction.spawn(Arc::clone(&self.service).evict(
+                self.shard.clone(),
+                cache_full_bytes(limit),
+                target_bytes,
+            ));
         }
     }
 
@@ -177,12 +191,15 @@ impl CacheTask {
         peers.is_replica(&self.shard) && peers.other_replicas(&self.shard).iter().all(is_connected)
     }
 
-    /// Measures the shard's file, once it has all committed writes. A shard without a file is empty.
-    async fn measure(&self) -> Result<Footprint, ApiError> {
-        match self.service.find_flushed(&self.shard, self.service.timeout(None)).await? {
-            Some(open) => self.service.blocking(None, move |_| open.footprint()).await,
-            None => Ok(Footprint::default()),
-        }
+    /// Counts the cache's bytes, and returns them with its GC floor.
+    async fn measure(&self) -> Result<(Footprint, Ballot), ApiError> {
+        let Some(open) = self.service.find_here(&self.shard).await? else { return Ok(Default::default()) };
+        let gc_floor = open.gc_floor();
+        let VisibleCounts { current, expired, .. } = self.service.blocking(None, move |_| open.counts()).await?;
+        let has_observers = self.service.cluster_status().membership().observer_count() > 0;
+        let tombstone_bytes =
+            current.tombstone_bytes().saturating_sub(if has_observers { OBSERVED_TOMBSTONE_BYTES } else { 0 });
+        Ok((Footprint { value_bytes: current.bytes() + expired.bytes(), tombstone_bytes }, gc_floor))
     }
 }
 

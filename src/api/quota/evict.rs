@@ -1,4 +1,4 @@
-//! One eviction pass over a cache: deletes the chosen keys (the *victims*), except those that were written meanwhile.
+//! One eviction pass over a cache: deletes the expired values, and then the chosen keys (the *victims*), except those that were written meanwhile.
 //!
 //! A cache is a shard that evicts keys at its size limit instead of refusing writes. Locks are never evicted.
 
@@ -11,38 +11,72 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use crate::api::error::ApiError;
 use crate::api::execution::locks;
 use crate::api::execution::service::Service;
-use crate::store::Victim;
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Condition};
+use crate::store::{Shard, Victim};
 use crate::telemetry;
 use crate::types::{Key, ShardId};
 
 /// The size limit of the values that are deleted together, because votes may carry those values.
 const GROUP_BYTES_SOFT_MAX: u64 = 256 * 1024;
 const GROUPS_AT_ONCE_MAX: usize = 4;
+/// The most expired values that one pass deletes.
+const EXPIRED_MAX: usize = 8_192;
 /// The pause if a shard is over its limit only because of orphaned pages of large collections, which garbage collection is about to remove.
 const SWEEP_WAIT: Duration = Duration::from_millis(200);
 
 impl Service {
-    /// Evicts until the keys take up about `bytes_max`. Returns false if no space can be freed.
-    pub(super) async fn evict(self: Arc<Self>, shard: ShardId, bytes_max: u64) -> bool {
-        let evicted = self.try_to_evict(&shard, bytes_max).await;
+    /// Evicts down to about `target_bytes`, if more than `full_bytes` have not expired. Returns false if no space can be freed.
+    pub(super) async fn evict(self: Arc<Self>, shard: ShardId, full_bytes: u64, target_bytes: u64) -> bool {
+        let evicted = self.try_to_evict(&shard, full_bytes, target_bytes).await;
         evicted.inspect_err(|error| tracing::debug!(%shard, %error, "keys are evicted later")).unwrap_or(false)
     }
 
-    async fn try_to_evict(&self, shard: &ShardId, bytes_max: u64) -> Result<bool, ApiError> {
-        // Victims are chosen from the shard's file, so `find_flushed` first waits until that has the committed writes.
-        let Some(open) = self.find_flushed(shard, self.timeout(None)).await? else { return Ok(false) };
+    async fn try_to_evict(&self, shard: &ShardId, full_bytes: u64, target_bytes: u64) -> Result<bool, ApiError> {
+        let Some(open) = self.find_here(shard).await? else { return Ok(false) };
+        let mut has_freed = self.delete_expired(&open).await?;
+        // Victims are chosen from the shard's file. Go on after a timeout: on a full disk, only evictions let it take the other writes.
+        let _ = open.wait_for_applier_async(Some(self.timeout(None))).await;
         let is_lock = |key: &str, expires: bool| expires && key.starts_with(locks::PREFIX);
-        // `None` means that no key has to be evicted: see `SWEEP_WAIT`.
-        let Some(victims) = self.blocking(None, move |_| open.victims(bytes_max, is_lock)).await? else {
-            tokio::time::sleep(SWEEP_WAIT).await;
+        let copy = Arc::clone(&open);
+        let Some(mut eviction) =
+            self.blocking(None, move |_| copy.plan_eviction(full_bytes, target_bytes, is_lock)).await?
+        else {
+            if !has_freed {
+                tokio::time::sleep(SWEEP_WAIT).await;
+            }
             return Ok(true);
         };
-        let has_victims = !victims.is_empty();
-        let deletions = stream::iter(groups(victims)).map(|group| self.delete_unchanged(shard, group));
-        deletions.buffer_unordered(GROUPS_AT_ONCE_MAX).try_collect::<()>().await?;
-        Ok(has_victims)
+        loop {
+            let copy = Arc::clone(&open);
+            let victims;
+            (victims, eviction) =
+                self.blocking(None, move |_| Ok((copy.next_victims(&mut eviction)?, eviction))).await?;
+            let Some(victims) = victims else { return Ok(has_freed) };
+            has_freed |= !victims.is_empty();
+            let groups = groups(victims, |victim| victim.bytes);
+            let deletions = stream::iter(groups).map(|group| self.delete_unchanged(shard, group));
+            deletions.buffer_unordered(GROUPS_AT_ONCE_MAX).try_collect::<()>().await?;
+        }
+    }
+
+    /// Returns whether there were any. A round deletes the expired values among its keys, even if its transaction changes nothing.
+    async fn delete_expired(&self, open: &Arc<Shard>) -> Result<bool, ApiError> {
+        let copy = Arc::clone(open);
+        let expired = self.blocking(None, move |_| copy.expired(EXPIRED_MAX)).await?;
+        let has_any = !expired.is_empty();
+        for group in groups(expired, |value| value.bytes as u64) {
+            let count = group.len() as u64;
+            let then = Vec::from_iter(group.first().map(|value| (value.key.clone(), Change::Del)));
+            let when = group.into_iter().map(|value| (value.key, Condition::Absent)).collect();
+            match self.transact(open.id(), Transaction { when, then, otherwise: Vec::new() }, None).await {
+                Err(ApiError::Busy(_)) => continue,
+                transacted => transacted?,
+            };
+            metrics::counter!(telemetry::EXPIRED).increment(count);
+            self.store().removed().expired.fetch_add(count, Ordering::Relaxed);
+        }
+        Ok(has_any)
     }
 
     /// Deletes the victims that still have the version at which they were chosen, in one transaction.
@@ -76,14 +110,14 @@ impl Service {
 }
 
 /// Splits the victims into groups that each fit into a small transaction.
-fn groups(victims: Vec<Victim>) -> Vec<Vec<Victim>> {
-    let (mut groups, mut bytes) = (Vec::<Vec<Victim>>::new(), 0);
+fn groups<T>(victims: Vec<T>, bytes_of: fn(&T) -> u64) -> Vec<Vec<T>> {
+    let (mut groups, mut bytes) = (Vec::<Vec<T>>::new(), 0);
     for victim in victims {
-        bytes += victim.bytes;
+        bytes += bytes_of(&victim);
         match groups.last_mut() {
             Some(group) if group.len() < SMALL_KEYS_MAX && bytes <= GROUP_BYTES_SOFT_MAX => group.push(victim),
             _ => {
-                bytes = victim.bytes;
+                bytes = bytes_of(&victim);
                 groups.push(vec![victim]);
             }
         }

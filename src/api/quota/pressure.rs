@@ -2,24 +2,33 @@
 //!
 //! ```text
 //!   share of the limit   0 ───────── 0.75 ───── 0.9 ───── 1 ───── 1.25
-//!                                     │         │                  └─ writers wait (here tombstones count too)
+//!                                     │         │                  └─ writers wait (here expired values and tombstones count too)
 //!                                     │         └─ eviction starts
 //!                                     └─ eviction stops
 //! ```
 //!
 //! A cache is a shard that evicts keys at its size limit. Normally only its *home*, the reachable replica that ranks first for it, evicts.
 //!
-//! Eviction starts when the live keys pass 90 % of the limit, and goes down to 75 %. Writers get *credit*, the bytes that they may add
+//! At 90 % of the limit the expired values go. If that is not enough, keys are evicted down to 75 %.
+//! Writers get *credit*, the bytes that they may add
 //! before the next measurement. It is a part of the space left below 125 % of the limit, so they wait only if eviction cannot keep up.
 
 use std::time::Duration;
 
-use crate::store::Footprint;
+use crate::api::access::limits::cache_full_bytes;
 
 /// The number of nodes that are assumed to be using up the same free space at once.
 const WRITING_NODES: u64 = 3;
 /// A node that is not the cache's home also evicts if the cache has not shrunk for this long.
 const HOME_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A cache's rows, in bytes as the store counts them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Footprint {
+    /// With the values that have expired.
+    pub(super) value_bytes: u64,
+    pub(super) tombstone_bytes: u64,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Pressure {
@@ -48,14 +57,17 @@ impl Pressure {
         is_home: bool,
         now: Duration,
     ) -> EvictionPlan {
-        let live = footprint.used_bytes.saturating_sub(footprint.tombstone_bytes);
-        let is_full = live > limit / 10 * 9;
+        let live = footprint.value_bytes;
+        let is_full = live > cache_full_bytes(limit);
         let has_shrunk = live < std::mem::replace(&mut self.live_bytes, live);
         // Shrinking restarts the timer: it shows that the home is evicting, so other nodes need not.
         self.full_since = is_full.then(|| self.full_since.filter(|_| !has_shrunk).unwrap_or(now));
         let is_due = self.full_since.is_some_and(|since| is_home || now >= since + HOME_TIMEOUT);
-        let free =
-            limit.saturating_add(limit / 4).saturating_sub(if is_gc_expected { footprint.used_bytes } else { live });
+        let free = limit.saturating_add(limit / 4).saturating_sub(if is_gc_expected {
+            live + footprint.tombstone_bytes
+        } else {
+            live
+        });
         // The credit is this node's share of the space below 125 % of the limit, and at most an eighth of the limit.
         EvictionPlan { credit: (free / WRITING_NODES).min(limit / 8), evict_to: is_due.then_some(limit / 4 * 3) }
     }
@@ -66,7 +78,7 @@ mod tests {
     use super::*;
 
     fn footprint(used_bytes: u64, tombstone_bytes: u64) -> Footprint {
-        Footprint { used_bytes, tombstone_bytes, oldest_tombstone: None }
+        Footprint { value_bytes: used_bytes - tombstone_bytes, tombstone_bytes }
     }
 
     #[test]

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytesize::ByteSize;
 use parking_lot::{Mutex, RwLock};
 
-use crate::api::access::limits::{ShardLimit, UsageBy, shard_limit_of};
+use super::account::Accounts;
+use crate::api::access::limits::{ShardLimit, shard_limit_of};
 use crate::telemetry;
 use crate::types::ShardId;
 
@@ -15,8 +16,8 @@ pub(crate) struct ShardQuotas {
     pub(super) limits: RwLock<Vec<ShardLimit>>,
     /// Whether there are any limits. A cheap check for the write path.
     has_any: AtomicBool,
-    /// Each shard's stored bytes: a recent measurement, plus the writes admitted since.
-    pub(super) usage: Mutex<UsageBy<ShardId>>,
+    /// The usage of the shards and orgs that have a quota.
+    pub(super) accounts: Accounts,
     /// The *caches* (shards that evict keys at their limit) that currently have a task to keep them within that limit.
     pub(super) caches: Mutex<BTreeSet<ShardId>>,
     /// How much of each limit is used, as `report.rs` last measured it.
@@ -49,13 +50,6 @@ impl ShardQuotas {
         let limits = self.limits.read();
         let ShardLimit { bytes_max, evict, .. } = *shard_limit_of(&limits, shard)?;
         Some(if evict { ShardBound::Evicts(bytes_max) } else { ShardBound::Refuses(bytes_max) })
-    }
-
-    /// Adds `added_bytes` bytes to the shard's usage without checking its limit, for a write that can no longer be refused.
-    pub(in crate::api) fn note_stored(&self, shard: &ShardId, added_bytes: u64) {
-        if self.has_any() {
-            self.usage.lock().add(shard, added_bytes);
-        }
     }
 }
 

@@ -50,7 +50,7 @@ impl Context {
         update: &Update,
         stored_bytes: Option<usize>,
     ) -> Result<Result<Outcome, Contended>, ApiError> {
-        self.caller.admit_write(&address.shard, &address.key, &update.change).await?;
+        let _charge = self.caller.admit_write(&address.shard, &address.key, &update.change).await?;
         let write = |(), timeout| {
             let write =
                 Write { at: address.clone(), update: update.clone(), consistency: self.write_consistency, timeout };

@@ -110,7 +110,7 @@ impl Store {
     }
 
     /// One shard's part of [`Store::stored_bytes`].
-    pub(crate) fn shard_bytes(&self, id: &ShardId) -> Result<u64, Error> {
+    fn shard_bytes(&self, id: &ShardId) -> Result<u64, Error> {
         if let Some(open) = self.context.open_files.get(id) {
             let used = open.used_bytes();
             if !open.is_closed() {

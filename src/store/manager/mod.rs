@@ -20,6 +20,7 @@ pub(super) mod key_counts;
 mod lost_files;
 mod replica;
 mod time;
+pub(super) mod usage;
 
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -90,6 +90,7 @@ impl Store {
         let shard = self.shard(id);
         let notify_watchers = || self.context.feed.push_local_write(id, key, op, upd);
         shard.state.overlay.add_local_write(key, op.clone(), upd, notify_watchers);
+        self.context.count_written(&id.org, [(key, op)]);
     }
 
     /// Removes the key's local write of version `upd`. This is needed if it has lost to a write that no frame will bring, such as a

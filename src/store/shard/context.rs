@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use metrics::Gauge;
@@ -16,6 +16,8 @@ use crate::memory::MemoryBounds;
 use crate::store::Error;
 use crate::store::attachment::Attachment;
 use crate::store::config::StoreConfig;
+use crate::store::counts::COUNTED_BYTES_PER_ROW;
+use crate::store::digest::bucket_of;
 use crate::store::directory::disk_budget::{DiskBudget, FreeSpace};
 use crate::store::directory::expected_files::ExpectedFiles;
 use crate::store::directory::files;
@@ -24,8 +26,9 @@ use crate::store::memory::backlog::ApplyBacklog;
 use crate::store::memory::cache::RowCache;
 use crate::store::memory::summaries::Summaries;
 use crate::store::sqlite::read_latency::ReadLatency;
+use crate::store::update::Op;
 use crate::telemetry;
-use crate::types::{Expiry, ShardId, Value};
+use crate::types::{Expiry, Key, Org, ShardId, Value};
 
 /// Frames waiting for their shard files above which the store is overloaded.
 pub const APPLY_BACKLOG_FRAMES_MAX: u64 = 196_608;
@@ -39,6 +42,9 @@ const LONG_BACKLOG_BYTES_DIVISOR: u64 = 8;
 /// When a scan finds expired values in a shard, the next scan is scheduled this much later, to see whether they have been deleted.
 pub(super) const RECHECK_NANOS: i64 = 5_000_000_000;
 
+/// Orgs share this many counters of written bytes.
+const WRITE_COUNTERS: usize = 256;
+
 #[derive(Debug)]
 pub(in crate::store) struct StoreContext {
     pub(in crate::store) config: StoreConfig,
@@ -47,6 +53,7 @@ pub(in crate::store) struct StoreContext {
     /// The totals of the committed frames that are not in their files yet.
     pub(in crate::store) backlog: Arc<ApplyBacklog>,
     backlog_gauge: Gauge,
+    written_bytes: [AtomicU64; WRITE_COUNTERS],
     /// The free disk space, and how much of it admitted writes have reserved.
     pub(in crate::store) disk_budget: DiskBudget,
     /// The record of which shard files should exist.
@@ -89,6 +96,7 @@ impl StoreContext {
             clock,
             backlog,
             backlog_gauge: metrics::gauge!(telemetry::APPLY_BACKLOG),
+            written_bytes: std::array::from_fn(|_| AtomicU64::new(0)),
             apply_queue: ApplyQueue::default(),
             summaries: Summaries::default(),
             expiries: Expiries::default(),
@@ -152,6 +160,19 @@ impl StoreContext {
         let earliest = self.expiries.earliest_by_shard.lock().get(shard).copied();
         // While values that have already expired await deletion, the entry is the time of their next scan. So look that far ahead.
         earliest.is_some_and(|earliest| earliest.is_past(self.time().saturating_add(RECHECK_NANOS)))
+    }
+
+    pub(in crate::store) fn written_bytes_of(&self, org: &Org) -> Option<&AtomicU64> {
+        self.written_bytes.get(usize::from(bucket_of(org.as_str())) % WRITE_COUNTERS)
+    }
+
+    /// Counts changes that have just become visible.
+    pub(in crate::store) fn count_written<'a>(&self, org: &Org, changes: impl IntoIterator<Item = (&'a Key, &'a Op)>) {
+        let bytes =
+            changes.into_iter().map(|(key, op)| COUNTED_BYTES_PER_ROW + (key.as_str().len() + op.value_bytes()) as u64);
+        if let Some(counter) = self.written_bytes_of(org) {
+            counter.fetch_add(bytes.sum(), Ordering::SeqCst);
+        }
     }
 
     /// Updates the metric of waiting frames.

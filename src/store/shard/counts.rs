@@ -2,7 +2,7 @@
 //! read. A file that an older build has written has no counts, and is counted once, while writes go on.
 
 use super::Shard;
-use crate::store::counts::{Counts, KeyCounts, ShardCounts};
+use crate::store::counts::{Counts, KeyCounts, VisibleCounts};
 use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries::{self, KeyRange};
 use crate::store::sqlite::schema;
@@ -11,7 +11,7 @@ use crate::store::{Error, ShardStats};
 impl Shard {
     /// The shard's statistics. Blocking.
     pub fn stats(&self) -> Result<ShardStats, Error> {
-        let ShardCounts { current, expired, .. } = self.counts()?;
+        let VisibleCounts { current, expired, .. } = self.counts()?;
         let (last_upd, tombstones) = (current.plus(expired).highest_version(), self.counts_in_file()?.tombstones());
         Ok(ShardStats { keys: current.keys(), bytes: self.bytes_on_disk(), last_upd, tombstones })
     }
@@ -22,7 +22,7 @@ impl Shard {
     }
 
     /// The counts of what clients see now. Blocking.
-    pub(crate) fn counts(&self) -> Result<ShardCounts, Error> {
+    pub(crate) fn counts(&self) -> Result<VisibleCounts, Error> {
         self.check_usable()?;
         self.check_fatal(self.counts_in_file())?;
         let (all_keys, cached_row) = (KeyRange::new("", None), self.state.overlay.cache_lookup_for_snapshot());

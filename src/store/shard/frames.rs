@@ -70,6 +70,7 @@ impl Shard {
         };
         let has_inserted = state.overlay.insert(frames, notify_watchers);
         if has_inserted {
+            context.count_written(&self.id().org, frames.iter().map(|frame| (&frame.key, &frame.op)));
             context.apply_queue.push(self, || context.next_apply_at());
         }
         // Record expiries only after the insert: a concurrent scan for expired values clears that record, and must then find

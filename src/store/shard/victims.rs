@@ -1,158 +1,260 @@
-//! Eviction for shards that are used as caches: measures the file, and picks the keys to evict (the *victims*).
+//! Eviction for shards that are used as caches: picks the keys to evict (the *victims*).
 //!
 //! *Expiring* keys have a time to live, and *persistent* keys have none. Both kinds lose the same share of their bytes. Expiring keys go in
-//! the order of their expiry, and persistent ones in the order in which they were written. No index has that order, so one selection reads
-//! the whole file and picks many keys.
+//! the order of their expiry, and persistent ones in the order in which they were written. No index has that order. So a sample of the rows
+//! gives a *cutoff* for each kind, and one pass over the file takes the keys up to it, until enough is freed. The rows that are read for
+//! each victim do not grow with the cache.
 //!
 //! A large collection keeps its elements in internal rows, its *pages* (`orphans.rs`). Their bytes count for the collection's key. Pages
 //! whose collection is gone are *orphaned*, and do not count, because the garbage collector removes them.
 
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 
 use rusqlite::Connection;
+use rusqlite::types::Value as SqlValue;
 
 use super::Shard;
 use super::orphans::Anchor;
 use crate::collections::paged::ANCHORS_PREFIX;
 use crate::store::sqlite::queries;
-use crate::store::{Error, ROW_OVERHEAD_BYTES};
+use crate::store::{COUNTED_BYTES_PER_ROW, Error};
 use crate::types::{Ballot, Key, Value};
 
-/// The memory limit for the candidates of each kind.
-const CANDIDATES_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// The size of a tombstone besides its key, which is stored in both the table and its index.
-const TOMBSTONE_OVERHEAD_BYTES: u64 = 32;
+/// About how many rows a sample has.
+const SAMPLE_ROWS: u64 = if cfg!(test) { 256 } else { 4_096 };
+/// The most rows that one step of the pass reads.
+const STEP_ROWS_MAX: usize = if cfg!(test) { 100 } else { 4_096 };
 
-/// How much space a shard's file uses.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Footprint {
-    /// The size of the file, less the unused space in it.
-    pub(crate) used_bytes: u64,
-    /// The part of them that tombstones take up, about.
-    pub(crate) tombstone_bytes: u64,
-    pub(crate) oldest_tombstone: Option<Ballot>,
-}
-
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Victim {
     pub(crate) key: Key,
     pub(crate) version: Ballot,
-    /// What its deletion frees, about.
+    /// What its deletion frees.
     pub(crate) bytes: u64,
 }
 
-/// The best candidates for eviction among one kind of keys: those with a time to live, or those without.
-#[derive(Default)]
-struct Candidates {
-    /// The keys to evict first, with their expiry or time of writing. The heap's top is the latest, which is dropped when memory is
-    /// full.
-    earliest: BinaryHeap<(i64, Victim)>,
-    memory_bytes: u64,
-    /// The bytes of all keys of this kind.
-    total_bytes: u64,
+/// A key that may be evicted.
+struct Candidate {
+    victim: Victim,
+    expires: bool,
+    /// Among the keys of its kind, the lowest goes first.
+    rank: i64,
 }
 
-impl Candidates {
-    /// Counts a key, and keeps it if its `time` is among the earliest.
-    fn offer(&mut self, time: i64, key: &str, version: Ballot, bytes: u64) {
-        let memory_for = |key: &str| 2 * ROW_OVERHEAD_BYTES + key.len() as u64;
-        self.total_bytes += bytes;
-        let is_full = self.memory_bytes + memory_for(key) > CANDIDATES_BYTES_MAX;
-        if is_full && self.earliest.peek().is_some_and(|(last, _)| time >= *last) {
-            return;
-        }
-        let Ok(parsed) = Key::parse_stored(key) else { return };
-        self.earliest.push((time, Victim { key: parsed, version, bytes }));
-        self.memory_bytes += memory_for(key);
-        while self.memory_bytes > CANDIDATES_BYTES_MAX
-            && let Some((_, last)) = self.earliest.pop()
-        {
-            self.memory_bytes -= memory_for(last.key.as_str());
-        }
+/// The sampled keys of one kind: the rank of each, and the bytes that it stands for.
+#[derive(Default)]
+struct RankSample(Vec<(i64, u64)>);
+
+impl RankSample {
+    fn bytes(&self) -> u64 {
+        self.0.iter().map(|(_, bytes)| bytes).sum()
     }
 
-    /// The earliest candidates that together make up `share` (0 to 1) of this kind's bytes, but no fewer than `at_least` keys.
-    fn take(self, share: f64, at_least: usize) -> impl Iterator<Item = Victim> {
-        let mut bytes_left = self.total_bytes as f64 * share;
-        let sorted = self.earliest.into_sorted_vec().into_iter().map(|(_, victim)| victim).enumerate();
-        // A key is taken if at least half of its bytes fall within the share.
-        let is_within_share = move |(index, victim): &(usize, Victim)| {
-            bytes_left -= victim.bytes as f64;
-            *index < at_least || bytes_left + victim.bytes as f64 / 2.0 >= 0.0
-        };
-        sorted.take_while(is_within_share).map(|(_, victim)| victim)
+    /// The rank up to which keys make up `share` (0 to 1) of the bytes. A key is among them if half of it is, or with `rounds_up` any part.
+    fn cutoff(mut self, share: f64, rounds_up: bool) -> Option<i64> {
+        let mut bytes_left = self.bytes() as f64 * share;
+        self.0.sort_unstable();
+        let within = self.0.iter().take_while(|(_, bytes)| {
+            let is_within = bytes_left > if rounds_up { 0.0 } else { *bytes as f64 / 2.0 };
+            bytes_left -= *bytes as f64;
+            is_within
+        });
+        within.last().map(|(rank, _)| *rank)
     }
+}
+
+/// Reads candidates from a file.
+struct CandidateReader {
+    /// Gets a key and whether it expires, and returns true if the key must not be evicted.
+    is_exempt: fn(&str, bool) -> bool,
+    time: i64,
+    page_bytes_by_key: BTreeMap<String, u64>,
+}
+
+impl CandidateReader {
+    /// Visits the rows in the order of `column`, from the value `from` on. Returns that column of the row at which `visit` broke off.
+    fn walk(
+        &self,
+        conn: &Connection,
+        column: &str,
+        from: &SqlValue,
+        mut visit: impl FnMut(Option<Candidate>) -> ControlFlow<()>,
+    ) -> rusqlite::Result<Option<SqlValue>> {
+        let mut statement = conn.prepare_cached(&format!(
+            "SELECT key, upd, octet_length(value), expires, kv.{column} FROM kv LEFT JOIN outrigger_expiry USING (key, upd) \
+             WHERE kv.{column} >= ?1 ORDER BY kv.{column}"
+        ))?;
+        let mut rows = statement.query([from])?;
+        while let Some(row) = rows.next()? {
+            if visit(self.decode(row)).is_break() {
+                return row.get(4).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    /// The first row from `from` on: its `column`, and whether it is a candidate.
+    fn seek(
+        &self,
+        conn: &Connection,
+        column: &str,
+        from: &SqlValue,
+    ) -> rusqlite::Result<(Option<SqlValue>, Option<Candidate>)> {
+        let mut found = None;
+        let at = self.walk(conn, column, from, |candidate| {
+            found = candidate;
+            ControlFlow::Break(())
+        })?;
+        Ok((at, found))
+    }
+
+    /// `None` for an internal, exempt or expired row, and for what another program has put there.
+    fn decode(&self, row: &rusqlite::Row<'_>) -> Option<Candidate> {
+        let name = row.get_ref(0).ok()?.as_str().ok()?;
+        let (version, value_bytes, expiry): (i64, u32, Option<i64>) =
+            (row.get(1).ok()?, row.get(2).ok()?, row.get(3).ok()?);
+        let key = Key::parse_stored(name).ok()?;
+        if key.is_internal() || (self.is_exempt)(name, expiry.is_some()) || expiry.is_some_and(|at| at <= self.time) {
+            return None;
+        }
+        let page_bytes = self.page_bytes_by_key.get(name).unwrap_or(&0);
+        let bytes = COUNTED_BYTES_PER_ROW + name.len() as u64 + u64::from(value_bytes) + page_bytes;
+        let victim = Victim { key, version: Ballot(version), bytes };
+        Some(Candidate { victim, expires: expiry.is_some(), rank: expiry.unwrap_or(version) })
+    }
+
+    /// Visits every large collection, and one in `stride` of the other keys, each with the number of keys that it stands for.
+    fn sample(
+        &self,
+        conn: &Connection,
+        column: &str,
+        stride: u64,
+        mut visit: impl FnMut(Candidate, u64),
+    ) -> rusqlite::Result<()> {
+        for name in self.page_bytes_by_key.keys() {
+            self.seek(conn, "key", &name.clone().into())?.1.into_iter().for_each(|collection| visit(collection, 1));
+        }
+        let mut take = |found: Option<Candidate>| {
+            let small = found.filter(|found| !self.page_bytes_by_key.contains_key(found.victim.key.as_str()));
+            small.into_iter().for_each(|found| visit(found, stride));
+        };
+        if column != "rowid" {
+            let mut is_taken = (0..stride).cycle().map(|n| n == 0);
+            let each = |found: Option<Candidate>| {
+                take(found.filter(|_| is_taken.next() == Some(true)));
+                ControlFlow::Continue(())
+            };
+            return self.walk(conn, column, &first_position(column), each).map(drop);
+        }
+        // Take the rowids that are multiples of the stride. Taking the next row instead would favour those after gaps.
+        let (mut from, stride) = (Some(i64::MIN), stride.cast_signed());
+        while let Some(least) = from
+            && let (Some(SqlValue::Integer(rowid)), found) = self.seek(conn, column, &least.into())?
+        {
+            take(found.filter(|_| rowid % stride == 0));
+            from = rowid.checked_add(stride - rowid.rem_euclid(stride));
+        }
+        Ok(())
+    }
+}
+
+/// One pass over a cache's file.
+pub(crate) struct Eviction {
+    reader: CandidateReader,
+    /// `rowid`, or `key` if another program has created the table without rowids.
+    column: &'static str,
+    /// Where the pass goes on. `None` at its end.
+    position: Option<SqlValue>,
+    expiring_cutoff: Option<i64>,
+    persistent_cutoff: Option<i64>,
+    bytes_to_free: u64,
+    /// A key that alone exceeds what is to be left. It goes alone, or it would evict all others, and then be evicted too.
+    oversized: Option<Victim>,
 }
 
 impl Shard {
-    /// Measures the file, without the frames in memory. Blocking: it reads each tombstone.
-    pub(crate) fn footprint(&self) -> Result<Footprint, Error> {
-        self.query("sizing", footprint)
-    }
-
-    /// The keys to evict so that the file has at most this many bytes, not counting tombstones and orphaned pages. `None` if it is within
-    /// that limit already. `is_exempt` gets a key and whether it expires, and returns true if the key must not be evicted. Blocking.
-    pub(crate) fn victims(
+    /// Plans an eviction down to `target_bytes`. `None` unless the file has more than `full_bytes`, not counting expired values and
+    /// orphaned pages. Blocking.
+    pub(crate) fn plan_eviction(
         &self,
-        bytes_max: u64,
-        is_exempt: impl Fn(&str, bool) -> bool,
-    ) -> Result<Option<Vec<Victim>>, Error> {
-        self.check_usable()?;
+        full_bytes: u64,
+        target_bytes: u64,
+        is_exempt: fn(&str, bool) -> bool,
+    ) -> Result<Option<Eviction>, Error> {
+        let time = self.check_usable()?.time();
+        self.read_for_eviction(|conn| {
+            let counts = queries::counts(conn)?.minus(queries::count_expired(conn, time)?);
+            let CollectionSizes { bytes_by_key, orphaned_bytes } = collection_sizes(conn, time)?;
+            let live_bytes = counts.bytes().saturating_sub(orphaned_bytes);
+            if live_bytes <= full_bytes {
+                return Ok(None);
+            }
+            let reader = CandidateReader { is_exempt, time, page_bytes_by_key: bytes_by_key };
+            let column = if queries::has_rowids(conn)? { "rowid" } else { "key" };
+            // A sample could miss an oversized string, but only a small cache can have one.
+            let is_small = target_bytes <= (self.config().key_bytes_max + self.config().value_bytes_max) as u64;
+            let stride = if is_small { 1 } else { (counts.keys() / SAMPLE_ROWS) | 1 };
+            let (mut expiring, mut persistent, mut oversized) = (RankSample::default(), RankSample::default(), None);
+            reader.sample(conn, column, stride, |Candidate { victim, expires, rank }, weight| {
+                let kind = if expires { &mut expiring } else { &mut persistent };
+                kind.0.push((rank, victim.bytes * weight));
+                if victim.bytes > target_bytes {
+                    oversized = Some(victim);
+                }
+            })?;
+            let bytes_to_free = live_bytes.saturating_sub(target_bytes);
+            let share = bytes_to_free as f64 / live_bytes as f64;
+            // The larger kind gives up at least one key, so that each pass makes progress. An empty sample spares none.
+            let are_most_expiring = expiring.bytes() > persistent.bytes();
+            let if_unsampled = (expiring.0.is_empty() && persistent.0.is_empty()).then_some(i64::MAX);
+            Ok(Some(Eviction {
+                reader,
+                column,
+                position: oversized.is_none().then(|| first_position(column)),
+                expiring_cutoff: expiring.cutoff(share, are_most_expiring).or(if_unsampled),
+                persistent_cutoff: persistent.cutoff(share, !are_most_expiring).or(if_unsampled),
+                bytes_to_free,
+                oversized,
+            }))
+        })
+    }
+
+    /// The victims among the next rows of the pass. `None` at its end. Blocking.
+    pub(crate) fn next_victims(&self, eviction: &mut Eviction) -> Result<Option<Vec<Victim>>, Error> {
+        let Some(from) = eviction.position.take().filter(|_| eviction.bytes_to_free > 0) else {
+            return Ok(eviction.oversized.take().map(|victim| vec![victim]));
+        };
+        let (mut victims, mut rows_read) = (Vec::new(), 0);
+        let visit = |found: Option<Candidate>| {
+            if rows_read == STEP_ROWS_MAX || eviction.bytes_to_free == 0 {
+                return ControlFlow::Break(());
+            }
+            rows_read += 1;
+            if let Some(Candidate { victim, expires, rank }) = found
+                && Some(rank) <= if expires { eviction.expiring_cutoff } else { eviction.persistent_cutoff }
+            {
+                eviction.bytes_to_free = eviction.bytes_to_free.saturating_sub(victim.bytes);
+                victims.push(victim);
+            }
+            ControlFlow::Continue(())
+        };
+        eviction.position = self.read_for_eviction(|conn| eviction.reader.walk(conn, eviction.column, &from, visit))?;
+        Ok(Some(victims))
+    }
+
+    fn read_for_eviction<T>(&self, read: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Result<T, Error> {
         let reader = self.check_fatal(self.file()?.scanner())?;
-        let victims = reader.run(|conn| {
-            choose_victims(conn, bytes_max, is_exempt).map_err(Error::sqlite("evicting from", self.path()))
-        });
-        self.check_fatal(victims)
+        self.check_fatal(reader.run(|conn| {
+            conn.unchecked_transaction()
+                .and_then(|snapshot| read(&snapshot))
+                .map_err(Error::sqlite("evicting from", self.path()))
+        }))
     }
 }
 
-fn footprint(conn: &Connection) -> rusqlite::Result<Footprint> {
-    let sizes = "SELECT count(*), coalesce(sum(octet_length(key)), 0), CAST(min(upd) AS INTEGER) FROM tombstone";
-    let (count, key_bytes, oldest): (i64, i64, Option<i64>) = conn.query_row(sizes, [], |row| row.try_into())?;
-    let tombstone_bytes = count.unsigned_abs() * TOMBSTONE_OVERHEAD_BYTES + 2 * key_bytes.unsigned_abs();
-    Ok(Footprint { used_bytes: queries::used_bytes(conn)?, tombstone_bytes, oldest_tombstone: oldest.map(Ballot) })
-}
-
-/// The selection behind `Shard::victims`. Keys from `char(1)` on are those of clients; internal ones begin with a NUL.
-fn choose_victims(
-    conn: &Connection,
-    bytes_max: u64,
-    is_exempt: impl Fn(&str, bool) -> bool,
-) -> rusqlite::Result<Option<Vec<Victim>>> {
-    let Footprint { used_bytes, tombstone_bytes, .. } = footprint(conn)?;
-    let CollectionSizes { bytes_by_key, orphaned_bytes } = collection_sizes(conn)?;
-    let live_bytes = used_bytes.saturating_sub(tombstone_bytes + orphaned_bytes);
-    if live_bytes <= bytes_max {
-        return Ok(None);
-    }
-    // Read every client key, and rank it by its expiry, or else by its version, which is its time of writing.
-    let (mut expiring, mut persistent) = (Candidates::default(), Candidates::default());
-    let mut all = conn.prepare(
-        "SELECT kv.key, kv.upd, octet_length(kv.value), e.expires FROM kv NOT INDEXED \
-         LEFT JOIN outrigger_expiry AS e ON e.key = kv.key AND e.upd = kv.upd WHERE kv.key >= char(1)",
-    )?;
-    let mut rows = all.query([])?;
-    while let Some(row) = rows.next()? {
-        // What another program has put there is left alone.
-        let (Ok(key), Ok(version)) = (row.get_ref(0)?.as_str(), row.get::<_, i64>(1)) else { continue };
-        let (value_bytes, expires) = (row.get::<_, i64>(2)?.unsigned_abs(), row.get::<_, Option<i64>>(3)?);
-        if is_exempt(key, expires.is_some()) {
-            continue;
-        }
-        let bytes = ROW_OVERHEAD_BYTES + key.len() as u64 + value_bytes + bytes_by_key.get(key).unwrap_or(&0);
-        // A key that alone exceeds the limit goes first. Otherwise it would evict all others, and then be evicted too.
-        let is_oversized = bytes > bytes_max && bytes_max > 0;
-        if is_oversized && let Ok(key) = Key::parse_stored(key) {
-            return Ok(Some(vec![Victim { key, version: Ballot(version), bytes }]));
-        }
-        let kind = if expires.is_some() { &mut expiring } else { &mut persistent };
-        kind.offer(expires.unwrap_or(version), key, Ballot(version), bytes);
-    }
-    // The fraction of the bytes that has to go.
-    let share = (live_bytes - bytes_max) as f64 / live_bytes as f64;
-    // The larger kind gives up at least one key, so that each selection makes progress.
-    let (expiring_min, persistent_min) = if expiring.total_bytes > persistent.total_bytes { (1, 0) } else { (0, 1) };
-    Ok(Some(expiring.take(share, expiring_min).chain(persistent.take(share, persistent_min)).collect()))
+fn first_position(column: &str) -> SqlValue {
+    if column == "rowid" { i64::MIN.into() } else { String::new().into() }
 }
 
 /// The bytes in the pages of large collections.
@@ -163,19 +265,23 @@ struct CollectionSizes {
 }
 
 /// Adds up the pages of each large collection. It finds them by their *anchors*, the rows that link a set of pages to its key.
-fn collection_sizes(conn: &Connection) -> rusqlite::Result<CollectionSizes> {
+/// The pages of a collection that has expired at `time` count as orphaned.
+fn collection_sizes(conn: &Connection, time: i64) -> rusqlite::Result<CollectionSizes> {
     /// 1114111 is U+10FFFF, the highest character.
     const WITH_PREFIX: &str = "FROM kv WHERE key >= ?1 AND key < ?1 || char(1114111)";
     let mut sizes = CollectionSizes::default();
     let mut anchors = conn.prepare(&format!("SELECT key, CAST(value AS BLOB) {WITH_PREFIX}"))?;
-    let mut size = conn.prepare(&format!("SELECT coalesce(sum(octet_length(value)), 0) {WITH_PREFIX}"))?;
+    let row_bytes = format!("{COUNTED_BYTES_PER_ROW} + octet_length(key) + octet_length(value)");
+    let mut size = conn.prepare(&format!("SELECT coalesce(sum({row_bytes}), 0) {WITH_PREFIX}"))?;
     let mut rows = anchors.query([ANCHORS_PREFIX])?;
     while let Some(row) = rows.next()? {
         let key = row.get_ref(0)?.as_str().ok().and_then(|key| Key::parse_stored(key).ok());
         let value = Value::from(row.get::<_, Vec<u8>>(1)?);
         let Some(anchor) = key.and_then(|key| Anchor::parse(&key, &value)) else { continue };
         let bytes = size.query_row([anchor.generation.pages_prefix()], |row| row.get::<_, i64>(0))?.unsigned_abs();
-        if anchor.is_used_by(queries::row_by_key(conn, &anchor.owner)?.as_ref()) {
+        let owner = queries::row_by_key(conn, &anchor.owner)?;
+        let owner = owner.filter(|row| row.op.value().is_some_and(|value| !value.has_expired(time)));
+        if anchor.is_used_by(owner.as_ref()) {
             sizes.bytes_by_key.insert(anchor.owner.as_str().to_owned(), bytes);
         } else {
             sizes.orphaned_bytes += bytes;
@@ -186,9 +292,34 @@ fn collection_sizes(conn: &Connection) -> rusqlite::Result<CollectionSizes> {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+    use crate::store::Frame;
     use crate::store::tests::opened;
-    use crate::store::update::Update;
-    use crate::types::{Expiry, Key, Value};
+    use crate::store::update::{Op, Update};
+    use crate::types::Expiry;
+
+    /// The victims of each step of an eviction.
+    fn steps(shard: &Shard, bytes_max: u64) -> Option<Vec<Vec<String>>> {
+        let mut eviction = shard.plan_eviction(bytes_max, bytes_max, |key, _| key.starts_with("lock/")).unwrap()?;
+        let steps = std::iter::from_fn(|| shard.next_victims(&mut eviction).unwrap());
+        Some(steps.map(|victims| victims.iter().map(|victim| victim.key.to_string()).collect()).collect())
+    }
+
+    #[test]
+    fn a_sample_finds_the_oldest_keys_and_the_pass_ends_when_it_has_enough() {
+        let (_dir, _store, shard) = opened();
+        // Every seventh key has been written again.
+        let frames = (1..=4_000).map(|n| {
+            let (key, upd) = (Key::parse(&format!("{n:04}")).unwrap(), Ballot(if n % 7 == 0 { 9_000 } else { n }));
+            Frame { shard: shard.id().clone(), seq: 0, key, op: Op::Put(vec![0; 464].into()), upd, ballot: upd }
+        });
+        shard.commit(&frames.collect::<Vec<_>>());
+        shard.flush().unwrap();
+        let steps = steps(&shard, 3_000 * 500).unwrap();
+        let victims: Vec<u32> = steps.concat().iter().map(|key| key.parse().unwrap()).collect();
+        assert!(victims.iter().all(|n| n % 7 != 0 && *n < 1_200));
+        assert_eq!((victims.len(), steps.len()), (1_000, 12));
+    }
 
     #[tokio::test]
     async fn expiring_and_persistent_keys_lose_the_same_share_and_exempt_keys_stay() {
@@ -201,17 +332,18 @@ mod tests {
                 shard.update(&Key::parse(&format!("{name} {n}")).unwrap(), Update::put(value), None).await.unwrap();
             }
         }
-        let used = shard.footprint().unwrap().used_bytes;
-        let victims = |bytes_max| {
-            let victims = shard.victims(bytes_max, |key, _| key.starts_with("lock/")).unwrap()?;
-            Some(victims.iter().map(|victim| victim.key.as_str()).collect::<Vec<_>>().join(", "))
-        };
+        let used = shard.counts().unwrap().current.bytes();
+        shard
+            .update(&Key::parse("expired").unwrap(), Update::put(value.expiring(Some(Expiry(store.time() + 1)))), None)
+            .await
+            .unwrap();
+        let victims = |bytes_max| Some(steps(&shard, bytes_max)?.concat().join(", "));
         assert_eq!(victims(used), None);
         // One byte too many: only the larger kind gives up a key. That is the expiring kind, whose key names are longer, and of those keys
         // number 7 expires first.
         assert_eq!(victims(used - 1).unwrap(), "expiring 7", "the larger kind gives up its earliest key");
-        assert_eq!(victims(used / 4 * 3).unwrap(), "expiring 7, expiring 6, lasting 0, lasting 1");
-        assert_eq!(victims(0).unwrap().split(", ").count(), 16);
+        assert_eq!(victims(used / 100 * 76).unwrap(), "lasting 0, lasting 1, expiring 6, expiring 7");
+        assert_eq!(victims(31_000).unwrap().split(", ").count(), 15);
         shard.put("too large", vec![0; 900_000]).await.unwrap();
         assert_eq!(victims(used).unwrap(), "too large");
     }

@@ -6,15 +6,14 @@
 use std::sync::Arc;
 
 use super::Caller;
-use super::quota::QuotaLimit;
-use crate::api::access::limits::growth;
+use super::quota::{QuotaCharge, QuotaLimit};
+use crate::api::access::limits::{growth, replaced_key};
 use crate::api::access::rules::Permission;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::batch::Replaced;
 use crate::api::execution::command::{Address, Batch, BatchOp, Consistency, Get};
 use crate::api::execution::executor::Executor;
-use crate::api::execution::service::Service;
 use crate::store::update::{Change, Outcome, Row};
 use crate::store::{Page, PageQuery, ROW_OVERHEAD_BYTES, Shard};
 use crate::types::{Key, Org, ShardId};
@@ -74,7 +73,12 @@ impl Caller {
     }
 
     /// Checks rights, rate and quota for a request that is a single write.
-    pub(crate) async fn admit_write(&self, shard: &ShardId, key: &Key, change: &Change) -> Result<(), ApiError> {
+    pub(crate) async fn admit_write(
+        &self,
+        shard: &ShardId,
+        key: &Key,
+        change: &Change,
+    ) -> Result<QuotaCharge, ApiError> {
         let mut has_waited = false;
         self.admit_one_write(shard, key, change, &mut has_waited).await
     }
@@ -87,30 +91,30 @@ impl Caller {
         key: &Key,
         change: &Change,
         has_waited: &mut bool,
-    ) -> Result<(), ApiError> {
+    ) -> Result<QuotaCharge, ApiError> {
         self.admit(Permission::Write(shard), &shard.org)?;
-        let Some(added_bytes) = growth(key, change) else { return Ok(()) };
+        let Some(added_bytes) = growth(key, change) else { return Ok(QuotaCharge::default()) };
         if !*has_waited {
             *has_waited = true;
             self.service.wait_while_throttled(shard).await;
         }
-        self.reserve_bytes_within(shard, added_bytes, QuotaLimit::Exact).await
+        self.reserve_bytes_within(shard, added_bytes, replaced_key(key, change), QuotaLimit::Exact).await
     }
 
-    /// Checks rights, rate and quota for `operations` on `shard` that together add `added_bytes`, if any. Then returns the service.
+    /// Checks rights, rate and quota for `operations` on `shard` that together add `added_bytes`, if any. `replaces` is the key of
+    /// a single write that replaces the whole value.
     pub(crate) async fn admit_operations(
         &self,
         want: Permission<'_>,
         shard: &ShardId,
         operations: usize,
         added_bytes: Option<u64>,
-    ) -> Result<&Service, ApiError> {
+        replaces: Option<&Key>,
+    ) -> Result<QuotaCharge, ApiError> {
         self.check(want)?;
         self.charge_requests(&shard.org, operations)?;
-        if let Some(added_bytes) = added_bytes {
-            self.reserve_bytes_within(shard, added_bytes, QuotaLimit::Exact).await?;
-        }
-        Ok(&self.service)
+        let Some(added_bytes) = added_bytes else { return Ok(QuotaCharge::default()) };
+        self.reserve_bytes_within(shard, added_bytes, replaces, QuotaLimit::Exact).await
     }
 
     /// Runs a batch. Each operation is checked separately: a refused one has the error as its result, and the others are executed. The
@@ -139,11 +143,14 @@ impl Caller {
         let Batch { shard, ops, reads, writes, timeout } = batch;
         // `refusals` gets one entry for each operation: its error, or `None` if it is admitted.
         let (mut admitted, mut refusals) = (Vec::with_capacity(ops.len()), Vec::with_capacity(ops.len()));
-        let mut has_waited = false;
+        let (mut has_waited, mut charges) = (false, Vec::new());
         for op in ops {
             let admission = match &op {
                 BatchOp::Get(_) => self.admit(Permission::Read(&shard), &shard.org),
-                BatchOp::Write(key, update) => self.admit_one_write(&shard, key, &update.change, &mut has_waited).await,
+                BatchOp::Write(key, update) => self
+                    .admit_one_write(&shard, key, &update.change, &mut has_waited)
+                    .await
+                    .map(|charge| charges.push(charge)),
             };
             if admission.is_ok() {
                 admitted.push(op);
@@ -156,6 +163,7 @@ impl Caller {
             .batch_with_reservation(admitted, reservation, Replaced::Versions, executor.zip(Some(self)))
             .await
             .into_iter();
+        drop(charges);
         let lost = || Err(ApiError::Internal { detail: "a result was lost".to_owned(), written: Written::Unknown });
         let refusal_or_next_result = |refusal| match refusal {
             Some(error) => Err(error),

@@ -21,6 +21,7 @@ mod quota;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use self::quota::QuotaCharge;
 use super::authorizer::Authorizer;
 use super::rules::{ClientIdentity, Peer, Permission};
 use crate::api::admission::budget::{Budget, Deadline, Stop};

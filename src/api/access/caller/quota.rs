@@ -1,12 +1,13 @@
 //! Checks a caller's writes against two storage quotas: that of the shard, and that of its org.
 //!
-//! The stored bytes are measured from time to time, and the writes that were admitted since are added to that measurement. A shard that is
-//! a *cache* refuses no write at its limit, but evicts keys.
+//! `quota/usage.rs` tracks their usage. A shard that is a *cache* refuses no write at its limit, but evicts keys.
 
 use super::Caller;
 use crate::api::error::ApiError;
+use crate::api::quota::account::{HeldBytes, Quota};
 use crate::api::quota::state::ShardBound;
-use crate::types::ShardId;
+use crate::store::COUNTED_BYTES_PER_ROW;
+use crate::types::{Key, ShardId};
 
 /// The least margin of `QuotaLimit::WithMargin`. Writes in flight alone can exceed a small quota by far more than a quarter.
 const MOVES_MARGIN_BYTES_MIN: u64 = 16 * 1024 * 1024;
@@ -30,18 +31,28 @@ impl QuotaLimit {
     }
 }
 
+/// What an admitted write holds of its quotas. Keep it until the write has ended.
+#[derive(Default)]
+#[must_use]
+pub(crate) struct QuotaCharge(Vec<HeldBytes>);
+
 impl Caller {
-    /// How many more bytes the shard may store. `None` if neither it nor its org has a quota.
-    pub(crate) async fn bytes_left(&self, shard: &ShardId) -> Result<Option<u64>, ApiError> {
-        let left_in_shard = match self.service.quotas.bound_of(shard) {
-            Some(ShardBound::Refuses(max)) => {
-                Some(max.saturating_sub(Box::pin(self.service.shard_bytes(shard)).await?))
-            }
+    /// The quotas that can refuse a write to the shard.
+    fn quotas_of(&self, shard: &ShardId) -> [Option<Quota>; 2] {
+        let of_shard = match self.service.quotas.bound_of(shard) {
+            Some(ShardBound::Refuses(bytes)) => Some(Quota { is_of_org: false, bytes }),
             _ => None,
         };
-        let Some(org_max) = self.authorizer.bytes_max(&shard.org) else { return Ok(left_in_shard) };
-        let left_in_org = org_max.saturating_sub(self.org_stored_bytes(shard).await?);
-        Ok(Some(left_in_org.min(left_in_shard.unwrap_or(u64::MAX))))
+        [of_shard, self.authorizer.bytes_max(&shard.org).map(|bytes| Quota { is_of_org: true, bytes })]
+    }
+
+    /// How many more bytes the shard may store. `None` if neither it nor its org has a quota.
+    pub(crate) async fn bytes_left(&self, shard: &ShardId) -> Result<Option<u64>, ApiError> {
+        let mut least = None;
+        for quota in self.quotas_of(shard).into_iter().flatten() {
+            least = Some(self.service.quota_left(shard, quota).await?.min(least.unwrap_or(u64::MAX)));
+        }
+        Ok(least)
     }
 
     /// Charges the operations and bytes that a command turned out to use when it ran on another node.
@@ -49,9 +60,8 @@ impl Caller {
         if operations > 0 && !self.is_prepaid {
             self.authorizer.record_operations(&shard.org, operations, || self.monotonic());
         }
-        if let Some(added_bytes) = growth.filter(|_| !self.is_cache(shard)) {
-            self.authorizer.record_stored_bytes(&shard.org, added_bytes);
-            self.service.quotas.note_stored(shard, added_bytes);
+        if let Some(added_bytes) = growth {
+            self.service.store().throttles().spend(shard, added_bytes);
         }
     }
 
@@ -65,53 +75,47 @@ impl Caller {
         shard: &ShardId,
         added_bytes: u64,
         is_move: bool,
-    ) -> impl Future<Output = Result<(), ApiError>> {
+    ) -> impl Future<Output = Result<QuotaCharge, ApiError>> {
         let limit = if is_move { QuotaLimit::WithMargin } else { QuotaLimit::Exact };
-        self.reserve_bytes_within(shard, added_bytes, limit)
+        self.reserve_bytes_within(shard, added_bytes, None, limit)
     }
 
-    /// Charges `added_bytes` to the quotas of the shard and of its org, or fails if that would exceed one of them.
+    /// Charges `added_bytes` to the quotas of the shard and of its org, or fails if that would exceed one of them. `replaces` is the
+    /// write's key, if it replaces the whole value.
     pub(super) async fn reserve_bytes_within(
         &self,
         shard: &ShardId,
         added_bytes: u64,
+        replaces: Option<&Key>,
         limit: QuotaLimit,
-    ) -> Result<(), ApiError> {
-        let charged_bytes = match self.service.quotas.bound_of(shard) {
-            // A cache evicts as much as it adds. So its writes do not count against the org's quota until the next measurement.
-            Some(ShardBound::Evicts(_)) => {
-                self.service.ensure_cache_task(shard);
-                0
-            }
-            Some(ShardBound::Refuses(shard_max)) => {
-                Box::pin(self.service.check_shard_bound(shard, added_bytes, limit.bytes_max(shard_max))).await?;
-                added_bytes
-            }
-            None => added_bytes,
+    ) -> Result<QuotaCharge, ApiError> {
+        // A cache evicts as much as it adds, so its writes hold nothing of the org's quota.
+        let bytes = if self.is_cache(shard) {
+            self.service.ensure_cache_task(shard);
+            0
+        } else {
+            added_bytes.saturating_add(COUNTED_BYTES_PER_ROW)
         };
-        if let Some(org_max) = self.authorizer.bytes_max(&shard.org) {
-            let stored = self.org_stored_bytes(shard).await?;
-            self.authorizer.admit_write(
-                &shard.org,
-                charged_bytes,
-                stored,
-                limit.bytes_max(org_max),
-                self.monotonic(),
-            )?;
+        let mut charge = QuotaCharge::default();
+        for quota in self.quotas_of(shard).into_iter().flatten() {
+            let held =
+                Box::pin(self.service.hold_bytes(shard, quota, limit.bytes_max(quota.bytes), bytes, replaces)).await?;
+            charge.0.push(held.map_err(|used| self.quota_error(shard, quota, used))?);
         }
-        self.service.quotas.note_stored(shard, charged_bytes);
         self.service.store().throttles().spend(shard, added_bytes);
-        Ok(())
+        Ok(charge)
     }
 
-    /// The bytes that the shard's org has stored on this node. Measures them again if the last measurement is too old.
-    async fn org_stored_bytes(&self, shard: &ShardId) -> Result<u64, ApiError> {
-        let now = self.monotonic();
-        if let Some(stored) = self.authorizer.stored_bytes(&shard.org, now) {
-            return Ok(stored);
-        }
-        let stored = Box::pin(self.service.stored_bytes(shard)).await?;
-        self.authorizer.record_measurement(&shard.org, stored, now);
-        Ok(stored)
+    fn quota_error(&self, shard: &ShardId, Quota { is_of_org, bytes: max }: Quota, used: u64) -> ApiError {
+        let (owner, hint) = if is_of_org {
+            self.authorizer.log_full_quota(&shard.org, used, max, self.monotonic());
+            (format!("org {}", shard.org), ". `outrigger status` names its largest shard")
+        } else {
+            (format!("shard {shard}"), "")
+        };
+        ApiError::QuotaExceeded(format!(
+            "{owner} has about {used} bytes on this node and may have {max}; delete something, which is always allowed. \
+             Once the names of deleted keys take more than the quota, they count until store.tombstone_grace is over{hint}"
+        ))
     }
 }

@@ -18,7 +18,8 @@ use super::batched_transaction::EvaluatedTransaction;
 use super::forwarded_batch::{FORWARDED_BYTES_MAX, ForwardedCommand, ForwardedKeyspace, ForwardedWork};
 use super::response::CommandResponse;
 use crate::api::access::Permission;
-use crate::api::access::caller::Caller;
+use crate::api::access::caller::{Caller, QuotaCharge};
+use crate::api::access::limits::replaced_key;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Stop};
 use crate::api::admission::work_memory::{MemoryUse, REPLICATION_COPIES};
 use crate::api::error::{ApiError, Written};
@@ -56,6 +57,7 @@ pub(in crate::api) struct QueuedCommand {
     pub(super) work: CommandWork,
     /// How many operations were charged to the org's limits for this command. They are charged once, however often the command runs.
     charged: AtomicUsize,
+    quota_charge: parking_lot::Mutex<QuotaCharge>,
     /// False for a forwarded command whose client may only read. If it turns out to write, the home undoes it and hands it back to its
     /// origin (`forwarded_execution.rs`).
     pub(in crate::api) may_write: bool,
@@ -151,6 +153,7 @@ impl QueuedCommand {
             keys,
             work,
             charged: AtomicUsize::new(0),
+            quota_charge: parking_lot::Mutex::default(),
             may_write: true,
             stored_bytes: None,
         };
@@ -271,10 +274,13 @@ impl QueuedCommand {
             let permission = if effect.writes { Permission::Write(&self.shard) } else { Permission::Read(&self.shard) };
             self.charge(permission, effect.keys.max(self.keys.len()), None).await?;
         }
-        match self.actual_growth(effect) {
-            Some(growth) => self.caller.reserve_bytes(&self.shard, growth, effect.adds_no_data).await,
-            None => Ok(()),
+        if let Some(growth) = self.actual_growth(effect) {
+            // Release what an earlier run holds.
+            *self.quota_charge.lock() = QuotaCharge::default();
+            let charge = self.caller.reserve_bytes(&self.shard, growth, effect.adds_no_data).await?;
+            *self.quota_charge.lock() = charge;
         }
+        Ok(())
     }
 
     /// Checks the right, and charges the org for those of the `operations` that an earlier run has not paid for.
@@ -284,7 +290,10 @@ impl QueuedCommand {
             // The token may have been revoked in the meantime.
             return self.caller.check(permission);
         }
-        self.caller.admit_operations(permission, &self.shard, unpaid, growth).await?;
+        let update = if let CommandWork::Dialect(_, command) = &self.work { command.as_update() } else { None };
+        let replaces = update.and_then(|update| replaced_key(self.keys.first()?, &update.change));
+        let charge = self.caller.admit_operations(permission, &self.shard, unpaid, growth, replaces).await?;
+        *self.quota_charge.lock() = charge;
         self.charged.store(operations, Ordering::Relaxed);
         Ok(())
     }

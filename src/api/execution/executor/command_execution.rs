@@ -40,8 +40,8 @@ impl BatchEvaluator<'_, '_> {
         let rows_before = if is_first { 0 } else { self.execution.buffer.rows() };
         self.execution.buffer.begin_command();
         let outcome = match self.admit_and_run(command, is_first).await {
-            // The limit that was exceeded may be one on the whole transaction buffer.
-            Err(Stop::Failed(ApiError::TooLarge(_))) if !is_first => CommandRun::Deferred,
+            // The limit that was exceeded may be one on the whole transaction buffer, or a quota of which earlier commands hold too much.
+            Err(Stop::Failed(ApiError::TooLarge(_) | ApiError::QuotaExceeded(_))) if !is_first => CommandRun::Deferred,
             Err(Stop::Failed(why)) => CommandRun::Failed(why),
             Err(stop) if is_first => CommandRun::Interrupted(stop),
             Err(_) => CommandRun::Deferred,
@@ -56,6 +56,7 @@ impl BatchEvaluator<'_, '_> {
                 let effect = self.execution.buffer.effect();
                 match command.admit_effect(effect).await {
                     Ok(()) => return CommandRun::Done(response, effect),
+                    Err(ApiError::QuotaExceeded(_)) if !is_first => CommandRun::Deferred,
                     Err(why) => CommandRun::Failed(why),
                 }
             }

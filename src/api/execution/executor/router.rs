@@ -54,7 +54,7 @@ impl Executor {
 
     /// Writes a key. In the outcome only the verdict and the version of `after` are meaningful, unless the condition has failed.
     pub(in crate::api) async fn write(self: &Arc<Self>, caller: &Caller, write: Write) -> Result<Outcome, ApiError> {
-        caller.admit_write(&write.at.shard, &write.at.key, &write.update.change).await?;
+        let _charge = caller.admit_write(&write.at.shard, &write.at.key, &write.update.change).await?;
         self.write_admitted(caller, write).await
     }
 
@@ -115,7 +115,7 @@ impl Executor {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Result<TransactionOutcome, ApiError> {
-        let service = caller.authorize_transaction(shard, &transaction).await?;
+        let (service, _charge) = caller.authorize_transaction(shard, &transaction).await?;
         // A large transaction claims its keys, and one that only reads disturbs no batch.
         if transaction.is_read() || transaction.is_large() {
             return service.transact(shard, transaction, timeout).await;

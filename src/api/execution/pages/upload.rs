@@ -26,7 +26,7 @@ use super::reader::PageReader;
 use super::request_resources::RequestResources;
 use super::written::WrittenPages;
 use crate::api::access::Permission;
-use crate::api::access::caller::Caller;
+use crate::api::access::caller::{Caller, QuotaCharge};
 use crate::api::admission::budget::{Budget, Stop};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, Consistency, Get, Write};
@@ -310,10 +310,15 @@ fn prepare_append(
 /// Each step of an upload counts as one write against the org's rate limit.
 impl Caller {
     /// Checks rights, rate and quota for one step, which adds a value, or nothing.
-    async fn admit_upload(&self, shard: &ShardId, added: Option<&Value>) -> Result<&Arc<Service>, ApiError> {
-        self.admit_operations(Permission::Write(shard), shard, 1, added.map(|added| added.as_bytes().len() as u64))
-            .await?;
-        Ok(self.service())
+    async fn admit_upload(&self, shard: &ShardId, added: Option<&Value>) -> Result<QuotaCharge, ApiError> {
+        self.admit_operations(
+            Permission::Write(shard),
+            shard,
+            1,
+            added.map(|added| added.as_bytes().len() as u64),
+            None,
+        )
+        .await
     }
 
     pub(in crate::api) async fn add_chunk(
@@ -322,7 +327,8 @@ impl Caller {
         offset: usize,
         chunk: &Value,
     ) -> Result<usize, ApiError> {
-        self.admit_upload(&upload.shard, Some(chunk)).await?.add_chunk(upload, offset, chunk).await
+        let _charge = self.admit_upload(&upload.shard, Some(chunk)).await?;
+        self.service().add_chunk(upload, offset, chunk).await
     }
 
     pub(in crate::api) async fn finish_upload(
@@ -331,11 +337,13 @@ impl Caller {
         length: usize,
         destination: &Destination,
     ) -> Result<Outcome, ApiError> {
-        self.admit_upload(&upload.shard, None).await?.finish_upload(upload, length, destination).await
+        let _charge = self.admit_upload(&upload.shard, None).await?;
+        self.service().finish_upload(upload, length, destination).await
     }
 
     pub(in crate::api) async fn discard_upload(&self, upload: &Upload) -> Result<(), ApiError> {
-        self.admit_upload(&upload.shard, None).await?.discard_upload(upload).await
+        let _charge = self.admit_upload(&upload.shard, None).await?;
+        self.service().discard_upload(upload).await
     }
 
     /// Writes a checked, flat collection of more than `value_size_max`.
@@ -345,7 +353,7 @@ impl Caller {
         collection: Value,
         destination: &Destination,
     ) -> Result<Outcome, ApiError> {
-        let service = self.admit_upload(&upload.shard, Some(&collection)).await?;
+        let (service, _charge) = (self.service(), self.admit_upload(&upload.shard, Some(&collection)).await?);
         // If the cluster allows no pages, the client learns that its value is too large.
         service.require_protocol(ProtocolLevel::PAGED_VALUES, FEATURE_NAME).await.map_err(|why| match why {
             ApiError::Rejected(why) => ApiError::TooLarge(why),

@@ -232,7 +232,7 @@ impl Context {
     /// Whether all these keys are absent. Asks a majority about all of them in one round.
     async fn has_no_values(&self, shard: &ShardId, keys: &[Address]) -> Result<bool, ApiError> {
         let read = Transaction::read(keys.iter().map(|address| address.key.clone()));
-        let service = self.caller.authorize_transaction(shard, &read).await?;
+        let (service, _) = self.caller.authorize_transaction(shard, &read).await?;
         // If the round loses to that of another node, it is not retried.
         match Box::pin(service.try_transact(shard, read, None, OnConflict::ReturnToCaller)).await {
             Ok(Ok(found)) => Ok(found.outcomes.iter().all(|outcome| outcome.before.is_none())),

@@ -13,7 +13,7 @@ const EXPIRED_VALUES: &str = "\
     SELECT key, upd, octet_length(value), expires FROM outrigger_expiry CROSS JOIN kv USING (key, upd) WHERE expires <= ?1";
 
 /// The counts of the file. It has none saved while it is new, or if the disk had no space for them.
-pub(super) fn counts(conn: &Connection) -> rusqlite::Result<Counts> {
+pub(crate) fn counts(conn: &Connection) -> rusqlite::Result<Counts> {
     schema::saved_counts(conn)?.map_or_else(|| count_all(conn), Ok)
 }
 
@@ -24,7 +24,7 @@ pub(crate) fn count_all(conn: &Connection) -> rusqlite::Result<Counts> {
 }
 
 /// Counts the values that have expired at `time`, and reads no others.
-pub(super) fn count_expired(conn: &Connection, time: i64) -> rusqlite::Result<Counts> {
+pub(crate) fn count_expired(conn: &Connection, time: i64) -> rusqlite::Result<Counts> {
     count_values(conn, EXPIRED_VALUES, [time])
 }
 

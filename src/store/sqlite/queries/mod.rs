@@ -20,7 +20,7 @@ mod snapshot;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, params_from_iter};
 
-pub(crate) use self::counts::{count_all, count_tombstones};
+pub(crate) use self::counts::{count_all, count_expired, count_tombstones, counts};
 pub use self::digests::Table;
 pub(super) use self::digests::add_rows;
 pub(crate) use self::digests::{digest, digest_of_live, keys_with_raised_ballot, pairs_by_rowid, tombstone};

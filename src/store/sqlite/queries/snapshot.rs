@@ -18,7 +18,7 @@ use super::counts::{count_expired, counts};
 use super::key_range::KeyRange;
 use super::rows::row_by_key;
 use super::{decode_value_type, expires, value, version};
-use crate::store::counts::{Counts, ShardCounts};
+use crate::store::counts::{Counts, VisibleCounts};
 use crate::store::digest::Buckets;
 use crate::store::error::Error;
 use crate::store::memory::cache::CacheLookup;
@@ -222,10 +222,10 @@ impl<'a> Snapshot<'a> {
     }
 
     /// The file's counts, changed by the overlay's frames. A hit in `cached_row` saves reading the row that a frame replaces.
-    pub(crate) fn counts(&self, cached_row: impl Fn(&Key) -> CacheLookup) -> Result<ShardCounts, Error> {
+    pub(crate) fn counts(&self, cached_row: impl Fn(&Key) -> CacheLookup) -> Result<VisibleCounts, Error> {
         let count = || {
             let expired = count_expired(&self.conn, self.time)?;
-            let mut all = ShardCounts { current: counts(&self.conn)?.minus(expired), expired, time: self.time };
+            let mut all = VisibleCounts { current: counts(&self.conn)?.minus(expired), expired, time: self.time };
             for (key, pending) in &self.overlay_copy.frames {
                 let stored = cached_row(key).or_read(|| row_by_key(&self.conn, key))?;
                 if !pending.is_newer_than_file() && !pending.supersedes(stored.as_ref(), self.gc_floor) {
