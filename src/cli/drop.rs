@@ -11,7 +11,8 @@ use super::output;
 /// Delete all keys of a shard; prints how many there were
 ///
 /// Each key is deleted like any other, through the quorum. All keys that existed at the start are gone at the end; keys written meanwhile
-/// may stay. If it is interrupted, run it again to delete the rest. The shard is then no longer listed, and its file shrinks once the
+/// may stay. The node goes on if this command is interrupted. After an error, run it again to delete the rest.
+/// The shard is then no longer listed, and its file shrinks once the
 /// tombstones are garbage-collected (store.tombstone_grace).
 #[derive(Debug, Args)]
 #[command(after_help = "\

@@ -130,3 +130,51 @@ async fn a_command_that_fails_half_way_says_so() {
     let reply = node.piped(&(0..200).fold("MSET".to_owned(), |words, n| format!("{words} k{n} v"))).await;
     assert!(reply.contains("in part: it changed at least 70 keys"), "{reply}");
 }
+
+/// Each proposal needs a permit.
+struct Gated {
+    inner: Arc<dyn Replicator>,
+    permits: Arc<tokio::sync::Semaphore>,
+}
+
+#[async_trait]
+impl Replicator for Gated {
+    async fn propose(&self, proposal: Proposal) -> Decision {
+        self.permits.acquire().await.unwrap().forget();
+        self.inner.propose(proposal).await
+    }
+    fn subscribe(&self, subscriber: Arc<dyn Subscriber>) {
+        self.inner.subscribe(subscriber);
+    }
+    fn is_durable(&self) -> bool {
+        self.inner.is_durable()
+    }
+    async fn close(&self) {
+        self.inner.close().await;
+    }
+}
+
+/// A client's timeout left the shard half emptied.
+#[tokio::test]
+async fn deleting_goes_on_after_its_client_has_left() {
+    let permits = Arc::new(tokio::sync::Semaphore::new(0));
+    let node = Node::replicated(|store| Arc::new(Gated { inner: local(store), permits: permits.clone() })).await;
+    let until_left = async |keys: usize| {
+        let wait = async {
+            while node.resp(&[&["DBSIZE"]]).await != format!(":{keys}\r\n") {
+                tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(crate::socket::support::TEST_TIMEOUT, wait).await.expect("keys are deleted");
+    };
+    for request in ["DELETE /v1/shards/_/default HTTP/1.1\r\nhost: localhost\r\n\r\n", "*1\r\n$7\r\nFLUSHDB\r\n"] {
+        permits.add_permits(KEYS + 1);
+        fill(&node, "_/default", KEYS).await;
+        let mut client = node.connect().await;
+        client.send(request.as_bytes()).await;
+        until_left(KEYS - 1).await;
+        drop(client);
+        permits.add_permits(KEYS - 1);
+        until_left(0).await;
+    }
+}

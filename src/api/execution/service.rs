@@ -82,6 +82,8 @@ pub struct Service {
     pub(in crate::api) clock: Arc<dyn Clock>,
     /// For each distributed lock, the queue of this node's clients that wait for it.
     pub(in crate::api) lock_queues: KeyLocks,
+    /// The requests that delete all keys of a shard. They run one after the other.
+    pub(super) clear_queues: KeyLocks,
     /// Pub/sub.
     pub(crate) messages: Arc<Hub>,
     pub(crate) quotas: ShardQuotas,
@@ -173,6 +175,7 @@ impl Service {
             administrator: govern,
             clock,
             lock_queues: KeyLocks::default(),
+            clear_queues: KeyLocks::default(),
             messages,
             quotas: ShardQuotas::default(),
             peers: OnceLock::new(),

@@ -175,7 +175,7 @@ pub(super) async fn clear(caller: Caller, request: Request) -> Result<Response, 
     let options: ClearOptions = request::query(request.uri())?;
     let writes = request::consistency(options.consistency.as_deref(), Consistency::Quorum)?;
     let shard = request::shard(request.uri(), SHARDS)?;
-    let deleted = caller.clear(&shard, writes).await?;
+    let deleted = caller.clear(vec![shard], writes).await?;
     Ok(json(&json!({ "deleted": deleted })))
 }
 

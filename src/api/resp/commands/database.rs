@@ -53,12 +53,13 @@ fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Reque
         return Err(syntax());
     }
     let job = Job::writing(move |context| async move {
-        context.caller.clear(&context.keyspace.shard, context.write_consistency).await?;
+        let mut shards = vec![context.keyspace.shard.clone()];
         for other in others(&context.keyspace) {
             if other != context.keyspace && context.caller.may(Permission::Write(&other.shard)) {
-                context.caller.clear(&other.shard, context.write_consistency).await?;
+                shards.push(other.shard);
             }
         }
+        context.caller.clear(shards, context.write_consistency).await?;
         Ok(context.answer(|reply| reply.ok()))
     });
     Ok(job.into())
