@@ -25,6 +25,7 @@
 
 mod attachment;
 mod config;
+mod counts;
 mod directory;
 pub mod error;
 pub mod feed;
@@ -39,6 +40,7 @@ mod throttle;
 mod tests;
 
 pub use config::{IDLE_EVICT_AFTER, KEY_BYTES_MAX, OPEN_SHARDS_MAX, StoreConfig, VALUE_BYTES_MAX};
+pub(crate) use counts::{COUNTED_BYTES_PER_ROW, KeyCounts, VisibleCounts};
 pub(crate) use directory::disk_budget::{DISK_FULL_MESSAGE, FreeSpace};
 pub(crate) use directory::files::OWN_DIRECTORY;
 pub use directory::files::copy_file;
@@ -46,7 +48,8 @@ pub(crate) use directory::reserve::free_space_to_start;
 pub use error::Error;
 pub use keys::{CANONICAL_KINDS, CROSS_NAMESPACE_KINDS, is_cross_namespace_prefix, ns_from_key, split_prefix};
 pub(crate) use manager::inconsistency::InconsistencyFlag;
-pub(crate) use manager::key_counts::{KeyCounter, StoredTotals};
+pub(crate) use manager::key_counts::StoredTotals;
+pub(crate) use manager::usage::StoredUsage;
 pub use manager::{Store, Store as Manager};
 pub use memory::backlog::BUFFERED_FRAMES_MAX;
 pub use outrigger_protocol::store::{Frame, Rejection, RowState, Subscriber, digest, transaction, update};
@@ -66,9 +69,8 @@ pub(crate) use shard::pages::ReplacedRows;
 pub use shard::reads::{Reads, VisibleValue};
 pub(crate) use shard::recent_changes::ChangeList;
 pub use shard::scrub::{CommittedChunk, FingerprintedRow};
-pub(crate) use shard::victims::{Footprint, Victim};
+pub(crate) use shard::victims::Victim;
 pub use shard::{Shard, compare, expiry};
-pub(crate) use sqlite::queries::KeyCounts;
 pub use sqlite::readers::FILES_PER_SHARD_MAX;
 pub use sqlite::writer::RowRepair;
 pub(crate) use throttle::{ROW_OVERHEAD_BYTES, Throttle};

@@ -39,7 +39,7 @@ const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 pub(super) enum AfterBatch {
     /// The batch is written. Further frames may accumulate before the next one.
     More,
-    /// The batch is written, and had the most frames that a batch may have. The next one is due at once.
+    /// The batch is written, and could not take all frames. The next one is due at once.
     MoreAtOnce,
     /// The batch failed, and is retried later.
     Failed,
@@ -70,6 +70,7 @@ impl Shard {
         };
         let has_inserted = self.log_changes(frames, || state.overlay.insert(frames, notify_watchers));
         if has_inserted {
+            context.count_written(&self.id().org, frames.iter().map(|frame| (&frame.key, &frame.op)));
             context.apply_queue.push(self, || context.next_apply_at());
         }
         // Record expiries only after the insert: a concurrent scan for expired values clears that record, and must then find
@@ -128,7 +129,7 @@ impl Shard {
         }
         self.set_stuck(None);
         self.state.overlay.finish_batch(&batch);
-        if batch.frames.len() < APPLY_BATCH_FRAMES_MAX { AfterBatch::More } else { AfterBatch::MoreAtOnce }
+        if batch.is_partial { AfterBatch::MoreAtOnce } else { AfterBatch::More }
     }
 
     /// Poisons the shard after a fatal error. After any other, marks it as stuck until a retry works.
@@ -179,7 +180,7 @@ impl Shard {
         let file_exists = self.context().expected_files.check_exists(self.id(), self.path());
         let written = file_exists.and_then(|()| writer.with_busy_timeout(lock_timeout, apply));
         self.context().schedule_shrink(self.id());
-        self.context().summaries.set(self.id(), writer.summary());
+        self.publish_totals(&writer);
         Some(written)
     }
 
