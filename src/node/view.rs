@@ -422,6 +422,7 @@ impl StatusSource for NodeView {
         let mut notes = status.notes();
         notes.extend(self.former_files_note.get().cloned());
         notes.extend(self.replicator.lost_shards_warning());
+        notes.extend(self.replicator.snapshot_notes());
         notes.extend(self.backups.notes.lock().iter().cloned());
         notes.extend(self.missing_replicas_note(&status).into_iter().chain(self.replicator.scrub_warning()));
         notes.extend(self.key_mismatch_note(&status));

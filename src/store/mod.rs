@@ -66,6 +66,7 @@ pub(crate) use shard::pages::ReplacedRows;
 pub use shard::reads::{Reads, VisibleValue};
 pub(crate) use shard::recent_changes::ChangeList;
 pub use shard::scrub::{CommittedChunk, FingerprintedRow};
+pub(crate) use shard::transfer::SnapshotProgress;
 pub(crate) use shard::victims::{Footprint, Victim};
 pub use shard::{Shard, compare, expiry};
 pub(crate) use sqlite::queries::KeyCounts;

@@ -64,6 +64,8 @@ pub(super) struct Copies {
     lacks_new_shards: AtomicBool,
     /// This node must not become a voter, because its copies end with its pod.
     pub(super) refuses_votes: AtomicBool,
+    /// The progress of the snapshots that are being loaded, in words for the status.
+    pub(super) snapshot_notes: RwLock<BTreeMap<ShardId, String>>,
     /// Held while a copy is being dropped.
     pub(super) drop_lock: tokio::sync::Mutex<()>,
 }
@@ -231,10 +233,17 @@ impl ShardHolders<'_> {
 
     /// Whether the peer should have all rows of the shard.
     pub(super) fn is_held_by(&self, peer: &NodeId, shard: &ShardId) -> bool {
-        let mut slots = self.membership.members_named(peer).iter().map(|member| member.slot_index());
-        shard.is_system()
-            || slots.any(|slot| self.membership.is_replica(shard, slot))
-            || self.copies.is_followed_by(peer, shard)
+        shard.is_system() || self.is_replicated_by(peer, shard) || self.copies.is_followed_by(peer, shard)
+    }
+
+    pub(super) fn is_replicated_by(&self, peer: &NodeId, shard: &ShardId) -> bool {
+        self.membership.members_named(peer).iter().any(|member| self.membership.is_replica(shard, member.slot_index()))
+    }
+
+    /// Whether this node has yet to complete its first copy of the shard.
+    pub(super) fn is_new_here(&self, shard: &ShardId) -> bool {
+        let is_complete = self.copies.used.read().get(shard).is_some_and(|copy| copy.is_complete);
+        !is_complete && (self.copies.has_incomplete_shards() || !self.replicates(self.own_slot, shard))
     }
 
     /// Whether this node and the peer both replicate every shard.

@@ -23,6 +23,10 @@ use crate::types::{Ballot, ShardId, Slot};
 
 /// Maximum number of observers with which a node compares rows at once.
 const OBSERVER_COMPARISONS_MAX: usize = 2;
+/// Maximum number of snapshots that a node loads at once.
+const SNAPSHOTS_MAX: usize = 2;
+/// Poll interval while fetching is paused because many committed rows wait to be applied. Clients' writes have priority.
+const APPLY_BACKLOG_POLL: Duration = Duration::from_millis(5);
 
 pub(super) type Subscribers = Arc<RwLock<Vec<Arc<dyn Subscriber>>>>;
 
@@ -47,6 +51,7 @@ pub(super) struct Handles {
     pub(super) fetch_lock: Arc<tokio::sync::Mutex<()>>,
     /// Limits how many comparisons with observers run at once.
     pub(super) observer_comparisons: Arc<Semaphore>,
+    pub(super) snapshot_permits: Arc<Semaphore>,
     /// The shard of each fetch in progress. Peers' requests for digests wait for these fetches.
     pub(super) shards_being_fetched: watch::Sender<Vec<ShardId>>,
     /// The shards whose file failed here.
@@ -80,6 +85,7 @@ impl Handles {
             caught_up_with: Arc::default(),
             change_status: watch::Sender::default(),
             observer_comparisons: Arc::new(Semaphore::new(OBSERVER_COMPARISONS_MAX)),
+            snapshot_permits: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             fetch_lock: Arc::default(),
             shards_being_fetched: watch::Sender::default(),
             lost_shards: watch::Sender::default(),
@@ -109,6 +115,13 @@ impl Handles {
         match tokio::time::timeout(SETTLE_TIMEOUT, self.ask(input)).await {
             Ok(asked) => asked?.ok_or(if_dropped),
             Err(_) => Err(HelperError::SettleTimeout),
+        }
+    }
+
+    /// Pauses a fetch while more rows wait to be applied than the store gathers for one write.
+    pub(super) async fn wait_for_apply_backlog(&self) {
+        while self.store.apply_backlog() > store::BUFFERED_FRAMES_MAX {
+            tokio::time::sleep(APPLY_BACKLOG_POLL).await;
         }
     }
 

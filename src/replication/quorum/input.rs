@@ -48,6 +48,9 @@ pub(super) enum Input {
     ReadAheadDone { shard: ShardId, result: Result<(), store::Error> },
     /// Commits rows that were fetched from a peer. `done` is dropped if some could not be stored.
     CommitFetchedRows { rows: Vec<(Address, Record)>, done: oneshot::Sender<()> },
+    /// The same for rows of a snapshot, which are not journalled. The caller first sends no rows: that is answered once the copy is durably
+    /// marked as inconsistent.
+    CommitSnapshotRows { shard: ShardId, rows: Vec<(Key, Record)>, done: oneshot::Sender<()> },
     /// A large message has arrived in chunks, outside the peer's normal send queue.
     ReassembledBatch { from: NodeId, batch: Batch },
     /// First report of the comparison `task`: this node now has all that `peer` had. `rows` is how many rows it fetched.

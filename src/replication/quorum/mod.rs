@@ -234,6 +234,11 @@ impl QuorumReplicator {
         })
     }
 
+    /// The progress of each snapshot that this node is loading.
+    pub(crate) fn snapshot_notes(&self) -> Vec<String> {
+        self.copies.snapshot_notes.read().values().cloned().collect()
+    }
+
     /// The status that the driver published last.
     #[must_use]
     pub fn status(&self) -> QuorumStatus {

@@ -12,6 +12,7 @@
 //! - *scrubbing*, a background check that the replicas' rows have the same values.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
@@ -19,7 +20,7 @@ use super::Input;
 use super::catch_up::on_demand::settle;
 use super::catch_up::recent::{self, ChangesRequest, RepairRequest};
 use super::catch_up::rows::{RowFetcher, own_digest, wait_for_fetches};
-use super::catch_up::{on_demand, roots};
+use super::catch_up::{on_demand, roots, snapshot};
 use super::chunked::MessageChunk;
 use super::copies::FollowMode;
 use super::garbage::floors;
@@ -46,6 +47,8 @@ use crate::types::{Ballot, Key, NodeId, ShardId, Value};
 const CALLS_MAX: usize = 16;
 /// The same for long lists of recent changes, which are held in memory.
 const LONG_LISTS_MAX: usize = 2;
+/// How long such a list waits for a snapshot that is being loaded.
+const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The permits for serving calls. Voters and observers have a set each, so that many observers that fetch their copies cannot
 /// keep a voter from catching up.
@@ -240,6 +243,10 @@ async fn answer_newer_request(
         }
         Err(_) => {}
     }
+    if let Ok(request) = wire::decode(&call.request) {
+        let _permit = permit(call, &permits.listings).await?;
+        return snapshot::read_range(handles, request, |part| async move { send_part(call, &part).await }).await;
+    }
     let _permit = permit(call, &permits.others).await?;
     if let Ok(part) = wire::decode(&call.request) {
         return receive_chunk(call, handles, part).await;
@@ -292,6 +299,8 @@ async fn send_changes(
 ) -> Result<(), HelperError> {
     let is_long = request.buckets.is_some();
     if is_long {
+        // Half a copy would make the caller read all its keys. But its other shards wait meanwhile.
+        let _ = tokio::time::timeout(SNAPSHOT_WAIT_MAX, snapshot::sync(handles, &request.shard)).await;
         wait_for_fetches(handles, Some(&request.shard)).await;
     }
     let _permit = permit(call, if is_long { &permits.long_lists } else { &permits.short_lists }).await?;

@@ -16,7 +16,7 @@
 //! | `reads`, `value_size`, `scans`, `list`, `cursor`, `portable_scan` | read keys and ranges |
 //! | `compare`, `recent_changes`, `scrub`, `tombstones`, `expiry` | serve repair and garbage collection |
 //! | `pages`, `orphans` | serve collections that are stored in pages |
-//! | `backup`, `salvage` | copy the shard |
+//! | `backup`, `salvage`, `transfer` | copy the shard |
 //! | `victims` | picks the keys to evict from a shard that is used as a cache |
 //! | `flag` | the flag that marks a copy as inconsistent, and on which readers wait |
 
@@ -44,6 +44,7 @@ mod scans;
 pub(super) mod scrub;
 mod state;
 mod tombstones;
+pub(super) mod transfer;
 mod value_size;
 pub(super) mod victims;
 

@@ -35,7 +35,7 @@ pub(super) struct RecentChanges {
 }
 
 impl RecentChanges {
-    /// Unlinks the changes so far, because their rows are gone.
+    /// Unlinks the changes so far, because they no longer tell what the rows are.
     pub(super) fn forget(&mut self) {
         (self.position.newest, self.base) = (0, None);
     }
@@ -61,8 +61,9 @@ impl Shard {
         let (context, state) = (self.context(), &self.state);
         let generation = state.overlay.cache_generation();
         let mut recent = state.recent.lock();
-        // A store without a journal has no peers.
-        if context.has_no_journal() {
+        // A store without a journal has no peers, and a snapshot would displace the changes of all other shards.
+        if context.has_no_journal() || self.is_loading() {
+            recent.forget();
             recent.position.unknown += 1;
             return insert();
         }

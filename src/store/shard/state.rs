@@ -31,6 +31,7 @@ use super::flag::WaitableFlag;
 use super::pages::PageState;
 use super::portable_scan::FileTag;
 use super::recent_changes::RecentChanges;
+use super::transfer::TransferState;
 use crate::store::memory::overlay::{Overlay, PendingFrame, Visibility};
 use crate::store::sqlite::queries::KeyRange;
 use crate::store::sqlite::writer::{FileFault, LeftoverWal};
@@ -48,6 +49,7 @@ pub(in crate::store) struct ShardState {
     pub(in crate::store) context: Arc<StoreContext>,
     pub(in crate::store) overlay: Overlay,
     pub(super) recent: Mutex<RecentChanges>,
+    pub(super) transfer: TransferState,
     /// The GC floor: a missing row counts as deleted at this ballot. It is raised before the rows that it covers leave the file.
     /// Zero if the file has never been opened.
     gc_floor: AtomicI64,
@@ -116,6 +118,7 @@ impl ShardState {
             overlay: Overlay::new(Arc::clone(&context.backlog), Arc::clone(&context.cache), !has_file),
             context,
             recent: Mutex::default(),
+            transfer: TransferState::default(),
             unsettled: Mutex::default(),
             unsettled_count: AtomicUsize::new(0),
             inconsistent: WaitableFlag::default(),

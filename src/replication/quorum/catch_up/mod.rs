@@ -2,6 +2,7 @@
 //!
 //! - `rows` compares with one peer and fetches the newer rows. `recent` finds them among the recent changes.
 //! - `on_demand` does that with a majority.
+//! - `snapshot` fills a new copy before it is compared.
 //! - `used_shards` fetches the shards that the application uses, and `unused_shards` drops the copies that are no longer needed.
 //! - `lost` refetches shards whose file failed.
 //! - `inconsistent` repairs copies that hold only part of a transaction.
@@ -17,5 +18,6 @@ pub(super) mod on_demand;
 pub(super) mod recent;
 pub(super) mod roots;
 pub(super) mod rows;
+pub(super) mod snapshot;
 mod unused_shards;
 pub(super) mod used_shards;

@@ -19,6 +19,7 @@ use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 
 use super::digest_check::check_suspect_digests;
 use super::recent::{self, ChangesRequest, LISTED_ROWS_MAX};
+use super::snapshot;
 use crate::clock::Clock as _;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::copies::FollowMode;
@@ -43,8 +44,6 @@ const RECHECK_PAUSE: Duration = Duration::from_millis(300);
 const FETCH_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a caught-up node lets a newly connected peer compare first, since that peer's rows are probably the older ones.
 const NEW_PEER_HEAD_START: Duration = Duration::from_millis(300);
-/// Poll interval while fetching is paused because many committed rows wait to be applied. Clients' writes have priority.
-const APPLY_BACKLOG_POLL: Duration = Duration::from_millis(5);
 /// What the version of one row takes in memory during a comparison.
 const VERSION_BYTES: usize = 16;
 /// The most local rows that `adopt_floor` removes because the peer has deleted and garbage-collected them. With more, it fails.
@@ -165,6 +164,7 @@ impl<'a> RowFetcher<'a> {
 
     /// Fetches all rows of `shard` that are newer on the peer. The peer first settles its open votes, so that those are included.
     pub(super) async fn catch_up_shard(&mut self, shard: &ShardId) -> Result<(), HelperError> {
+        self.fetched_rows += snapshot::load_if_due(&self.peer, self.handles, shard).await?;
         if !self.peer.lists_changes() {
             self.peer.send_acked(&Request::Settle(shard.clone())).await?;
         } else if self.fetch_recent(shard, true, SHALLOW_DEPTH_MAX).await?.is_nothing() {
@@ -241,7 +241,8 @@ impl<'a> RowFetcher<'a> {
         let store = self.handles.store.clone();
         let mut mine = blocking(move || store.summaries()).await?;
         theirs.retain(|shard, _| is_selected(shard));
-        mine.retain(|shard, _| is_selected(shard));
+        // A snapshot's rows count only once they are synced.
+        mine.retain(|shard, _| is_selected(shard) && !snapshot::is_unsynced(self.handles, shard));
         Ok(Comparison::begin(&mine, &theirs))
     }
 
@@ -255,7 +256,7 @@ impl<'a> RowFetcher<'a> {
         for shard in shards {
             let _lock = self.lock_fetches().await;
             let compared = if comparison.is_first_pass() {
-                self.fetch_newer(comparison, &shard).await
+                self.load_and_fetch_newer(comparison, &shard).await
             } else {
                 self.recheck(comparison, &shard).await
             };
@@ -282,6 +283,11 @@ impl<'a> RowFetcher<'a> {
         let changed_meanwhile = mine_before.differing(&mine);
         comparison.ignore_changed_buckets(shard, &changed_meanwhile);
         Ok(())
+    }
+
+    async fn load_and_fetch_newer(&mut self, comparison: &mut Comparison, shard: &ShardId) -> Result<(), HelperError> {
+        self.fetched_rows += snapshot::load_if_due(&self.peer, self.handles, shard).await?;
+        self.fetch_newer(comparison, shard).await
     }
 
     /// The first pass over one shard: records in `comparison` which buckets differ, and fetches the peer's newer rows in them.
@@ -335,6 +341,7 @@ impl<'a> RowFetcher<'a> {
             (unexplained, ahead, is_all) =
                 (compared.difference.unexplained, ahead.or(&compared.difference.ahead), compared.is_all);
         }
+        snapshot::sync(self.handles, shard).await?;
         let own_floor = self.handles.store.find(shard).await?.map_or(Ballot::ZERO, |copy| copy.gc_floor());
         Ok(Remaining { unexplained, ahead, higher_floor: peer_floor.filter(|floor| *floor > own_floor) })
     }
@@ -362,7 +369,7 @@ impl<'a> RowFetcher<'a> {
         higher_floor: Option<Ballot>,
     ) -> Result<(), HelperError> {
         if buckets.is_empty() && higher_floor.is_none() {
-            return Ok(());
+            return snapshot::sync(self.handles, shard).await;
         }
         // Some fetches do not share the fetch lock. Wait for those of this shard, so that the same rows are not fetched twice.
         wait_for_fetches(self.handles, Some(shard)).await;
@@ -378,7 +385,7 @@ impl<'a> RowFetcher<'a> {
         if let Some(floor) = higher_floor {
             self.adopt_floor(copy, floor, buckets).await?;
         }
-        Ok(())
+        snapshot::sync(self.handles, shard).await
     }
 
     /// Adopts the peer's GC floor, below which the peer has garbage-collected its tombstones. Call it after all newer rows
@@ -463,10 +470,7 @@ impl<'a> RowFetcher<'a> {
 
     /// Passes rows to the driver. Only a few chunks are in flight at a time, so that fetched rows do not pile up in memory.
     async fn install(&mut self, shard: &ShardId, rows: Vec<(Key, Record)>) -> Result<(), HelperError> {
-        // Pause while more rows wait to be applied than the store gathers for one write.
-        while self.handles.store.apply_backlog() > store::BUFFERED_FRAMES_MAX {
-            tokio::time::sleep(APPLY_BACKLOG_POLL).await;
-        }
+        self.handles.wait_for_apply_backlog().await;
         self.wait_installed(INSTALLS_MAX - 1).await?;
         let address = |key| Address { shard: shard.clone(), key };
         let rows = rows.into_iter().map(|(key, record)| (address(key), record)).collect();

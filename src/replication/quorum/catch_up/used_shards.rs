@@ -26,8 +26,7 @@ pub(in crate::replication::quorum) const QUEUED_MAX: usize = 4096;
 const FETCHES_MAX: usize = 8;
 /// How long a reader waits for a first copy.
 const READER_WAIT_MAX: Duration = Duration::from_secs(30);
-/// Timeout for one fetch, so that it cannot keep others waiting for ever. A retry keeps the rows fetched so far, but compares them all
-/// again.
+/// Timeout for one fetch, so that it cannot keep others waiting for ever. A retry keeps the rows fetched so far.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Interval between attempts to drop unneeded copies.

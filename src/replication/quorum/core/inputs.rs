@@ -17,8 +17,9 @@ use super::{Core, Task, block_in_place_if_costly};
 use crate::clock::Now;
 use crate::replication::Decision;
 use crate::replication::quorum::input::{GcRequest, Input, RecoveryRequest};
-use crate::replication::register::{Address, Record};
-use crate::types::{Ballot, ShardId};
+use crate::replication::register::{Address, Commit, Record};
+use crate::store::Stored;
+use crate::types::{Ballot, Key, ShardId};
 
 impl Core {
     pub(crate) fn on_input(&mut self, now: Now, input: Input) {
@@ -65,6 +66,7 @@ impl Core {
 
             // Comparing rows with peers, and fetching the missed ones.
             Input::CommitFetchedRows { rows, done } => self.install_fetched_rows(now, rows, done),
+            Input::CommitSnapshotRows { shard, rows, done } => self.commit_snapshot_rows(now, &shard, rows, done),
             Input::CaughtUp { peer, task: comparison_id, rows } => {
                 members.on_caught_up(peer, comparison_id, rows, files);
             }
@@ -151,6 +153,29 @@ impl Core {
         if all_fit && none_was_parked {
             self.rounds.notify_when_durable(done);
         }
+    }
+
+    fn commit_snapshot_rows(&mut self, now: Now, shard: &ShardId, rows: Vec<(Key, Record)>, done: oneshot::Sender<()>) {
+        if !self.files.has_space_for(shard, rows.iter().map(|(_, record)| &record.op)) {
+            return;
+        }
+        self.rounds.recover_inconsistent(now, shard, &self.files);
+        if rows.is_empty() {
+            return self.rounds.notify_when_durable(done);
+        }
+        for (key, record) in rows {
+            let (address, acceptor) = (Address { shard: shard.clone(), key }, self.rounds.acceptor());
+            // A row ends older votes and local writes. Those are durable, so such a row has to be too.
+            let has_vote = acceptor.peek(&address, &Stored::default()).is_some()
+                || acceptor.write_intent_ballot(&address).is_some();
+            if has_vote || self.requests.outbox().get(&address).is_some() {
+                self.run_task_at_once(now, Task::Install(address, record));
+            } else {
+                self.files.make_visible(&Commit { address, record });
+                self.metrics.synced_rows.increment(1);
+            }
+        }
+        let _ = done.send(());
     }
 
     /// This replica's part in garbage-collecting tombstones (rule 10 of docs/protocol.md). Before a shard's GC floor is raised, each

@@ -50,7 +50,11 @@ pub(in crate::replication::quorum) async fn old_rows_digest(
     check_refused_and_settled(handles, gc_round).await?;
     let upto = gc_round.floor;
     match handles.store.find(&gc_round.shard).await? {
-        Some(copy) => blocking(move || copy.digest_up_to_floor(highest_current_floor, upto)).await,
+        Some(copy) => {
+            let shared = copy.clone();
+            let digest = blocking(move || shared.digest_up_to_floor(highest_current_floor, upto)).await?;
+            if copy.has_unsynced_snapshot() { Err(HelperError::FloorNotPromised) } else { Ok(digest) }
+        }
         None => Ok(Digest::new(highest_current_floor)),
     }
 }

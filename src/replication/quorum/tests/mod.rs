@@ -27,6 +27,7 @@ mod recent_changes;
 mod repair;
 mod scripted;
 mod scrub;
+mod snapshots;
 mod time;
 mod tombstones;
 mod transactions;

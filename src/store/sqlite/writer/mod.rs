@@ -9,8 +9,10 @@
 //! | `gc` | raises the GC floor, and removes tombstones |
 //! | `repair` | repairs rows after a scrub |
 //! | `low_space` | writes in small steps on a nearly full disk, and shrinks the file |
+//! | `bulk` | writes a peer's snapshot in large steps |
 //! | `fault` | classifies errors |
 
+mod bulk;
 mod fault;
 mod gc;
 mod low_space;
@@ -69,6 +71,8 @@ pub(crate) struct Writer {
     is_directory_synced: bool,
     /// Roughly how many bytes were written to the WAL since the last checkpoint.
     wal_bytes: u64,
+    /// How many of them make a batch end with a checkpoint.
+    wal_bytes_max: u64,
     gc_floor: Ballot,
     /// The number of the last batch in the file.
     batch: u64,
@@ -92,6 +96,7 @@ impl Writer {
             is_unsynced: !meta.is_synced,
             is_directory_synced: false,
             wal_bytes: meta.wal_bytes,
+            wal_bytes_max: wal::WAL_BYTES_SOFT_MAX,
             gc_floor: meta.gc_floor,
             batch: meta.last_batch_number,
             digest_in_file: if meta.is_digest_saved { DigestInFile::Current } else { DigestInFile::MaybeStale },

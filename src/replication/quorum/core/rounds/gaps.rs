@@ -201,7 +201,7 @@ impl Rounds {
         })
     }
 
-    /// Marks a copy that the previous process left inconsistent.
+    /// Marks a copy that the previous process left inconsistent, or that takes rows of a snapshot.
     pub(crate) fn recover_inconsistent(&mut self, now: Now, shard: &ShardId, files: &Files) {
         self.mark_inconsistent(shard, files).open(now, GapSet::unknown());
     }

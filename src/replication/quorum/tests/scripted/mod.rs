@@ -28,6 +28,7 @@ use crate::cluster::change::VoterChange;
 use crate::cluster::hello::{Hello, Versions};
 use crate::cluster::memory::{LastSeenDisk, PeerDiskRecords};
 use crate::replication::quorum::catch_up::recent::{ChangesAnswer, ChangesRequest, RepairRequest};
+use crate::replication::quorum::catch_up::snapshot::RangeRequest;
 use crate::replication::quorum::voters::installed::configuration_address;
 use crate::replication::register::{Body, Message};
 use crate::replication::wire::{Answer, Refused, Request};
@@ -172,6 +173,10 @@ struct PeerBehavior {
 
 impl PeerBehavior {
     async fn answer(self: Arc<Self>, call: Call, script: Arc<PeerScript>) {
+        // It declines to send a snapshot.
+        if wire::decode::<RangeRequest>(&call.request).is_ok() {
+            return drop(call.answers.send(wire::encode(&Answer::Done).unwrap()).await);
+        }
         let (request, answer) = match wire::decode(&call.request) {
             // A scripted peer remembers no changes, so it answers with its digest alone.
             Ok(RepairRequest::Changes(ChangesRequest { shard: asked, settle, .. })) => {

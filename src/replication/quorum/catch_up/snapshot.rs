@@ -1,0 +1,222 @@
+//! Fills a new copy of a large shard with a *snapshot*: one replica's rows in key order, which bypass the journal.
+//!
+//! The rows come in *ranges*, one for each call, so the source keeps no state and any replica can go on after another. They are of no
+//! single moment. Each is chosen, and the comparison that follows fetches what has changed meanwhile (rule 8 of docs/protocol.md).
+
+use std::sync::Arc;
+
+use futures_util::future::join;
+use serde::{Deserialize, Serialize};
+
+use crate::messagepack::at_most;
+use crate::replication::quorum::Input;
+use crate::replication::quorum::handles::{Handles, HelperError, blocking};
+use crate::replication::quorum::peer_client::PeerClient;
+use crate::replication::register::{Lineage, Record};
+use crate::replication::wire::{ROWS_BYTES_PER_ANSWER, ROWS_PER_ANSWER_MAX};
+use crate::store::{Shard, SnapshotProgress, StoredRow};
+use crate::types::{Key, ShardId};
+
+/// A smaller shard is fetched by the comparison alone, which saves a sync of its file.
+const SHARD_BYTES_MIN: u64 = 256 * 1024;
+/// The most bytes of a range, which is one transaction. Together with clients' writes it should fit into one batch of the applier.
+const RANGE_BYTES_MAX: usize = 15 * 1024 * 1024;
+/// The same for its rows.
+const RANGE_ROWS_MAX: usize = 30_720;
+/// What a row takes in memory beside its key and value, roughly.
+const ROW_OVERHEAD_BYTES: usize = 160;
+
+type RowChunk = Vec<(Key, Record)>;
+
+/// Asks a peer with `VERSION_WITH_RECENT_CHANGES` for a range.
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::replication::quorum) struct RangeRequest {
+    snapshot_of: ShardId,
+    after: Option<Key>,
+    range_bytes: usize,
+    /// A peer whose file is smaller declines, by an answer without parts.
+    file_bytes_min: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::replication::quorum) enum RangeAnswer {
+    Chunk(#[serde(deserialize_with = "at_most::<_, _, ROWS_PER_ANSWER_MAX>")] RowChunk),
+    End { file_bytes: u64, is_last: bool },
+}
+
+/// What is left of a range's bounds.
+struct RangeRoom {
+    rows: usize,
+    bytes: usize,
+}
+
+impl RangeRoom {
+    fn of(request: &RangeRequest) -> Self {
+        Self { rows: RANGE_ROWS_MAX, bytes: request.range_bytes.min(RANGE_BYTES_MAX) }
+    }
+
+    fn take(&mut self, chunk: &RowChunk) {
+        let bytes = chunk.iter().map(|(key, record)| key.as_str().len() + record.op.value_bytes() + ROW_OVERHEAD_BYTES);
+        (self.rows, self.bytes) = (self.rows.saturating_sub(chunk.len()), self.bytes.saturating_sub(bytes.sum()));
+    }
+
+    fn is_left(&self) -> bool {
+        self.rows > 0 && self.bytes > 0
+    }
+}
+
+/// The source's part: passes the parts of a range to `send`.
+pub(in crate::replication::quorum) async fn read_range<F: Future<Output = Result<(), HelperError>>>(
+    handles: &Handles,
+    request: RangeRequest,
+    send: impl Fn(RangeAnswer) -> F,
+) -> Result<(), HelperError> {
+    let Some(copy) = handles.store.find(&request.snapshot_of).await? else { return Ok(()) };
+    let file_bytes = used_bytes(copy.clone()).await?;
+    if file_bytes < request.file_bytes_min || copy.has_unsynced_snapshot() || handles.store.is_missing_rows(copy.id()) {
+        return Ok(());
+    }
+    let (mut room, mut after) = (RangeRoom::of(&request), request.after);
+    while room.is_left() {
+        let (copy, from, bytes_max) = (copy.clone(), after.take(), room.bytes.min(ROWS_BYTES_PER_ANSWER));
+        let rows = blocking(move || copy.rows_after(from.as_ref(), ROWS_PER_ANSWER_MAX, bytes_max)).await?;
+        let Some((last, _)) = rows.last() else { break };
+        after = Some(last.clone());
+        let record = |StoredRow { op, upd, ballot }| Record { ballot, upd, op, lineage: Lineage::default() };
+        let chunk = rows.into_iter().map(|(key, row)| (key, record(row))).collect();
+        room.take(&chunk);
+        send(RangeAnswer::Chunk(chunk)).await?;
+    }
+    send(RangeAnswer::End { file_bytes, is_last: room.is_left() }).await
+}
+
+async fn used_bytes(copy: Arc<Shard>) -> Result<u64, HelperError> {
+    blocking(move || copy.used_bytes()).await
+}
+
+/// Waits for a snapshot that is being loaded. Then loads one from this peer, or the rest of one, if the local copy serves no reads yet and
+/// has less than half of the peer's size. Returns the number of its rows.
+pub(super) async fn load_if_due(peer: &PeerClient<'_>, handles: &Handles, shard: &ShardId) -> Result<u64, HelperError> {
+    let holders = handles.shard_holders();
+    if shard.is_system() || !(holders.is_new_here(shard) || handles.store.is_missing_rows(shard)) {
+        return Ok(0);
+    }
+    let copy = handles.store.shard(shard);
+    let mut progress = copy.lock_snapshot().await;
+    if progress.is_done || !peer.lists_changes() || !holders.is_replicated_by(peer.node, shard) {
+        return Ok(0);
+    }
+    let file_bytes_min = match handles.store.find(shard).await? {
+        Some(open) if progress.after.is_none() => SHARD_BYTES_MIN.max(2 * used_bytes(open).await?),
+        _ => SHARD_BYTES_MIN,
+    };
+    // An empty range tells the size, so that small shards wait for no permit.
+    let probe = RangeRequest { snapshot_of: shard.clone(), after: None, range_bytes: 0, file_bytes_min };
+    let Some(range) = fetch_range(peer, probe).await? else { return Ok(0) };
+    let _permit = handles.snapshot_permits.acquire().await;
+    let (_loading, rows_before) = (copy.begin_loading(), progress.rows);
+    tracing::info!(%shard, peer = %peer.node, bytes = range.file_bytes, rows_before, "loading a snapshot");
+    load(peer, handles, shard, &mut progress, range).await?;
+    Ok(progress.rows - rows_before)
+}
+
+/// Writes each range while the next is fetched.
+async fn load(
+    peer: &PeerClient<'_>,
+    handles: &Handles,
+    shard: &ShardId,
+    progress: &mut SnapshotProgress,
+    mut range: FetchedRange,
+) -> Result<(), HelperError> {
+    let (copy, note) = (handles.store.get(shard).await?, ProgressNote { handles, shard });
+    // Less than what makes the applier begin.
+    let range_bytes = handles.store.memory().overlay / 9;
+    loop {
+        let FetchedRange { chunks, file_bytes, is_last } = range;
+        let last_key = chunks.last().and_then(|chunk| chunk.last()).map(|(key, _)| key);
+        let after = last_key.or(progress.after.as_ref()).cloned();
+        let request = RangeRequest { snapshot_of: shard.clone(), after: after.clone(), range_bytes, file_bytes_min: 0 };
+        let fetch = async { if is_last { Ok(None) } else { fetch_range(peer, request).await } };
+        let write = async {
+            let rows: usize = chunks.iter().map(Vec::len).sum();
+            let own_bytes = write_range(handles, copy.clone(), chunks).await?;
+            (progress.after, progress.rows, progress.is_done) = (after, progress.rows + rows as u64, is_last);
+            let (rows, [here, there]) = (progress.rows, [own_bytes, file_bytes].map(|bytes| bytes >> 20));
+            note.set(format!(
+                "copying a shard from {}: {rows} rows, {here} of about {there} MiB; the log names it",
+                peer.node
+            ));
+            Ok::<_, HelperError>(())
+        };
+        let (written, next) = join(write, fetch).await;
+        let Some(next) = written.and(next)? else { return Ok(()) };
+        range = next;
+    }
+}
+
+struct FetchedRange {
+    chunks: Vec<RowChunk>,
+    file_bytes: u64,
+    is_last: bool,
+}
+
+/// `None` if the peer declines.
+async fn fetch_range(peer: &PeerClient<'_>, request: RangeRequest) -> Result<Option<FetchedRange>, HelperError> {
+    let (mut answers, mut room, mut chunks) = (peer.ask(&request).await?, RangeRoom::of(&request), Vec::new());
+    loop {
+        match answers.next_of().await? {
+            Some(RangeAnswer::Chunk(chunk)) if room.is_left() && !chunk.is_empty() => {
+                room.take(&chunk);
+                chunks.push(chunk);
+            }
+            Some(RangeAnswer::End { file_bytes, is_last }) => {
+                return Ok(Some(FetchedRange { chunks, file_bytes, is_last }));
+            }
+            Some(RangeAnswer::Chunk(_)) => return Err(HelperError::UnexpectedAnswer),
+            None => return Ok(None),
+        }
+    }
+}
+
+/// Passes the rows to the driver and waits until they are in the file, whose size it returns.
+async fn write_range(handles: &Handles, copy: Arc<Shard>, chunks: Vec<RowChunk>) -> Result<u64, HelperError> {
+    for rows in std::iter::once(Vec::new()).chain(chunks) {
+        handles.wait_for_apply_backlog().await;
+        let input = |done| Input::CommitSnapshotRows { shard: copy.id().clone(), rows, done };
+        handles.ask(input).await?.ok_or(HelperError::RowsNotStored)?;
+    }
+    blocking(move || copy.flush_snapshot()).await
+}
+
+pub(in crate::replication::quorum) fn is_unsynced(handles: &Handles, shard: &ShardId) -> bool {
+    handles.store.loaded_shard(shard).is_some_and(|copy| copy.has_unsynced_snapshot())
+}
+
+/// Waits until the rows of the shard's snapshot, if it has had one, are durable. No comparison counts before that.
+pub(in crate::replication::quorum) async fn sync(handles: &Handles, shard: &ShardId) -> Result<(), HelperError> {
+    let Some(copy) = handles.store.loaded_shard(shard).filter(Shard::has_unsynced_snapshot) else { return Ok(()) };
+    let _progress = copy.lock_snapshot().await;
+    if let Some(open) = handles.store.find(shard).await?.filter(|open| open.has_unsynced_snapshot()) {
+        blocking(move || open.sync_snapshot()).await?;
+    }
+    copy.mark_snapshot_synced();
+    Ok(())
+}
+
+/// A snapshot's line in the node's status, for as long as this guard lives.
+struct ProgressNote<'a> {
+    handles: &'a Handles,
+    shard: &'a ShardId,
+}
+
+impl ProgressNote<'_> {
+    fn set(&self, note: String) {
+        self.handles.copies.snapshot_notes.write().insert(self.shard.clone(), note);
+    }
+}
+
+impl Drop for ProgressNote<'_> {
+    fn drop(&mut self) {
+        self.handles.copies.snapshot_notes.write().remove(self.shard);
+    }
+}

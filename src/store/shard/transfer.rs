@@ -1,0 +1,126 @@
+//! A shard's part in a *snapshot*: all its rows, sent to another node in key order (`quorum/catch_up/snapshot.rs`).
+//!
+//! The receiver takes them as frames that no journal keeps. So they are durable only after `sync_snapshot`.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{Mutex, MutexGuard};
+
+use super::Shard;
+use crate::store::sqlite::queries;
+use crate::store::sqlite::writer::Writer;
+use crate::store::{Error, StoredRow};
+use crate::types::Key;
+
+const KEYS_AFTER: &str =
+    "SELECT key FROM kv WHERE key > ?1 UNION SELECT key FROM tombstone WHERE key > ?1 ORDER BY key";
+
+/// How far a snapshot has come.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotProgress {
+    /// The last key that is in the file.
+    pub(crate) after: Option<Key>,
+    pub(crate) rows: u64,
+    pub(crate) is_done: bool,
+    /// The shard's `discard_count`, as progress ends with its file.
+    file: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct TransferState {
+    progress: Mutex<SnapshotProgress>,
+    is_loading: AtomicBool,
+    has_unsynced_rows: AtomicBool,
+}
+
+/// While this guard lives, the shard's frames are written in bulk, and stay out of the change log.
+pub(crate) struct Loading<'a>(&'a TransferState);
+
+impl Drop for Loading<'_> {
+    fn drop(&mut self) {
+        self.0.is_loading.store(false, Ordering::SeqCst);
+    }
+}
+
+impl Shard {
+    /// The file's next rows in key order, tombstones included: up to `rows_max`, or until they have `bytes_max`. Before the first, all
+    /// earlier commits are written to the file. Blocking.
+    pub(crate) fn rows_after(
+        &self,
+        after: Option<&Key>,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<(Key, StoredRow)>, Error> {
+        self.check_usable()?;
+        // What a stuck file lacks is left to the comparison that follows a snapshot.
+        if after.is_none() && self.stuck_reason().is_none() {
+            self.flush()?;
+        }
+        let read = |conn: &rusqlite::Connection| {
+            let mut statement = conn.prepare_cached(KEYS_AFTER)?;
+            let (mut keys, mut rows, mut bytes) = (statement.query([after.map_or("", Key::as_str)])?, Vec::new(), 0);
+            while rows.len() < rows_max
+                && bytes < bytes_max
+                && let Some(found) = keys.next()?
+            {
+                // A row without a valid key cannot be read by any client, so it is not sent either.
+                if let Ok(Ok(key)) = found.get_ref(0)?.as_str().map(Key::parse_stored)
+                    && let Some(row) = queries::row_by_key(conn, &key)?
+                {
+                    bytes += key.as_str().len() + row.op.value_bytes();
+                    rows.push((key, row));
+                }
+            }
+            Ok(rows)
+        };
+        let reader = self.check_fatal(self.file()?.scanner())?;
+        self.check_fatal(reader.run(|conn| read(conn).map_err(Error::sqlite("listing", self.path()))))
+    }
+
+    /// Waits until no other task loads a snapshot into this shard.
+    pub(crate) async fn lock_snapshot(&self) -> MutexGuard<'_, SnapshotProgress> {
+        let mut progress = self.state.transfer.progress.lock().await;
+        let file = self.state.discard_count.load(Ordering::SeqCst);
+        if progress.file != file {
+            *progress = SnapshotProgress { file, ..SnapshotProgress::default() };
+        }
+        progress
+    }
+
+    /// Call it under `lock_snapshot`, before the first row.
+    pub(crate) fn begin_loading(&self) -> Loading<'_> {
+        self.state.transfer.has_unsynced_rows.store(true, Ordering::SeqCst);
+        self.state.transfer.is_loading.store(true, Ordering::SeqCst);
+        Loading(&self.state.transfer)
+    }
+
+    pub(super) fn is_loading(&self) -> bool {
+        self.state.transfer.is_loading.load(Ordering::SeqCst)
+    }
+
+    /// Whether reads may see rows that a crash would take back.
+    pub(crate) fn has_unsynced_snapshot(&self) -> bool {
+        self.state.transfer.has_unsynced_rows.load(Ordering::SeqCst)
+    }
+
+    /// Waits until the rows so far are in the file, and returns the bytes that it uses. Blocking.
+    pub(crate) fn flush_snapshot(&self) -> Result<u64, Error> {
+        self.flush()?;
+        self.used_bytes()
+    }
+
+    /// Makes the rows so far durable, and gives back the WAL's space unless it is being read. Blocking.
+    pub(crate) fn sync_snapshot(&self) -> Result<(), Error> {
+        self.flush()?;
+        self.sync()?;
+        let truncated =
+            self.with_writer(|writer| writer.with_busy_timeout(Duration::ZERO, Writer::checkpoint_truncate))?;
+        self.check_fatal(truncated).map(drop)
+    }
+
+    /// Call it after `sync_snapshot`, under the same `lock_snapshot`.
+    pub(crate) fn mark_snapshot_synced(&self) {
+        self.state.transfer.has_unsynced_rows.store(false, Ordering::SeqCst);
+    }
+}

@@ -1,0 +1,38 @@
+//! Writes the rows of a peer's snapshot, which come in key order.
+//!
+//! Their pages are written once. But each transaction and each checkpoint rewrites most of an index that has another order, such as that
+//! of the expiry times. So both are large here.
+
+use super::Writer;
+use super::wal::WAL_BYTES_SOFT_MAX;
+use crate::store::error::Error;
+use crate::store::memory::cache::CacheLookup;
+use crate::store::memory::overlay::FrameBatch;
+use crate::store::sqlite::{queries, schema};
+use crate::types::Key;
+
+/// The WAL is checkpointed at a third of the file's size, or at this many bytes.
+const BULK_WAL_BYTES_MAX: u64 = 256 * 1024 * 1024;
+
+impl Writer {
+    /// As [`Writer::apply`], in one transaction, with a page cache of `cache_bytes`.
+    pub(crate) fn apply_in_bulk(
+        &mut self,
+        batch: &FrameBatch,
+        lookup_cached_row: impl Fn(&Key) -> CacheLookup,
+        cache_bytes: usize,
+    ) -> Result<(), Error> {
+        let file_bytes = queries::used_bytes(&self.conn).map_err(Error::sqlite("sizing", &self.path))?;
+        let frames = self.in_file_order(batch).map_err(Error::sqlite("reading", &self.path))?;
+        let usual_cache: i64 = self
+            .conn
+            .pragma_query_value(None, "cache_size", |row| row.get(0))
+            .and_then(|usual| schema::set_cache(&self.conn, cache_bytes).map(|()| usual))
+            .map_err(Error::sqlite("writing", &self.path))?;
+        self.wal_bytes_max = (file_bytes / 3).clamp(WAL_BYTES_SOFT_MAX, BULK_WAL_BYTES_MAX);
+        let applied = self.apply_in_one_transaction(batch.number, &frames, lookup_cached_row, false);
+        self.wal_bytes_max = WAL_BYTES_SOFT_MAX;
+        applied
+            .and(self.conn.pragma_update(None, "cache_size", usual_cache).map_err(Error::sqlite("writing", &self.path)))
+    }
+}
