@@ -69,7 +69,9 @@ def fill(path: Path) -> None:
             CREATE TABLE outrigger_expiry(key TEXT PRIMARY KEY, upd INTEGER NOT NULL, expires INTEGER NOT NULL);
             CREATE INDEX outrigger_expiry_due ON outrigger_expiry(expires);
         """)
-        file.executemany("INSERT INTO kv VALUES(?, randomblob(256), ?)", ((name(n), began + n << 20) for n in range(KEYS)))
+        file.executemany(
+            "INSERT INTO kv VALUES(?, randomblob(256), ?)", ((name(n), began + n << 20) for n in range(KEYS))
+        )
         file.execute("INSERT INTO outrigger_expiry SELECT key, upd, upd + ? FROM kv", [DAY_SECONDS * 10**9])
 
 
@@ -133,6 +135,7 @@ def outrigger(home: Path, stack: ExitStack) -> float:
         shutil.copytree((home / "a" / SHARD).parent, (home / voter / SHARD).parent)
     os.sync()
     a, b, c = start(home, ports, stack)
+    wait("the voters have compared rows", lambda: all(ask(node.socket, "READWRITE", "SCAN 0") for node in (a, b, c)))
     with timed(a, a_write), timed(b, lambda: ["READWRITE", "SCAN 0"]) as scans:
         time.sleep(USUAL_SECONDS)
     print(f"SCAN with quorum reads, beside writes: {spread(scans)}", flush=True)
@@ -144,6 +147,7 @@ def outrigger(home: Path, stack: ExitStack) -> float:
     with timed(a, a_write) as meanwhile:
         c = Node("c", ports[2], ports, home, stack)
         wait("the new disk votes", lambda: is_healthy(c))
+        wait("the new disk has the rows", lambda: ask(c.socket, "SCAN 0"))
     seconds = time.monotonic() - began
     report("a new disk", seconds, sum(node.processor_seconds() for node in (a, b, c)) - before, c, home / "c" / SHARD)
     print(f"SET before: {spread(usual)}; meanwhile: {spread(meanwhile)}", flush=True)
@@ -153,8 +157,16 @@ def outrigger(home: Path, stack: ExitStack) -> float:
         for voter in VOTERS:
             shutil.rmtree(home / voter)
         nodes, began = start(home, ports, stack), time.monotonic()
-        subprocess.run([BINARY, "restore", "--yes", "--socket", a.socket, home / "backup"], check=True, capture_output=True)
-        report("a restore", time.monotonic() - began, sum(node.processor_seconds() for node in nodes), nodes[0], home / "a" / SHARD)
+        subprocess.run(
+            [BINARY, "restore", "--yes", "--socket", a.socket, home / "backup"], check=True, capture_output=True
+        )
+        report(
+            "a restore",
+            time.monotonic() - began,
+            sum(node.processor_seconds() for node in nodes),
+            nodes[0],
+            home / "a" / SHARD,
+        )
     return seconds
 
 
@@ -163,7 +175,14 @@ def redis(home: Path, stack: ExitStack) -> float:
         port = free.getsockname()[1]
     primary, replica = str(home / "primary.sock"), str(home / "replica.sock")
     for path, own_port in (primary, port), (replica, 0):
-        flags = {"bind": "127.0.0.1", "port": own_port, "unixsocket": path, "dir": home, "save": "", "repl-diskless-sync-delay": 0}
+        flags = {
+            "bind": "127.0.0.1",
+            "port": own_port,
+            "unixsocket": path,
+            "dir": home,
+            "save": "",
+            "repl-diskless-sync-delay": 0,
+        }
         words = [word for flag, value in flags.items() for word in (f"--{flag}", str(value))]
         server = subprocess.Popen([os.environ.get("REDIS_SERVER", "redis-server"), *words], stdout=subprocess.DEVNULL)
         stack.enter_context(server)
