@@ -30,7 +30,7 @@ from pathlib import Path
 from statistics import median, quantiles
 from threading import Event
 
-from fleet import VOTERS, Node, free_ports
+from fleet import SETTLE_SECONDS, VOTERS, Node, free_ports
 from queues import BINARY, ask, positive, soon
 
 KEYS = positive("KEYS", 1_000_000)
@@ -118,6 +118,7 @@ def stop(nodes: list[Node]) -> None:
 
 
 def report(what: str, seconds: float, processor_seconds: float, node: Node, file: Path) -> None:
+    time.sleep(SETTLE_SECONDS)
     written, size = written_mib(node.process.pid), file.stat().st_size / 2**20
     print(f"{what}: {seconds:.1f} s, {processor_seconds:.1f} s of processor time on all nodes", end=", ")
     print(f"{written:.0f} MiB written for a file of {size:.0f} MiB ({written / size:.1f} x)", flush=True)

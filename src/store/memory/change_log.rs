@@ -82,7 +82,7 @@ impl ChangeLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::recent::RowVersion;
+    use crate::store::recent::SummedRow;
     use crate::types::{Ballot, Key};
 
     #[test]
@@ -90,7 +90,7 @@ mod tests {
         let (log, mut newest) = (ChangeLog::new(400 * ENTRY_BYTES_MIN), [0, 0]);
         let change = |n| RowChange {
             key: Key::parse("k").unwrap(),
-            row: RowVersion { upd: Ballot(n), is_live: true },
+            row: SummedRow { upd: Ballot(n), is_live: true },
             delta: None,
         };
         for (n, shard) in (0..1_000).zip([0, 1].into_iter().cycle()) {

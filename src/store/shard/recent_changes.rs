@@ -6,7 +6,7 @@
 use super::Shard;
 use crate::store::digest::{Buckets, Sum, Summary};
 use crate::store::memory::cache::CacheGeneration;
-use crate::store::recent::{Checksums, Difference, ListedRow, RowChange, RowVersion, changes_since, explain};
+use crate::store::recent::{Checksums, Difference, ListedRow, RowChange, SummedRow, changes_since, explain};
 use crate::store::update::Op;
 use crate::store::{Error, Frame, Stored};
 use crate::types::{Key, KeyMap};
@@ -50,7 +50,7 @@ impl RecentChanges {
 #[derive(Debug)]
 pub(crate) struct ChangeList {
     pub(crate) checksums: Checksums,
-    pub(crate) rows: KeyMap<Key, RowVersion>,
+    pub(crate) rows: KeyMap<Key, SummedRow>,
     /// No earlier change is known.
     pub(crate) is_all: bool,
 }
@@ -130,7 +130,7 @@ impl Shard {
         let (mut changes, mut rows) = (self.changes_before(position), KeyMap::default());
         for RowChange { key, row, delta } in changes.by_ref().take(exact_depth.unwrap_or(depth)) {
             if buckets.is_none_or(|buckets| buckets.contains_key(&key)) && !rows.contains_key(&key) {
-                let row = if delta.is_some() { Some(row) } else { self.stored(&key)?.as_ref().map(RowVersion::of) };
+                let row = if delta.is_some() { Some(row) } else { self.stored(&key)?.as_ref().map(SummedRow::of) };
                 rows.extend(row.map(|row| (key, row)));
             }
         }
@@ -154,7 +154,7 @@ impl Shard {
         let known = self.changes_before(before).take(2 * listed.len()).take_while(|change| change.delta.is_some());
         known.for_each(|change| note(&mut listed, change));
         for (key, row) in listed.iter_mut().filter(|(_, row)| row.mine.is_none()) {
-            row.mine = self.stored(key)?.as_ref().map(RowVersion::of);
+            row.mine = self.stored(key)?.as_ref().map(SummedRow::of);
         }
         let (mine, position) = self.checksums(matches!(theirs.checksums, Checksums::ByBucket(_)))?;
         let meanwhile = self.changes_before(position).take(position.changes - before.changes);
@@ -165,9 +165,9 @@ impl Shard {
 
 /// The change that a frame makes to its key's row, if that is known. `None` if the version stays.
 fn change_by(frame: &Frame, stored: Option<Stored>) -> Option<RowChange> {
-    let (key, row) = (frame.key.clone(), RowVersion { upd: frame.upd, is_live: frame.op != Op::Del });
+    let (key, row) = (frame.key.clone(), SummedRow { upd: frame.upd, is_live: frame.op != Op::Del });
     let Some(stored) = stored else { return Some(RowChange { key, row, delta: None }) };
-    let before = stored.row.as_ref().map(RowVersion::of);
+    let before = stored.row.as_ref().map(SummedRow::of);
     let is_newer = frame.ballot > stored.ballot() && before.is_none_or(|before| before != row && before.upd <= row.upd);
     is_newer.then(|| RowChange { delta: Some(row.replacing(before, &key, stored.floor)), key, row })
 }

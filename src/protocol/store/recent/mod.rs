@@ -17,7 +17,7 @@ use crate::types::{Ballot, Key, KeyMap};
 
 /// What checksums cover of a row, beside its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct RowVersion {
+pub struct SummedRow {
     /// Its version.
     #[serde(rename = "u")]
     pub upd: Ballot,
@@ -26,7 +26,7 @@ pub struct RowVersion {
     pub is_live: bool,
 }
 
-impl RowVersion {
+impl SummedRow {
     /// That of a stored row.
     #[must_use]
     pub fn of(row: &StoredRow) -> Self {
@@ -47,7 +47,7 @@ pub struct RowChange {
     /// Its key.
     pub key: Key,
     /// The committed row.
-    pub row: RowVersion,
+    pub row: SummedRow,
     /// What it added to the shard's checksum. `None` if the key's earlier row was not at hand, which may then have been the newer one.
     pub delta: Option<Sum>,
 }
@@ -83,9 +83,9 @@ impl Checksums {
 #[derive(Debug, Clone, Copy)]
 pub struct ListedRow {
     /// The peer's.
-    pub theirs: RowVersion,
+    pub theirs: SummedRow,
     /// This node's, at the moment of its checksums.
-    pub mine: Option<RowVersion>,
+    pub mine: Option<SummedRow>,
 }
 
 /// How this node's copy differs from the peer's.

@@ -12,7 +12,7 @@ const FLOOR: Ballot = Ballot(2);
 
 #[derive(Debug, Clone, Default)]
 struct ModelCopy {
-    rows: BTreeMap<Key, RowVersion>,
+    rows: BTreeMap<Key, SummedRow>,
     floor: Ballot,
     /// Oldest first.
     changes: Vec<RowChange>,
@@ -24,7 +24,7 @@ impl ModelCopy {
     }
 
     fn with(&self, (key, upd, is_live): (&str, i64, bool)) -> Option<Self> {
-        let (key, row, mut next) = (Key::parse(key).unwrap(), RowVersion { upd: Ballot(upd), is_live }, self.clone());
+        let (key, row, mut next) = (Key::parse(key).unwrap(), SummedRow { upd: Ballot(upd), is_live }, self.clone());
         let before = next.rows.insert(key.clone(), row);
         next.changes.push(RowChange { key: key.clone(), row, delta: Some(row.replacing(before, &key, self.floor)) });
         (row.upd > self.version(&key)).then_some(next)

@@ -8,7 +8,7 @@ use crate::replication::quorum::peer_client::PeerClient;
 use crate::replication::wire::{GcRound, PAIRS_PER_ANSWER_MAX};
 use crate::store::ChangeList;
 use crate::store::digest::{Buckets, Digest, Summary};
-use crate::store::recent::{Checksums, Difference, RowVersion};
+use crate::store::recent::{Checksums, Difference, SummedRow};
 use crate::telemetry;
 use crate::types::{Ballot, Key, KeyMap, ShardId};
 
@@ -40,7 +40,7 @@ pub(in crate::replication::quorum) struct ChangesRequest {
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::replication::quorum) enum ChangesAnswer {
     Head { epoch: u64, checksums: Checksums, is_all: bool },
-    Changed(#[serde(deserialize_with = "at_most::<_, _, PAIRS_PER_ANSWER_MAX>")] Vec<(Key, RowVersion)>),
+    Changed(#[serde(deserialize_with = "at_most::<_, _, PAIRS_PER_ANSWER_MAX>")] Vec<(Key, SummedRow)>),
 }
 
 /// What one exchange has shown.
