@@ -38,7 +38,7 @@ pub const VERSION_WITH_PROMISES_BELOW_FLOOR: u16 = 8;
 /// From this version on an observer that subscribes to a shard is sent its small records without asking for them, and an observer chooses
 /// the replica that relays its writes.
 pub const VERSION_WITH_RELAYS: u16 = 9;
-/// From this version on a node lists its recent changes of a shard (rule 21), and sends snapshots.
+/// From this version on a node lists its recent changes of a shard (rule 22), and sends snapshots.
 pub const VERSION_WITH_RECENT_CHANGES: u16 = 12;
 /// From this version on a replica vouches for the versions that another node has read (rule 19).
 pub const VERSION_WITH_CHECKS: u16 = 11;

@@ -1,4 +1,4 @@
-//! Compares two copies of a shard by their recent changes (rule 21 of docs/protocol.md). Pure.
+//! Compares two copies of a shard by their recent changes (rule 22 of docs/protocol.md). Pure.
 //!
 //! The peer reports its checksums, and the rows that it changed last. This node takes its own checksums, and in them
 //!

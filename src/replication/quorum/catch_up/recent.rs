@@ -1,4 +1,4 @@
-//! One exchange of a comparison by recent changes (rule 21 of docs/protocol.md): its request, its answer, and both nodes' parts.
+//! One exchange of a comparison by recent changes (rule 22 of docs/protocol.md): its request, its answer, and both nodes' parts.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Tests that comparisons cost what has changed, and not the shard's size (rule 21 of docs/protocol.md).
+//! Tests that comparisons cost what has changed, and not the shard's size (rule 22 of docs/protocol.md).
 
 use std::sync::atomic::AtomicBool;
 
