@@ -69,6 +69,7 @@ pub(crate) use shard::pages::ReplacedRows;
 pub use shard::reads::{Reads, VisibleValue};
 pub(crate) use shard::recent_changes::ChangeList;
 pub use shard::scrub::{CommittedChunk, FingerprintedRow};
+pub(crate) use shard::transfer::SnapshotProgress;
 pub(crate) use shard::victims::Victim;
 pub use shard::{Shard, compare, expiry};
 pub use sqlite::readers::FILES_PER_SHARD_MAX;

@@ -17,7 +17,7 @@
 //! | `compare`, `recent_changes`, `scrub`, `tombstones`, `expiry` | serve repair and garbage collection |
 //! | `pages`, `orphans` | serve collections that are stored in pages |
 //! | `counts` | numbers of keys and bytes |
-//! | `backup`, `salvage` | copy the shard |
+//! | `backup`, `salvage`, `transfer` | copy the shard |
 //! | `victims` | picks the keys to evict from a shard that is used as a cache |
 //! | `flag` | the flag that marks a copy as inconsistent, and on which readers wait |
 
@@ -46,6 +46,7 @@ mod scans;
 pub(super) mod scrub;
 mod state;
 mod tombstones;
+pub(super) mod transfer;
 mod value_size;
 pub(super) mod victims;
 
