@@ -64,6 +64,7 @@ mod transfer;
 mod txn;
 mod variables;
 mod watch;
+mod wire;
 pub(crate) mod workers;
 
 use clap::error::{ContextKind, ContextValue};

@@ -34,7 +34,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 ///
 /// Builds before 0.1.0 stored a key like id/42 or wf/mail/7 in the namespace that it names (42, mail). That applied to keys that begin with
 /// ns/, wf/, wfh/, sc/, bt/, dp/, nx/, id/, sa/ or idem/. This moves them into the shard that the clients log in to, which --org and --ns
-/// name.
+/// name. Run it after all nodes are upgraded and before the clients resume, or deleted keys may come back.
 ///
 /// A row does not record which client wrote it, and HTTP clients put such keys there on purpose. So the rows are listed first, and only
 /// those are moved. No value is overwritten: a row whose key has another value stays where it is, and the exit status is 1. If the command

@@ -5,7 +5,6 @@ use std::io;
 use std::path::Path;
 
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
@@ -13,16 +12,12 @@ use super::tls::{self, TlsOptions};
 use super::url::{RedisLocation, RedisUrl};
 use crate::cli::failure::Failure;
 use crate::cli::global::Global;
+use crate::cli::wire::Duplex;
 
 /// The variable that `redis-cli` reads.
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 const URL_FORM: &str =
     "want redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], rediss://… or unix://[USER:PASSWORD@]/PATH";
-
-/// A connection of any kind: Unix socket, TCP or TLS.
-pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 /// How the server is reached.
 enum Route {

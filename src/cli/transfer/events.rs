@@ -10,9 +10,9 @@ use std::time::Duration;
 use super::backlog::Backlog;
 use super::link::{Backoff, Link, StepFailure, with_timeout};
 use super::server::{NODE_DATABASES, OWN_PREFIX, Server};
-use super::wire::{Frame, FrameReader, Pipeline, PipelineWriter, RespConnection, decimal_arg};
 use super::worker::Endpoints;
 use crate::cli::failure::{Failure, print_error};
+use crate::cli::wire::{Frame, FrameReader, Pipeline, PipelineWriter, RespConnection, decimal_arg};
 
 const SETTING: &[u8] = b"notify-keyspace-events";
 /// The reply to a `PING` shows that the notifications of all earlier changes have been received.

@@ -2,8 +2,8 @@
 
 use super::link::{BATCH_REPLY_BYTES_MAX, Link, StepFailure};
 use super::server::Server;
-use super::wire::{Frame, Pipeline};
 use crate::cli::failure::Failure;
+use crate::cli::wire::{Frame, Pipeline};
 
 /// The total `MEMORY USAGE` of the keys in one pipeline. A larger key is read in chunks, as its `DUMP` would block the server.
 pub(super) const DUMPS_BYTES_MAX: usize = 4 * 1024 * 1024;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::link::{BATCH_REPLY_BYTES_MAX, Link};
-use super::wire::{Frame, Pipeline};
 use crate::cli::failure::{Failure, print_error};
+use crate::cli::wire::{Frame, Pipeline};
 
 /// An idle primary pings its replicas this often, unless `repl-ping-replica-period` is set.
 pub(super) const PING_PERIOD_SECONDS: u64 = 10;

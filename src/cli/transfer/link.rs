@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::address::Address;
-use super::wire::{Frame, Pipeline, RespConnection, decimal_arg};
 use crate::cli::failure::{Failure, print_error};
+use crate::cli::wire::{Frame, Pipeline, RespConnection, decimal_arg};
 
 /// The limit on all replies to a pipeline of many keys.
 pub(super) const BATCH_REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;

@@ -13,7 +13,7 @@
 //! temporary key (`staging`). `file` reads an RDB file instead of a server.
 //!
 //! `follow` schedules passes and drains the backlog, `fingerprint` compares values, `checkpoint` resumes a run, and `tally` counts keys and
-//! lists problems. A `server` has an `address`, a `link` is a connection to it, and `wire` speaks RESP. All of it runs on one task.
+//! lists problems. A `server` has an `address`, and a `link` is a connection to it. All of it runs on one task.
 //! `health` finds whether a server can be trusted to have all data, and `inspection` whether a file can.
 
 mod address;
@@ -35,7 +35,6 @@ mod staging;
 mod tally;
 mod tls;
 mod url;
-mod wire;
 mod worker;
 mod writer;
 

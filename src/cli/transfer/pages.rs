@@ -9,7 +9,7 @@ use tokio::sync::mpsc::Sender;
 use super::fetch::{KeyExpiry, ask_expiry, expiry};
 use super::link::{Link, StepFailure};
 use super::server::Server;
-use super::wire::{Frame, Pipeline, decimal_arg};
+use crate::cli::wire::{Frame, Pipeline, decimal_arg};
 
 /// The limits of one chunk.
 pub(super) const CHUNK_PARTS_MAX: usize = 1024;

@@ -10,10 +10,10 @@ use super::health::Info;
 use super::link::Link;
 use super::pages::cursor_and_texts;
 use super::server::OWN_PREFIX;
-use super::wire::{Frame, decimal_arg};
 use super::worker::{Endpoints, Worker};
 use super::writer::{BATCH_KEYS_MAX, WORKERS};
 use crate::cli::failure::Failure;
+use crate::cli::wire::{Frame, decimal_arg};
 
 /// The `COUNT` of each `SCAN`. A little below the batch size, since a reply (a *page*) may have a few more keys and should still be one
 /// batch.

@@ -7,8 +7,8 @@ use outrigger::clock::OsClock;
 use super::address::Address;
 use super::health::{self, Info, PING_PERIOD_SECONDS, ServerHealth};
 use super::link::{Link, StepFailure};
-use super::wire::{Frame, Pipeline};
 use crate::cli::failure::Failure;
+use crate::cli::wire::{Frame, Pipeline};
 
 /// The prefix of the keys that a transfer keeps for itself while it runs. They are neither copied nor compared.
 pub(super) const OWN_PREFIX: &str = "outrigger-transfer:";

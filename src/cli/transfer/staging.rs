@@ -7,8 +7,8 @@ use outrigger::collections::rdb::file::{EntryId, ValuePart};
 
 use super::link::{Link, StepFailure};
 use super::server::{OWN_PREFIX, Server};
-use super::wire::{Frame, Pipeline, decimal_arg};
 use crate::cli::failure::Failure;
+use crate::cli::wire::{Frame, Pipeline, decimal_arg};
 
 /// The temporary key's time to live, ten minutes. Every chunk renews it.
 const TTL_MILLIS: &[u8] = b"600000";

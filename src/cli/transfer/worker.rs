@@ -16,10 +16,10 @@ use super::link::{Link, StepFailure};
 use super::record::{Encoded, PartSink, Record};
 use super::server::Server;
 use super::tally::describe_key;
-use super::wire::{Frame, Pipeline};
 use super::writer::{Destination, Writer};
 use super::{fingerprint, pages};
 use crate::cli::failure::Failure;
+use crate::cli::wire::{Frame, Pipeline};
 
 /// How many times a large value is read if it keeps changing. With `--follow`, a notification queues it again instead.
 const LARGE_READS_MAX: usize = 3;

@@ -19,8 +19,8 @@ use super::record::{Encoded, Payload, Record};
 use super::server::{OWN_PREFIX, Server};
 use super::staging::Staging;
 use super::tally::TransferReport;
-use super::wire::{Frame, Pipeline, decimal_arg};
 use crate::cli::failure::Failure;
+use crate::cli::wire::{Frame, Pipeline, decimal_arg};
 
 /// The number of workers, each with a connection to either end. A node runs 256 commands of one connection at once, and 2,048 of one org.
 pub(super) const WORKERS: usize = 8;

@@ -2,7 +2,6 @@
 
 use std::io::{self, Read};
 
-use crate::collections::rdb::input::decompress;
 use crate::types::VALUE_BYTES_LIMIT;
 
 /// The longest string that is read: the largest value, plus 1 MiB. RDB packs the elements of a list or a stream into strings, and such a
@@ -47,11 +46,20 @@ pub(super) struct FileInput<R> {
     pub(super) recorded_bytes_max: usize,
     /// The length of the longest string that was skipped for being too long.
     pub(super) longest_skipped_bytes: u64,
+    /// How many more bytes all strings together may unpack to. One that exceeds this counts as too long.
+    pub(super) string_bytes_left: u64,
 }
 
 impl<R: Read> FileInput<R> {
     pub(super) fn new(reader: R) -> Self {
-        Self { reader, offset: 0, recorded: None, recorded_bytes_max: 0, longest_skipped_bytes: 0 }
+        Self {
+            reader,
+            offset: 0,
+            recorded: None,
+            recorded_bytes_max: 0,
+            longest_skipped_bytes: 0,
+            string_bytes_left: u64::MAX,
+        }
     }
 
     /// Accounts for bytes that were just read: advances the offset, and appends them to `recorded`.
@@ -124,7 +132,7 @@ impl<R: Read> FileInput<R> {
             [first] => (self.number_from(first)?, None),
         };
         let longest = stored.max(unpacked.unwrap_or(0));
-        if longest > STRING_BYTES_MAX {
+        if longest > STRING_BYTES_MAX.min(self.string_bytes_left) {
             if io::copy(&mut self.reader.by_ref().take(stored), &mut io::sink())? < stored {
                 return Err(DecodeError::Truncated);
             }
@@ -132,6 +140,7 @@ impl<R: Read> FileInput<R> {
                 (self.offset + stored, None, self.longest_skipped_bytes.max(longest));
             return Ok(Vec::new());
         }
+        self.string_bytes_left -= longest;
         let bytes = self.bytes(stored as usize)?;
         match unpacked {
             Some(length) => decompress(&bytes, length as usize).ok_or(DecodeError::Malformed),
@@ -158,4 +167,33 @@ impl<R: Read> FileInput<R> {
     pub(super) fn skip_key_metadata(&mut self) -> Result<(), DecodeError> {
         (0..self.number()?).try_for_each(|_| self.array::<4>().and_then(|_| self.skip_module_values()))
     }
+}
+
+/// Decompresses LZF, which Redis uses for longer strings. It consists of literal bytes and back-references.
+fn decompress(mut compressed: &[u8], length: usize) -> Option<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(length);
+    while let Some((&control, rest)) = compressed.split_first() {
+        let control = usize::from(control);
+        // A control byte below 0x20 is followed by `control + 1` literal bytes. Any other begins a back-reference.
+        if control < 0x20 {
+            let (plain, rest) = rest.split_at_checked(control + 1)?;
+            bytes.extend_from_slice(plain);
+            compressed = rest;
+        } else {
+            // The top 3 bits are the length less 2; if they are 7, a further byte adds to it. 13 bits give the distance less 1.
+            let (more, rest) = if control >> 5 == 7 { rest.split_first()? } else { (&0, rest) };
+            let (low, rest) = rest.split_first()?;
+            let back = ((control & 0x1f) << 8 | usize::from(*low)) + 1;
+            let from = bytes.len().checked_sub(back)?;
+            for index in from..from + (control >> 5) + usize::from(*more) + 2 {
+                // A back-reference may overlap the bytes that it produces.
+                bytes.push(*bytes.get(index)?);
+            }
+            compressed = rest;
+        }
+        if bytes.len() > length {
+            return None;
+        }
+    }
+    (bytes.len() == length).then_some(bytes)
 }

@@ -9,12 +9,13 @@
 //! - A *dump* is what `DUMP` returns: the type byte, the object, the RDB version and a checksum.
 //! - A *part* is one element of an object, such as a field of a hash (`parts.rs`).
 //!
-//! This module builds no value. It passes the parts to a callback, so it can also parse objects that no node can store.
+//! The reader passes the parts to a callback, so it can also parse objects that no node can store. `value.rs` builds a value of them.
 
 mod input;
 mod object;
 mod parts;
-mod streams;
+pub(super) mod streams;
+pub(super) mod value;
 
 use std::io::Read;
 use std::ops::ControlFlow;
@@ -187,6 +188,7 @@ impl<R: Read> RdbReader<R> {
         self.input.recorded = (dump_bytes_max > 0).then(|| vec![streams::dump_type_byte(type_byte)]);
         self.input.recorded_bytes_max = dump_bytes_max;
         let omission = std::mem::take(&mut self.has_key_metadata).then_some(UnsupportedPart::KeyMetadata);
+        let sink = &mut |part, _| sink(part);
         let mut reader = ObjectReader { input: &mut self.input, sink, omission };
         if streams::is_stream(type_byte) {
             streams::read(&mut reader, type_byte)?;

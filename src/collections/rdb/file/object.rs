@@ -6,13 +6,12 @@ use std::ops::ControlFlow;
 
 use super::input::{DecodeError, FileInput};
 use super::parts::{UnsupportedPart, ValuePart};
-use crate::collections::rdb::packed::Unpacked;
+use crate::collections::rdb::packed::{PackedItems, Packing};
 use crate::collections::rdb::{
     HASH, HASH_EXPIRING, HASH_EXPIRING_OF_VALKEY, HASH_LISTPACK, HASH_LISTPACK_EXPIRING, HASH_ZIPLIST, LIST,
     LIST_QUICKLIST, LIST_QUICKLIST_2, LIST_ZIPLIST, ONE_ELEMENT, ONE_LISTPACK, SET, SET_INTSET, SET_LISTPACK, STRING,
-    Unreadable, ZSET, ZSET_LISTPACK, ZSET_TEXT, ZSET_ZIPLIST,
+    ZSET, ZSET_LISTPACK, ZSET_TEXT, ZSET_ZIPLIST,
 };
-use crate::types::ValueType;
 
 /// The type byte of a value that belongs to a Redis module.
 const MODULE: u8 = 7;
@@ -21,22 +20,30 @@ const ARRAY: u8 = 28;
 /// Valkey's format versions start at this number. From type 22 on, its types differ from those of Redis.
 pub(super) const VALKEY_VERSION_MIN: u16 = 80;
 
-/// The decoder of one packed form: ziplist, listpack or intset.
-type Unpack = fn(&mut Unpacked, &[u8]) -> Result<(), Unreadable>;
+/// When a stream's consumer was last seen and last active, in Unix milliseconds. Only a [`ValuePart::Consumer`] comes with any.
+#[derive(Default, Clone, Copy)]
+pub(super) struct ConsumerTimes {
+    pub(super) seen_at: i64,
+    pub(super) active_at: Option<i64>,
+}
 
 /// Reads one object from `input`, and passes each part to `sink`. `omission` is what it found that a node cannot store.
 pub(super) struct ObjectReader<'a, R> {
     pub(super) input: &'a mut FileInput<R>,
-    pub(super) sink: &'a mut dyn FnMut(ValuePart) -> ControlFlow<()>,
+    pub(super) sink: &'a mut dyn FnMut(ValuePart, ConsumerTimes) -> ControlFlow<()>,
     pub(super) omission: Option<UnsupportedPart>,
 }
 
 impl<R: Read> ObjectReader<'_, R> {
     pub(super) fn emit(&mut self, part: ValuePart) -> Result<(), DecodeError> {
+        self.emit_with_times(part, ConsumerTimes::default())
+    }
+
+    pub(super) fn emit_with_times(&mut self, part: ValuePart, times: ConsumerTimes) -> Result<(), DecodeError> {
         if let Some(omission) = part.exceeded_limit() {
             self.omit(omission);
         }
-        (self.sink)(part).continue_value().ok_or(DecodeError::Abandoned)
+        (self.sink)(part, times).continue_value().ok_or(DecodeError::Abandoned)
     }
 
     /// Records something that a node cannot store. Only the most serious is kept.
@@ -49,22 +56,22 @@ impl<R: Read> ObjectReader<'_, R> {
         match (type_byte, version >= VALKEY_VERSION_MIN) {
             (STRING, _) => self.plain(ValuePart::Text),
             (LIST, _) => self.counted(|this| this.plain(ValuePart::Item)),
-            (LIST_ZIPLIST, _) => self.packed(Unpacked::ziplist, ValuePart::Item),
-            (LIST_QUICKLIST, _) => self.counted(|this| this.packed(Unpacked::ziplist, ValuePart::Item)),
+            (LIST_ZIPLIST, _) => self.packed(Packing::Ziplist, ValuePart::Item),
+            (LIST_QUICKLIST, _) => self.counted(|this| this.packed(Packing::Ziplist, ValuePart::Item)),
             (LIST_QUICKLIST_2, _) => self.counted(|this| match usize::try_from(this.input.number()?) {
                 Ok(ONE_ELEMENT) => this.plain(ValuePart::Item),
-                Ok(ONE_LISTPACK) => this.packed(Unpacked::listpack, ValuePart::Item),
+                Ok(ONE_LISTPACK) => this.packed(Packing::Listpack, ValuePart::Item),
                 _ => Err(DecodeError::Malformed),
             }),
             (SET, _) => self.counted(|this| this.plain(ValuePart::Member)),
-            (SET_INTSET, _) => self.packed(Unpacked::intset, ValuePart::Member),
-            (SET_LISTPACK, _) => self.packed(Unpacked::listpack, ValuePart::Member),
+            (SET_INTSET, _) => self.packed(Packing::Intset, ValuePart::Member),
+            (SET_LISTPACK, _) => self.packed(Packing::Listpack, ValuePart::Member),
             (ZSET | ZSET_TEXT, _) => self.counted(|this| this.scored(type_byte)),
-            (ZSET_ZIPLIST, _) => self.tuples(Unpacked::ziplist, scored),
-            (ZSET_LISTPACK, _) => self.tuples(Unpacked::listpack, scored),
+            (ZSET_ZIPLIST, _) => self.unpack(Packing::Ziplist, Self::packed_scored),
+            (ZSET_LISTPACK, _) => self.unpack(Packing::Listpack, Self::packed_scored),
             (HASH, _) => self.counted(Self::field),
-            (HASH_ZIPLIST, _) => self.tuples(Unpacked::ziplist, field),
-            (HASH_LISTPACK, _) => self.tuples(Unpacked::listpack, field),
+            (HASH_ZIPLIST, _) => self.unpack(Packing::Ziplist, Self::packed_field),
+            (HASH_LISTPACK, _) => self.unpack(Packing::Listpack, Self::packed_field),
             (HASH_EXPIRING_OF_VALKEY, true) | (HASH_EXPIRING | HASH_LISTPACK_EXPIRING, false) => {
                 self.expiring(type_byte)
             }
@@ -90,12 +97,13 @@ impl<R: Read> ObjectReader<'_, R> {
         self.emit(part)
     }
 
-    /// Reads a member of a sorted set. The older form has its score as text, with two special lengths for the infinities.
+    /// Reads a member of a sorted set. The older form has its score as text, with three special lengths for NaN and the infinities.
     fn scored(&mut self, type_byte: u8) -> Result<(), DecodeError> {
         let member = self.input.string()?;
         let score = match type_byte {
             ZSET => f64::from_le_bytes(self.input.array()?),
             _ => match self.input.array()? {
+                [253] => return Err(DecodeError::Malformed),
                 [254] => f64::INFINITY,
                 [255] => f64::NEG_INFINITY,
                 [length] => parsed(&self.input.bytes(length.into())?)?,
@@ -104,33 +112,34 @@ impl<R: Read> ObjectReader<'_, R> {
         self.emit(ValuePart::Scored(member, score))
     }
 
-    /// Unpacks the items of the next string. There are no items if the string is skipped for being too long.
-    pub(super) fn unpack(&mut self, unpack: Unpack) -> Result<Unpacked, DecodeError> {
-        // A plain list without size limits collects the items, whatever the object's type.
-        let (mut items, string) =
-            (Unpacked::with_limits(ValueType::List, usize::MAX, usize::MAX), self.input.string()?);
-        // A skipped string is read as empty, and sets `longest_skipped_bytes`.
-        if !string.is_empty() || self.input.longest_skipped_bytes == 0 {
-            unpack(&mut items, &string)?;
+    /// Calls `read` until it has taken all items of the next string. There are none if the string is skipped for being too long.
+    pub(super) fn unpack(
+        &mut self,
+        packing: Packing,
+        mut read: impl FnMut(&mut Self, &mut PackedItems<'_>) -> Result<(), DecodeError>,
+    ) -> Result<(), DecodeError> {
+        let string = self.input.string()?;
+        if string.is_empty() && self.input.longest_skipped_bytes > 0 {
+            return Ok(());
         }
-        Ok(items)
+        let mut items = PackedItems::new(packing, &string)?;
+        while !items.is_empty() {
+            read(self, &mut items)?;
+        }
+        Ok(())
     }
 
     /// Reads a string of packed items, each of which is one part.
-    fn packed(&mut self, unpack: Unpack, part: fn(Vec<u8>) -> ValuePart) -> Result<(), DecodeError> {
-        self.unpack(unpack)?.iter().try_for_each(|item| self.emit(part(item.to_vec())))
+    fn packed(&mut self, packing: Packing, part: fn(Vec<u8>) -> ValuePart) -> Result<(), DecodeError> {
+        self.unpack(packing, |this, items| this.emit(part(items.item()?)))
     }
 
-    /// Reads packed items, of which every `N` make one part.
-    fn tuples<const N: usize>(
-        &mut self,
-        unpack: Unpack,
-        mut part: impl FnMut([&[u8]; N]) -> Result<ValuePart, DecodeError>,
-    ) -> Result<(), DecodeError> {
-        let items = self.unpack(unpack)?;
-        let items: Vec<_> = items.iter().collect();
-        let (tuples, []) = items.as_chunks() else { return Err(DecodeError::Malformed) };
-        tuples.iter().try_for_each(|tuple| self.emit(part(*tuple)?))
+    fn packed_field(&mut self, items: &mut PackedItems<'_>) -> Result<(), DecodeError> {
+        self.emit(ValuePart::Field(items.item()?, items.item()?))
+    }
+
+    fn packed_scored(&mut self, items: &mut PackedItems<'_>) -> Result<(), DecodeError> {
+        self.emit(ValuePart::Scored(items.item()?, parsed(&items.item()?)?))
     }
 
     /// Reads a hash with an expiry time for each field. A hash keeps that encoding even when none of its fields expires any more.
@@ -142,9 +151,10 @@ impl<R: Read> ObjectReader<'_, R> {
         }
         match type_byte {
             // A field that does not expire has the time 0 in Redis' two forms, and -1 in Valkey's, which is the last arm.
-            HASH_LISTPACK_EXPIRING => self.tuples(Unpacked::listpack, |[name, value, time]| {
-                expires |= time != b"0";
-                field([name, value])
+            HASH_LISTPACK_EXPIRING => self.unpack(Packing::Listpack, |this, items| {
+                this.packed_field(items)?;
+                expires |= items.item()? != b"0";
+                Ok(())
             }),
             HASH_EXPIRING => self.counted(|this| {
                 expires |= this.input.number()? != 0;
@@ -193,12 +203,4 @@ impl<R: Read> ObjectReader<'_, R> {
 
 pub(super) fn parsed<T: std::str::FromStr>(text: &[u8]) -> Result<T, DecodeError> {
     str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(DecodeError::Malformed)
-}
-
-fn field([name, value]: [&[u8]; 2]) -> Result<ValuePart, DecodeError> {
-    Ok(ValuePart::Field(name.to_vec(), value.to_vec()))
-}
-
-fn scored([member, score]: [&[u8]; 2]) -> Result<ValuePart, DecodeError> {
-    Ok(ValuePart::Scored(member.to_vec(), parsed(score)?))
 }

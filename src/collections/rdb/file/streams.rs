@@ -7,23 +7,20 @@
 use std::io::Read;
 
 use super::input::{DecodeError, FileInput};
-use super::object::{ObjectReader, parsed};
+use super::object::{ConsumerTimes, ObjectReader, parsed};
 use super::parts::{EntryId, UnsupportedPart, ValuePart};
-use crate::collections::rdb::packed::Unpacked;
-use crate::collections::rdb::stream::{STREAM, STREAM_LISTPACKS_2, STREAM_LISTPACKS_3};
+use crate::collections::rdb::packed::{PackedItems, Packing};
+use crate::collections::rdb::stream::{HAS_SAME_FIELDS, IS_DELETED, STREAM, STREAM_LISTPACKS_2, STREAM_LISTPACKS_3};
+use crate::collections::stream::{STREAM_FIELDS_MAX, none_if_minus_one};
 
 /// The stream types of Redis 8. Each has everything that the previous one has, plus what it is named after.
 const STREAM_PRODUCERS: u8 = 26;
 const STREAM_UNOWNED: u8 = 27;
 
-/// The flags of an entry.
-const DELETED: i64 = 1;
-const SAME_FIELDS: i64 = 2;
-
 /// A group's pending entries come before their owners, so they are held in memory, at 40 bytes each, until the owners are read.
 const PENDING_MAX: usize = 4 * 1024 * 1024;
 
-pub(super) fn is_stream(type_byte: u8) -> bool {
+pub(in crate::collections::rdb) fn is_stream(type_byte: u8) -> bool {
     [STREAM, STREAM_LISTPACKS_2, STREAM_LISTPACKS_3, STREAM_PRODUCERS, STREAM_UNOWNED].contains(&type_byte)
 }
 
@@ -46,8 +43,7 @@ struct Delivered {
 pub(super) fn read<R: Read>(reader: &mut ObjectReader<'_, R>, type_byte: u8) -> Result<(), DecodeError> {
     for _ in 0..reader.input.number()? {
         let base = raw_id(reader.input.string()?.try_into().map_err(|_| DecodeError::Malformed)?);
-        let items = reader.unpack(Unpacked::listpack)?;
-        entries(reader, base, items.iter())?;
+        reader.unpack(Packing::Listpack, |reader, items| entries(reader, base, items))?;
     }
     // Skip the stream's length.
     reader.input.number()?;
@@ -77,39 +73,44 @@ fn raw_id(bytes: [u8; 16]) -> EntryId {
 
 /// Decodes one node. It begins with the counts of its live and deleted entries, the number and names of the fields that its entries may
 /// share, and a zero. Ids are stored as differences from `base`.
-fn entries<'a, R: Read>(
+fn entries<R: Read>(
     reader: &mut ObjectReader<'_, R>,
     base: EntryId,
-    mut items: impl ExactSizeIterator<Item = &'a [u8]>,
+    items: &mut PackedItems<'_>,
 ) -> Result<(), DecodeError> {
-    if items.len() == 0 {
-        return Ok(());
-    }
-    let mut next = || items.next().ok_or(DecodeError::Malformed);
-    let (live, deleted, shared): (u32, u32, u32) = (parsed(next()?)?, parsed(next()?)?, parsed(next()?)?);
-    let shared = (0..shared).map(|_| next()).collect::<Result<Vec<_>, _>>()?;
-    next()?;
-    for _ in 0..live.saturating_add(deleted) {
+    let (_live, _deleted, shared_count) = (integer(items)?, integer(items)?, integer(items)?);
+    let shared = strings(items, shared_count)?;
+    items.item()?;
+    while !items.is_empty() {
         // An entry has its own fields and values, or only values for the shared fields. Deleted entries are still stored.
-        let (flags, millis, sequence): (i64, _, _) = (parsed(next()?)?, parsed(next()?)?, parsed(next()?)?);
-        let mut fields = Vec::new();
-        if flags & SAME_FIELDS == 0 {
-            for _ in 0..parsed::<u32>(next()?)? {
-                fields.extend([next()?.to_vec(), next()?.to_vec()]);
-            }
-        } else {
-            for name in &shared {
-                fields.extend([name.to_vec(), next()?.to_vec()]);
-            }
-        }
+        let (flags, millis, sequence) = (integer(items)?, integer(items)?, integer(items)?);
+        let has_same_fields = flags & HAS_SAME_FIELDS != 0;
+        let count = if has_same_fields { shared_count } else { integer(items)?.saturating_mul(2) };
+        let mut fields = strings(items, count)?;
         // Skip the entry's count of items, which Redis uses for reading backward.
-        next()?;
-        if flags & DELETED == 0 {
+        items.item()?;
+        if flags & IS_DELETED == 0 {
+            if has_same_fields {
+                fields = shared.iter().zip(fields).flat_map(|(name, value)| [name.clone(), value]).collect();
+            }
             let id = EntryId(base.0.wrapping_add_signed(millis), base.1.wrapping_add_signed(sequence));
             reader.emit(ValuePart::Entry(id, fields))?;
         }
     }
     Ok(())
+}
+
+fn integer(items: &mut PackedItems<'_>) -> Result<i64, DecodeError> {
+    parsed(&items.item()?)
+}
+
+/// Reads `count` items of an entry. Keeps no more than it takes to show that the entry has too many fields.
+fn strings(items: &mut PackedItems<'_>, count: i64) -> Result<Vec<Vec<u8>>, DecodeError> {
+    let mut kept = Vec::new();
+    for index in 0..usize::try_from(count).map_err(|_| DecodeError::Malformed)? {
+        kept.extend((index / 2 <= STREAM_FIELDS_MAX).then_some(items.item()?));
+    }
+    Ok(kept)
 }
 
 /// Reads a consumer group: its name and position, its pending entries sorted by id, and its consumers, each with the ids that it owns.
@@ -131,21 +132,24 @@ fn group<R: Read>(reader: &mut ObjectReader<'_, R>, type_byte: u8) -> Result<(),
             reader.omit(UnsupportedPart::ManyPending(PENDING_MAX));
         }
     }
-    let mut owners = Vec::new();
+    let (mut owners, is_cut_short) = (Vec::new(), pending.len() == PENDING_MAX);
     for _ in 0..reader.input.number()? {
         let name = reader.input.string()?;
-        // Skip when the consumer was last seen and, since Redis 7.2, last active: 8 bytes each.
-        reader.input.bytes(if type_byte >= STREAM_LISTPACKS_3 { 16 } else { 8 })?;
+        let seen_at = reader.input.millis()?;
+        let active_at =
+            if type_byte >= STREAM_LISTPACKS_3 { none_if_minus_one(reader.input.millis()?) } else { Some(seen_at) };
         let count = reader.input.number()?;
         for _ in 0..count {
             let id = raw_id(reader.input.array()?);
             let index = pending.binary_search_by_key(&id, |entry| entry.id).ok();
-            if let Some(entry) = index.and_then(|index| pending.get_mut(index)) {
-                entry.owner = u32::try_from(owners.len()).ok();
+            match index.and_then(|index| pending.get_mut(index)) {
+                Some(entry) if entry.owner.is_none() => entry.owner = u32::try_from(owners.len()).ok(),
+                None if is_cut_short => {}
+                _ => return Err(DecodeError::Malformed),
             }
         }
         owners.extend((count > 0 && owners.len() < PENDING_MAX).then(|| name.clone()));
-        reader.emit(ValuePart::Consumer(name))?;
+        reader.emit_with_times(ValuePart::Consumer(name), ConsumerTimes { seen_at, active_at })?;
     }
     // Skip the ids of the pending entries that have no consumer.
     if type_byte >= STREAM_UNOWNED {

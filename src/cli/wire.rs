@@ -4,9 +4,9 @@
 
 use std::io::{self, Write as _};
 
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, ReadHalf, WriteHalf};
-
-use super::address::Duplex;
+use tokio::io::{
+    AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, ReadHalf, WriteHalf,
+};
 
 const BUFFER_BYTES: usize = 64 * 1024;
 const LINE_BYTES_MAX: u64 = 64 * 1024;
@@ -16,6 +16,11 @@ const DEPTH_MAX: usize = 8;
 const FRAMES_MAX: usize = 8 * 1024 * 1024;
 /// A string up to this length is always kept, so that cursors and names survive when another string has used up the memory budget.
 const SHORT_BYTES_MAX: usize = 32;
+
+/// A connection of any kind: Unix socket, TCP or TLS.
+pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
 /// Commands that are sent together.
 #[derive(Default)]
@@ -230,6 +235,29 @@ fn not_resp() -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_reply_is_read_only_if_it_is_whole() {
+        let read = async |text: &str| {
+            let stream = std::io::Cursor::new(text.as_bytes().to_vec());
+            RespConnection::new(Box::new(stream)).replies.read(1, 0).await.ok()
+        };
+        for (text, expected) in [
+            ("+OK\r\n", Frame::Text(b"OK".into())),
+            ("-BUSY later\r\n", Frame::Error("BUSY later".to_owned())),
+            ("$-1\r\n", Frame::Nil),
+            ("$4\r\na\r\nb\r\n", Frame::Text(b"a\r\nb".into())),
+            (&format!("$40\r\n{:40}\r\n", ""), Frame::Dropped(40)),
+        ] {
+            for cut in 0..text.len() {
+                assert_eq!(read(&text[..cut]).await, None, "{text:?} cut at {cut}");
+            }
+            assert_eq!(read(text).await, Some(vec![expected]));
+        }
+        for bad in ["\r\n", "$x\r\n", "$99999999999\r\n"] {
+            assert_eq!(read(bad).await, None);
+        }
+    }
 
     #[tokio::test]
     async fn an_overlong_line_is_not_reported_as_a_closed_connection() {
