@@ -142,6 +142,7 @@ fn update(shard: &Shard, proposal: &Proposal, wall: i64, on_commit: impl FnOnce(
         if outcome.verdict == Verdict::Written || has_expired {
             let op = outcome.after.as_ref().map_or(Op::Del, |row| Op::Put(row.value.clone()));
             let frame = counters.frame(shard, &proposal.key, op, upd);
+            shard.report_expiry(&frame.key, &frame.op, upd);
             shard.commit(std::slice::from_ref(&frame));
             on_commit(&frame);
         }
@@ -167,6 +168,7 @@ fn transact(
         let frames: Vec<_> =
             transaction.writes(&transacted).map(|(key, op)| counters.frame(shard, key, op, upd)).collect();
         if !frames.is_empty() {
+            frames.iter().for_each(|frame| shard.report_expiry(&frame.key, &frame.op, upd));
             shard.commit(&frames);
             on_commit(&frames);
         }

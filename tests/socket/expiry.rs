@@ -119,3 +119,25 @@ async fn over_http_a_value_has_a_time_to_live() {
     assert!(answer["results"][1]["expires"].as_str().is_some_and(|nanos| nanos > &*now.to_string()));
     assert_eq!(answer["results"][3]["status"], 404, "{answer}");
 }
+
+/// A key that was set again before its expired value had been deleted got no `expired`.
+#[tokio::test]
+async fn an_expiry_is_announced_before_the_write_that_follows_it() {
+    let (node, clock) = Node::with_manual_clock().await;
+    node.typed("SET k v EX 1").await;
+    let mut listener = node.sent(b"SUBSCRIBE __keyspace@0__:k\r\n").await;
+    listener.read_to(":1\r\n").await;
+    for (write, events) in [
+        ("SET k v EX 3", "expired set"),
+        ("SET k v EX 1", "set"),
+        ("MULTI; HSET k f v; SET other v; EXEC", "expired hset"),
+    ] {
+        clock.advance(Duration::from_secs(2));
+        node.typed(write).await;
+        for event in events.split(' ') {
+            listener
+                .expect(&format!("*3\r\n$7\r\nmessage\r\n$16\r\n__keyspace@0__:k\r\n${}\r\n{event}\r\n", event.len()))
+                .await;
+        }
+    }
+}

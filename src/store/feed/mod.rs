@@ -211,6 +211,32 @@ impl Feed {
         }
     }
 
+    /// Call it before a value of version `upd` becomes visible. If the key's present value expired before anything replaced it, records
+    /// the deletion that no frame has brought, with a version just below `upd`. `stored` looks that value up.
+    ///
+    /// This node may have missed a write that extended the value's life. So `successor_of` is asked which ballot came after the value's,
+    /// and nothing is recorded if it cannot tell.
+    pub(super) fn push_expiry(
+        &self,
+        (shard, key): (&ShardId, &Key),
+        upd: Ballot,
+        stored: impl FnOnce() -> Previous,
+        successor_of: impl FnOnce(Ballot) -> Option<Ballot>,
+    ) {
+        if !self.is_recording.load(Ordering::Acquire) || key.is_internal() {
+            return;
+        }
+        let Some(latest) = self.ring.lock().latest(shard, key) else { return };
+        let (previous, deleted) = (if latest == Previous::Unknown { stored() } else { latest }, upd.overwritten());
+        if let Previous::Known { ballot, upd: seen, expires: Some(expires) } = previous
+            && seen < deleted
+            && successor_of(ballot).is_some_and(|next| expires.is_past(next.min(deleted).nanos()))
+        {
+            let notifiers = self.ring.lock().add_event(shard, key, &Op::Del, (ballot, deleted), Some(expires));
+            notifiers.iter().for_each(|notifier| notifier.notify_one());
+        }
+    }
+
     /// Withholds the shard's events from its watchers from now on if `is_withheld`, and releases them otherwise.
     pub(super) fn set_withheld(&self, shard: &ShardId, is_withheld: bool) {
         let notifiers = self.ring.lock().set_withheld(shard, is_withheld);

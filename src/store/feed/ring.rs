@@ -179,6 +179,11 @@ impl<Notifier: Clone> Ring<Notifier> {
         self.add_event(&frame.shard, &frame.key, &frame.op, (frame.ballot, frame.upd), expires)
     }
 
+    /// What the key's latest event says of it. `None` if the shard's changes are not kept.
+    pub(super) fn latest(&self, shard: &ShardId, key: &Key) -> Option<Previous> {
+        Some(self.channels.get(shard)?.latest.get(key).map_or(Previous::Unknown, LatestEvent::as_previous))
+    }
+
     /// Records a local write, whose version is above the key's previous one. Its later commit is not a change, nor are older
     /// commits of the key.
     pub(super) fn push_local_write(&mut self, shard: &ShardId, key: &Key, op: &Op, upd: Ballot) -> Vec<Notifier> {
@@ -188,7 +193,7 @@ impl<Notifier: Clone> Ring<Notifier> {
     }
 
     /// Adds the event of a key that now has version `upd`, as of `ballot`. Returns the notifiers to wake.
-    fn add_event(
+    pub(super) fn add_event(
         &mut self,
         shard: &ShardId,
         key: &Key,
@@ -199,7 +204,7 @@ impl<Notifier: Clone> Ring<Notifier> {
         let Some(channel) = self.channels.get_mut(shard) else { return Vec::new() };
         self.last_number += 1;
         let number = self.last_number;
-        // A version is a timestamp, so this tells whether the value had expired by the time of its deletion.
+        // Rounds judge expiry by their ballots, and take a fresh one for a value that has expired (rules 5 and 15).
         let has_expired =
             *op == Op::Del && previous_expiry.is_some_and(|previous_expiry| previous_expiry.is_past(upd.nanos()));
         let event = Event { number, key: key.clone(), op: op.clone(), upd, has_expired };

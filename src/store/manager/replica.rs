@@ -88,6 +88,7 @@ impl Store {
     /// version is committed. The file must not hold this version of the key, or a newer one. Opens no file.
     pub fn add_local_write(&self, id: &ShardId, key: &Key, op: &Op, upd: Ballot) {
         let shard = self.shard(id);
+        shard.report_expiry(key, op, upd);
         let notify_watchers = || self.context.feed.push_local_write(id, key, op, upd);
         shard.state.overlay.add_local_write(key, op.clone(), upd, notify_watchers);
     }

@@ -20,7 +20,7 @@ use crate::clock::{ClockOffset, SteadyClock};
 use crate::disk;
 use crate::store::Error;
 use crate::store::directory::files::OWN_DIRECTORY;
-use crate::types::{Ballot, ShardId};
+use crate::types::{Ballot, Key, ShardId};
 
 /// The file in `.outrigger/` that holds the clock offset.
 const CLOCK_OFFSET_FILE: &str = "lead";
@@ -66,6 +66,18 @@ impl Store {
         // Sorted, because the simulation needs a deterministic order.
         shards.sort_unstable();
         shards
+    }
+
+    /// Tells the key's watchers that its value has expired, if it has, before a value of version `upd` replaces it. `successor_of` gives
+    /// the ballot that was chosen next after another, if that is known.
+    pub(crate) fn report_expiry(
+        &self,
+        id: &ShardId,
+        key: &Key,
+        upd: Ballot,
+        successor_of: impl FnOnce(Ballot) -> Option<Ballot>,
+    ) {
+        self.context.feed.push_expiry((id, key), upd, || self.shard(id).visible_version(key), successor_of);
     }
 
     /// Whether a value that expires was committed since the start, or found in a file that was opened.

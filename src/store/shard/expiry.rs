@@ -14,7 +14,8 @@ use super::context::RECHECK_NANOS;
 use crate::store::Error;
 use crate::store::sqlite::queries;
 pub use crate::store::sqlite::queries::Expired;
-use crate::types::Expiry;
+use crate::store::update::Op;
+use crate::types::{Ballot, Expiry, Key};
 
 impl Shard {
     /// The values that have expired and are still stored, `limit` at most, the first to expire first. Blocking.
@@ -36,6 +37,13 @@ impl Shard {
     pub(crate) fn expired_in_file(&self, limit: u64) -> Result<(u64, u64), Error> {
         let time = self.check_usable()?.time();
         self.query("counting the expired values of", |conn| queries::expired_size(conn, time, limit))
+    }
+
+    /// [`Store::report_expiry`](crate::Store::report_expiry) for a write that builds on what this node shows of the key.
+    pub(crate) fn report_expiry(&self, key: &Key, op: &Op, upd: Ballot) {
+        if op.value().is_some() {
+            self.context().feed.push_expiry((self.id(), key), upd, || self.visible_version(key), |_| Some(upd));
+        }
     }
 
     /// Whether a value with a time to live was committed within this period.

@@ -95,7 +95,7 @@ impl Shard {
 
     /// The version that clients see of a key: the newer of its committed row and a local write that is not yet agreed on. A missing row
     /// counts as deleted at the GC floor. `Unknown` if neither is known without waiting.
-    fn visible_version(&self, key: &Key) -> Previous {
+    pub(in crate::store) fn visible_version(&self, key: &Key) -> Previous {
         let committed = self.committed_row_without_opening(key).ok().flatten();
         let local_version = self.state.overlay.local_write_version(key);
         let (ballot, upd, expires) = match committed {

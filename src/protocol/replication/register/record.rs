@@ -91,6 +91,13 @@ impl Record {
         self.lineage.0.first() == Some(&ballot)
     }
 
+    /// The ballot of the record that came next after the one of `ballot`, on the way to this one. `None` if the lineage does not show it.
+    pub fn successor_of(&self, ballot: Ballot) -> Option<Ballot> {
+        let ancestors = self.lineage.0.iter();
+        let mut steps = ancestors.clone().zip(std::iter::once(&self.ballot).chain(ancestors));
+        steps.find_map(|(base, next)| (*base == ballot).then_some(*next))
+    }
+
     /// Whether both are the same record of the same ballot. A committed row outlives its lineage, so an empty lineage
     /// means "unknown" and matches any other.
     pub(super) fn is_same_vote(&self, other: &Self) -> bool {

@@ -6,7 +6,7 @@
 //! of one round per key. A *turn* is one time slice of this work on one shard.
 //!
 //! ```text
-//!   shards that are due ──► first turn: few values? ── yes ──► deleted at once
+//!   shards that are due ──► first turn: no backlog? ── yes ──► deleted at once
 //!                                 │ no
 //!                                 └──► backlog: one group in each turn, then a pause
 //! ```
@@ -36,19 +36,20 @@ use crate::store::update::{Change, Condition};
 use crate::telemetry;
 use crate::types::{Key, ShardId};
 
-/// How often this node scans for expired values.
-pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// A shard with at least this many expired values has a backlog.
-const BACKLOG_MIN: usize = 300;
+/// How often this node looks for shards that are due. Clients wait for the events of expiry. It is less than an idle voter's tick, so that
+/// such a node looks at each tick, and wakes for nothing else.
+const CHECK_EVERY: Duration = Duration::from_millis(400);
 /// How many first turns run at once.
 const FIRST_TURNS_MAX: usize = 4;
 /// The most groups that a first turn deletes.
-const FIRST_GROUPS_MAX: usize = 3;
-/// After a deletion, a first turn sleeps as long as the deletion took, but at most this long.
+const FIRST_GROUPS_MAX: usize = SCANNED_MAX / KEYS_MAX;
+/// After a deletion, a shard without a backlog sleeps as long as the deletion took, but at most this long.
 const FIRST_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// How many backlogs keep their list of keys between turns. The others are scanned again in each turn.
 const CACHED_SCANS_MAX: usize = 8;
-/// How many values one scan of a backlog returns, if its list can be kept.
+/// How many values a scan of a backlog returns if its list cannot be kept.
+const UNCACHED_SCANNED_MAX: usize = 600;
+/// How many values any other scan returns. A shard with that many has a backlog.
 pub(super) const SCANNED_MAX: usize = 5_000;
 /// Maximum number of keys in one deletion. Each deletion briefly delays other requests, so at the same rate of keys, large groups
 /// disturb fewer of them: with 24 keys per group the p99 of reads rose by 80%, with 100 by 25%.
@@ -75,6 +76,12 @@ pub(super) struct ExpiredKeys {
     age: Duration,
     /// The scan stopped at its limit.
     has_more: bool,
+}
+
+impl ExpiredKeys {
+    fn is_backlog(&self) -> bool {
+        self.has_more || self.groups.len() > FIRST_GROUPS_MAX
+    }
 }
 
 /// What a shard's first turn has done.
@@ -165,7 +172,7 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
         while let Some(shard) = queues.backlogs.begin_turn() {
             let cached = queues.cached_scans.remove(&shard);
             // A long scan pays only if its result can be kept for the next turns.
-            let limit = if queues.can_cache_scan() { SCANNED_MAX } else { 2 * BACKLOG_MIN };
+            let limit = if queues.can_cache_scan() { SCANNED_MAX } else { UNCACHED_SCANNED_MAX };
             running_backlog_turns.push(async move { (backlog_turn(handles, &shard, cached, limit).await, shard) });
         }
         tokio::select! {
@@ -179,10 +186,10 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
     }
 }
 
-/// Deletes a shard's expired values if there are only a few.
+/// Deletes a shard's expired values unless they are a backlog.
 async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<FirstTurn, HelperError> {
-    let found = scan_expired(handles, shard, BACKLOG_MIN).await?;
-    if found.groups.is_empty() || found.has_more || found.groups.len() > FIRST_GROUPS_MAX {
+    let found = scan_expired(handles, shard, SCANNED_MAX).await?;
+    if found.groups.is_empty() || found.is_backlog() {
         return Ok(FirstTurn::OnlyScanned(found));
     }
     for keys in found.groups {
@@ -207,7 +214,9 @@ async fn backlog_turn(
     let Some(keys) = found.groups.pop_front() else { return Ok(ExpiredKeys::default()) };
     let count = keys.len();
     let Some(took) = delete(handles, shard, keys).await? else { return Ok(ExpiredKeys::default()) };
-    sleep_unless_disk_is_tight(handles, pause_after_deletion(took, count, found.age)).await;
+    let pause =
+        if found.is_backlog() { pause_after_deletion(took, count, found.age) } else { took.min(FIRST_PAUSE_MAX) };
+    sleep_unless_disk_is_tight(handles, pause).await;
     Ok(found)
 }
 

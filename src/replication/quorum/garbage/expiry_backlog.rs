@@ -11,12 +11,13 @@ use std::time::Duration;
 
 use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 
-use super::expire::{CHECK_EVERY, ExpiredKeys, SCANNED_MAX, delete, scan_expired};
+use super::expire::{ExpiredKeys, SCANNED_MAX, delete, scan_expired};
 use super::pacing::{DeletedRows, credit_remote_deletions};
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::store::{ROW_OVERHEAD_BYTES, Throttle};
 use crate::types::ShardId;
 
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The threshold for a backlog, in expired values or in their bytes.
 const BACKLOG_VALUES: u64 = 20_000;
 const BACKLOG_BYTES: u64 = 16 * 1024 * 1024;

@@ -66,7 +66,7 @@ async fn a_quiet_shard_waits_for_no_backlog() {
         (0..count).filter(|n| open.stored(&key(&format!("k{n}"))).unwrap().unwrap().op != Op::Del).count()
     };
     let (busy, quiet) = ([of("busy", "a"), of("busy", "b")], [of("busy", "quiet"), of("quiet", "a")]);
-    busy.iter().for_each(|shard| fill(shard, 4_000));
+    busy.iter().for_each(|shard| fill(shard, 6_000));
     wait_until("deletions begin", async || left(&busy[0], 20).await < 20).await;
     quiet.iter().for_each(|shard| fill(shard, 1));
     for shard in &quiet {
@@ -74,7 +74,7 @@ async fn a_quiet_shard_waits_for_no_backlog() {
     }
     wait_until("the second backlog's turn", async || left(&busy[1], 20).await < 20).await;
     // The other three shards were served while much of the first backlog was still left.
-    assert!(left(&busy[0], 4_000).await > 1_000);
+    assert!(left(&busy[0], 6_000).await > 1_000);
 }
 
 /// A node joins whose clock is seconds ahead. Once it has found a value expired, the others do not see the value
@@ -114,5 +114,36 @@ async fn a_lock_is_not_free_to_a_clock_that_is_an_hour_ahead() {
         let is_taken = matches!(&tried, Decision::Accept(outcome) if outcome.verdict == Verdict::Written);
         assert!(!is_taken, "{tried:?}");
         assert_eq!(cluster.nodes[1].update_ok("lock", Update::read()).await.after, taken.after);
+    }
+}
+
+/// Regression: a key that was set again before the background deletion got no event of its expiry.
+#[tokio::test(start_paused = true)]
+async fn a_value_that_is_replaced_just_after_it_expired_is_reported_once() {
+    let cluster = Cluster::start().await;
+    let (writer, watch, ttl) = (&cluster.nodes[0], cluster.nodes[1].watch(""), Duration::from_millis(130));
+    for _ in 0..10 {
+        writer.update_ok("k", put_with_ttl(writer, "v", ttl)).await;
+        tokio::time::sleep(ttl + Duration::from_millis(1)).await;
+    }
+    writer.update_ok("k", put_with_ttl(writer, "replaced in time", TEST_TIMEOUT)).await;
+    writer.update_ok("k", put("last")).await;
+    cluster.nodes[1].wait_for_value("k", "last").await;
+    let events = watch.take(100, 1 << 20).unwrap().events;
+    assert_eq!(events.iter().filter(|event| event.has_expired).count(), 10, "{events:?}");
+    assert!(events.is_sorted_by(|earlier, later| earlier.upd < later.upd), "{events:?}");
+}
+
+/// A node that has missed the write which extended a value's life must not report that it has expired.
+#[tokio::test(start_paused = true)]
+async fn an_expiry_is_reported_only_if_the_next_write_came_after_it() {
+    let cluster = Cluster::start().await;
+    let node = &cluster.nodes[0];
+    let row = node.update_ok("k", put_with_ttl(node, "v", TEST_TIMEOUT)).await.after.unwrap();
+    let [before, after] = [-2, 2].map(|ticks| Ballot(row.value.expires().unwrap().0 + ticks * Ballot::TICK));
+    let watch = node.watch("");
+    for (next, events) in [(None, 0), (Some(before), 0), (Some(after), 1), (Some(after), 0)] {
+        node.store.report_expiry(&shard(), &key("k"), after, |_| next);
+        assert_eq!(watch.take(100, 1 << 20).unwrap().events.len(), events, "{next:?}");
     }
 }

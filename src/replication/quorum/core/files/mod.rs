@@ -146,6 +146,7 @@ impl Files {
 
     /// Makes a chosen record visible.
     pub(crate) fn make_visible(&mut self, commit: &Commit) {
+        self.report_expiry(commit);
         let frame = self.frame(commit);
         for subscriber in self.subscribers.read().iter() {
             subscriber.on_commit(&frame);
@@ -154,9 +155,16 @@ impl Files {
 
     /// Makes chosen records of one shard visible at one moment.
     pub(crate) fn make_visible_together(&mut self, commits: &[Commit]) {
+        commits.iter().for_each(|commit| self.report_expiry(commit));
         let frames: Vec<_> = commits.iter().map(|commit| self.frame(commit)).collect();
         for subscriber in self.subscribers.read().iter().filter(|_| !frames.is_empty()) {
             subscriber.on_commit_together(&frames);
+        }
+    }
+
+    fn report_expiry(&self, Commit { address, record }: &Commit) {
+        if record.op.value().is_some() {
+            self.store.report_expiry(&address.shard, &address.key, record.upd, |ballot| record.successor_of(ballot));
         }
     }
 
