@@ -78,7 +78,7 @@ def test_the_list_tells_type_and_expiry(page: Page, node: Node) -> None:
     client.set("session", "ada", ex=3600)
     client.zadd("top", {"ada": 1})
     visit(page, node.url, shard="t/facts")
-    facts = [re.compile("^string · expires .+ · written .+"), re.compile("^sorted set · written .+")]
+    facts = [re.compile("^string · expires [^·]+$"), re.compile("^sorted set$")]
     expect(page.locator("#keys .note")).to_have_text(facts)
 
 

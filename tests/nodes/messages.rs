@@ -125,7 +125,7 @@ async fn a_message_does_not_overtake_the_write_before_it() {
         };
         for node in [1 + price % 2, 2 - price % 2] {
             assert_eq!(listeners[node].message(), price.to_string());
-            let is_right = clients[node].ask("GET price").await == [price.to_string()];
+            let is_right = clients[node].ask("AUTH default~local any; GET price").await == [price.to_string()];
             assert!(is_right || cluster.nodes[node].has_counted("outrigger_published_early_total").await, "{price}");
         }
     }

@@ -35,7 +35,7 @@ async fn messages_come_once_in_order_and_behind_their_writes_while_roles_change_
     let mut cluster = start(2).await;
     let (mut publisher, mut reader) = (on(&cluster.nodes[3]).await, on(&cluster.nodes[4]).await);
     let mut subscribers = [subscriber(&cluster.nodes[4], "news").await, subscriber(&cluster.nodes[2], "news").await];
-    assert_eq!(reader.number("DBSIZE").await, 0);
+    assert_eq!(reader.number("AUTH default~local any; DBSIZE").await, 0);
     for n in 0..90 {
         match n {
             20 => drop(done(&outrigger(&cluster.nodes[0], &["cluster", "add", "n4"]))),

@@ -42,7 +42,7 @@ const IDLE_BYTES_MAX: u64 = 6_000;
 
 /// Loses nothing, and counts.
 #[derive(Default)]
-struct Wire(AtomicU64);
+pub(crate) struct Wire(AtomicU64);
 
 impl NetworkModel for Wire {
     fn message(&self, _: &NodeId, _: &NodeId, _: Lane, bytes: usize) -> MessageOutcome {

@@ -44,6 +44,7 @@ mod linearizable;
 #[path = "../common/monotone.rs"]
 mod monotone;
 mod network;
+mod old_keys;
 #[path = "../common/one_redis.rs"]
 mod one_redis;
 mod pipelines;
@@ -119,6 +120,7 @@ fn check_one(check: Check, arguments: &Arguments, known: &mut Vec<Report>) -> bo
         Check::Determinism => determinism(arguments, known),
         Check::Bugs => every_bug_is_found(),
         Check::Refounding => arguments.seeds(check).all(refounding::holds),
+        Check::OldKeys => old_keys::holds(arguments.from),
         Check::Fleet => fleet::holds(arguments.from),
     });
     println!("test {} ... {} ({:.1} s)\n", check.name(), if passed { "ok" } else { "FAILED" }, took.as_secs_f64());

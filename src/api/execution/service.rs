@@ -152,7 +152,7 @@ impl Service {
         govern: Option<Arc<dyn ClusterAdmin>>,
     ) -> Arc<Self> {
         let pools = Pools::new(&MemoryBounds { input: config.input_bytes_max, ..*store.memory() });
-        let messages = Hub::new(&pools, store.memory());
+        let messages = Hub::new(&pools, store.memory(), store.clock());
         let clock = store.clock();
         let replicator = store.replicator().unwrap_or_else(|| LocalReplicator::new(&store, Arc::clone(&clock)));
         Arc::new_cyclic(|this| Self {

@@ -4,13 +4,14 @@
 //! message's org that it has not sent yet. The peer delivers the message once its own copy has those versions, or after a bounded wait.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use crate::clock::nanos;
+use crate::clock::Clock;
 use crate::replication::Replicator;
 use crate::store::{Frame, Store, Subscriber};
 use crate::types::{Ballot, Key, KeyMap, Org, ShardId};
@@ -20,7 +21,7 @@ use crate::types::{Ballot, Key, KeyMap, Org, ShardId};
 const REMEMBERED_MAX: usize = 4_096;
 /// The size limit of the list of newest commits that precedes one message.
 const LISTED_BYTES_MAX: usize = 128 * 1024;
-/// A peer does not wait for a missing write that is older than this. A version dates from the start of its round, which may take a minute.
+/// A peer does not wait for a write that this node committed longer ago. Its version does not tell that: see rule 5 of docs/protocol.md.
 const AGE_MAX: Duration = Duration::from_secs(70);
 /// The longest that a message waits, from its arrival on.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -61,8 +62,9 @@ impl KeyVersion {
 }
 
 /// This node's most recent commits. They include those proposed by other nodes, which may have acted for this node's clients.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct RecentCommits {
+    clock: Arc<dyn Clock>,
     ring: Mutex<CommitRing>,
     committed: Notify,
 }
@@ -70,41 +72,42 @@ pub(super) struct RecentCommits {
 /// The last `REMEMBERED_MAX` commits of all orgs. A commit's *position* is the number of commits before it.
 #[derive(Debug, Default)]
 struct CommitRing {
-    versions: VecDeque<KeyVersion>,
+    versions: VecDeque<RecentCommit>,
     /// The number of commits so far.
     count: u64,
     /// For each org, the latest of its commits that have left `versions`. Without this, a busy org could push out all commits of a quiet
     /// one, whose next message would then wait for nothing.
-    evicted: KeyMap<Org, EvictedCommit>,
+    evicted: KeyMap<Org, RecentCommit>,
 }
 
 #[derive(Debug)]
-struct EvictedCommit {
+struct RecentCommit {
     position: u64,
+    /// By the monotonic clock.
+    committed_at: Duration,
     version: KeyVersion,
 }
 
 impl CommitRing {
-    fn push(&mut self, version: KeyVersion) {
+    fn push(&mut self, version: KeyVersion, now: Duration) {
         if self.versions.len() == REMEMBERED_MAX {
             self.evict_oldest();
         }
-        self.versions.push_back(version);
+        self.versions.push_back(RecentCommit { position: self.count, committed_at: now, version });
         self.count += 1;
     }
 
     fn evict_oldest(&mut self) {
         let Some(oldest) = self.versions.pop_front() else { return };
         // Only an org's latest evicted commit is kept. If the next commit is of the same org, this one would soon be replaced.
-        if self.versions.front().is_some_and(|next| next.org() == oldest.org()) {
+        if self.versions.front().is_some_and(|next| next.version.org() == oldest.version.org()) {
             return;
         }
         // Bound the map, if very many orgs write.
         if self.evicted.len() == REMEMBERED_MAX {
             self.evicted.clear();
         }
-        let position = self.count - REMEMBERED_MAX as u64;
-        self.evicted.insert(oldest.org().clone(), EvictedCommit { position, version: oldest });
+        self.evicted.insert(oldest.version.org().clone(), oldest);
     }
 }
 
@@ -114,30 +117,39 @@ impl Subscriber for RecentCommits {
         if frame.key.is_internal() {
             return;
         }
-        self.ring.lock().push(KeyVersion(frame.shard.clone(), frame.key.clone(), frame.upd));
+        self.ring.lock().push(KeyVersion(frame.shard.clone(), frame.key.clone(), frame.upd), self.clock.monotonic());
         self.committed.notify_waiters();
     }
 }
 
 impl RecentCommits {
-    /// The org's recent commits from the position `cursor` on, newest first. Moves the cursor past all commits so far. `time` is the
-    /// cluster's, in nanoseconds.
-    pub(super) fn take_since(&self, org: &Org, cursor: &mut u64, time: i64) -> Vec<KeyVersion> {
+    pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self { clock, ring: Mutex::default(), committed: Notify::new() }
+    }
+
+    /// The org's recent commits from the position `cursor` on, newest first. Moves the cursor past all commits so far.
+    pub(super) fn take_since(&self, org: &Org, cursor: &mut u64) -> Vec<KeyVersion> {
         let ring = self.ring.lock();
         let since = *cursor;
         *cursor = ring.count;
         let new_count = usize::try_from(ring.count - since).unwrap_or(usize::MAX);
         let in_ring = ring.versions.iter().rev().take(new_count);
-        let evicted = ring.evicted.get(org).filter(|commit| commit.position >= since).map(|commit| &commit.version);
-        let is_recent_in_org = |KeyVersion(shard, _, version): &&KeyVersion| {
-            shard.org == *org && version.nanos() >= time.saturating_sub(nanos(AGE_MAX))
-        };
+        let evicted = ring.evicted.get(org).filter(|commit| commit.position >= since);
+        let now = self.clock.monotonic();
+        let is_recent_in_org =
+            |commit: &&RecentCommit| commit.version.org() == org && now <= commit.committed_at + AGE_MAX;
         let mut bytes = 0;
         let fits = |version: &&KeyVersion| {
             bytes += version.weight();
             bytes <= LISTED_BYTES_MAX
         };
-        in_ring.chain(evicted).filter(is_recent_in_org).take_while(fits).cloned().collect()
+        in_ring
+            .chain(evicted)
+            .filter(is_recent_in_org)
+            .map(|commit| &commit.version)
+            .take_while(fits)
+            .cloned()
+            .collect()
     }
 
     /// Records a peer's commits, for a voter that forwards that peer's messages to other observers. Commits of shards that this node holds
@@ -147,7 +159,7 @@ impl RecentCommits {
         replicator.wait_for_subscribers();
         for version in versions.iter().rev().filter(|KeyVersion(shard, ..)| !replicator.has_or_is_fetching_copy(shard))
         {
-            self.ring.lock().push(version.clone());
+            self.ring.lock().push(version.clone(), self.clock.monotonic());
         }
     }
 
@@ -170,40 +182,37 @@ impl RecentCommits {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clock::ManualClock;
     use crate::store::update::Op;
 
-    const NOW: i64 = 1_700_000_000_000_000_000;
-
-    fn commit(recent: &RecentCommits, org: &str, key: &str, time: i64) {
-        let (shard, key, upd) = (ShardId::parse(org, "n").unwrap(), Key::parse(key).unwrap(), Ballot(time));
+    /// Commits a version that reads as a time long past.
+    fn commit(recent: &RecentCommits, org: &str, key: &str) {
+        let (shard, key, upd) = (ShardId::parse(org, "n").unwrap(), Key::parse(key).unwrap(), Ballot(2));
         recent.on_commit(&Frame { shard, seq: 0, key, op: Op::Del, upd, ballot: upd });
     }
 
     #[test]
     fn each_recent_commit_of_the_org_is_listed_once() {
-        let (recent, acme, mut cursor) = (RecentCommits::default(), Org::parse("acme").unwrap(), 0);
+        let clock = ManualClock::new(1_700_000_000_000_000_000);
+        let (recent, acme, mut cursor) = (RecentCommits::new(clock.clone()), Org::parse("acme").unwrap(), 0);
         let mut list = || -> Vec<_> {
-            recent
-                .take_since(&acme, &mut cursor, NOW)
-                .iter()
-                .map(|KeyVersion(_, key, _)| key.as_str().to_owned())
-                .collect()
+            recent.take_since(&acme, &mut cursor).iter().map(|KeyVersion(_, key, _)| key.as_str().to_owned()).collect()
         };
         // "a" is a minute old, which is within `AGE_MAX`. "old" is beyond it, and "b" is another org's.
-        let slow = NOW - nanos(Duration::from_secs(60));
-        for (org, key, time) in [("acme", "old", 1), ("acme", "a", slow), ("other", "b", NOW), ("acme", "c", NOW)] {
-            commit(&recent, org, key, time);
+        for (org, key) in [("acme", "old"), ("acme", "a"), ("other", "b"), ("acme", "c")] {
+            clock.advance(Duration::from_secs(30));
+            commit(&recent, org, key);
         }
         assert_eq!(list(), ["c", "a"]);
         assert!(list().is_empty());
         // After many commits with 200-byte keys, the list is cut to its size limit, begins with the newest, and the ring stays bounded.
-        (0..3 * REMEMBERED_MAX).for_each(|n| commit(&recent, "acme", &format!("{n:0200}"), NOW));
+        (0..3 * REMEMBERED_MAX).for_each(|n| commit(&recent, "acme", &format!("{n:0200}")));
         let newest = list();
         assert!(newest.len() * 200 < LISTED_BYTES_MAX && newest[0].parse() == Ok(3 * REMEMBERED_MAX - 1));
         assert_eq!(recent.ring.lock().versions.len(), REMEMBERED_MAX);
         // An org's last commit is still listed, once, after another org's commits have pushed it out of the ring.
-        commit(&recent, "acme", "price", NOW);
-        (0..2 * REMEMBERED_MAX).for_each(|_| commit(&recent, "other", "k", NOW));
+        commit(&recent, "acme", "price");
+        (0..2 * REMEMBERED_MAX).for_each(|_| commit(&recent, "other", "k"));
         assert_eq!(
             (list(), list().len()),
             (vec!["price".to_owned()], 0),

@@ -22,12 +22,13 @@ use super::duplicates::{DuplicateFilter, MessageId};
 use super::mailbox::{Delivery, Mailbox, Publication, SharedMessage};
 use super::remote::{RemoteTopics, SubscriberSource};
 use super::routes::{MatchingTopics, Routes};
-use super::send_queue::{CommitSource, PeerQueue, RelayItem};
+use super::send_queue::{PeerQueue, RelayItem};
 use super::table::{Topic, TopicEntry, TopicKind};
 use crate::api::admission::budget::{ITEM_STEPS, TimeSlice, copy_steps};
 use crate::api::admission::pool::Pool;
 use crate::api::admission::pools::Pools;
 use crate::api::error::ApiError;
+use crate::clock::Clock;
 use crate::memory::MemoryBounds;
 use crate::types::{NodeId, ShardId};
 
@@ -63,7 +64,7 @@ pub(in crate::api) struct Published {
 
 /// For this node's clients.
 impl Hub {
-    pub(in crate::api) fn new(pools: &Pools, memory: &MemoryBounds) -> Arc<Self> {
+    pub(in crate::api) fn new(pools: &Pools, memory: &MemoryBounds, clock: Arc<dyn Clock>) -> Arc<Self> {
         let remote = RemoteTopics::new(Arc::clone(&pools.peer_subscriptions));
         Arc::new(Self {
             routes: RwLock::new(Routes::new(remote)),
@@ -71,7 +72,7 @@ impl Hub {
             duplicates: Mutex::default(),
             mailbox_memory: Arc::clone(&pools.mailboxes),
             send_queue_bytes_max: memory.peer_messages,
-            commits: Arc::default(),
+            commits: Arc::new(RecentCommits::new(clock)),
         })
     }
 
@@ -180,7 +181,7 @@ impl Hub {
 impl Hub {
     /// Opens a send queue for the peer, replacing any earlier one. With `commits`, the queue also tells the peer of this node's recent
     /// commits.
-    pub(super) fn open(&self, peer: &NodeId, commits: Option<CommitSource>) -> Arc<PeerQueue> {
+    pub(super) fn open(&self, peer: &NodeId, commits: Option<Arc<RecentCommits>>) -> Arc<PeerQueue> {
         let send_queue = Arc::new(PeerQueue::new(self.send_queue_bytes_max, commits));
         self.routes.write().open(peer, Arc::clone(&send_queue));
         send_queue
@@ -347,7 +348,7 @@ mod tests {
     async fn subscriptions_of_peers_are_bounded_and_no_message_is_lost_for_it() {
         let memory = MemoryBounds { peer_subscriptions: 3_000, ..MemoryBounds::UNLIMITED };
         let (pools, peer) = (Pools::new(&memory), NodeId::parse("b").unwrap());
-        let hub = Hub::new(&pools, &memory);
+        let hub = Hub::new(&pools, &memory, crate::clock::OsClock::shared());
         let send_queue = hub.open(&peer, None);
         let topic =
             |name: &'static str| Topic::new(ShardId::parse("acme", "a").unwrap(), TopicKind::Channel, name.into());

@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use super::causality::WAIT_MAX;
 use super::held::{CommitWait, HeldMessages, RelayStep};
 use super::hub::Hub;
-use super::send_queue::{CommitSource, PeerQueue, RelayItem};
+use super::send_queue::{PeerQueue, RelayItem};
 use crate::api::admission::budget::TimeSlice;
 use crate::api::execution::service::Service;
 use crate::transport::{Call, CallError, Transport};
@@ -57,8 +57,7 @@ async fn answer_calls(service: Arc<Service>, mut calls: mpsc::Receiver<Call>, ot
         while streams.try_join_next().is_some() {}
         if call.request == REQUEST || call.request == OLDER_REQUEST {
             // Older nodes are not sent the versions of commits.
-            let commits = (call.request == REQUEST)
-                .then(|| CommitSource { recent: Arc::clone(&hub.commits), store: Arc::clone(service.store()) });
+            let commits = (call.request == REQUEST).then(|| Arc::clone(&hub.commits));
             let (hub, send_queue) = (Arc::clone(hub), hub.open(&call.node, commits));
             streams.spawn(async move {
                 tokio::select! {
@@ -270,7 +269,8 @@ mod tests {
     async fn messages_of_publishers_that_are_ready_leave_together() {
         const PUBLISHERS: usize = 16;
         let memory = MemoryBounds::UNLIMITED;
-        let (hub, (answers, mut batches)) = (Hub::new(&Pools::new(&memory), &memory), mpsc::channel(PUBLISHERS));
+        let (hub, (answers, mut batches)) =
+            (Hub::new(&Pools::new(&memory), &memory, crate::clock::OsClock::shared()), mpsc::channel(PUBLISHERS));
         let peer = NodeId::parse("b").unwrap();
         let send_queue = hub.open(&peer, None);
         let channel = Topic::new(ShardId::parse("acme", "a").unwrap(), TopicKind::Channel, Bytes::new());

@@ -26,7 +26,6 @@ use super::duplicates::MessageId;
 use super::mailbox::Publication;
 use super::queue::ByteCountedQueue;
 use super::table::Topic;
-use crate::store::Store;
 use crate::telemetry;
 use crate::types::{KeyMap, Org};
 
@@ -104,15 +103,7 @@ pub(super) struct PeerQueue {
     /// The peer did not confirm a mark in time, so flushes do not wait for it.
     is_lagging: AtomicBool,
     /// `None` if the peer is too old to understand `RelayItem::Commits`.
-    commits: Option<CommitSource>,
-}
-
-/// Where a queue gets the commits that precede its messages.
-#[derive(Debug)]
-pub(super) struct CommitSource {
-    pub(super) recent: Arc<RecentCommits>,
-    /// Only for the cluster's time, by which commits count as recent.
-    pub(super) store: Arc<Store>,
+    commits: Option<Arc<RecentCommits>>,
 }
 
 /// The part of a `PeerQueue` that is under its lock.
@@ -132,7 +123,7 @@ struct PeerQueueState {
 }
 
 impl PeerQueue {
-    pub(super) fn new(bytes_max: usize, commits: Option<CommitSource>) -> Self {
+    pub(super) fn new(bytes_max: usize, commits: Option<Arc<RecentCommits>>) -> Self {
         Self { bytes_max, commits, ..Self::default() }
     }
 
@@ -174,7 +165,7 @@ impl PeerQueue {
 
     /// Queues the org's commits that the peer has not been sent yet, so that the next message does not overtake those writes.
     fn put_commits(&self, state: &mut PeerQueueState, org: &Org) {
-        let Some(CommitSource { recent, store }) = &self.commits else { return };
+        let Some(recent) = &self.commits else { return };
         // Above the limit, the message is about to be dropped.
         if state.queue.bytes() > self.byte_limit(state) {
             return;
@@ -183,7 +174,7 @@ impl PeerQueue {
             state.commit_cursors.clear();
         }
         let cursor = state.commit_cursors.entry(org.clone()).or_default();
-        let versions = recent.take_since(org, cursor, store.time());
+        let versions = recent.take_since(org, cursor);
         if !versions.is_empty() {
             self.put_into(state, RelayItem::Commits(versions));
         }

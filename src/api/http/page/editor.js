@@ -78,7 +78,7 @@ function showState() {
   at("ttl").hidden = at("expiry").value !== "after";
   at("conflict").hidden = !hasRival;
   at("conflict-text").textContent = rival
-    ? `This key was changed at ${moment(dateOf(rival.upd))}, while you were editing. Your changes are not saved.`
+    ? "This key was changed while you were editing. Your changes are not saved."
     : "This key was deleted or has expired while you were editing. Your changes are not saved.";
   at("save").disabled = isWriting || hasRival || !(isEdited || key === null);
   at("revert").disabled = isWriting || !isEdited;

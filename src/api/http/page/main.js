@@ -59,8 +59,8 @@ async function loadKeys() {
   const page = await getJson("kv/" + shardPath(shard), { prefix, after: afters.at(-1), limit: KEYS_PER_PAGE, describe: true });
   if (listing !== listings) return;
   place.next = page.next;
-  const facts = ({ type = "string", expires, upd }) =>
-    [TYPE_NAMES[type] ?? type, expires && "expires " + moment(dateOf(expires)), "written " + moment(dateOf(upd))].filter(Boolean).join(" · ");
+  const facts = ({ type = "string", expires }) =>
+    [TYPE_NAMES[type] ?? type, expires && "expires " + moment(dateOf(expires))].filter(Boolean).join(" · ");
   const line = (row) => item(row.key, facts(row), row.key === opened?.key, () => go({ ...place, key: row.key }));
   showItems("keys", page.items.map(line));
   at("keys-note").textContent = afters.length > 1 || page.next ? "Page " + afters.length : count(page.items.length, "key");
