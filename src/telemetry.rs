@@ -89,7 +89,7 @@ metrics_table! {
     SCRUB_DAMAGED, Gauge, "outrigger_scrub_damaged_shards", "Shards whose files SQLite found damaged when they were last scrubbed here.";
     SCRUB_PASS, Gauge, "outrigger_scrub_last_pass_timestamp_seconds", "Time since which every shard of this node has been scrubbed, in Unix seconds; 0 if a shard has never been scrubbed.";
     TOMBSTONES, Gauge, "outrigger_tombstones", "Tombstones (records of deletions) on this node, as last counted.";
-    TOMBSTONE_AGE, Gauge, "outrigger_tombstone_age_seconds", "Age of the oldest tombstone on this node; 0 if there is none.";
+    TOMBSTONE_AGE, Gauge, "outrigger_tombstone_age_seconds", "Age of the oldest tombstone's version on this node, which may be half of tombstone_grace older than the deletion; 0 if there is none.";
     TOMBSTONES_DROPPED, Counter, "outrigger_tombstones_dropped_total", "Tombstones that this node has garbage-collected.";
     COLLECTIONS, Counter, "outrigger_tombstone_collections_total", "Attempts by this node to garbage-collect a shard's old tombstones on all replicas, by outcome: done, waiting (a replica is unreachable), different (a replica is not in sync yet), failed.";
     EXPIRED, Counter, "outrigger_expired_values_total", "Expired values whose deletion this node initiated.";
@@ -154,6 +154,13 @@ pub fn describe() {
             Kind::Histogram => metrics::describe_histogram!(metric.name, metric.help),
         }
     }
+}
+
+/// A size that Linux reports of this process, such as `VmRSS:`. It comes from the kernel's memory, so reading it does not block.
+pub(crate) fn process_bytes(field: &str) -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix(field))?.split_whitespace().next()?;
+    Some(kib.parse::<u64>().ok()? * 1024)
 }
 
 #[cfg(test)]

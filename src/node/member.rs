@@ -182,6 +182,8 @@ impl Member {
         // 5. The service for clients, and the background tasks.
         let service =
             Service::new(service_config(config, &memory), view.store.clone(), view.clone(), Some(view.clone()));
+        let syncs_writes = config.store.durability == crate::replication::journal::Durability::Fsync;
+        service.syncs_writes.store(syncs_writes, std::sync::atomic::Ordering::Relaxed);
         let tasks = housekeeping::spawn_tasks(&view, &service, relay_stage, command_stage);
         Ok(Self { view, service, disk, _housekeeping: tasks })
     }

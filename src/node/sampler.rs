@@ -96,7 +96,7 @@ impl Sampler {
         vitals.connections = sum_of(&recorded, telemetry::CONNECTIONS);
         vitals.cpu_percent =
             now.cpu.zip(before.cpu).map(|(now, before)| millis(now.saturating_sub(before)) * 100 / elapsed_ms);
-        vitals.memory_bytes = resident_bytes();
+        vitals.memory_bytes = telemetry::process_bytes("VmRSS:");
         vitals.disk_free_bytes = self.disk.free_bytes(data_dir).ok();
         vitals.outbox_writes = status.outbox.entries as u64;
         set_gauge(telemetry::MEMORY_BYTES, vitals.memory_bytes);
@@ -159,10 +159,4 @@ fn cpu_time() -> Option<Duration> {
     let fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
     let ticks = fields.map(|field| field.parse::<u64>().ok()).sum::<Option<u64>>()?;
     Some(Duration::from_millis(ticks * PROC_TICK_MS))
-}
-
-fn resident_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.split_whitespace().next()?;
-    Some(kib.parse::<u64>().ok()? * 1024)
 }

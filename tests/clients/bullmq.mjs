@@ -69,5 +69,14 @@ async function repeats() {
   assert.deepEqual([ran.length, new Set(ran).size, await queues[2].getDelayedCount()], [4, 4, 0]);
 }
 
-await Promise.all([prioritiesRetriesAndDelays(), flows(), rateLimit(), repeats()]);
+async function workersAreFoundAndCloseQuietly() {
+  const [errors, queue] = [[], new Queue("idle", { connection: { url: urls[0] } })];
+  const workers = everywhere((at) => new Worker("idle", async () => {}, at).on("error", (error) => errors.push(error)));
+  await until(async () => (await queue.getWorkers()).filter(({ flags }) => flags.includes("b")).length === urls.length);
+  await Promise.all(workers.map((worker) => worker.close()));
+  await until(async () => (await queue.getWorkers()).length === 0);
+  assert.deepEqual(errors, []);
+}
+
+await Promise.all([workersAreFoundAndCloseQuietly(), prioritiesRetriesAndDelays(), flows(), rateLimit(), repeats()]);
 process.exit(0);

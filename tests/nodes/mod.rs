@@ -29,6 +29,7 @@ mod newer_node;
 mod observers;
 mod one_worker;
 mod outcomes;
+mod peer_queries;
 mod placement;
 mod processes;
 mod redis;

@@ -46,10 +46,10 @@ async fn a_client_that_sends_no_more_waits_no_more() {
     assert_eq!(node.typed("LPUSH behind x").await, ":1");
     worker.0.shutdown().await.unwrap();
     assert_eq!(node.typed("LPUSH jobs x").await, ":1");
-    assert!(worker.rest().await.starts_with(b"-ERR the client has shut down its sending side"));
+    assert_eq!(worker.rest_text().await, "", "BullMQ would log an error reply");
     assert_eq!(node.typed("LLEN behind").await, ":1");
     assert_eq!(node.typed("BRPOP jobs 0").await, "*2 $4 jobs $1 x", "what is there takes no waiting");
-    assert!(node.typed("BRPOP jobs 0").await.ends_with("nothing was taken"));
+    assert_eq!(node.typed("BRPOP jobs 0").await, "");
 }
 
 /// `CLIENT UNBLOCK` was lost on a pop that was still trying its keys, which then waited for ever.

@@ -159,3 +159,60 @@ async fn commands_are_described_as_redis_7_does() {
         "{client}"
     );
 }
+
+/// Programs that make sure of keyspace events as they start got an error.
+#[tokio::test]
+async fn only_settings_that_hold_are_accepted() {
+    let node = Node::start().await;
+    for holds in
+        ["notify-keyspace-events Ex", "NOTIFY-keyspace-events KEA", "save '' appendonly YES", "proto-max-bulk-len 64KB"]
+    {
+        assert_eq!(node.typed(&format!("CONFIG SET {holds}")).await, "+OK", "{holds}");
+    }
+    for (other, why) in [
+        ("notify-keyspace-events Em", "it is 'g$lshzxtKE'"),
+        ("notify-keyspace-events ''", "from a file"),
+        ("timeout 0 maxmemory-policy allkeys-lru", "'maxmemory-policy': it is 'noeviction'"),
+        ("proto-max-bulk-len 64k", "it is '65536'"),
+        ("hz 10", "no such setting"),
+        ("timeout 0 save", "syntax error"),
+    ] {
+        let reply = node.typed(&format!("CONFIG SET {other}")).await.replace('\\', "");
+        assert!(reply.starts_with("-ERR") && reply.contains(why), "{other}: {reply}");
+    }
+}
+
+#[tokio::test]
+async fn a_script_may_ask_for_info() {
+    let node = Node::start().await;
+    for script in [
+        "return redis.call('info', 'server')",
+        "return redis.call('info', 'all')",
+        "redis.setresp(3) return redis.call('info').verbatim_string.string",
+    ] {
+        let reply = node.resp(&[&["EVAL", script, "0"]]).await;
+        assert!(reply.contains("\r\n# Server\r\nredis_version:"), "{script}: {reply}");
+    }
+}
+
+#[tokio::test]
+async fn the_list_of_commands_can_be_filtered() {
+    let node = Node::start().await;
+    let list = async |filter| node.typed(&format!("COMMAND LIST FILTERBY {filter}")).await;
+    assert_eq!(list("PATTERN WAI*").await, "*2 $4 wait $7 waitaof");
+    assert_eq!([list("MODULE json").await, list("COLOUR red").await], ["*0", "-ERR syntax error"]);
+    let hashes = list("ACLCAT hash").await;
+    assert!(hashes.contains(" hset ") && !hashes.contains(" set "), "{hashes}");
+}
+
+#[tokio::test]
+async fn a_single_node_counts_no_further_replica() {
+    let node = Node::start().await;
+    assert_eq!(
+        node.typed("SET k v; WAIT 0 0; WAITAOF 1 0 0; WAIT 0 -1").await,
+        "+OK :0 *2 :1 :0 -ERR timeout is negative"
+    );
+    assert_eq!(node.typed("MULTI; WAIT 1 0; EXEC").await, "+OK +QUEUED *1 :0");
+    node.connect().await.say(&["WAIT", "1", "5"], ":0\r\n").await;
+    assert_eq!(node.typed("WAIT 1 0").await, "", "a client that hangs up waits no more");
+}

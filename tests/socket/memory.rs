@@ -77,3 +77,18 @@ async fn large_work_waits_for_memory_and_is_refused_where_none_comes_free() {
     let answer = node.http("POST /v1/txn/acme/a\ncontent-type: application/json", body.as_bytes()).await;
     assert!(answer.status == 503 && answer.text().contains("memory_max"), "{}", answer.text());
 }
+
+/// `XGROUP DELCONSUMER` was told to take fewer at once, which it cannot.
+#[tokio::test]
+async fn a_consumer_that_is_too_large_for_one_write_is_deleted_in_several() {
+    let node = start(MemoryBounds { command_data: MIB / 4, ..small() }).await;
+    node.typed("XGROUP CREATE s g 0 MKSTREAM").await;
+    let fill = "for i = 1, 260 do redis.call('XADD', 's', '*', 'f', i) end";
+    for _ in 0..8 {
+        node.resp(&[&["EVAL", fill, "1", "s"]]).await;
+        node.typed("XREADGROUP GROUP g large COUNT 256 STREAMS s >; XREADGROUP GROUP g small STREAMS s >").await;
+    }
+    assert!(node.typed("MULTI; XGROUP DELCONSUMER s g large; EXEC").await.contains("nothing was written"));
+    assert_eq!(node.typed("XGROUP DELCONSUMER s g large; XGROUP DELCONSUMER s g large").await, ":2048 :0");
+    assert!(node.typed("XINFO GROUPS s").await.contains("consumers :1 $7 pending :32 "));
+}

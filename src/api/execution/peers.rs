@@ -1,5 +1,6 @@
 //! The API's view of the other nodes, for forwarding commands: which node is a shard's *home* (where its contended commands run), and the
-//! calls to that node from the *origin* (the node whose client sent them).
+//! calls to that node from the *origin* (the node whose client sent them). It also carries *queries*, which ask other nodes
+//! about their clients (`resp/peer_queries.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,13 +10,14 @@ use parking_lot::RwLock;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use crate::cluster::hello::VERSION_WITH_FORWARDING;
+use crate::cluster::hello::{VERSION_WITH_FORWARDING, VERSION_WITH_QUERIES};
 use crate::replication::quorum::NodeHandshake;
 use crate::transport::{Call, CallError, Transport};
-use crate::types::{Ballot, Key, NodeId, ShardId};
+use crate::types::{Ballot, Key, NodeId, ShardId, Slot};
 
 /// The prefix of each request: a MessagePack string that distinguishes it from other kinds of call.
 const REQUEST: &[u8] = b"\xaacommands 1";
+const QUERY: &[u8] = b"\xa9queries 1";
 
 type CallHandler = Box<dyn Fn(Call) + Send + Sync>;
 
@@ -24,6 +26,7 @@ pub(crate) struct Peers {
     handshake: Arc<NodeHandshake>,
     /// None until the node serves clients.
     handler: RwLock<Option<CallHandler>>,
+    query_handler: RwLock<Option<CallHandler>>,
 }
 
 /// A shard's home, if that is another node, and the round-trip time to it.
@@ -34,15 +37,16 @@ pub(in crate::api) struct Home {
 
 impl Peers {
     pub(crate) fn new(transport: Arc<dyn Transport>, handshake: Arc<NodeHandshake>) -> Arc<Self> {
-        Arc::new(Self { transport, handshake, handler: RwLock::new(None) })
+        Arc::new(Self { transport, handshake, handler: RwLock::new(None), query_handler: RwLock::new(None) })
     }
 
-    /// Handles the calls that forward commands, and passes all others on, until the transport ends.
+    /// Handles the calls that forward commands or carry queries, and passes all others on, until the transport ends.
     pub(crate) async fn serve(self: Arc<Self>, mut calls: mpsc::Receiver<Call>, others: mpsc::Sender<Call>) {
         while let Some(mut call) = calls.recv().await {
-            if call.request.starts_with(REQUEST) {
-                call.request.advance(REQUEST.len());
-                if let Some(handler) = &*self.handler.read() {
+            let kinds = [(REQUEST, &self.handler), (QUERY, &self.query_handler)];
+            if let Some((prefix, handler)) = kinds.into_iter().find(|(prefix, _)| call.request.starts_with(prefix)) {
+                call.request.advance(prefix.len());
+                if let Some(handler) = &*handler.read() {
                     handler(call);
                 }
             } else if others.send(call).await.is_err() {
@@ -62,10 +66,32 @@ impl Peers {
         node: &NodeId,
         request: &impl Serialize,
     ) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError> {
-        if self.handshake.older_than(VERSION_WITH_FORWARDING).contains(node) {
+        self.call_as(REQUEST, VERSION_WITH_FORWARDING, node, request).await
+    }
+
+    pub(in crate::api) fn set_query_handler(&self, handler: impl Fn(Call) + Send + Sync + 'static) {
+        *self.query_handler.write() = Some(Box::new(handler));
+    }
+
+    pub(in crate::api) async fn query(
+        &self,
+        node: &NodeId,
+        query: &impl Serialize,
+    ) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError> {
+        self.call_as(QUERY, VERSION_WITH_QUERIES, node, query).await
+    }
+
+    async fn call_as(
+        &self,
+        prefix: &[u8],
+        since_version: u16,
+        node: &NodeId,
+        request: &impl Serialize,
+    ) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError> {
+        if self.handshake.older_than(since_version).contains(node) {
             return Err(CallError::NotConnected(node.clone()));
         }
-        let mut bytes = REQUEST.to_vec();
+        let mut bytes = prefix.to_vec();
         rmp_serde::encode::write(&mut bytes, request)
             .map_err(|why| CallError::Broken(node.clone(), why.to_string()))?;
         self.transport.call(node, bytes.into()).await
@@ -96,6 +122,28 @@ impl Peers {
         let (membership, me) = (self.handshake.membership(), self.handshake.node());
         let members = membership.members().iter().filter(|member| membership.is_replica(shard, member.slot_index()));
         members.map(|member| member.node.clone()).filter(|node| *node != me).collect()
+    }
+
+    /// How many replicas have a chosen write, at least.
+    pub(in crate::api) fn majority(&self) -> usize {
+        let membership = self.handshake.membership();
+        membership.current_placement().replicas_per_shard().min(membership.next_placement().replicas_per_shard()) / 2
+            + 1
+    }
+
+    /// This node's name, and its slot if it has one yet.
+    pub(in crate::api) fn identity(&self) -> (NodeId, Option<Slot>) {
+        (self.handshake.node(), self.handshake.slot())
+    }
+
+    /// The connected nodes that answer queries. On an observer also the nearest voter among them, which can reach the other observers.
+    pub(in crate::api) fn to_query(&self) -> (Vec<NodeId>, Option<NodeId>) {
+        let (membership, older) = (self.handshake.membership(), self.handshake.older_than(VERSION_WITH_QUERIES));
+        let mut links = self.transport.links();
+        links.retain(|link| !older.contains(&link.node));
+        let nearest = links.iter().filter(|link| membership.has_vote(&link.node)).min_by_key(|link| link.round_trip);
+        let relay = nearest.filter(|_| !membership.has_vote(&self.handshake.node())).map(|link| link.node.clone());
+        (links.into_iter().map(|link| link.node).collect(), relay)
     }
 
     /// The longest round trip to any peer, but only if a peer of an older release, which does not forward commands, is connected. The

@@ -90,6 +90,8 @@ pub struct Service {
     /// The cluster's last refusal to store large collections in pages, and its time (`protocol_levels.rs`).
     pub(super) pages_refused: parking_lot::Mutex<Option<(ApiError, Duration)>>,
     serves_key_browser: AtomicBool,
+    /// False with `durability = "os"`.
+    pub(crate) syncs_writes: AtomicBool,
     pub(in crate::api) tracer: OnceLock<Arc<Tracer>>,
     lifecycle: ServiceLifecycle,
     pub(in crate::api) metrics: Metrics,
@@ -178,6 +180,7 @@ impl Service {
             peers: OnceLock::new(),
             pages_refused: parking_lot::Mutex::default(),
             serves_key_browser: AtomicBool::new(false),
+            syncs_writes: AtomicBool::new(true),
             tracer: OnceLock::new(),
             lifecycle: ServiceLifecycle::default(),
             metrics: Metrics::new(),

@@ -10,7 +10,7 @@
 //!   logged in keeps its shard, as in Redis.
 
 use super::args::{Args, Limits, Refusal};
-use super::commands::{EXEC, Parsed, Spec, parse, spec_of};
+use super::commands::{EXEC, Parsed, Spec, parse, parse_alone, spec_of};
 use super::inline::OwnedArgs;
 use super::request::{Exclusive, Queue, Request};
 use crate::store::transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
@@ -99,7 +99,7 @@ impl MultiAndLogin {
                 1 if is(&["discard"]) => return Err(Refusal::new("ERR DISCARD without MULTI")),
                 _ => {}
             }
-            return parse(args, limits);
+            return parse_alone(args, limits);
         };
         // Inside `MULTI`, these commands act at once. All others are queued below.
         match args.len() {

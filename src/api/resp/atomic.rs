@@ -2,10 +2,11 @@
 //!
 //! The [executor](crate::api::execution::executor) runs them on a copy of the rows, and repeats that until the resulting write is agreed on.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::BytesMut;
 
+use super::Shared;
 use super::args::Refusal;
 use super::context::Context;
 use super::inline::OwnedArgs;
@@ -84,6 +85,7 @@ impl AtomicGroup {
         workspace: &mut Workspace<'_>,
         copy: &LocalCopy,
         caller: &Caller,
+        shared: &Weak<Shared>,
         reply: &mut Reply<'_>,
     ) -> Result<(), Stop> {
         if self.is_multi {
@@ -96,7 +98,7 @@ impl AtomicGroup {
                     let reparsed = reparse(workspace)?;
                     reparsed.as_ref().unwrap_or(as_queued).apply(workspace, reply)?;
                 }
-                AtomicItem::Script(call) => script::run(call, workspace, copy, caller, reply)?,
+                AtomicItem::Script(call) => script::run(call, workspace, copy, caller, shared, reply)?,
                 AtomicItem::Publish(publish) => {
                     let steps_spent =
                         publish.clone().publish_after_commit(workspace.buffer, workspace.keyspace, caller, reply)?;

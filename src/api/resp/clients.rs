@@ -16,6 +16,10 @@ use super::session::Session;
 use super::tracking::{Invalidations, Tracking};
 use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
+use crate::types::{NodeId, ShardId, Slot};
+
+/// In another node's list, a client's id has its node's slot above this many bits. It still fits a JavaScript number.
+const OWN_ID_BITS: u32 = 40;
 
 /// Redis' types of clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,9 +101,7 @@ impl Clients {
         let mut table = self.table.lock();
         table.last_id += 1;
         let id = table.last_id;
-        let published = Mutex::new((Session::new(id), Activity { last: now, ..Activity::default() }));
-        let (killed, tracking, invalidations) = Default::default();
-        let client = Arc::new(Client { id, opened: now, addresses, killed, published, tracking, invalidations });
+        let client = Arc::new(Client::new(id, now, addresses));
         table.clients.insert(id, Arc::clone(&client));
         client
     }
@@ -130,11 +132,11 @@ impl Clients {
     }
 
     /// The connections that match the filter, and that `me` may see or kill.
-    fn find(&self, filter: &ClientFilter, me: &Client, may: impl Fn(&Session) -> bool) -> Vec<Arc<Client>> {
+    fn find(&self, filter: &ClientFilter, me: i64, may: impl Fn(&Session) -> bool) -> Vec<Arc<Client>> {
         let matches_filter = |client: &&Arc<Client>| {
             let (session, activity) = &*client.published.lock();
             let is = |wanted: Option<&Bytes>, value: &str| wanted.is_none_or(|wanted| *wanted == value.as_bytes());
-            let (is_me, [address, local_address]) = (client.id == me.id, self.addresses(client));
+            let (is_me, [address, local_address]) = (client.id == me, self.addresses(client));
             filter.ids.as_ref().is_none_or(|ids| ids.contains(&client.id))
                 && filter.kind.is_none_or(|kind| kind == activity.kind())
                 && is(filter.address.as_ref(), address)
@@ -149,7 +151,7 @@ impl Clients {
     pub(super) fn list(
         &self,
         filter: &ClientFilter,
-        me: &Client,
+        me: i64,
         caller: &Caller,
         is_blocked: impl Fn(i64) -> bool,
     ) -> String {
@@ -157,10 +159,45 @@ impl Clients {
         found.iter().map(|client| self.line(client, is_blocked(client.id), caller.monotonic())).collect()
     }
 
+    /// The lines of the shard's clients that have a name, for a list on another node. Their ids and addresses name this node, so that
+    /// `CLIENT KILL` there takes none of them for a client of its own.
+    pub(super) fn list_for_peer(
+        &self,
+        shard: &ShardId,
+        is_subscriber: Option<bool>,
+        (node, slot): (&NodeId, Slot),
+        now: Duration,
+        is_blocked: impl Fn(i64) -> bool,
+    ) -> String {
+        let kind =
+            is_subscriber.map(|is_subscriber| if is_subscriber { ClientKind::Pubsub } else { ClientKind::Normal });
+        let is_listed = |session: &Session| !session.name.is_empty() && session.keyspace.base_shard() == *shard;
+        let line = |client: &Arc<Client>| {
+            let id = (i64::from(slot.number()) + 1) << OWN_ID_BITS | client.id;
+            let addresses = self
+                .addresses(client)
+                .map(|address| format!("{node}:{}", address.rsplit(':').next().unwrap_or_default()));
+            Self::line_as(client, id, addresses.each_ref(), is_blocked(client.id), now)
+        };
+        self.find(&ClientFilter { kind, ..ClientFilter::default() }, 0, is_listed).iter().map(line).collect()
+    }
+
+    /// Tells the tracking clients that use one of these shards to empty their caches.
+    pub(super) fn invalidate_all(&self, shards: &[ShardId]) {
+        for client in self.find(&ClientFilter::default(), 0, |session| session.is_tracking) {
+            let selected = client.session().keyspace.shard;
+            if let Some(tracking) = &*client.tracking.lock()
+                && shards.iter().any(|shard| *shard == selected || tracking.follows(shard))
+            {
+                tracking.invalidate_all();
+            }
+        }
+    }
+
     /// Kills the matching connections at once, whatever they are doing. Returns their number, and whether `me` is among them. `me` is
     /// not killed here: it has to close itself.
     pub(super) fn kill(&self, filter: &ClientFilter, me: &Client, caller: &Caller) -> (usize, bool) {
-        let found = self.find(filter, me, |session| caller.may(Permission::Write(&session.keyspace.base_shard())));
+        let found = self.find(filter, me.id, |session| caller.may(Permission::Write(&session.keyspace.base_shard())));
         let others = found.iter().filter(|client| client.id != me.id);
         others.clone().for_each(|client| client.killed.cancel());
         (found.len(), others.count() < found.len())
@@ -168,9 +205,18 @@ impl Clients {
 
     /// The line that Redis 7.2 reports for a connection. A field that has no counterpart here shows Redis' empty value.
     pub(super) fn line(&self, client: &Client, is_blocked: bool, now: Duration) -> String {
+        Self::line_as(client, client.id, self.addresses(client), is_blocked, now)
+    }
+
+    fn line_as(
+        client: &Client,
+        id: i64,
+        [address, local_address]: [&String; 2],
+        is_blocked: bool,
+        now: Duration,
+    ) -> String {
         let redirect = client.redirect();
         let (session, activity) = &*client.published.lock();
-        let [address, local_address] = self.addresses(client);
         // Redis' flags: subscriber, in `MULTI`, blocked, tracking, Unix socket. `N` stands for none of them.
         let mut flags = String::new();
         [
@@ -196,7 +242,6 @@ impl Clients {
              argv-mem={in_flight_bytes} multi-mem=0 rbs={output_bytes} rbp={output_bytes} obl={output_bytes} \
              oll={held_replies} omem={held_bytes} tot-mem={total} events=r cmd={command} user={user} redir={redirect} resp={proto} \
              lib-name={library} lib-ver={version}\n",
-            id = client.id,
             db = session.keyspace.database(),
             name = String::from_utf8_lossy(&session.name),
             command = session.last_command,
@@ -209,6 +254,12 @@ impl Clients {
 }
 
 impl Client {
+    pub(super) fn new(id: i64, now: Duration, addresses: Option<[String; 2]>) -> Self {
+        let published = Mutex::new((Session::new(id), Activity { last: now, ..Activity::default() }));
+        let (killed, tracking, invalidations) = Default::default();
+        Self { id, opened: now, addresses, killed, published, tracking, invalidations }
+    }
+
     /// The connection's current settings.
     pub(super) fn session(&self) -> Session {
         self.published.lock().0.clone()

@@ -31,6 +31,7 @@ use super::pubsub::Subscriptions;
 use super::replies::Replies;
 use super::reply::Reply;
 use super::request::Request;
+use super::script_search::ScriptSearch;
 use super::session::Session;
 use super::slow_log::CommandPrefix;
 use super::spans;
@@ -150,6 +151,7 @@ pub(super) struct Connection {
     last_command_at: Duration,
     /// The parsed command and its size in the input, while it has to wait for earlier commands.
     pub(super) waiting_request: Option<(Request, usize)>,
+    pub(super) script_search: ScriptSearch,
     /// The command's trace span, until the command is answered or its future takes the span over.
     pub(super) span: Option<TraceSpan>,
     /// The command's arguments, if it may have to be forwarded to another node.
@@ -205,6 +207,7 @@ impl Connection {
             worker: None,
             is_loading: false,
             waiting_request: None,
+            script_search: ScriptSearch::default(),
             needs_input: false,
             input_ended: false,
             has_protocol_error: false,
@@ -332,6 +335,7 @@ impl Connection {
             write_consistency: self.session.write_consistency,
             version: self.session.version,
             shared: Arc::clone(&self.shared),
+            client_id: self.session.id,
             span: self.span.as_ref().map(|span| span.as_parent().clone()),
             raw_args: self.raw_args.clone(),
         }

@@ -30,6 +30,8 @@ pub(super) struct Context {
     pub(super) version: Version,
     /// The state that all connections share.
     pub(super) shared: Arc<Shared>,
+    /// The id of the connection, or 0 if it is on another node.
+    pub(super) client_id: i64,
     /// The parent span for work that another task does for a traced command.
     pub(super) span: Option<SpanParent>,
     /// The command as the client sent it, if it may have to be forwarded to another node.
@@ -42,6 +44,11 @@ impl CommandResponse {
         let mut reply = Reply::new(&mut out, version);
         write(&mut reply);
         Self { error: reply.error_label(), encoded_reply: out, ..Self::default() }
+    }
+
+    /// Ends a blocked client's connection as Redis does. Workers reconnect or end quietly after that, whereas they would raise an error.
+    pub(super) fn close_without_reply() -> Self {
+        Self { has_blocked: true, closes_connection: true, ..Self::default() }
     }
 
     /// Like `new`, for a computation that may stop. Its partial reply is then dropped.
@@ -65,6 +72,7 @@ impl Context {
             write_consistency: Consistency::Quorum,
             version: Version::Resp2,
             shared,
+            client_id: 0,
             span: None,
             raw_args: None,
         }

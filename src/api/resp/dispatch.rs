@@ -48,6 +48,9 @@ impl Connection {
             self.refuse_request(request, &after_unknown_error().into());
             return StartResult::Started;
         }
+        if matches!(request, Request::Exclusive(_)) && self.waits_for_scripts(&request) {
+            return StartResult::Deferred(request);
+        }
         self.track_keys(&request);
         match request {
             Request::OnKey(key, single_key_op) => match self.session.keyspace.address(key) {
@@ -61,6 +64,18 @@ impl Connection {
             Request::Exclusive(exclusive) => self.begin_exclusive(exclusive, bytes, way),
         }
         StartResult::Started
+    }
+
+    /// Whether other nodes are being asked for scripts that the request needs. Begins that if need be.
+    fn waits_for_scripts(&mut self, request: &Request) -> bool {
+        if self.script_search.running.is_none() {
+            let is_known = |digest: &[u8]| self.shared.scripts.find(&self.session.keyspace.shard.org, digest).is_some();
+            let missing = self.script_search.take_missing(request, is_known);
+            if !missing.is_empty() {
+                self.script_search.start(self.context(), missing);
+            }
+        }
+        self.script_search.running.is_some()
     }
 
     /// `CLIENT TRACKING`: records the request's keys before they are read, so that no change after the read is missed.

@@ -43,15 +43,18 @@ mod operation;
 mod order;
 mod paging;
 mod parse;
+mod peer_queries;
 mod pubsub;
 mod queued;
 mod reads;
+mod replica_wait;
 mod replies;
 mod reply;
 mod request;
 mod rows;
 mod running;
 mod script;
+mod script_search;
 mod serve;
 mod session;
 mod slow_log;
@@ -74,6 +77,7 @@ use std::time::Duration;
 use self::blocking::BlockedClients;
 use self::clients::Clients;
 use self::keyspace_info::KeyCountCache;
+use self::peer_queries::PeerQueries;
 use self::script::Scripts;
 use self::slow_log::SlowLog;
 use self::statistics::Statistics;
@@ -106,6 +110,7 @@ pub(super) struct Shared {
     clients: Clients,
     pipeline_limit: Arc<PipelineLimit>,
     scripts: Scripts,
+    peer_queries: PeerQueries,
     /// The state of client-side caching (`CLIENT TRACKING`).
     trackers: Trackers,
     pub(super) executor: Arc<Executor>,
@@ -129,6 +134,7 @@ impl Shared {
             key_counts: KeyCountCache::default(),
             pipeline_limit: Arc::clone(&service.pools.pipeline_limit),
             scripts: Scripts::new(service.memory_bounds().script_cache),
+            peer_queries: PeerQueries::start(service, Weak::clone(this)),
             trackers: Trackers::default(),
             executor: Executor::start(service, Weak::<Self>::clone(this)),
             blocked_clients: BlockedClients::default(),

@@ -49,6 +49,7 @@ impl Connection {
                     // input is used up outside a transaction.
                     if self.input.is_empty() && !self.multi_and_login.is_in_multi() {
                         (self.is_loading, self.is_after_unknown) = (false, false);
+                        self.script_search.sought.clear();
                     }
                     self.needs_input = true;
                     return None;

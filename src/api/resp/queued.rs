@@ -2,10 +2,11 @@
 //! first polled.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 
+use super::Shared;
 use super::atomic::{AtomicGroup, AtomicItem};
 use super::context::{CommandResponse, Context};
 use super::inline::OwnedArgs;
@@ -30,6 +31,8 @@ use crate::store::update::{Outcome, Update};
 use crate::types::{Key, ShardId};
 
 struct RedisCommand {
+    /// Weak, because it owns the executor in which this command waits.
+    shared: Weak<Shared>,
     keyspace: Keyspace,
     version: Version,
     raw_args: Option<Arc<OwnedArgs>>,
@@ -46,8 +49,9 @@ pub(super) enum RedisWork {
 
 impl Context {
     pub(super) fn command(self, shard: ShardId, keys: Vec<Key>, kind: CommandKind, work: RedisWork) -> QueuedCommand {
-        let Self { caller, keyspace, version, span, raw_args, .. } = self;
-        let work = CommandWork::Dialect(kind, Box::new(RedisCommand { keyspace, version, raw_args, work }));
+        let Self { caller, keyspace, version, span, raw_args, shared, .. } = self;
+        let shared = Arc::downgrade(&shared);
+        let work = CommandWork::Dialect(kind, Box::new(RedisCommand { shared, keyspace, version, raw_args, work }));
         let mut command = QueuedCommand::new(caller, shard, keys, work);
         command.span = span;
         command
@@ -180,8 +184,9 @@ impl DialectCommand for RedisCommand {
                     return Ok(Some(CommandResponse::new(self.version, |reply| reply.nil_array())));
                 }
                 workspace.undeclared_keys = Some((&copy.shard, fetch));
-                let response =
-                    CommandResponse::try_new(self.version, |reply| group.run(&mut workspace, copy, caller, reply))?;
+                let response = CommandResponse::try_new(self.version, |reply| {
+                    group.run(&mut workspace, copy, caller, &self.shared, reply)
+                })?;
                 // An error among the replies of a `MULTI` is not an error of `EXEC` itself.
                 let error = response.error.filter(|_| !group.is_multi);
                 Ok(Some(CommandResponse { error, selected_database: group.selected_database, ..response }))

@@ -262,7 +262,7 @@ pub(super) struct Job {
     pub(super) may_write: bool,
     /// What the command does in a script, which cannot wait.
     pub(super) in_script: Option<KeySearch>,
-    /// Gives a reply without waiting. It is used instead of `run` inside `MULTI`, and while the cluster is still loading its data.
+    /// Gives a reply without waiting. It is used instead of `run` inside `MULTI` and scripts, and while the cluster is still loading its data.
     pub(super) fallback: Option<Handler>,
 }
 
@@ -272,6 +272,14 @@ impl Job {
         F: Future<Output = Result<CommandResponse, ApiError>> + Send + 'static,
     {
         Self { run: Box::new(|context| Box::pin(run(context))), may_write: false, in_script: None, fallback: None }
+    }
+
+    /// The request for this job, with a `fallback`.
+    pub(super) fn or_without_waiting(
+        self,
+        answer: impl FnOnce(&HandlerContext<'_>, &mut Reply<'_>) + Send + 'static,
+    ) -> Request {
+        Self { fallback: Some(Box::new(|handler_context, reply| answer(handler_context, reply))), ..self }.into()
     }
 
     pub(super) fn writing<F>(run: impl FnOnce(Context) -> F + Send + 'static) -> Self

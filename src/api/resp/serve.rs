@@ -128,6 +128,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
                     connection.close_with_error(&why);
                 }
             }
+            () = or_never(connection.script_search.running.as_mut()) => connection.script_search.running = None,
             // Invalidations or messages have arrived. The next iteration delivers them.
             () = connection.client.invalidations.wait_pending(), if takes_invalidations => {}
             () = or_never(connection.subscriptions.as_deref_mut().map(Subscriptions::notified)) => {}

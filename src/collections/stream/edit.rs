@@ -97,14 +97,20 @@ impl StreamEdit<'_> {
 
     /// Removes a consumer with its pending entries.
     pub fn remove_consumer(&mut self, group: &[u8], name: &[u8]) {
-        let owned = self.before.pending(group, Some(name));
+        self.remove_pending_of(group, name, usize::MAX);
+        self.set(CellKey::of(Section::Consumers).name(group).name(name), None);
+    }
+
+    /// Removes a consumer's oldest pending entries, `count_max` at most.
+    pub(crate) fn remove_pending_of(&mut self, group: &[u8], name: &[u8], count_max: usize) {
+        let all = self.before.pending(group, Some(name));
+        let owned = all.start..all.start + all.len().min(count_max);
         for index in owned.clone() {
             if let Some(StreamRecord::PendingByConsumer(.., id)) = self.before.record(index) {
                 self.set(CellKey::of(Section::Pending).name(group).id(id), None);
             }
         }
         self.removed.push(owned);
-        self.set(CellKey::of(Section::Consumers).name(group).name(name), None);
     }
 
     /// The group's pending entry (delivered, but not yet acknowledged) with this id, including the edit's changes so far.

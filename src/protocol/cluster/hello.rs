@@ -38,6 +38,8 @@ pub const VERSION_WITH_PROMISES_BELOW_FLOOR: u16 = 8;
 /// From this version on an observer that subscribes to a shard is sent its small records without asking for them, and an observer chooses
 /// the replica that relays its writes.
 pub const VERSION_WITH_RELAYS: u16 = 9;
+/// From this version on a node answers queries about its Redis clients and scripts.
+pub const VERSION_WITH_QUERIES: u16 = 12;
 /// From this version on a replica vouches for the versions that another node has read (rule 19).
 pub const VERSION_WITH_CHECKS: u16 = 11;
 /// From this version on a replica grants leases on what it vouches for (rule 20).

@@ -131,7 +131,7 @@ impl Store {
         self.shards.read().get(id).map(Shard::clone_without_file)
     }
 
-    fn loaded_shards(&self) -> Vec<Shard> {
+    pub(crate) fn loaded_shards(&self) -> Vec<Shard> {
         clone_handles(&self.shards)
     }
 

@@ -69,6 +69,11 @@ impl Shard {
         self.state.overlay.local_write_version(key).is_some()
     }
 
+    /// The keys that have such a local write, each with its version.
+    pub(crate) fn local_write_versions(&self) -> Vec<(Key, crate::types::Ballot)> {
+        self.state.overlay.local_write_versions()
+    }
+
     /// Whether any key has such a local write.
     pub(crate) fn has_local_writes(&self) -> bool {
         self.state.overlay.has_local_writes()

@@ -68,11 +68,7 @@ impl Context {
             let is_still_popped = why.row().written == Written::No;
             return if is_still_popped { Ok(response) } else { Err(why) };
         }
-        Ok(CommandResponse {
-            has_blocked: true,
-            closes_connection: true,
-            ..self.answer(|reply| reply.failure(&client_hung_up()))
-        })
+        Ok(CommandResponse::close_without_reply())
     }
 
     /// Tries the keys once. If all are empty, waits until the client is served, times out, hangs up or is unblocked, or the node stops.
@@ -92,6 +88,7 @@ impl Context {
         // Step 2: try without blocking. After a transient error the client blocks too, and is served by a later try.
         match self.try_in_order(&pop, &sources).await {
             Ok(Some(response)) => return Ok(response),
+            Err(ApiError::SlowClient(_)) => return Ok(CommandResponse::close_without_reply()),
             Err(why) if !is_transient(&why) => return Err(why),
             _ => {}
         }
@@ -114,7 +111,7 @@ impl Context {
             let result = tokio::select! {
                 () = timed_out => Ok(None),
                 () = self.caller.client_probe().hung_up() => Err(client_hung_up()),
-                () = blocked_clients.all_waits_ended() => Ok(Some(close_without_reply())),
+                () = blocked_clients.all_waits_ended() => Ok(Some(CommandResponse::close_without_reply())),
                 response = registration.unblocker.unblocked(self) => Ok(response),
             };
             guard.waiter.end_wait(result).await;
@@ -128,14 +125,14 @@ impl Context {
 
     /// The reply of a client that has been blocked. A `result` of `None` means that the wait has timed out or was unblocked.
     fn response_after_wait(&self, result: CommandResult) -> CommandResponse {
-        // If the client has hung up, end the connection. Otherwise a pop pipelined after this one would take an element.
-        let has_hung_up = matches!(result, Err(ApiError::SlowClient(_)));
         let response = match result {
             Ok(Some(response)) => response,
             Ok(None) => self.answer(|reply| reply.nil_array()),
+            // The client has hung up. If its connection went on, a pop pipelined after this one would take an element.
+            Err(ApiError::SlowClient(_)) => CommandResponse::close_without_reply(),
             Err(why) => self.answer(|reply| reply.failure(&why)),
         };
-        CommandResponse { has_blocked: true, closes_connection: has_hung_up || response.closes_connection, ..response }
+        CommandResponse { has_blocked: true, ..response }
     }
 
     /// Reads the streams of an `XREAD` at its connection's consistency, and resolves each `$` to the stream's current last id. The read
@@ -337,11 +334,6 @@ fn last_stream_id(value: Option<Value>) -> StreamId {
     // The id is in the key's own row, so no page of a large stream has to be read.
     let decoded = value.filter(Value::is_stream).and_then(|value| RawCollection::without_pages(&value).ok());
     Stream::of(decoded.unwrap_or_default()).header().last_id
-}
-
-/// Closes the connection without a reply, as Redis does when it stops. Workers reconnect after that, whereas an error would end them.
-fn close_without_reply() -> CommandResponse {
-    CommandResponse { closes_connection: true, ..CommandResponse::default() }
 }
 
 /// The outcome of one check of a key, or of one of its tries.

@@ -248,7 +248,7 @@ impl BlockedClients {
         self.all_waits_ended.cancel();
     }
 
-    pub(super) async fn all_waits_ended(&self) {
+    pub(in crate::api::resp) async fn all_waits_ended(&self) {
         self.all_waits_ended.cancelled().await;
     }
 

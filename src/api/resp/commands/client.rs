@@ -7,11 +7,16 @@ use bytes::Bytes;
 
 use super::introspection::help;
 use super::spec::{NO_KEY, O_1, Spec, TABLE_SCAN_STEPS};
+use crate::api::access::Permission;
+use crate::api::access::caller::Caller;
 use crate::api::execution::command::Consistency;
+use crate::api::resp::Shared;
 use crate::api::resp::args::{Args, Limits, Refusal, copy, excerpt, integer, syntax};
 use crate::api::resp::clients::{ClientFilter, ClientKind};
+use crate::api::resp::context::Context;
+use crate::api::resp::peer_queries::PeerQuery;
 use crate::api::resp::reply::Reply;
-use crate::api::resp::request::{HandlerContext, Request};
+use crate::api::resp::request::{HandlerContext, Job, Request};
 
 /// Each row has the name, the number of arguments (negative: at least that many), the flag, the key's position and the parser. `costs`
 /// charges a command for going through all connections.
@@ -136,14 +141,23 @@ fn list(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     } else if args.len() > 2 {
         return Err(syntax());
     }
-    Ok(Request::server_query(move |handler_context, reply| {
-        let is_blocked = |id| handler_context.shared.blocked_clients.is_blocked(id);
-        reply.verbatim(&handler_context.shared.clients.list(
-            &filter,
-            handler_context.client,
-            handler_context.caller,
-            is_blocked,
-        ));
+    let (is_for_all_nodes, kind) = (filter.ids.is_none() && filter.kind != Some(ClientKind::Peer), filter.kind);
+    let on_this_node = move |shared: &Shared, me, caller: &Caller| {
+        shared.clients.list(&filter, me, caller, |id| shared.blocked_clients.is_blocked(id))
+    };
+    let in_job = on_this_node.clone();
+    let job = Job::reading(move |context| async move {
+        let (Context { caller, shared, .. }, shard) = (&context, context.keyspace.base_shard());
+        let mut lines = in_job(shared, context.client_id, caller);
+        if is_for_all_nodes && caller.may(Permission::Read(&shard)) {
+            let query = PeerQuery::NamedClients(shard, kind.map(|kind| kind == ClientKind::Pubsub));
+            let on_other_nodes = shared.peer_queries.ask_all(caller.service(), &query).await;
+            lines.push_str(&String::from_utf8_lossy(&on_other_nodes));
+        }
+        Ok(context.answer(|reply| reply.verbatim(&lines)))
+    });
+    Ok(job.or_without_waiting(move |HandlerContext { session, caller, shared, .. }, reply| {
+        reply.verbatim(&on_this_node(shared, session.id, caller));
     }))
 }
 

@@ -18,6 +18,7 @@ use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, synta
 use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::key_encoding::decode_key;
 use crate::api::resp::keyspace::{Keyspace, several_shards_error};
+use crate::api::resp::peer_queries::PeerQuery;
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply, check_reply_bytes};
 use crate::api::resp::request::{Job, KeySearch, Request};
 use crate::types::{Key, ValueType};
@@ -53,6 +54,7 @@ fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Reque
         return Err(syntax());
     }
     let job = Job::writing(move |context| async move {
+        announce_flush(&context, others(&context.keyspace)).await?;
         context.caller.clear(&context.keyspace.shard, context.write_consistency).await?;
         for other in others(&context.keyspace) {
             if other != context.keyspace && context.caller.may(Permission::Write(&other.shard)) {
@@ -62,6 +64,18 @@ fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Reque
         Ok(context.answer(|reply| reply.ok()))
     });
     Ok(job.into())
+}
+
+/// Has the tracking clients of all nodes empty their caches. A key that they read again before it is deleted is invalidated like any other.
+async fn announce_flush(
+    Context { caller, keyspace, shared, .. }: &Context,
+    others: Vec<Keyspace>,
+) -> Result<(), ApiError> {
+    caller.check(Permission::Write(&keyspace.shard))?;
+    let all = others.into_iter().map(|other| other.shard).chain([keyspace.shard.clone()]);
+    let shards = all.filter(|shard| caller.may(Permission::Write(shard))).collect();
+    shared.tell_all(caller.service(), PeerQuery::InvalidateAll(shards)).await;
+    Ok(())
 }
 
 async fn random_key(mut context: Context) -> Result<CommandResponse, ApiError> {

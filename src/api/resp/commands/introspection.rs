@@ -6,7 +6,9 @@ use bytes::Bytes;
 
 use super::spec::{MovableKeys, NO_KEY, O_1, O_KEYS, O_NAMES, Spec, TABLE_SCAN_STEPS};
 use super::{commands, spec_of, specs, subcommands};
-use crate::api::resp::args::{Args, Refusal, queried_names};
+use crate::api::admission::budget::Budget;
+use crate::api::glob::Glob;
+use crate::api::resp::args::{Args, Limits, Refusal, queried_names, syntax};
 use crate::api::resp::inline::OwnedArgs;
 use crate::api::resp::parse::parse_i64;
 use crate::api::resp::reply::Reply;
@@ -31,8 +33,9 @@ pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("command|info", -2, "", NO_KEY, |a, _| with_command_names(a, info))
         .about("server", "2.8.13", O_NAMES, "Describes commands")
         .costs(|_| TABLE_SCAN_STEPS),
-    Spec::new("command|list", 2, "", NO_KEY, |_, _| Ok(Request::constant(list_names)))
-        .about("server", "7.0.0", O_NAMES, "The names of all commands"),
+    Spec::new("command|list", -2, "", NO_KEY, list_names)
+        .about("server", "7.0.0", O_NAMES, "The names of all commands, or of some")
+        .costs(|_| TABLE_SCAN_STEPS),
 ];
 
 /// A request that `answer` replies to, given the command names that follow the subcommand.
@@ -66,25 +69,32 @@ fn info(names: &[Bytes], reply: &mut Reply<'_>) {
     }
 }
 
-/// `COMMAND LIST`
-fn list_names(reply: &mut Reply<'_>) {
-    reply.array(commands().count());
-    commands().for_each(|spec| reply.bulk(spec.name.as_bytes()));
+/// `COMMAND LIST [FILTERBY MODULE name | ACLCAT category | PATTERN pattern]`
+fn list_names(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let is_filter = |name| args.len() == 5 && args.is(2, "FILTERBY") && args.is(3, name);
+    let found: Vec<_> = if args.len() == 2 {
+        commands().collect()
+    } else if is_filter("PATTERN") {
+        // The names are short, which bounds what a pattern can cost.
+        let (glob, budget) =
+            (Glob::new(&limits.pattern(args.at(4))?.to_ascii_lowercase()), Budget::of_steps(usize::MAX));
+        specs().filter(|spec| glob.matches(spec.name.as_bytes(), &budget) == Ok(true)).collect()
+    } else if is_filter("ACLCAT") {
+        let is_asked = |category: &str| category.strip_prefix('@').is_some_and(|name| args.is(4, name));
+        specs().filter(|spec| categories(spec).into_iter().any(is_asked)).collect()
+    } else if is_filter("MODULE") {
+        Vec::new()
+    } else {
+        return Err(syntax());
+    };
+    Ok(Request::constant(move |reply| {
+        reply.array(found.len());
+        found.iter().for_each(|spec| reply.bulk(spec.name.as_bytes()));
+    }))
 }
 
-/// Writes one entry of `COMMAND`: name, arity, flags, first key, last key, key step, ACL categories, tips, key specs, subcommands.
-fn describe(spec: &Spec, reply: &mut Reply<'_>) {
-    let is_fast = spec.about.complexity == O_1;
-    let (first, last, step) = spec.keys;
-    reply.array(10);
-    reply.bulk(spec.name.as_bytes());
-    reply.integer(spec.arity);
-    let (blocking, blocking_category) = if spec.may_block { ("blocking", "@blocking") } else { ("", "") };
-    let fast = if is_fast && spec.flag != "fast" { "fast" } else { "" };
-    write_flags(reply, &[spec.flag, blocking, fast, spec.movable.map_or("", |_| "movablekeys")]);
-    reply.integer(first);
-    reply.integer(last);
-    reply.integer(step);
+/// A command's categories in Redis' ACLs. Some may be empty.
+fn categories(spec: &Spec) -> [&'static str; 4] {
     let category = match spec.flag {
         "readonly" => "@read",
         "write" => "@write",
@@ -106,7 +116,24 @@ fn describe(spec: &Spec, reply: &mut Reply<'_>) {
         "connection" | "cluster" => "@connection",
         _ => "",
     };
-    write_flags(reply, &[category, group_category, if is_fast { "@fast" } else { "@slow" }, blocking_category]);
+    let speed = if spec.about.complexity == O_1 { "@fast" } else { "@slow" };
+    [category, group_category, speed, if spec.may_block { "@blocking" } else { "" }]
+}
+
+/// Writes one entry of `COMMAND`: name, arity, flags, first key, last key, key step, ACL categories, tips, key specs, subcommands.
+fn describe(spec: &Spec, reply: &mut Reply<'_>) {
+    let is_fast = spec.about.complexity == O_1;
+    let (first, last, step) = spec.keys;
+    reply.array(10);
+    reply.bulk(spec.name.as_bytes());
+    reply.integer(spec.arity);
+    let blocking = if spec.may_block { "blocking" } else { "" };
+    let fast = if is_fast && spec.flag != "fast" { "fast" } else { "" };
+    write_flags(reply, &[spec.flag, blocking, fast, spec.movable.map_or("", |_| "movablekeys")]);
+    reply.integer(first);
+    reply.integer(last);
+    reply.integer(step);
+    write_flags(reply, &categories(spec));
     // No tips.
     reply.array(0);
     write_key_specs(spec, reply);

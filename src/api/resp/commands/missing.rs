@@ -9,14 +9,10 @@ const OTHERS: &str = "\
     memory|stats migrate module monitor move pfdebug pfselftest psync replconf replicaof \
     restore-asking save script|debug script|kill shutdown slaveof swapdb sync";
 
-const REASONS: [(&str, &str); 4] = [
-    (FUNCTIONS, "has scripts (EVAL), but no functions"),
-    ("wait waitaof", "answers a write once a majority has it, unless it is local"),
-    ("config|set", "takes its settings from a file, and sends keyspace events without being asked"),
-    (OTHERS, "does not have this command of Redis"),
-];
+const REASONS: [(&str, &str); 2] =
+    [(FUNCTIONS, "has scripts (EVAL), but no functions"), (OTHERS, "does not have this command of Redis")];
 
-/// `line`, with the reason and where to look if Redis has a command of this name. A subcommand is named as `config|set`.
+/// `line`, with the reason and where to look if Redis has a command of this name. A subcommand is named as `client|pause`.
 pub(in crate::api::resp) fn with_unsupported_reason(line: String, name: &str) -> String {
     match REASONS.iter().find(|(names, _)| names.split(' ').any(|known| known.eq_ignore_ascii_case(name))) {
         Some((_, reason)) => {

@@ -21,6 +21,7 @@ mod introspection;
 mod keys;
 mod lcs;
 mod missing;
+mod replicas;
 mod scripting;
 mod server;
 mod slowlog;
@@ -72,6 +73,7 @@ static FAMILIES: &[&[Spec]] = &[
     client::COMMANDS,
     tracking::COMMANDS,
     server::COMMANDS,
+    replicas::COMMANDS,
     slowlog::COMMANDS,
     introspection::COMMANDS,
     transactions::COMMANDS,
@@ -114,6 +116,12 @@ pub(super) type Parsed = Result<(&'static Spec, Request), Refusal>;
 pub(super) fn parse(args: Args<'_>, limits: Limits<'_>) -> Parsed {
     let spec = spec_of(args)?;
     Ok((spec, (spec.parse)(args, limits)?))
+}
+
+/// Parses a command that a client has sent outside a transaction.
+pub(super) fn parse_alone(args: Args<'_>, limits: Limits<'_>) -> Parsed {
+    let spec = spec_of(args)?;
+    Ok((spec, spec.parse_alone.unwrap_or(spec.parse)(args, limits)?))
 }
 
 /// The CPU cost of parsing a command of this many bytes, in *steps* of about a nanosecond (`api/admission/budget.rs`). A refused command is

@@ -12,8 +12,11 @@ use super::spec::{NO_KEY, O_1, O_LENGTH, O_NAMES, Spec, TABLE_SCAN_STEPS};
 use crate::api::access::Permission;
 use crate::api::admission::budget::Budget;
 use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, lowercase_args, syntax};
+use crate::api::resp::peer_queries::PeerQuery;
+use crate::api::resp::reply::Reply;
 use crate::api::resp::request::{Exclusive, Job, Request};
-use crate::api::resp::script::{self, ScriptCall, no_script};
+use crate::api::resp::script::{self, DIGEST_BYTES, ScriptCall, Scripts, no_script};
+use crate::types::Org;
 
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
@@ -24,15 +27,15 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("scripting", "7.0.0", O_SCRIPT, "Runs a script that writes nothing")
         .counts_keys(2).in_scripts(false),
     Spec::new("evalsha", -3, "", NO_KEY, |a, l| eval(a, l, true))
-        .about("scripting", "2.6.0", O_SCRIPT, "Runs a script that the node knows, by its SHA-1")
+        .about("scripting", "2.6.0", O_SCRIPT, "Runs a script that a node knows, by its SHA-1")
         .counts_keys(2).in_scripts(false),
     Spec::new("evalsha_ro", -3, "readonly", NO_KEY, |a, l| eval(a, l, true))
-        .about("scripting", "7.0.0", O_SCRIPT, "Runs a script that the node knows and that writes nothing")
+        .about("scripting", "7.0.0", O_SCRIPT, "Runs a script that a node knows and that writes nothing")
         .counts_keys(2).in_scripts(false),
     Spec::new("script", -2, "", NO_KEY, |_, _| Err(syntax()))
-        .about("scripting", "2.6.0", "Depends on the subcommand", "Commands about scripts that the node knows"),
+        .about("scripting", "2.6.0", "Depends on the subcommand", "Commands about scripts that a node knows"),
     Spec::new("script|exists", -3, "", NO_KEY, |a, _| Ok(script_exists(lowercase_args(a, 2))))
-        .about("scripting", "2.6.0", O_NAMES, "Which of these scripts the node knows"),
+        .about("scripting", "2.6.0", O_NAMES, "Which of these scripts a node knows"),
     Spec::new("script|flush", -2, "", NO_KEY, flush)
         .about("scripting", "2.6.0", O_NAMES, "Forgets all scripts of the connection's org")
         .costs(|_| TABLE_SCAN_STEPS),
@@ -43,8 +46,6 @@ pub(super) static COMMANDS: &[Spec] = &[
 ];
 
 const O_SCRIPT: &str = "Depends on the script";
-/// The length of a SHA-1 in hexadecimal digits.
-const DIGEST_BYTES: usize = 40;
 
 /// Parses `EVAL script numkeys key... arg...` and its variants. With `is_digest`, the script is given by its SHA-1.
 fn eval(args: Args<'_>, limits: Limits<'_>, is_digest: bool) -> Result<Request, Refusal> {
@@ -67,12 +68,18 @@ fn eval(args: Args<'_>, limits: Limits<'_>, is_digest: bool) -> Result<Request, 
 }
 
 fn script_exists(digests: Vec<Bytes>) -> Request {
-    Request::server_query(move |handler_context, reply| {
+    let answer = |digests: &[Bytes], scripts: &Scripts, org: &Org, reply: &mut Reply<'_>| {
         reply.array(digests.len());
-        let has = |digest: &Bytes| {
-            handler_context.shared.scripts.find(&handler_context.session.keyspace.shard.org, digest).is_some()
-        };
-        digests.iter().for_each(|digest| reply.count(usize::from(has(digest))));
+        digests.iter().for_each(|digest| reply.count(usize::from(scripts.find(org, digest).is_some())));
+    };
+    let digests = Arc::new(digests);
+    let in_job = Arc::clone(&digests);
+    let job = Job::reading(move |context| async move {
+        context.fetch_scripts(&in_job).await;
+        Ok(context.answer(|reply| answer(&in_job, &context.shared.scripts, &context.keyspace.shard.org, reply)))
+    });
+    job.or_without_waiting(move |handler_context, reply| {
+        answer(&digests, &handler_context.shared.scripts, &handler_context.session.keyspace.shard.org, reply);
     })
 }
 
@@ -80,14 +87,12 @@ fn flush(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     if args.len() > 2 + usize::from(args.is(2, "SYNC") || args.is(2, "ASYNC")) {
         return Err(Refusal::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
     }
-    Ok(Request::action(|handler_context, reply| {
-        let shard = &handler_context.session.keyspace.shard;
-        if let Err(why) = handler_context.caller.check(Permission::Write(shard)) {
-            return reply.failure(&why);
-        }
-        handler_context.shared.scripts.flush(&shard.org);
-        reply.ok();
-    }))
+    Ok(Request::from(Job::writing(|context| async move {
+        let (caller, shard) = (&context.caller, &context.keyspace.shard);
+        caller.check(Permission::Write(shard))?;
+        context.shared.tell_all(caller.service(), PeerQuery::FlushScripts(shard.org.clone())).await;
+        Ok(context.answer(|reply| reply.ok()))
+    })))
 }
 
 /// `SCRIPT LOAD`: checks the script on another thread, keeps it for the org, and replies with its digest.

@@ -1,4 +1,4 @@
-//! What the node reports about itself in Redis' terms: `INFO`, `ROLE`, `TIME` and `CONFIG GET`. Only true values are reported, and fields
+//! What the node reports about itself in Redis' terms: `INFO`, `ROLE`, `TIME` and `CONFIG`. Only true values are reported, and fields
 //! that have no counterpart here are left out.
 
 use std::sync::atomic::Ordering;
@@ -10,10 +10,10 @@ use super::spec::{NO_KEY, O_1, O_NAMES, Spec, look_up_steps};
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::Budget;
 use crate::api::glob::Glob;
-use crate::api::resp::args::{Args, DATABASES, Limits, Refusal, queried_names, syntax};
+use crate::api::resp::args::{Args, DATABASES, Limits, Refusal, excerpt, queried_names, syntax};
 use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::Reply;
-use crate::api::resp::request::{Handler, HandlerContext, Job, Request};
+use crate::api::resp::request::{HandlerContext, Job, Request};
 use crate::api::resp::{REDIS_VERSION, Shared, keyspace_info, slow_log};
 use crate::cluster::status::{ClusterReport, ClusterStatus};
 
@@ -23,11 +23,14 @@ use crate::cluster::status::{ClusterReport, ClusterStatus};
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("info", -1, "", NO_KEY, info)
         .about("server", "1.0.0", O_1, "What the node tells of itself, by section")
-        .costs(look_up_steps),
+        .costs(look_up_steps).in_scripts(true),
     Spec::new("config", -2, "", NO_KEY, |_, _| Err(syntax()))
         .about("server", "2.0.0", "Depends on the subcommand", "Commands about settings"),
     Spec::new("config|get", -3, "admin", NO_KEY, config_get)
         .about("server", "2.0.0", O_NAMES, "Settings, by Redis' names")
+        .costs(look_up_steps),
+    Spec::new("config|set", -4, "admin", NO_KEY, config_set)
+        .about("server", "2.0.0", O_NAMES, "Accepts settings that hold already, and changes none")
         .costs(look_up_steps),
     Spec::new("config|help", 2, "", NO_KEY, |_, _| Ok(help("config")))
         .about("server", "5.0.0", O_1, "The subcommands of CONFIG"),
@@ -47,6 +50,7 @@ fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     // `is_exact`: the keyspace section is asked for by name, so keys are counted now. A plain `INFO` may report cached counts.
     let (is_exact, is_default) =
         (names(&["keyspace", "all", "everything"]), sections.is_empty() || names(&["default"]));
+    let needs_keyspace = names(&["keyspace"]);
     let without_keyspace = {
         let sections = sections.clone();
         move |handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>| {
@@ -71,9 +75,8 @@ fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         let gap = if others.is_empty() { "" } else { "\r\n" };
         Ok(context.answer(|reply| reply.verbatim(&format!("{others}{gap}{}", section("Keyspace", &lines)))))
     });
-    // If the job cannot wait, as in a transaction, a plain `INFO` replies without the keyspace section.
-    let fallback: Handler = Box::new(move |handler_context, reply| without_keyspace(handler_context, reply));
-    Ok(Job { fallback: (!is_exact).then_some(fallback), ..job }.into())
+    // In a transaction or a script the job cannot wait, and the keyspace section is left out.
+    Ok(if needs_keyspace { job.into() } else { job.or_without_waiting(without_keyspace) })
 }
 
 /// The reply of `INFO` for these sections, or for the default ones if none is named. Leaves out the keyspace section, whose keys have to
@@ -148,11 +151,17 @@ fn memory_max(caller: &Caller) -> u64 {
 
 fn memory(used_bytes: Option<u64>, bytes_max: u64, policy: &str) -> Vec<String> {
     let used = used_bytes.into_iter().flat_map(|bytes| {
-        let mebibytes = bytes as f64 / f64::from(1 << 20);
+        let mebibytes = |bytes| bytes as f64 / f64::from(1 << 20);
+        let peak = crate::telemetry::process_bytes("VmHWM:").unwrap_or(0).max(bytes);
         [
             format!("used_memory:{bytes}"),
-            format!("used_memory_human:{mebibytes:.2}M"),
+            format!("used_memory_human:{:.2}M", mebibytes(bytes)),
             format!("used_memory_rss:{bytes}"),
+            format!("used_memory_peak:{peak}"),
+            format!("used_memory_peak_human:{:.2}M", mebibytes(peak)),
+            format!("used_memory_peak_perc:{:.2}%", 100.0 * mebibytes(bytes) / mebibytes(peak)),
+            // It is defined as the resident memory over the used one.
+            "mem_fragmentation_ratio:1.00".to_owned(),
         ]
     });
     used.chain([format!("maxmemory:{bytes_max}"), format!("maxmemory_policy:{policy}")]).collect()
@@ -161,7 +170,18 @@ fn memory(used_bytes: Option<u64>, bytes_max: u64, policy: &str) -> Vec<String> 
 /// Clients that see the node as loading hold back their commands.
 fn persistence(caller: &Caller) -> Vec<String> {
     let loading = if caller.service().is_restoring() { "loading:1" } else { "loading:0" };
-    [loading, "rdb_bgsave_in_progress:0", "aof_enabled:1", "aof_rewrite_in_progress:0"].map(str::to_owned).to_vec()
+    // A write is saved before it is answered.
+    let saved = format!("rdb_last_save_time:{}", caller.clock_offset().date_at(caller.time()) / 1_000_000_000);
+    [
+        loading,
+        "rdb_changes_since_last_save:0",
+        &saved,
+        "rdb_bgsave_in_progress:0",
+        "aof_enabled:1",
+        "aof_rewrite_in_progress:0",
+    ]
+    .map(str::to_owned)
+    .to_vec()
 }
 
 fn stats(caller: &Caller, shared: &Shared) -> Vec<String> {
@@ -194,15 +214,75 @@ fn cluster(cluster: &ClusterStatus) -> Vec<String> {
 
 fn config_get(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let patterns = queried_names(args, 2)?;
-    Ok(Request::server_query(move |handler_context, reply| settings(&patterns, handler_context, reply)))
+    Ok(Request::server_query(move |handler_context, reply| {
+        let globs: Vec<_> = patterns.iter().map(|pattern| Glob::new(pattern)).collect();
+        // The names are short, which bounds what a pattern can cost.
+        let budget = Budget::of_steps(usize::MAX);
+        let asked = |name: &str| globs.iter().any(|glob| glob.matches(name.as_bytes(), &budget) == Ok(true));
+        let found: Vec<_> = settings(handler_context).into_iter().filter(|(name, _)| asked(name)).collect();
+        reply.map(found.len());
+        for (name, value) in found {
+            reply.bulk(name.as_bytes());
+            reply.bulk(value.as_bytes());
+        }
+    }))
 }
 
-/// The reply of `CONFIG GET`: the names and values of the settings that match any of the glob `patterns`.
-fn settings(
-    patterns: &[Bytes],
-    HandlerContext { session, caller, shared, .. }: &HandlerContext<'_>,
-    reply: &mut Reply<'_>,
-) {
+/// `CONFIG SET name value...`. Programs send it as they start, to make sure of what they rely on.
+fn config_set(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    if !queried_names(args, 2)?.len().is_multiple_of(2) {
+        return Err(syntax());
+    }
+    let wanted: Vec<_> = args.pairs_from(2).map(|(name, value)| (name.to_ascii_lowercase(), value.to_vec())).collect();
+    Ok(Request::server_query(move |handler_context, reply| {
+        let settings = settings(handler_context);
+        for (name, wanted) in &wanted {
+            let state = match settings.iter().find(|(known, _)| known.as_bytes() == name) {
+                Some((name, value)) if holds(name, value, &String::from_utf8_lossy(wanted)) => continue,
+                Some((_, value)) => format!("it is '{value}'"),
+                None => "there is no such setting".to_owned(),
+            };
+            return reply.error(&format!(
+                "ERR CONFIG SET cannot change '{}': {state} (Outrigger takes its settings from a file: see docs/guide/redis.md)",
+                excerpt(name)
+            ));
+        }
+        reply.ok();
+    }))
+}
+
+/// Whether a setting with this value gives a client what it asks for with `wanted`.
+fn holds(name: &str, value: &str, wanted: &str) -> bool {
+    match name {
+        // Events cannot be turned off. `A` names all usual classes, `d` those of modules, and `e` evictions, which come as deletions.
+        "notify-keyspace-events" => {
+            !wanted.is_empty() && wanted.chars().all(|class| value.contains(class) || "Ade".contains(class))
+        }
+        "maxmemory" | "proto-max-bulk-len" => parse_size(wanted) == value.parse().ok(),
+        "unixsocket" => wanted == value,
+        _ => wanted.eq_ignore_ascii_case(value),
+    }
+}
+
+/// A number of bytes, with one of Redis' units.
+fn parse_size(text: &str) -> Option<u64> {
+    let (digits, unit) = text.split_at(text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len()));
+    let units = [
+        ("", 1),
+        ("b", 1),
+        ("k", 1_000),
+        ("kb", 1 << 10),
+        ("m", 1_000_000),
+        ("mb", 1 << 20),
+        ("g", 1_000_000_000),
+        ("gb", 1 << 30),
+    ];
+    let (_, factor) = units.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
+    digits.parse::<u64>().ok()?.checked_mul(factor)
+}
+
+/// The settings that have a counterpart here, by Redis' names.
+fn settings(HandlerContext { session, caller, shared, .. }: &HandlerContext<'_>) -> Vec<(&'static str, String)> {
     let bulk_bytes_max = caller.config().value_bytes_max.to_string();
     let connections_max = shared.connections_max.to_string();
     let databases = DATABASES.to_string();
@@ -211,13 +291,14 @@ fn settings(
     let (slow_from, slow_entries) =
         (slow_log::SLOW_LOG_THRESHOLD.as_micros().to_string(), slow_log::ENTRIES_MAX.to_string());
     let settings = [
+        ("appendfsync", if caller.service().syncs_writes.load(Ordering::Relaxed) { "always" } else { "no" }),
         ("appendonly", "yes"),
         ("cluster-enabled", "no"),
         ("databases", databases.as_str()),
         ("maxclients", connections_max.as_str()),
         ("maxmemory", memory_max.as_str()),
         ("maxmemory-policy", policy(caller, &session.keyspace)),
-        ("notify-keyspace-events", "g$lshzxKE"),
+        ("notify-keyspace-events", "g$lshzxtKE"),
         ("port", port.as_str()),
         ("proto-max-bulk-len", bulk_bytes_max.as_str()),
         ("save", ""),
@@ -226,16 +307,7 @@ fn settings(
         ("timeout", "0"),
         ("unixsocket", shared.path.as_str()),
     ];
-    let globs: Vec<_> = patterns.iter().map(|pattern| Glob::new(pattern)).collect();
-    // The names are short, which bounds what a pattern can cost.
-    let budget = Budget::of_steps(usize::MAX);
-    let asked = |name: &str| globs.iter().any(|glob| glob.matches(name.as_bytes(), &budget) == Ok(true));
-    let found: Vec<_> = settings.iter().filter(|(name, _)| asked(name)).collect();
-    reply.map(found.len());
-    for (name, value) in found {
-        reply.bulk(name.as_bytes());
-        reply.bulk(value.as_bytes());
-    }
+    settings.into_iter().map(|(name, value)| (name, value.to_owned())).collect()
 }
 
 /// `ROLE`: a master without replicas, as `INFO` says. Peers are not listed, because clients would leave their own node for them.

@@ -54,6 +54,8 @@ pub(in crate::api::resp) struct Spec {
     pub(super) may_block: bool,
     /// Parses the arguments, whose number has already been checked.
     pub(in crate::api::resp) parse: Parse,
+    /// Takes the place of `parse` outside transactions and scripts, where a command may take several writes.
+    pub(super) parse_alone: Option<Parse>,
     pub(super) about: About,
     /// The [steps](crate::api::admission::budget) to parse a command of this many bytes, and also to answer it if it uses no key.
     pub(in crate::api::resp) steps: fn(usize) -> usize,
@@ -88,6 +90,7 @@ impl Spec {
             movable: None,
             may_block: false,
             parse,
+            parse_alone: None,
             about,
             steps: |bytes| ITEM_STEPS + bytes,
             is_for_scripts: keys.0 > 0,
@@ -122,6 +125,10 @@ impl Spec {
     /// The keys follow the word `STREAMS`, which is at this index or later.
     pub(super) const fn names_streams(self, from: usize) -> Self {
         Self { movable: Some(MovableKeys::Streams(from)), is_for_scripts: true, ..self }
+    }
+
+    pub(super) const fn when_alone(self, parse: Parse) -> Self {
+        Self { parse_alone: Some(parse), ..self }
     }
 
     pub(super) const fn blocking(self) -> Self {

@@ -8,6 +8,9 @@ use super::source::Script;
 use crate::api::resp::args::Refusal;
 use crate::types::Key;
 
+/// The length of a SHA-1 in hexadecimal digits.
+pub(in super::super) const DIGEST_BYTES: usize = 40;
+
 /// One run of a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in super::super) struct ScriptCall {

@@ -7,26 +7,29 @@
 //! it runs again on another thread, with a budget of time that allows long work.
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::BytesMut;
 use mlua::{MultiValue, Value};
 
 use super::super::operation::Operation;
 use super::super::reply::{Reply, Version};
-use super::super::request::{Exclusive, Immediate, Job, Request};
+use super::super::request::{Exclusive, HandlerContext, Immediate, Job, Request};
 use super::super::workspace::{Fetch, Workspace};
 use super::source::out_of_memory;
 use super::values;
 use crate::api::access::caller::Caller;
-use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
+use crate::api::admission::budget::{Budget, ITEM_STEPS, LARGE_ITEM_STEPS, Stop};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::execution::local_copy::LocalCopy;
 use crate::api::execution::pages::RequestResources;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
+use crate::api::resp::Shared;
 use crate::api::resp::args::{Args, Limits, Refusal, excerpt};
+use crate::api::resp::clients::Client;
 use crate::api::resp::commands::{Spec, spec_of, with_unsupported_reason};
 use crate::api::resp::keyspace::{Keyspace, several_databases_error, several_shards_error};
+use crate::api::resp::session::Session;
 
 const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
 /// The cost of getting one argument from Lua, apart from its bytes.
@@ -57,6 +60,7 @@ pub(super) struct ScriptHost<'a> {
     /// Loads the rows of undeclared keys from this node's copy of the shard.
     pub(super) copy: &'a LocalCopy,
     pub(super) caller: &'a Caller,
+    pub(super) shared: &'a Weak<Shared>,
     pub(super) is_read_only: bool,
     /// The private copy of the rows on which commands act. It takes effect only if the batch's write is agreed on.
     pub(super) buffer: &'a mut TransactionBuffer,
@@ -116,6 +120,17 @@ impl ScriptHost<'_> {
             Ok(Request::Immediate(Immediate::Ping(text))) => reply.pong(text.as_deref()),
             Ok(Request::Immediate(Immediate::Select(database))) if database == self.keyspace.database() => reply.ok(),
             Ok(Request::Immediate(Immediate::Select(_))) => reply.failure(&several_databases_error("a script")),
+            // A question about the node that runs the script, such as `INFO`. The script stands in for a connection.
+            Ok(
+                Request::Immediate(Immediate::ServerQuery(answer))
+                | Request::Exclusive(Exclusive::Job(Job { fallback: Some(answer), .. })),
+            ) => {
+                budget.charge(LARGE_ITEM_STEPS)?;
+                let shared = self.shared.upgrade().ok_or(Stop::WaitTimedOut)?;
+                let session = &mut Session { keyspace: self.keyspace.clone(), ..Session::new(0) };
+                let client = &Client::new(0, self.caller.monotonic(), None);
+                answer(&mut HandlerContext { session, caller: self.caller, shared: &shared, client }, &mut reply);
+            }
             Ok(_) => reply.error(NOT_ALLOWED),
             Err(refusal) => reply.error(&refusal.line),
         }

@@ -12,6 +12,7 @@
 use std::borrow::Cow;
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Weak;
 
 use mlua::{Lua, MultiValue, Table, Value};
 
@@ -27,6 +28,7 @@ use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::admission::work_memory::{MemoryUse, ScriptLimit};
 use crate::api::execution::local_copy::LocalCopy;
+use crate::api::resp::Shared;
 use crate::api::resp::key_encoding::decode_key;
 use crate::types::Org;
 
@@ -40,6 +42,7 @@ pub(in super::super) fn run(
     Workspace { buffer, budget, keyspace, resources, .. }: &mut Workspace<'_>,
     copy: &LocalCopy,
     caller: &Caller,
+    shared: &Weak<Shared>,
     reply: &mut Reply<'_>,
 ) -> Result<(), Stop> {
     let Some(script) = &call.cached_script else {
@@ -62,7 +65,7 @@ pub(in super::super) fn run(
         resources.memory.reserve(MemoryUse::Script, bytes_max)?;
     }
     let mut state = take_or_create_state(&keyspace.shard.org, budget)?;
-    let host = ScriptHost { copy, caller, is_read_only, buffer, keyspace, resources };
+    let host = ScriptHost { copy, caller, shared, is_read_only, buffer, keyspace, resources };
     let has_panicked = Cell::new(false);
     state.meter.has_full_memory_limit.set(has_full_memory_limit);
     let lua_result = state.meter.begin(&state.lua, caller, budget).and_then(|()| {

@@ -47,6 +47,6 @@ mod structs;
 mod values;
 
 pub(super) use cache::Scripts;
-pub(super) use call::{ScriptCall, no_script};
+pub(super) use call::{DIGEST_BYTES, ScriptCall, no_script};
 pub(super) use lua::run;
 pub(super) use source::check;

@@ -35,7 +35,7 @@ pub(super) fn list<'a>(
     Ok(table)
 }
 
-/// Converts a complete reply to a Lua value. Of the RESP3 types, it supports those that commands on keys reply with.
+/// Converts a complete reply to a Lua value. Of the RESP3 types, it supports those that a script can get.
 pub(super) fn from_reply(lua: &Lua, meter: &Meter, reply: &[u8]) -> mlua::Result<Value> {
     meter.charge(reply.len() / 8)?;
     read(lua, meter, &mut &*reply)
@@ -51,7 +51,7 @@ fn read(lua: &Lua, meter: &Meter, rest: &mut &[u8]) -> mlua::Result<Value> {
     let (kind, line) = line.split_first().ok_or_else(truncated)?;
     let number = super::super::parse::parse_i64(line);
     let single = |name: &str| lua.create_table_from([(name, lua.create_string(line)?)]).map(Value::Table);
-    // By RESP's type byte: status, null, error, integer, nil, bulk string, array, map, set and double.
+    // By RESP's type byte: status, null, error, integer, nil, bulk or verbatim string, array, map, set and double.
     match (kind, number) {
         (b'+', _) => single("ok"),
         (b'_', _) => Ok(Value::Nil),
@@ -59,11 +59,15 @@ fn read(lua: &Lua, meter: &Meter, rest: &mut &[u8]) -> mlua::Result<Value> {
         #[expect(clippy::cast_precision_loss, reason = "Lua has no other numbers, nor has Redis' Lua")]
         (b':', Some(number)) => Ok(Value::Number(number as f64)),
         (b'$' | b'*', Some(..0)) => Ok(Value::Boolean(false)),
-        (b'$', Some(length)) => {
-            let length = usize::try_from(length).unwrap_or_default();
-            let text = lua.create_string(rest.get(..length).ok_or_else(truncated)?)?;
-            *rest = rest.get(length + 2..).ok_or_else(truncated)?;
-            Ok(Value::String(text))
+        (b'$' | b'=', Some(length)) => {
+            let (text, after) =
+                rest.split_at_checked(usize::try_from(length).unwrap_or_default()).ok_or_else(truncated)?;
+            *rest = after.get(2..).ok_or_else(truncated)?;
+            let Some(text) = text.strip_prefix(b"txt:").filter(|_| *kind == b'=') else {
+                return lua.create_string(text).map(Value::String);
+            };
+            let fields = [("format", lua.create_string("txt")?), ("string", lua.create_string(text)?)];
+            lua.create_table_from([("verbatim_string", lua.create_table_from(fields)?)]).map(Value::Table)
         }
         (b'*', Some(length)) => {
             let table = lua.create_table()?;

@@ -45,6 +45,10 @@ impl Interests {
         }
     }
 
+    pub(super) fn forget_reads(&mut self) {
+        (self.reads, self.bytes) = Default::default();
+    }
+
     pub(super) fn add_prefix(&mut self, prefix: Bytes, id: i64) {
         self.prefixes.push((prefix, id));
     }

@@ -188,6 +188,14 @@ impl Tracking {
         }
     }
 
+    pub(super) fn follows(&self, shard: &ShardId) -> bool {
+        self.shards.contains_key(shard)
+    }
+
+    pub(super) fn invalidate_all(&self) {
+        self.follower.invalidate(None);
+    }
+
     /// Processes the trackers' pending changes now, so that the reply to a write is sent together with its invalidation.
     pub(super) fn flush_changes(&self) {
         self.shards.values().for_each(|(tracker, _)| tracker.catch_up());

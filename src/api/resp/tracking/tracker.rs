@@ -51,6 +51,12 @@ pub(in crate::api::resp) struct Trackers {
 }
 
 impl Trackers {
+    /// Forgets which keys of the shard were read. Its followers then have to be told to empty their caches.
+    pub(in crate::api::resp) fn forget_reads(&self, shard: &ShardId) {
+        let Some(tracker) = self.shards.lock().get(shard).and_then(Weak::upgrade) else { return };
+        tracker.state.lock().interests.forget_reads();
+    }
+
     /// The shard's tracker. If there is none, creates it and starts its task.
     pub(super) fn get_or_start(&self, shard: &ShardId, caller: &Caller) -> Result<Arc<Tracker>, ApiError> {
         caller.check(Permission::Read(shard))?;

@@ -304,6 +304,10 @@ impl Overlay {
         self.state.lock().local_writes.get(key).map(|local| local.upd)
     }
 
+    pub(crate) fn local_write_versions(&self) -> Vec<(Key, Ballot)> {
+        self.state.lock().local_writes.iter().map(|(key, local)| (key.clone(), local.upd)).collect()
+    }
+
     /// Whether any local write is visible.
     pub(crate) fn has_local_writes(&self) -> bool {
         !self.state.lock().local_writes.is_empty()

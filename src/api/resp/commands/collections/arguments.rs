@@ -26,7 +26,7 @@ pub(super) fn pop_count(args: Args<'_>) -> Result<Option<usize>, Refusal> {
 }
 
 /// The timeout of a blocking command. 0 means no limit, and yields `None`. `limits` supplies the current time, in nanoseconds.
-pub(super) fn timeout_of_millis(millis: i64, limits: Limits<'_>) -> Result<Option<Duration>, Refusal> {
+pub(in super::super) fn timeout_of_millis(millis: i64, limits: Limits<'_>) -> Result<Option<Duration>, Refusal> {
     match millis {
         ..0 => refuse("timeout is negative"),
         0 => Ok(None),

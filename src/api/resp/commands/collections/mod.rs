@@ -21,4 +21,5 @@ pub(super) mod sorted_sets;
 pub(super) mod streams;
 mod typed;
 
+pub(super) use arguments::timeout_of_millis;
 pub(super) use typed::ELEMENT_MEMORY_BYTES;

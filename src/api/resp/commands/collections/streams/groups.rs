@@ -3,18 +3,25 @@
 //! Arguments are numbered from 0: `XGROUP`, the subcommand, the key (2), the group (3), an id or a consumer (4), and options (from 5).
 //! The id `$` means the stream's last id. The string passed to `save` or `save_edit` names the keyspace event.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use super::super::arguments::refuse;
 use super::super::typed::{CommandContext, QuotaGrowth, RunResult, edit_request_at};
 use super::common::{
     ReadingConsumer, checked_name, group_of_subcommand, parse_id, parse_range_bound, subcommand_syntax,
 };
+use crate::api::error::{ApiError, Written};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::introspection::help;
 use crate::api::resp::commands::spec::{NO_KEY, O_1, O_LOG, SECOND_KEY, Spec};
+use crate::api::resp::context::{CommandResponse, Context};
+use crate::api::resp::inline::OwnedArgs;
 use crate::api::resp::reply::Reply;
-use crate::api::resp::request::Request;
+use crate::api::resp::request::{Job, Request};
 use crate::collections::Collection as _;
 use crate::collections::stream::{ConsumerGroup, Stream};
+use crate::types::KeyspaceEvents;
 
 /// Each row has the name, the number of arguments (negative: at least that many), the flag, the key's position and the parser.
 #[rustfmt::skip]
@@ -26,7 +33,8 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("xgroup|createconsumer", 5, "write", SECOND_KEY, |a, l| change(a, l, QuotaGrowth::Arguments, create_consumer))
         .about("stream", "6.2.0", O_LOG, "Adds a consumer to a group"),
     Spec::new("xgroup|delconsumer", 5, "write", SECOND_KEY, |a, l| change(a, l, QuotaGrowth::Nothing, delete_consumer))
-        .about("stream", "5.0.0", "O(N) where N is the number of its pending entries", "Removes a consumer and its pending entries"),
+        .about("stream", "5.0.0", "O(N) where N is the number of its pending entries", "Removes a consumer and its pending entries")
+        .when_alone(delete_consumer_of_any_size),
     Spec::new("xgroup|destroy", 4, "write", SECOND_KEY, |a, l| change(a, l, QuotaGrowth::Nothing, destroy))
         .about("stream", "5.0.0", O_LOG, "Removes a group"),
     Spec::new("xgroup|help", 2, "", NO_KEY, |_, _| Ok(help("xgroup")))
@@ -34,6 +42,9 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("xgroup|setid", -5, "write", SECOND_KEY, set_id)
         .about("stream", "5.0.0", O_LOG, "Sets the id behind which a group goes on"),
 ];
+
+/// The most pending entries that one write removes of a consumer that is too large for a single write.
+const REMOVED_AT_ONCE_MAX: usize = 8_192;
 
 const NO_STREAM: &str = "The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM \
                          option to create an empty stream automatically.";
@@ -131,12 +142,78 @@ fn create_consumer(stream: &Stream, context: &mut CommandContext<'_, '_>, reply:
 }
 
 fn delete_consumer(stream: &Stream, context: &mut CommandContext<'_, '_>, reply: &mut Reply<'_>) -> RunResult {
+    shrink_consumer(stream, context, usize::MAX).map(|removed| reply.count(removed))
+}
+
+/// Removes up to `count_max` of the consumer's pending entries, and returns their number. If there are fewer, removes the consumer too.
+fn shrink_consumer(stream: &Stream, context: &mut CommandContext<'_, '_>, count_max: usize) -> RunResult<usize> {
     let (group, name) = (group_of_subcommand(stream, context.args)?.name, context.args.at(4));
-    let (pending, mut edit) = (stream.pending(&group, Some(name)).len(), stream.edit());
-    // Charge the command's work budget for the consumer's pending entries, which are removed with it.
-    context.workspace.charge_pending_entries(pending, group.len())?;
-    edit.remove_consumer(&group, name);
-    context.workspace.save_edit(context.key, edit, "xgroup-delconsumer")?;
-    reply.count(pending);
-    Ok(())
+    let (count, mut edit) = (stream.pending(&group, Some(name)).len().min(count_max), stream.edit());
+    context.workspace.charge_pending_entries(count, group.len())?;
+    let event = if count < count_max {
+        edit.remove_consumer(&group, name);
+        "xgroup-delconsumer"
+    } else {
+        edit.remove_pending_of(&group, name, count);
+        KeyspaceEvents::NO_EVENT
+    };
+    context.workspace.save_edit(context.key, edit, event)?;
+    Ok(count)
+}
+
+/// Deletes a consumer in one write if it can. Its pending entries lie among those of the whole group, so that may take more memory or
+/// pages than one write has. It is then done in several.
+fn delete_consumer_of_any_size(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    let args = Arc::new(OwnedArgs::copy(args));
+    Ok(Request::from(Job::writing(|context| async move {
+        let too_large = Some(ApiError::TooLarge(String::new()).row().label);
+        let (mut count_max, mut total) = (usize::MAX, 0);
+        loop {
+            let result = context.queue_shrinking(&args, count_max).await;
+            let error = result.as_ref().map_or_else(|why| Some(why.row().label), |(response, _)| response.error);
+            match (result, error) {
+                _ if error == too_large && count_max > 1 => count_max = (count_max / 2).min(REMOVED_AT_ONCE_MAX),
+                (Ok((_, removed)), None) if removed == count_max => total += removed,
+                (result, _) if total == 0 => return result.map(|(response, _)| response),
+                (Ok((_, removed)), None) => return Ok(context.answer(|reply| reply.count(total + removed))),
+                (_, error) => {
+                    let detail = format!(
+                        "the consumer does not fit into one transaction, and was deleted in part: at least {total} pending entries are \
+                         gone, and the next write failed ({}). Send the command again",
+                        error.unwrap_or_default()
+                    );
+                    return Err(ApiError::Internal { detail, written: Written::Unknown });
+                }
+            }
+        }
+    })))
+}
+
+impl Context {
+    /// Runs `shrink_consumer` as one write. Returns its reply, and if it has run on this node, how many entries it has removed.
+    async fn queue_shrinking(
+        &self,
+        args: &Arc<OwnedArgs>,
+        count_max: usize,
+    ) -> Result<(CommandResponse, usize), ApiError> {
+        let (caller, removed) = (&self.caller, Arc::new(AtomicUsize::new(0)));
+        let request = {
+            let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
+            let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (caller.time(), caller.clock_offset()) };
+            let removed = Arc::clone(&removed);
+            change(args.args(), limits, QuotaGrowth::Nothing, move |stream, context, reply| {
+                let count = shrink_consumer(stream, context, count_max)?;
+                removed.store(count, Ordering::Relaxed);
+                reply.count(count);
+                Ok(())
+            })
+        };
+        let Ok(Request::OnKey(key, edit)) = request else {
+            return Ok((self.answer(|reply| reply.refusal(&request.err().unwrap_or_else(syntax))), 0));
+        };
+        // Only the whole command can be forwarded to the shard's home.
+        let context = Self { raw_args: (count_max == usize::MAX).then(|| Arc::clone(args)), ..self.clone() };
+        let response = context.queue_on_key(self.keyspace.address(key)?, None, edit, None).await?;
+        Ok((response, removed.load(Ordering::Relaxed)))
+    }
 }

@@ -1,0 +1,73 @@
+//! Commands whose answers lie with other nodes.
+
+use super::redis::Redis;
+use crate::common::{Cluster, Node, start_all, until};
+use crate::operator::sees;
+
+async fn on(node: &Node) -> Redis {
+    Redis::at(&node.socket()).await
+}
+
+/// Each node knew only its own clients and scripts.
+#[tokio::test(flavor = "multi_thread")]
+async fn voters_and_observers_share_clients_scripts_and_flushes() {
+    let mut cluster = Cluster::prepare_voters(5, 3);
+    start_all(&mut cluster.nodes).await;
+    for voter in &cluster.nodes[..3] {
+        sees(voter, "all are connected", |status| status.nodes.iter().filter(|node| node.live).count() == 5).await;
+    }
+    for (here, there) in [(0, 1), (0, 3), (3, 0), (3, 4)] {
+        let (mut asker, mut other) = (on(&cluster.nodes[here]).await, on(&cluster.nodes[there]).await);
+        let (login, mut stranger) = (format!("AUTH acme/n{here}{there} any"), on(&cluster.nodes[there]).await);
+        asker.ask(&login).await;
+        other.ask(&format!("{login}; CLIENT SETNAME worker")).await;
+        stranger.ask("AUTH beta/x any; CLIENT SETNAME stranger").await;
+
+        let list = asker.ask("CLIENT LIST").await.concat();
+        let remote: Vec<_> = list.lines().filter(|line| line.contains(" addr=n")).collect();
+        assert!(remote.len() == 1 && remote[0].contains(&format!("addr=n{there}:0 fd=-1 name=worker ")), "{list}");
+        assert_eq!(
+            asker.number(&format!("CLIENT KILL ID {} SKIPME no", &remote[0].split(' ').next().unwrap()[3..])).await,
+            0
+        );
+        assert!(!asker.ask("CLIENT LIST TYPE pubsub").await.concat().contains("name=worker"));
+
+        let digest = other.ask("SCRIPT LOAD return(redis.call(ARGV[1],KEYS[1]))").await.concat();
+        let run = format!("EVALSHA {digest} 1 k INCR");
+        assert_eq!(asker.number(&format!("SET k 1; {run}; APPEND k 0; GET k")).await, 20);
+        assert!(stranger.ask(&run).await[0].starts_with("-NOSCRIPT"));
+        let digest = other.ask("SCRIPT LOAD return(2)").await.concat();
+        assert_eq!(asker.number(&format!("MULTI; EVALSHA {digest} 0; EXEC")).await, 2);
+        let digest = other.ask("SCRIPT LOAD return(3)").await.concat();
+        assert_eq!(asker.number(&format!("SCRIPT EXISTS {digest}")).await, 1);
+        asker.ask("SCRIPT FLUSH").await;
+        assert!(other.ask(&run).await[0].starts_with("-NOSCRIPT"));
+
+        let mut listener = on(&cluster.nodes[there]).await;
+        let id = listener.number("CLIENT ID").await;
+        listener.ask("SUBSCRIBE __redis__:invalidate").await;
+        other.ask(&format!("READWRITE; GET k; CLIENT TRACKING ON REDIRECT {id}; GET k")).await;
+        asker.ask("FLUSHALL").await;
+        assert_eq!(listener.reply().await, ["message", "__redis__:invalidate"], "nil stands for all keys");
+        assert_eq!(asker.number("SET k v; WAIT 2 0").await, 2);
+    }
+    let mut redis = on(&cluster.nodes[0]).await;
+    until("the memory is measured", async || redis.ask("INFO").await[0].contains("used_memory_peak_human:")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wait_counts_only_replicas_that_have_the_writes() {
+    let mut cluster = Cluster::start(3).await;
+    let mut redis = on(&cluster.nodes[0]).await;
+    assert_eq!(redis.ask("SET k 1; WAITAOF 1 2 0").await, ["1", "2"]);
+    cluster.nodes[2].terminate();
+    assert_eq!(redis.number("SET k 2; WAIT 1 0").await, 1);
+    assert_eq!(redis.number("WAIT 2 100").await, 1);
+    cluster.nodes[1].terminate();
+    assert_eq!(redis.number("CLIENT WRITES LOCAL; SET k 3; SELECT 1; WAIT 1 100").await, 0);
+    let (count, ()) = tokio::join!(redis.number("WAIT 2 0"), start_all(&mut cluster.nodes[1..]));
+    assert_eq!(count, 2);
+    for node in &cluster.nodes {
+        assert_eq!(on(node).await.number("AUTH default~local any; GET k").await, 3);
+    }
+}
