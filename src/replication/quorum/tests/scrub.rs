@@ -244,3 +244,37 @@ async fn a_scrub_is_running_from_its_request_to_its_end() {
         assert!(ended.await.unwrap().unwrap().rows > before);
     }
 }
+
+/// A network that runs a function once, when a node next asks for rows.
+#[derive(Default)]
+struct BeforeFetch(parking_lot::Mutex<Option<Box<dyn FnOnce() + Send>>>);
+
+impl NetworkModel for BeforeFetch {
+    fn said(&self, _: &NodeId, _: crate::transport::memory::TrafficKind, bytes: Bytes) -> Bytes {
+        if let Some(run) = self.0.lock().take_if(|_| matches!(wire::decode(&bytes), Ok(wire::Request::Rows(..)))) {
+            run();
+        }
+        bytes
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_row_that_changes_after_it_was_compared_is_neither_taken_nor_overwritten() {
+    let hook = Arc::<BeforeFetch>::default();
+    let cluster = Arc::new(Cluster::start_on(Network::with_model(hook.clone())).await);
+    let (victim, written) = (&cluster.nodes[0], cluster.put_everywhere("k", "good").await);
+    cluster.agree().await;
+    victim.tamper(&shard(), "UPDATE kv SET value = x'626164'");
+    let shared = cluster.clone();
+    *hook.0.lock() = Some(Box::new(move || {
+        shared.all_but(0).for_each(|source| source.tamper(&shard(), "UPDATE kv SET value = x'6e6577'"))
+    }));
+    victim.scrub(&shard()).await;
+    assert!(hook.0.lock().is_none() && victim.scrub_status().mended == 0);
+
+    let (store, newer) =
+        (victim.store.clone(), frame("k", Op::Put("newer".into()), Ballot(written.upd.0 + Ballot::TICK)));
+    *hook.0.lock() = Some(Box::new(move || store.on_commit(&newer)));
+    victim.scrub(&shard()).await;
+    assert_eq!((victim.read_local("k").await.unwrap().value, victim.scrub_status().mended), (Value::from("newer"), 0));
+}

@@ -12,6 +12,7 @@
 mod gc_floors;
 mod inconsistent;
 mod majorities;
+mod visibility;
 mod voter_changes;
 mod votes;
 mod waits;
