@@ -92,6 +92,8 @@ pub struct Service {
     /// The cluster's last refusal to store large collections in pages, and its time (`protocol_levels.rs`).
     pub(super) pages_refused: parking_lot::Mutex<Option<(ApiError, Duration)>>,
     serves_key_browser: AtomicBool,
+    /// False with `durability = "os"`.
+    pub(crate) syncs_writes: AtomicBool,
     pub(in crate::api) tracer: OnceLock<Arc<Tracer>>,
     lifecycle: ServiceLifecycle,
     pub(in crate::api) metrics: Metrics,
@@ -154,7 +156,7 @@ impl Service {
         govern: Option<Arc<dyn ClusterAdmin>>,
     ) -> Arc<Self> {
         let pools = Pools::new(&MemoryBounds { input: config.input_bytes_max, ..*store.memory() });
-        let messages = Hub::new(&pools, store.memory());
+        let messages = Hub::new(&pools, store.memory(), store.clock());
         let clock = store.clock();
         let replicator = store.replicator().unwrap_or_else(|| LocalReplicator::new(&store, Arc::clone(&clock)));
         Arc::new_cyclic(|this| Self {
@@ -181,6 +183,7 @@ impl Service {
             peers: OnceLock::new(),
             pages_refused: parking_lot::Mutex::default(),
             serves_key_browser: AtomicBool::new(false),
+            syncs_writes: AtomicBool::new(true),
             tracer: OnceLock::new(),
             lifecycle: ServiceLifecycle::default(),
             metrics: Metrics::new(),
