@@ -1,5 +1,5 @@
-//! Claims: an acceptor reserves keys for one round that runs a large transaction or completes a heavy bundle, and refuses other
-//! rounds on those keys meanwhile.
+//! Claims: an acceptor reserves keys for one round that runs a large transaction or completes a heavy or contested bundle, and
+//! refuses other rounds on those keys meanwhile.
 //!
 //! A heavy bundle takes seconds to send, and a Prepare a millisecond. Without claims, each client that waits for one of the keys
 //! would outbid the round that is about to free it. A claim only makes an acceptor refuse, which is always safe.
@@ -10,13 +10,22 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use super::Bundle;
 use super::heavy::{processing_time, slowest_transfer, transfer_time};
+use crate::clock::nanos;
 use crate::types::{Ballot, Key, RoundKind, ShardId};
 
 /// The most claims at a time. Further rounds run without a claim.
 const CLAIMS_MAX: usize = 256;
 /// How long after its next step was due a claim still counts as active.
 const ACTIVE_FOR: Duration = Duration::from_secs(2);
+/// Rivals back off by the time of a Prepare, which syncs nothing. On slow disks they would outbid each other's Accept and Learn for ever.
+const CONTESTED_AFTER: Duration = Duration::from_secs(1);
+
+/// Whether a round long after its first has taken up this unsettled bundle, and has not completed it either.
+pub(super) fn is_contested(bundle: &Bundle) -> bool {
+    bundle.ballot.nanos().saturating_sub(bundle.id.nanos()) >= nanos(CONTESTED_AFTER)
+}
 
 #[derive(Debug)]
 struct Claim {

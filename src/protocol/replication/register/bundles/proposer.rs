@@ -16,6 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::claims::is_contested;
 use super::heavy::{BUNDLE_BYTES_MAX, too_large_error};
 use super::resolve::{BaseState, Promise, Resolved, resolve, snapshot};
 use super::round::{BundlePhase, BundleRound, Conditional, Purpose, Voting};
@@ -185,7 +186,15 @@ impl Proposer {
     /// Takes the next step after a Prepare.
     pub(super) fn on_majority_promised(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
         let BundlePhase::Preparing(promises) = &round.phase else { return };
-        match resolve(&round.keys, promises, &round.replica_set.quorums) {
+        let resolved = resolve(&round.keys, promises, &round.replica_set.quorums);
+        round.has_contested_bundle = matches!(
+            &resolved,
+            Some(Resolved::MustComplete(found, _) | Resolved::NeedsMoreKeys { latest: found, .. }) if is_contested(found)
+        );
+        match resolved {
+            Some(Resolved::MustComplete(..)) if round.has_contested_bundle && round.claim.is_none() => {
+                self.begin_bundle_prepare(now, round);
+            }
             Some(Resolved::Ready(base_state)) => self.run_transaction(now, ballot, round, base_state),
             Some(Resolved::MustComplete(found, base_state)) => {
                 self.complete_bundle(now, ballot, round, &found, base_state);
@@ -325,7 +334,7 @@ impl Proposer {
         } else {
             // That was another proposer's bundle. The round starts over with its own keys.
             round.keys = round.job.keys.to_vec();
-            round.message_bytes = 0;
+            round.stop_claiming_to_settle();
             self.begin_bundle_prepare(now, round);
         }
     }

@@ -5,8 +5,7 @@
 //!   while a try may take effect, giving up is reported as a timeout.
 //! - A *rival* is another round on one of the keys. It *outbids* this round with a higher ballot.
 //! - A round is *heavy* if its messages have 1 MiB or more.
-//! - A *claim* reserves a round's keys on the acceptors, which then refuse rivals (`claims.rs`). Two kinds of rounds make one: those of
-//!   large transactions, and heavy ones that only settle a bundle.
+//! - A *claim* reserves a round's keys on the acceptors, which then refuse rivals (`claims.rs`).
 //! - A round that settles the write intent of one particular replica needs the answer of that *required replica*.
 
 use std::collections::VecDeque;

@@ -204,6 +204,8 @@ pub(super) struct BundleRound {
     pub(super) previous_claim: Option<Ballot>,
     /// The round has already had its deadline extended, which happens at most once.
     pub(super) is_prolonged: bool,
+    /// It has to complete a bundle that rivals keep taking from each other.
+    pub(super) has_contested_bundle: bool,
 }
 
 /// The current step of a round. Answers are kept by the replica's slot.
@@ -282,6 +284,7 @@ impl BundleRound {
             claim: None,
             previous_claim: None,
             is_prolonged: false,
+            has_contested_bundle: false,
         }
     }
 
@@ -309,14 +312,14 @@ impl BundleRound {
         self.is_heavy() && matches!(self.job.purpose, Purpose::Settle { .. })
     }
 
-    /// Whether the round takes so long that it claims its keys, to keep rivals from outbidding it.
+    /// Whether the round claims its keys, to keep rivals from outbidding it.
     pub(super) fn may_claim(&self) -> bool {
-        self.settles_heavy_bundle() || self.job.is_large
+        self.settles_heavy_bundle() || self.has_contested_bundle || self.job.is_large
     }
 
-    /// Keeps a round that only settles a bundle from claiming its keys again. It claims them while it is heavy, so this resets its size.
+    /// Forgets the reasons for a claim that another proposer's bundle has given.
     pub(super) fn stop_claiming_to_settle(&mut self) {
-        self.message_bytes = 0;
+        (self.message_bytes, self.has_contested_bundle) = (0, false);
     }
 
     /// What handling the round's keys costs in each step, counted as bytes. No message of the round counts as less.

@@ -13,8 +13,9 @@ use rand::{RngExt, SeedableRng};
 use super::adds_to;
 use super::messages::Packet;
 use super::world::{VOTERS, World, key};
-use crate::replication::register::OpId;
+use crate::replication::register::{BundleBody, OpId};
 use crate::store::update::{Change, Update};
+use crate::types::{Ballot, RoundKind};
 
 const RUN_MILLIS: u64 = 20_000;
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -162,6 +163,34 @@ fn a_round_that_has_lost_at_one_replica_does_not_wait_long_for_a_dead_one() {
             world.tick(Duration::from_millis(1));
         }
         assert!(world.now.monotonic < Duration::from_millis(100), "{is_transaction}: {:?}", world.now.monotonic);
+    }
+}
+
+/// Regression: on slow disks, five nodes took one bundle from each other for over twenty seconds.
+#[test]
+fn a_round_claims_the_keys_of_a_bundle_that_a_late_rival_has_failed_to_complete() {
+    for (rival_after_millis, expected) in [(10, RoundKind::Bundle), (1_100, RoundKind::Claim)] {
+        let mut world = with_bundle_on(&[1, 2], &["a", "b"]);
+        world.crash(0);
+        world.tick(Duration::from_millis(rival_after_millis));
+        world.transact(1, adds_to(&["a", "b"]), TIMEOUT);
+        assert_eq!(lose_next_learn(&mut world).kind(), RoundKind::Bundle);
+        world.tick(Duration::from_millis(1));
+        world.transact(2, adds_to(&["a", "c"]), TIMEOUT);
+        assert_eq!(lose_next_learn(&mut world).kind(), expected);
+    }
+}
+
+/// Delivers messages until a bundle is chosen, and returns the ballot of that round.
+fn lose_next_learn(world: &mut World) -> Ballot {
+    loop {
+        (0..VOTERS).for_each(|n| world.sync(n));
+        if let Some(BundleBody::Learn(bundle)) = world.network[0].payload.bundle_body() {
+            let ballot = bundle.ballot;
+            world.network.clear();
+            return ballot;
+        }
+        world.deliver_first();
     }
 }
 
