@@ -1,7 +1,8 @@
 //! Fresh and quorum reads of a connection (`execution/checked.rs`).
 //!
-//! Consecutive reads of one shard form a *run*, and see one moment. Their rows are read on the connection's task, which answers at once
-//! if all are leased. Otherwise one job has them checked together. If rounds keep losing to writers, they are read one after the other.
+//! Consecutive reads of one shard form a *run*, and see one moment. The connection's task reads their rows and drafts the replies, and sends
+//! those at once if all are leased. Otherwise one job has the rows checked together.
+//! If rounds keep losing to writers, they are read one after the other.
 
 use bytes::BytesMut;
 
@@ -9,10 +10,11 @@ use super::connection::Connection;
 use super::context::{CommandResponse, Context};
 use super::operation::SingleKeyOp;
 use super::order::Order;
-use super::reply::Reply;
+use super::reply::{Reply, Version};
 use super::request::{HandlerContext, Request};
 use super::running::ReservedCommand;
 use super::spans;
+use super::statistics::Statistics;
 use super::views::{ReadCommand, needs_pages};
 use crate::api::access::Permission;
 use crate::api::admission::budget::{READ_STEPS, SMALL_STEPS_MAX, TimeSlice, copy_steps};
@@ -22,11 +24,11 @@ use crate::api::execution::checked::{ReadSet, SnapshotRead};
 use crate::api::execution::command::{Address, ReadConsistency};
 use crate::api::execution::executor::{is_outage, retry_in_outage};
 use crate::api::metrics::Class;
-use crate::store::Reads;
 use crate::store::transaction::SMALL_KEYS_MAX;
 use crate::store::update::Row;
+use crate::store::{Reads, VisibleValue};
 use crate::traces::TraceSpan;
-use crate::types::{Key, ShardId, Value};
+use crate::types::{Ballot, Key, ShardId, Value};
 
 /// The most reads of a run. So many fit a transaction at every protocol level.
 const RUN_READS_MAX: usize = SMALL_KEYS_MAX;
@@ -36,6 +38,7 @@ const RUN_BYTES_MAX: usize = 512 * 1024;
 const UNKNOWN_VALUE_BYTES: usize = RUN_BYTES_MAX / 16;
 /// The size of a short read in the input, by which the length of a run is estimated.
 const SHORT_READ_BYTES: usize = 32;
+const SHORT_REPLY_BYTES: usize = 256;
 
 struct RunCommand {
     read: Box<dyn ReadCommand>,
@@ -49,8 +52,37 @@ struct ReadRun {
     commands: Vec<RunCommand>,
     /// The rows of `keys`, if all were at hand.
     rows: Option<ReadSet>,
-    /// A reply needs pages, or too much work for the connection's task.
-    is_costly: bool,
+    /// `None` if a reply is an error, or needs pages, memory or too much work for the connection's task.
+    draft: Option<DraftReplies>,
+}
+
+/// The replies that a run gets if its rows are confirmed. Each is encoded while its value is in the processor's cache.
+struct DraftReplies {
+    encoded: BytesMut,
+    /// The version of each value that they rest on.
+    versions: Vec<Option<Ballot>>,
+}
+
+impl DraftReplies {
+    fn new(reads: usize) -> Self {
+        Self { encoded: BytesMut::with_capacity(reads * SHORT_REPLY_BYTES), versions: Vec::with_capacity(reads) }
+    }
+
+    /// False if the reply is an error.
+    fn add(&mut self, version: Version, read: &dyn ReadCommand, row: VisibleValue<'_>) -> bool {
+        let (value, upd) = row.unzip();
+        self.versions.push(upd);
+        !Reply::new(&mut self.encoded, version).write_and_is_error(|reply| read.answer(value, reply))
+    }
+
+    fn rests_on(&self, rows: &[Option<Row>]) -> bool {
+        rows.iter().map(|row| row.as_ref().map(|row| row.upd)).eq(self.versions.iter().copied())
+    }
+
+    fn confirm(self, statistics: &Statistics) -> BytesMut {
+        self.versions.iter().for_each(|version| statistics.record_lookup(version.is_some()));
+        self.encoded
+    }
 }
 
 impl Connection {
@@ -77,7 +109,13 @@ impl Connection {
         let (service, expected) = (self.caller.service(), (1 + self.input.len() / SHORT_READ_BYTES).min(RUN_READS_MAX));
         let copy = service.shard_if_open(&shard).filter(|copy| !(is_fresh && copy.has_local_writes()));
         let (keys, commands) = (Vec::with_capacity(expected), Vec::with_capacity(expected));
-        let mut run = ReadRun { shard, keys, commands, rows: Some(ReadSet::new(service, expected)), is_costly: false };
+        let mut run = ReadRun {
+            shard,
+            keys,
+            commands,
+            rows: Some(ReadSet::new(service, expected)),
+            draft: Some(DraftReplies::new(expected)),
+        };
         run.keys.push(key);
         run.commands.push(RunCommand { read, accounting: None });
         if copy.is_none_or(|copy| copy.with_reads(|reader| self.gather(&mut run, Some(reader))).is_err()) {
@@ -86,11 +124,10 @@ impl Connection {
         // The work is charged only now, because the end of a time slice would cut the run short.
         self.time_slice.spend(copy_steps(run.rows.as_ref().map_or(0, ReadSet::bytes)));
         if let Some(rows) = run.rows.as_mut().filter(|_| is_fresh) {
-            let service = self.caller.service();
-            rows.use_leases(service, &run.shard);
-            let is_small = !run.is_costly && rows.bytes() <= service.pools.large_responses.allowance();
-            if rows.unconfirmed() == 0 && is_small && self.replies.release_if_last(first.reply_index) {
-                return self.answer_leased_run(run, &first);
+            rows.use_leases(self.caller.service(), &run.shard);
+            let is_ready = |_: &mut _| rows.unconfirmed() == 0 && self.replies.release_if_last(first.reply_index);
+            if let Some(draft) = run.draft.take_if(is_ready) {
+                return self.answer_leased_run(draft, &first);
             }
         }
         self.time_slice.spend(run.keys.len() * READ_STEPS);
@@ -100,18 +137,9 @@ impl Connection {
         self.start_reserved(first, Order::Exclusive, Class::Read, bytes.into(), job);
     }
 
-    fn answer_leased_run(&mut self, run: ReadRun, first: &ReservedCommand) {
-        let (statistics, rows) = (&self.shared.statistics, run.rows.map(ReadSet::into_rows).unwrap_or_default());
-        self.replies.write(self.session.version, |reply| {
-            for (row, RunCommand { read, accounting }) in rows.iter().zip(&run.commands) {
-                let value = row.as_ref().map(|row| &row.value);
-                statistics.record_lookup(value.is_some());
-                self.time_slice.spend(value.map_or(0, |value| read.steps(value.as_bytes().len())));
-                if reply.write_and_is_error(|reply| read.answer(value, reply)) {
-                    statistics.counters_of(accounting.as_ref().map_or(first.name, |(name, _)| name)).failed.add(1);
-                }
-            }
-        });
+    fn answer_leased_run(&mut self, draft: DraftReplies, first: &ReservedCommand) {
+        let statistics = &self.shared.statistics;
+        self.replies.write(self.session.version, |reply| reply.encoded(&draft.confirm(statistics)));
         let took = self.caller.monotonic().saturating_sub(first.started);
         self.metrics().seconds(Class::Read).record(took);
         statistics.counters_of(first.name).record_duration(took);
@@ -119,17 +147,28 @@ impl Connection {
 
     /// Reads the row of the run's last key, and adds the next read, until the run is full or something else follows.
     fn gather(&mut self, run: &mut ReadRun, mut reader: Option<&mut Reads<'_>>) {
-        let mut bytes = 0_usize;
+        let (mut bytes, draft_bytes_max) = (0_usize, self.caller.service().pools.large_responses.allowance());
         while let (Some(key), Some(command)) = (run.keys.last(), run.commands.last()) {
             let stored = reader.as_mut().filter(|reader| !reader.would_wait(key)).and_then(|reader| {
                 let stored = reader.committed_row(key).ok();
                 self.time_slice.spend(reader.take_file_reads() * READ_STEPS);
                 stored
             });
-            let value = stored.as_ref().and_then(|stored| stored.row.as_ref()?.op.value());
-            let known_bytes = value.map_or(0, |value| weight(&*command.read, value));
-            run.is_costly |= known_bytes >= RUN_BYTES_MAX || needs_pages(&*command.read, value);
+            let row = stored.as_ref().and_then(|stored| stored.row.as_ref());
+            let (read, value) = (&*command.read, row.and_then(|row| row.op.value()));
+            let known_bytes = value.map_or(0, |value| weight(read, value));
             bytes = bytes.saturating_add(if stored.is_some() { known_bytes } else { UNKNOWN_VALUE_BYTES });
+            let is_cheap = stored.is_some()
+                && bytes <= draft_bytes_max
+                && known_bytes < RUN_BYTES_MAX
+                && !needs_pages(read, value);
+            let add = |draft: &mut DraftReplies| {
+                self.time_slice.spend(value.map_or(0, |value| read.steps(value.as_bytes().len())));
+                draft.add(self.session.version, read, value.zip(row.map(|row| row.upd)))
+            };
+            if !(is_cheap && run.draft.as_mut().is_some_and(add)) {
+                run.draft = None;
+            }
             let added =
                 stored.and_then(|stored| run.rows.as_mut()?.add(self.caller.service(), &run.shard, key, stored));
             if added.is_none() {
@@ -221,13 +260,19 @@ impl Context {
     }
 
     /// The replies to all reads of a run, in order.
-    async fn answer_run(mut self, ReadRun { shard, keys, commands, mut rows, .. }: ReadRun) -> CommandResponse {
+    async fn answer_run(mut self, ReadRun { shard, keys, commands, mut rows, mut draft }: ReadRun) -> CommandResponse {
         let (mut response, mut reservation) = (CommandResponse::default(), self.caller.reply_reservation(&shard.org));
         let (mut source, mut slice, out) = (RowSource::NextSnapshot, TimeSlice::default(), &mut response.encoded_reply);
         for (index, (key, RunCommand { read, accounting })) in keys.iter().zip(commands).enumerate() {
             if matches!(source, RowSource::NextSnapshot) {
                 source = match self.read_snapshot(&shard, keys.get(index..).unwrap_or_default(), rows.take()).await {
-                    Ok(SnapshotRead::Found(rows)) => RowSource::Snapshot(rows.into_iter()),
+                    Ok(SnapshotRead::Found(rows)) => match draft.take().filter(|draft| draft.rests_on(&rows)) {
+                        Some(draft) => {
+                            *out = draft.confirm(&self.shared.statistics);
+                            break;
+                        }
+                        None => RowSource::Snapshot(rows.into_iter()),
+                    },
                     Err(why) => RowSource::Failed(why),
                     Ok(SnapshotRead::KeyByKey | SnapshotRead::Contended) => RowSource::OneByOne,
                 };

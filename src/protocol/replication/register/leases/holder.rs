@@ -1,7 +1,8 @@
 //! A reader's side of leases: which it has, which to ask for, and when to renew its terms. Only reads cause requests, so an idle node
 //! sends none.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::{HOLDER_TERM, HolderId, KeyHash, LeaseMessage, LeaseNotice, LeaseRequest, ShardVersions};
@@ -9,7 +10,7 @@ use crate::clock::{Now, nanos};
 use crate::cluster::membership::majority;
 use crate::cluster::placement::ReplicaLookup;
 use crate::replication::register::checks::{CHECK_KEYS_MAX, ReadVersion};
-use crate::types::{Ballot, ShardId};
+use crate::types::{Ballot, KeyMap, ShardId};
 
 /// A key that got no lease is not asked for again within this time.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(500);
@@ -25,12 +26,12 @@ fn bit(position: usize) -> Grantors {
 
 #[derive(Debug, Clone, Hash)]
 pub(super) struct HeldLease {
-    shard: ShardId,
+    shard: Arc<ShardId>,
     pub(super) version: ReadVersion,
     /// The replicas that have granted it, and not recalled it.
     pub(super) grantors: Grantors,
     /// How many of them make a majority.
-    pub(super) needed: usize,
+    pub(super) needed: u32,
     /// It was read since eviction last passed it.
     is_used: bool,
 }
@@ -69,13 +70,13 @@ pub struct LeaseHolder {
     /// The latest epoch in which it has asked for leases.
     last_epoch: Option<u64>,
     pub(super) terms: Vec<HeldTerm>,
-    pub(super) leases: HashMap<KeyHash, HeldLease>,
+    pub(super) leases: KeyMap<KeyHash, HeldLease>,
     /// The keys of `leases`, for second-chance eviction.
     pub(super) queue: VecDeque<KeyHash>,
     bytes: usize,
     bytes_max: usize,
     /// Keys that were read without a lease: the version, and from when on a second read of it asks for one.
-    pub(super) candidates: HashMap<KeyHash, (Ballot, Duration)>,
+    pub(super) candidates: KeyMap<KeyHash, (Ballot, Duration)>,
     wanted: BTreeMap<ShardId, Vec<ReadVersion>>,
     to_renew: Grantors,
 }
@@ -112,12 +113,16 @@ impl LeaseHolder {
             running |= if term.is_running(now) { bit(position) } else { 0 };
             due |= if now.monotonic >= term.renew_at { bit(position) } else { 0 };
         }
+        // Short loops let the processor wait for several cache misses at once.
+        let hashes: Vec<_> = versions.iter().map(|(_, read)| KeyHash::of(shard, read.key())).collect();
+        for hash in &hashes {
+            self.leases.get_mut(hash).into_iter().for_each(|lease| lease.is_used = true);
+        }
+        let mut hashes = hashes.into_iter();
         versions.retain(|(_, read)| {
-            let hash = KeyHash::of(shard, read.key());
-            if let Some(lease) = self.leases.get_mut(&hash).filter(|held| held.version == *read && held.shard == *shard)
-            {
-                let has_majority = |among: Grantors| (lease.grantors & among).count_ones() as usize >= lease.needed;
-                lease.is_used = true;
+            let Some(hash) = hashes.next() else { return true };
+            if let Some(lease) = self.leases.get(&hash).filter(|held| held.version == *read && *held.shard == *shard) {
+                let has_majority = |among: Grantors| (lease.grantors & among).count_ones() >= lease.needed;
                 self.to_renew |= lease.grantors & due;
                 if has_majority(running) {
                     return false;
@@ -198,9 +203,10 @@ impl LeaseHolder {
         {
             term.began = term.began.max(Some(granted.sent_at));
             if let Some(ShardVersions(shard, versions)) = granted.wanted {
-                let needed = majority(lookup.for_shard(&shard).replicas.len());
+                let needed = u32::try_from(majority(lookup.for_shard(&shard).replicas.len())).unwrap_or(u32::MAX);
+                let shard = Arc::new(shard);
                 for version in versions {
-                    let (shard, grantors) = (shard.clone(), bit(position));
+                    let (shard, grantors) = (Arc::clone(&shard), bit(position));
                     self.add(HeldLease { shard, version, grantors, needed, is_used: true });
                 }
             }
