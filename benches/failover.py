@@ -183,6 +183,16 @@ def text(x: float, y: float, words: str, attributes: str = "") -> str:
     return f'<text x="{x}" y="{y}" {attributes}>{words}</text>'
 
 
+def heading(height: int, title: str, legend: str) -> list[str]:
+    return [
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}"'
+        ' font-family="Helvetica, Arial, sans-serif" font-size="12" fill="#1f2328">',
+        f'<rect x=".5" y=".5" width="{WIDTH - 1}" height="{height - 1}" rx="8" fill="#fff" stroke="#d0d7de"/>',
+        text(20, 30, title, 'font-size="16" font-weight="bold"'),
+        text(20, 50, legend),
+    ]
+
+
 def panel(run: Run, top: int) -> Iterator[str]:
     bottom, decade = top + PANEL_HEIGHT, PANEL_HEIGHT / (len(TICKS) - 1)
     yield text(LEFT, top - 10, run.title, f'font-size="13" font-weight="bold" fill="{run.colour}"')
@@ -210,11 +220,7 @@ def plot(runs: list[Run]) -> str:
     legend = f"Each bar is the slowest write of a {milliseconds(BAR_SECONDS)} interval. In a gap, the writer waits."
     method = f"Outrigger: the worse of two runs. etcd {version}, default settings. All nodes on one machine."
     lines = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}"'
-        ' font-family="Helvetica, Arial, sans-serif" font-size="12" fill="#1f2328">',
-        f'<rect x=".5" y=".5" width="{WIDTH - 1}" height="{height - 1}" rx="8" fill="#fff" stroke="#d0d7de"/>',
-        text(20, 30, "A writer's latency while another of three nodes is killed", 'font-size="16" font-weight="bold"'),
-        text(20, 50, legend),
+        *heading(height, "A writer's latency while another of three nodes is killed", legend),
         *(line for n, run in enumerate(runs) for line in panel(run, TOP + n * PANEL_STEP)),
         *(
             text(x_of(second), axis, f"{second:+} s" if second else "SIGKILL", 'text-anchor="middle"')

@@ -37,6 +37,11 @@ SETTLE_SECONDS = 6
 START_SECONDS = 60
 
 
+def processor_seconds(pid: int) -> float:
+    """By the process's own clock, as in clock_getcpuclockid(3). /proc counts in steps of 10 ms."""
+    return time.clock_gettime(~pid << 3 | 2)
+
+
 class Node:
     def __init__(self, name: str, port: int, seeds: list[int], home: Path, stack: ExitStack) -> None:
         self.socket = str(home / f"{name}.sock")
@@ -51,13 +56,12 @@ class Node:
             "seed": ",".join(f"127.0.0.1:{seed}" for seed in seeds),
         }
         command = [str(BINARY), "serve", "--exit-with-parent", *(f"--{flag}={value}" for flag, value in flags.items())]
-        with (home / f"{name}.log").open("w") as log:
+        with (home / f"{name}.log").open("a") as log:
             self.process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stderr=log))
         stack.callback(self.process.kill)
 
     def processor_seconds(self) -> float:
-        """By the process's own clock, as in clock_getcpuclockid(3). /proc counts in steps of 10 ms."""
-        return time.clock_gettime(~self.process.pid << 3 | 2)
+        return processor_seconds(self.process.pid)
 
     def wait_for_keys(self, count: int) -> None:
         if not soon(lambda: ask(self.socket, "READONLY", "DBSIZE")[1] == str(count), START_SECONDS):

@@ -393,8 +393,12 @@ def install(program: Path = BINARY) -> None:
         build = ["cargo", "build", "--release", "--quiet", "--examples", "--target-dir", "target"]
         subprocess.run(build, cwd=BENCHES / "queue-load", check=True)
     if any(row in LIBRARIES and not (BENCHES / "bull/node_modules" / row).exists() for row in ROWS):
-        npm = ["npm", "ci", "--omit=optional", "--ignore-scripts", "--no-audit", "--no-fund"]
-        subprocess.run(npm, cwd=BENCHES / "bull", stdout=sys.stderr, check=True)
+        install_libraries()
+
+
+def install_libraries() -> None:
+    npm = ["npm", "ci", "--omit=optional", "--ignore-scripts", "--no-audit", "--no-fund"]
+    subprocess.run(npm, cwd=BENCHES / "bull", stdout=sys.stderr, check=True)
 
 
 def main() -> None:
