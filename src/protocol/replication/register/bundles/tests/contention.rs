@@ -185,7 +185,7 @@ fn a_round_claims_the_keys_of_a_bundle_that_a_late_rival_has_failed_to_complete(
 fn lose_next_learn(world: &mut World) -> Ballot {
     loop {
         (0..VOTERS).for_each(|n| world.sync(n));
-        if let Some(BundleBody::Learn(bundle)) = world.network[0].payload.bundle_body() {
+        if let Some(BundleBody::Learn(bundle)) = world.network[0].bundle_body() {
             let ballot = bundle.ballot;
             world.network.clear();
             return ballot;
