@@ -150,9 +150,8 @@ async fn who_reads_while_it_sends_is_served_at_its_own_pace() {
     tokio::task::spawn_blocking(reading).await.unwrap();
 }
 
-/// The figures of the issue; for a release build, as it takes long.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "minutes without optimization: cargo test --release --test library -- --ignored pipelines"]
+#[ignore = "long"]
 async fn pipelines_as_long_as_redis_takes_them() {
     let node = Node::start().await;
     let kib = "v".repeat(1024);
