@@ -42,8 +42,9 @@ impl Proposer {
             // The round was to settle that replica's vote. Either the vote is no longer open, or the replica will ask again.
             return self.end_job(now, &round, None);
         }
-        // A round that needs this replica must not wait for the others while its claim blocks other rounds.
-        let blocks_others_in_vain = is_required_replica && round.claim.is_some();
+        // A round that its own node refuses must not wait for the others while its claim blocks other rounds. Another required replica
+        // has given its promise by now, and is ahead in time, so it refuses every Accept.
+        let blocks_others_in_vain = is_required_replica && voter == self.config.me && round.claim.is_some();
         if !round.may_succeed() || blocks_others_in_vain {
             return self.on_bundle_step_failed(now, ballot, round, why, ballot_to_exceed);
         }
