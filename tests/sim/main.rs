@@ -157,12 +157,13 @@ fn seeds(arguments: &Arguments, mut reports: Vec<Report>) -> bool {
         println!("{times:>12} times {state}");
     }
     let failed: Vec<&Report> = reports.iter().filter(|report| report.failure.is_some()).collect();
-    for (place, report) in failed.iter().enumerate() {
-        if place < STORIES_MAX {
-            report.story.iter().for_each(|line| println!("    {line}"));
-        }
+    for report in &failed {
         println!("seed {} FAILED: {}", report.seed, report.failure.as_deref().unwrap_or_default());
         println!("    replay: SEED={} cargo test --test sim", report.seed);
+    }
+    for report in failed.iter().take(STORIES_MAX) {
+        println!("the end of seed {}:", report.seed);
+        report.story.iter().for_each(|line| println!("    {line}"));
     }
     let unseen = unseen(&reports);
     if arguments.is_whole() && !unseen.is_empty() {

@@ -54,14 +54,23 @@ pub(crate) fn befall(world: &mut World, machine: usize) {
     world.changes = Some(random);
 }
 
-/// Pins a shard to a voter, if voters change and not all replicate everything. Among the faults, few such orders are ever carried out.
-pub(crate) fn move_a_shard(world: &World) {
-    if world.is_changing && world.factor.is_some_and(|factor| factor < world.first_voters) {
-        let (machine, shard) = (&world.machines[0], clients::addresses().swap_remove(0).1.shard);
-        let change = VoterChange::Move { shard, to: vec![machine.host.name.clone()] };
-        tell!("{} is asked to {change}", machine.host.name);
-        machine.shared.order(change);
-    }
+/// The machine that is added to three voters before the first fault, in some worlds where voters change.
+pub(crate) fn first_newcomer(world: &World) -> Option<usize> {
+    (world.is_changing && world.factor.is_none() && world.first_voters < VOTERS_MIN).then_some(world.first_voters)
+}
+
+/// Adds that voter, or pins a shard if not all voters replicate everything. Among the faults, few such orders are ever carried out.
+pub(crate) fn order_first_change(world: &World) {
+    let machine = &world.machines[0];
+    let change = if let Some(newcomer) = first_newcomer(world) {
+        VoterChange::Add(world.machines[newcomer].host.name.clone())
+    } else if world.is_changing && world.factor.is_some_and(|factor| factor < world.first_voters) {
+        VoterChange::Move { shard: clients::addresses().swap_remove(0).1.shard, to: vec![machine.host.name.clone()] }
+    } else {
+        return;
+    };
+    tell!("{} is asked to {change}", machine.host.name);
+    machine.shared.order(change);
 }
 
 fn lose_disk(world: &mut World, machine: usize) {

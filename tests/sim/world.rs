@@ -57,8 +57,8 @@ const BLINKS_WITHIN_MS: u64 = 4_000;
 const TROUBLE: Duration = Duration::from_secs(30);
 /// How long all is well at first.
 const PEACE: Duration = Duration::from_secs(3);
-/// When a shard is moved, where one can be: after the founding, and before the first fault.
-const FIRST_MOVE_AT: Duration = Duration::from_secs(2);
+/// When the voters first change: after the founding, and before the first fault.
+const FIRST_CHANGE_AT: Duration = Duration::from_secs(2);
 /// How long after everything was put right a node may serve nothing.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(30);
 /// How long after the last request the nodes may differ.
@@ -267,7 +267,8 @@ impl World {
             log,
             bug,
         };
-        (0..count).for_each(|machine| world.boot(machine));
+        let newcomer = voters::first_newcomer(&world).filter(|_| bug.is_none());
+        (0..count).chain(newcomer).for_each(|machine| world.boot(machine));
         world
     }
 
@@ -486,8 +487,8 @@ impl World {
         let mut next = PEACE;
         let mut forgetting = self.bug.filter(|bug| matches!(bug, Bug::DisksRolledBack | Bug::DisksEmptied));
         while self.now < TROUBLE && !story::failed() {
-            if self.now == FIRST_MOVE_AT && self.bug.is_none() {
-                voters::move_a_shard(self);
+            if self.now == FIRST_CHANGE_AT && self.bug.is_none() {
+                voters::order_first_change(self);
             }
             if self.now >= next {
                 let machine = self.random.random_range(0..self.machines.len());
