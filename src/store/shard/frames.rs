@@ -128,6 +128,10 @@ impl Shard {
             return self.on_failed_batch(&error);
         }
         self.set_stuck(None);
+        // A snapshot's rows would push all others out of the row cache.
+        if self.is_loading() {
+            self.state.overlay.invalidate_cached_rows();
+        }
         self.state.overlay.finish_batch(&batch);
         if batch.is_partial { AfterBatch::MoreAtOnce } else { AfterBatch::More }
     }

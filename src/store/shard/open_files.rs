@@ -162,7 +162,7 @@ impl Shard {
     }
 
     /// Whether the file that this handle holds has been closed anyway.
-    pub(in crate::store) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.context().is_closed() || self.file.get().is_some_and(|file| file.check_open().is_err())
     }
 

@@ -85,6 +85,17 @@ impl Files {
         self.store.committed_row_without_opening(&address.shard, &address.key)
     }
 
+    /// [`Files::stored`] for several keys. An open file is read in one transaction.
+    pub(crate) fn all_stored(&self, shard: &ShardId, keys: &[Key]) -> Result<Option<Vec<Stored>>, store::Error> {
+        if let Some(open) = self.store.get_if_open(shard) {
+            match open.with_reads(|reader| keys.iter().map(|key| reader.committed_row(key)).collect()).flatten() {
+                Err(_) if open.is_closed() => {}
+                rows => return rows.map(Some),
+            }
+        }
+        keys.iter().map(|key| self.store.committed_row_without_opening(shard, key)).collect()
+    }
+
     /// The first of these keys whose row cannot be read without opening the shard's file.
     pub(crate) fn first_in_closed_file<'a>(
         &self,

@@ -66,12 +66,11 @@ impl Rounds {
         keys: &[Key],
         files: &mut Files,
     ) -> Result<Option<Vec<Stored>>, store::Error> {
-        let mut rows = Vec::with_capacity(keys.len());
-        for key in keys {
-            let address = Address { shard: shard.clone(), key: key.clone() };
-            let Some(stored) = files.stored(&address)? else { return Ok(None) };
-            self.mark_settled(&address, stored.ballot(), files);
-            rows.push(stored);
+        let Some(rows) = files.all_stored(shard, keys)? else { return Ok(None) };
+        if files.unsettled_keys() > 0 || !self.waiters.is_empty() {
+            for (key, stored) in keys.iter().zip(&rows) {
+                self.mark_settled(&Address { shard: shard.clone(), key: key.clone() }, stored.ballot(), files);
+            }
         }
         Ok(Some(rows))
     }

@@ -32,6 +32,10 @@ struct VoteWaiter {
 }
 
 impl Waiters {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Drops each waiter that waits for a key that `is_stuck`. Its task sees a closed channel instead of a confirmation.
     fn drop_stuck(&mut self, is_stuck: impl Fn(&Address) -> bool) {
         self.0.retain(|waiter| !waiter.records.keys().any(&is_stuck));
