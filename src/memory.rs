@@ -173,6 +173,11 @@ impl MemoryBounds {
         min(self.feed / 3, 16 * MIB)
     }
 
+    /// When the keys of caches were last used: one part, out of `tracking`.
+    pub(crate) const fn access_table(&self) -> usize {
+        self.tracking / 4
+    }
+
     /// Adjusts the bounds to fit the operator's settings: the largest value, and the replies that may wait for all clients.
     #[must_use]
     pub fn with_settings(mut self, value_bytes_max: usize, replies_bytes_max: usize) -> Self {

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use rand::prelude::*;
 
 use super::redis::Redis;
-use crate::common::{Cluster, Node, until};
+use crate::common::{Cluster, Node, start_all, until};
 use crate::operator::sees;
 
 const MIB: usize = 1 << 20;
@@ -61,6 +61,38 @@ async fn a_cache_evicts_its_oldest_keys_and_nothing_else() {
     })
     .await;
     assert!(node.has_counted("outrigger_limit_use_ratio{kind=\"cache\",limit=\"acme/cache*\"}").await);
+}
+
+/// Reads did not count, so the most used key went as soon as any. So did one that a single node kept writing.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cache_keeps_what_is_used_on_any_node() {
+    let mut cluster = Cluster::prepare_voters(4, 3);
+    cluster.nodes.iter().for_each(|node| node.reconfigure("[cluster]", &format!("{CACHE}[cluster]")));
+    start_all(&mut cluster.nodes).await;
+    let (mut writer, value) = (client(&cluster.nodes[0], "acme/cache").await, "v".repeat(10_000));
+    writer.ask("MSET unused v leased v local v several v multi v script v; SET brief v EX 600").await;
+    let mut users = Vec::new();
+    for (node, suffix, command) in [
+        (3, "", "GET leased"),
+        (3, "~local", "GET local"),
+        (2, "~quorum", "MGET several brief"),
+        (1, "", "MULTI; GET multi; EXEC"),
+        (3, "", "EVAL return(redis.call(ARGV[1],ARGV[2])) 0 GET script"),
+        (0, "", "INCR counter"),
+    ] {
+        users.push((client(&cluster.nodes[node], &format!("acme/cache{suffix}")).await, command));
+    }
+    for round in 0..20 {
+        for (redis, command) in &mut users {
+            redis.ask(command).await;
+        }
+        writer.all((0..10).map(|n| format!("SET {round}:{n} {value} EX 3600"))).await;
+        until("the cache has room", async || writer.number("DBSIZE").await <= 101).await;
+    }
+    let mut kept = writer.ask("KEYS [a-z]*").await;
+    kept.sort();
+    assert_eq!(kept, ["brief", "counter", "leased", "local", "multi", "script", "several"]);
+    assert_eq!(writer.number("GET counter").await, 20);
 }
 
 /// Tombstones of an hour would be several times the bound.

@@ -32,7 +32,7 @@ pub(in crate::api) struct Pools {
     pub(in crate::api) peer_subscriptions: Arc<Pool>,
     /// Published messages that wait for their subscribers.
     pub(in crate::api) mailboxes: Arc<Pool>,
-    /// The reads that are tracked for client-side caching.
+    /// The reads that are tracked for client-side caching, and for eviction.
     pub(in crate::api) tracking: Arc<Pool>,
     /// The working memory of large commands.
     pub(in crate::api) work: Arc<WorkPool>,

@@ -1,6 +1,6 @@
 //! The API's view of the other nodes, for forwarding commands: which node is a shard's *home* (where its contended commands run), and the
 //! calls to that node from the *origin* (the node whose client sent them). It also carries *queries*, which ask other nodes
-//! about their clients (`resp/peer_queries.rs`).
+//! about their clients (`resp/peer_queries.rs`) and the keys that those have used (`quota/recency.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use crate::types::{Ballot, Key, NodeId, ShardId, Slot};
 /// The prefix of each request: a MessagePack string that distinguishes it from other kinds of call.
 const REQUEST: &[u8] = b"\xaacommands 1";
 const QUERY: &[u8] = b"\xa9queries 1";
+const ACCESS_TIMES: &[u8] = b"\xaeaccess times 1";
 
 type CallHandler = Box<dyn Fn(Call) + Send + Sync>;
 
@@ -27,6 +28,7 @@ pub(crate) struct Peers {
     /// None until the node serves clients.
     handler: RwLock<Option<CallHandler>>,
     query_handler: RwLock<Option<CallHandler>>,
+    access_times_handler: RwLock<Option<CallHandler>>,
 }
 
 /// A shard's home, if that is another node, and the round-trip time to it.
@@ -37,13 +39,15 @@ pub(in crate::api) struct Home {
 
 impl Peers {
     pub(crate) fn new(transport: Arc<dyn Transport>, handshake: Arc<NodeHandshake>) -> Arc<Self> {
-        Arc::new(Self { transport, handshake, handler: RwLock::new(None), query_handler: RwLock::new(None) })
+        let (handler, query_handler, access_times_handler) = Default::default();
+        Arc::new(Self { transport, handshake, handler, query_handler, access_times_handler })
     }
 
     /// Handles the calls that forward commands or carry queries, and passes all others on, until the transport ends.
     pub(crate) async fn serve(self: Arc<Self>, mut calls: mpsc::Receiver<Call>, others: mpsc::Sender<Call>) {
         while let Some(mut call) = calls.recv().await {
-            let kinds = [(REQUEST, &self.handler), (QUERY, &self.query_handler)];
+            let kinds =
+                [(REQUEST, &self.handler), (QUERY, &self.query_handler), (ACCESS_TIMES, &self.access_times_handler)];
             if let Some((prefix, handler)) = kinds.into_iter().find(|(prefix, _)| call.request.starts_with(prefix)) {
                 call.request.advance(prefix.len());
                 if let Some(handler) = &*handler.read() {
@@ -79,6 +83,18 @@ impl Peers {
         query: &impl Serialize,
     ) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError> {
         self.call_as(QUERY, VERSION_WITH_QUERIES, node, query).await
+    }
+
+    pub(in crate::api) fn set_access_times_handler(&self, handler: impl Fn(Call) + Send + Sync + 'static) {
+        *self.access_times_handler.write() = Some(Box::new(handler));
+    }
+
+    pub(in crate::api) async fn ask_for_access_times(
+        &self,
+        node: &NodeId,
+        request: &impl Serialize,
+    ) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError> {
+        self.call_as(ACCESS_TIMES, VERSION_WITH_QUERIES, node, request).await
     }
 
     async fn call_as(

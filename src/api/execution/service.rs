@@ -202,6 +202,7 @@ impl Service {
 
     /// Enables forwarding commands to and from other nodes. Call it before clients are served.
     pub(crate) fn set_peers(&self, peers: Arc<Peers>) {
+        self.serve_access_times(&peers);
         let _ = self.peers.set(peers);
     }
 

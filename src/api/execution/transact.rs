@@ -147,7 +147,9 @@ impl Caller {
         // Validate first, so that an invalid transaction is not charged to the org.
         check(transaction)?;
         let permission = if transaction.is_read() { Permission::Read(shard) } else { Permission::Write(shard) };
-        let key_count = transaction.keys().into_iter().filter(|key| !key.is_internal()).count();
+        let keys = transaction.keys();
+        let key_count = keys.iter().filter(|key| !key.is_internal()).count();
+        self.touch(shard, keys);
         let added_bytes = max_growth(transaction);
         // A transaction that adds bytes is delayed while the shard's writers are throttled.
         if added_bytes.is_some() && self.may(permission) {

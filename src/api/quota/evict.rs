@@ -11,6 +11,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use crate::api::error::ApiError;
 use crate::api::execution::locks;
 use crate::api::execution::service::Service;
+use crate::store::expiry::no_op_write;
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Condition};
 use crate::store::{Shard, Victim};
@@ -35,12 +36,19 @@ impl Service {
     async fn try_to_evict(&self, shard: &ShardId, full_bytes: u64, target_bytes: u64) -> Result<bool, ApiError> {
         let Some(open) = self.find_here(shard).await? else { return Ok(false) };
         let mut has_freed = self.delete_expired(&open).await?;
+        let Some(times) = self.access_times(shard) else { return Ok(has_freed) };
         // Victims are chosen from the shard's file. Go on after a timeout: on a full disk, only evictions let it take the other writes.
         let _ = open.wait_for_applier_async(Some(self.timeout(None))).await;
+        let copy = Arc::clone(&open);
+        let counts = self.blocking(None, move |_| copy.counts()).await?.current;
+        if counts.bytes() > full_bytes {
+            self.gather_access_times(shard, counts.keys() as usize, &times).await;
+        }
+        let last_use = Box::new(move |key: &str| times.last_use(key));
         let is_lock = |key: &str, expires: bool| expires && key.starts_with(locks::PREFIX);
         let copy = Arc::clone(&open);
         let Some(mut eviction) =
-            self.blocking(None, move |_| copy.plan_eviction(full_bytes, target_bytes, is_lock)).await?
+            self.blocking(None, move |_| copy.plan_eviction(full_bytes, target_bytes, is_lock, last_use)).await?
         else {
             if !has_freed {
                 tokio::time::sleep(SWEEP_WAIT).await;
@@ -52,7 +60,8 @@ impl Service {
             let victims;
             (victims, eviction) =
                 self.blocking(None, move |_| Ok((copy.next_victims(&mut eviction)?, eviction))).await?;
-            let Some(victims) = victims else { return Ok(has_freed) };
+            // If clients or another evicting node got to all victims first, the next pass finds others. Writers must go on waiting for it.
+            let Some(victims) = victims else { return Ok(has_freed || eviction.has_candidates()) };
             has_freed |= !victims.is_empty();
             let groups = groups(victims, |victim| victim.bytes);
             let deletions = stream::iter(groups).map(|group| self.delete_unchanged(shard, group));
@@ -60,23 +69,23 @@ impl Service {
         }
     }
 
-    /// Returns whether there were any. A round deletes the expired values among its keys, even if its transaction changes nothing.
+    /// Returns whether it has deleted any.
     async fn delete_expired(&self, open: &Arc<Shard>) -> Result<bool, ApiError> {
         let copy = Arc::clone(open);
         let expired = self.blocking(None, move |_| copy.expired(EXPIRED_MAX)).await?;
-        let has_any = !expired.is_empty();
+        let mut has_deleted = false;
         for group in groups(expired, |value| value.bytes as u64) {
             let count = group.len() as u64;
-            let then = Vec::from_iter(group.first().map(|value| (value.key.clone(), Change::Del)));
-            let when = group.into_iter().map(|value| (value.key, Condition::Absent)).collect();
-            match self.transact(open.id(), Transaction { when, then, otherwise: Vec::new() }, None).await {
+            let keys = group.into_iter().map(|value| value.key).collect();
+            match self.transact(open.id(), no_op_write(keys), None).await {
                 Err(ApiError::Busy(_)) => continue,
                 transacted => transacted?,
             };
+            has_deleted = true;
             metrics::counter!(telemetry::EXPIRED).increment(count);
             self.store().removed().expired.fetch_add(count, Ordering::Relaxed);
         }
-        Ok(has_any)
+        Ok(has_deleted)
     }
 
     /// Deletes the victims that still have the version at which they were chosen, in one transaction.

@@ -3,10 +3,12 @@
 //! A shard at its limit refuses writes, as an org at its quota does. A shard that is configured as a *cache* evicts keys instead: see
 //! [`cache`].
 
+mod access_times;
 pub(super) mod account;
 mod cache;
 mod evict;
 mod pressure;
+mod recency;
 mod report;
 pub(super) mod state;
 mod usage;

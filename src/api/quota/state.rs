@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytesize::ByteSize;
 use parking_lot::{Mutex, RwLock};
 
+use super::access_times::AccessTable;
 use super::account::Accounts;
 use crate::api::access::limits::{ShardLimit, shard_limit_of};
 use crate::telemetry;
@@ -16,6 +18,10 @@ pub(crate) struct ShardQuotas {
     pub(super) limits: RwLock<Vec<ShardLimit>>,
     /// Whether there are any limits. A cheap check for the write path.
     has_any: AtomicBool,
+    /// Whether any limit evicts. The same for the read path.
+    has_caches: AtomicBool,
+    /// Made at the first use of a cache.
+    pub(super) access_table: OnceLock<Arc<AccessTable>>,
     /// The usage of the shards and orgs that have a quota.
     pub(super) accounts: Accounts,
     /// The *caches* (shards that evict keys at their limit) that currently have a task to keep them within that limit.
@@ -36,11 +42,24 @@ impl ShardQuotas {
     pub(crate) fn set_limits(&self, limits: Vec<ShardLimit>) -> bool {
         let mut current = self.limits.write();
         self.has_any.store(!limits.is_empty(), Ordering::Relaxed);
+        self.has_caches.store(limits.iter().any(|limit| limit.evict), Ordering::Relaxed);
         std::mem::replace(&mut *current, limits) != *current
     }
 
     pub(in crate::api) fn has_any(&self) -> bool {
         self.has_any.load(Ordering::Relaxed)
+    }
+
+    pub(in crate::api) fn has_caches(&self) -> bool {
+        self.has_caches.load(Ordering::Relaxed)
+    }
+
+    /// The shard's limit in bytes, if it is a cache.
+    pub(in crate::api) fn cache_limit(&self, shard: &ShardId) -> Option<u64> {
+        match self.has_caches().then(|| self.bound_of(shard))?? {
+            ShardBound::Evicts(limit) => Some(limit),
+            ShardBound::Refuses(_) => None,
+        }
     }
 
     pub(in crate::api) fn bound_of(&self, shard: &ShardId) -> Option<ShardBound> {

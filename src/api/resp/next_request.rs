@@ -12,7 +12,7 @@ use super::commands::{parse_steps, spec_named};
 use super::connection::Connection;
 use super::inline::OwnedArgs;
 use super::input::READ_BYTES;
-use super::operation::SingleKeyOp;
+use super::operation::{MultiKeyOp, SingleKeyOp};
 use super::parse::Step;
 use super::request::{Exclusive, Request};
 use super::spans;
@@ -122,12 +122,29 @@ impl Connection {
                 self.session.last_command = spec.name;
                 self.command_counters().calls.add(1);
                 self.span = spans::begin(&self.caller, spec.name);
+                if self.caller.service().quotas.has_caches() {
+                    self.touch_read_keys(&request);
+                }
                 let size = size.max(request.value_bytes());
                 Some((request, size))
             }
             Err(refusal) => {
                 self.write_error_line(&refusal);
                 None
+            }
+        }
+    }
+
+    /// Notes a read for eviction. Its fast paths have no later step in common.
+    fn touch_read_keys(&self, request: &Request) {
+        let keys = match request {
+            Request::OnKey(key, SingleKeyOp::Read(_)) => std::slice::from_ref(key),
+            Request::Exclusive(Exclusive::Keys(MultiKeyOp::ReadEach(keys, _) | MultiKeyOp::Query(keys, _))) => keys,
+            _ => return,
+        };
+        for key in keys {
+            if let Ok(shard) = self.session.keyspace.shard_of(key.as_str()) {
+                self.caller.touch(&shard, [key]);
             }
         }
     }

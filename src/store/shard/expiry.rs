@@ -14,8 +14,19 @@ use super::context::RECHECK_NANOS;
 use crate::store::Error;
 use crate::store::sqlite::queries;
 pub use crate::store::sqlite::queries::Expired;
-use crate::store::update::Op;
+use crate::store::transaction::Transaction;
+use crate::store::update::{Change, Condition, Op};
 use crate::types::{Ballot, Expiry, Key};
+
+/// A no-op write on these keys, whose round deletes the expired ones.
+///
+/// It says "if all keys are absent, delete the first", which never changes anything. A read would do too, but takes longer: it sends its
+/// Prepare only after it has seen that values have expired.
+pub(crate) fn no_op_write(keys: Vec<Key>) -> Transaction {
+    let then = keys.first().map(|key| (key.clone(), Change::Del)).into_iter().collect();
+    let when = keys.into_iter().map(|key| (key, Condition::Absent)).collect();
+    Transaction { when, then, ..Transaction::default() }
+}
 
 impl Shard {
     /// The values that have expired and are still stored, `limit` at most, the first to expire first. Blocking.

@@ -1,9 +1,8 @@
 //! Eviction for shards that are used as caches: picks the keys to evict (the *victims*).
 //!
-//! *Expiring* keys have a time to live, and *persistent* keys have none. Both kinds lose the same share of their bytes. Expiring keys go in
-//! the order of their expiry, and persistent ones in the order in which they were written. No index has that order. So a sample of the rows
-//! gives a *cutoff* for each kind, and one pass over the file takes the keys up to it, until enough is freed. The rows that are read for
-//! each victim do not grow with the cache.
+//! The least recently used keys go first. If a key's last use is unknown, its version stands in, which is no later than its last write.
+//! No index has that order. So a sample of the rows gives a *cutoff*, and one pass over the file takes the keys up to it, until enough is
+//! freed. The rows that are read for each victim do not grow with the cache.
 //!
 //! A large collection keeps its elements in internal rows, its *pages* (`orphans.rs`). Their bytes count for the collection's key. Pages
 //! whose collection is gone are *orphaned*, and do not count, because the garbage collector removes them.
@@ -37,37 +36,30 @@ pub(crate) struct Victim {
 /// A key that may be evicted.
 struct Candidate {
     victim: Victim,
-    expires: bool,
-    /// Among the keys of its kind, the lowest goes first.
+    /// The lowest goes first.
     rank: i64,
 }
 
-/// The sampled keys of one kind: the rank of each, and the bytes that it stands for.
-#[derive(Default)]
-struct RankSample(Vec<(i64, u64)>);
-
-impl RankSample {
-    fn bytes(&self) -> u64 {
-        self.0.iter().map(|(_, bytes)| bytes).sum()
-    }
-
-    /// The rank up to which keys make up `share` (0 to 1) of the bytes. A key is among them if half of it is, or with `rounds_up` any part.
-    fn cutoff(mut self, share: f64, rounds_up: bool) -> Option<i64> {
-        let mut bytes_left = self.bytes() as f64 * share;
-        self.0.sort_unstable();
-        let within = self.0.iter().take_while(|(_, bytes)| {
-            let is_within = bytes_left > if rounds_up { 0.0 } else { *bytes as f64 / 2.0 };
-            bytes_left -= *bytes as f64;
-            is_within
-        });
-        within.last().map(|(rank, _)| *rank)
-    }
+/// The rank up to which keys make up at least `share` (0 to 1) of the bytes. `sample` has ranks, and the bytes that each stands for.
+/// An empty one spares no key.
+fn cutoff(mut sample: Vec<(i64, u64)>, share: f64) -> i64 {
+    let mut bytes_left = sample.iter().map(|(_, bytes)| bytes).sum::<u64>() as f64 * share;
+    sample.sort_unstable();
+    let last = sample.into_iter().find(|(_, bytes)| {
+        bytes_left -= *bytes as f64;
+        bytes_left <= 0.0
+    });
+    last.map_or(i64::MAX, |(rank, _)| rank)
 }
+
+/// Gives the time at which a key was last used, if that is known.
+type LastUse = Box<dyn Fn(&str) -> Option<i64> + Send>;
 
 /// Reads candidates from a file.
 struct CandidateReader {
     /// Gets a key and whether it expires, and returns true if the key must not be evicted.
     is_exempt: fn(&str, bool) -> bool,
+    last_use: LastUse,
     time: i64,
     page_bytes_by_key: BTreeMap<String, u64>,
 }
@@ -121,7 +113,7 @@ impl CandidateReader {
         let page_bytes = self.page_bytes_by_key.get(name).unwrap_or(&0);
         let bytes = COUNTED_BYTES_PER_ROW + name.len() as u64 + u64::from(value_bytes) + page_bytes;
         let victim = Victim { key, version: Ballot(version), bytes };
-        Some(Candidate { victim, expires: expiry.is_some(), rank: expiry.unwrap_or(version) })
+        Some(Candidate { victim, rank: (self.last_use)(name).map_or(version, |time| time.max(version)) })
     }
 
     /// Visits every large collection, and one in `stride` of the other keys, each with the number of keys that it stands for.
@@ -166,11 +158,17 @@ pub(crate) struct Eviction {
     column: &'static str,
     /// Where the pass goes on. `None` at its end.
     position: Option<SqlValue>,
-    expiring_cutoff: Option<i64>,
-    persistent_cutoff: Option<i64>,
+    cutoff: i64,
     bytes_to_free: u64,
     /// A key that alone exceeds what is to be left. It goes alone, or it would evict all others, and then be evicted too.
     oversized: Option<Victim>,
+}
+
+impl Eviction {
+    /// Whether the sample has shown keys that may be evicted.
+    pub(crate) fn has_candidates(&self) -> bool {
+        self.cutoff < i64::MAX
+    }
 }
 
 impl Shard {
@@ -181,6 +179,7 @@ impl Shard {
         full_bytes: u64,
         target_bytes: u64,
         is_exempt: fn(&str, bool) -> bool,
+        last_use: LastUse,
     ) -> Result<Option<Eviction>, Error> {
         let time = self.check_usable()?.time();
         self.read_for_eviction(|conn| {
@@ -190,30 +189,24 @@ impl Shard {
             if live_bytes <= full_bytes {
                 return Ok(None);
             }
-            let reader = CandidateReader { is_exempt, time, page_bytes_by_key: bytes_by_key };
+            let reader = CandidateReader { is_exempt, last_use, time, page_bytes_by_key: bytes_by_key };
             let column = if queries::has_rowids(conn)? { "rowid" } else { "key" };
             // A sample could miss an oversized string, but only a small cache can have one.
             let is_small = target_bytes <= (self.config().key_bytes_max + self.config().value_bytes_max) as u64;
             let stride = if is_small { 1 } else { (counts.keys() / SAMPLE_ROWS) | 1 };
-            let (mut expiring, mut persistent, mut oversized) = (RankSample::default(), RankSample::default(), None);
-            reader.sample(conn, column, stride, |Candidate { victim, expires, rank }, weight| {
-                let kind = if expires { &mut expiring } else { &mut persistent };
-                kind.0.push((rank, victim.bytes * weight));
+            let (mut sample, mut oversized) = (Vec::new(), None);
+            reader.sample(conn, column, stride, |Candidate { victim, rank }, weight| {
+                sample.push((rank, victim.bytes * weight));
                 if victim.bytes > target_bytes {
                     oversized = Some(victim);
                 }
             })?;
             let bytes_to_free = live_bytes.saturating_sub(target_bytes);
-            let share = bytes_to_free as f64 / live_bytes as f64;
-            // The larger kind gives up at least one key, so that each pass makes progress. An empty sample spares none.
-            let are_most_expiring = expiring.bytes() > persistent.bytes();
-            let if_unsampled = (expiring.0.is_empty() && persistent.0.is_empty()).then_some(i64::MAX);
             Ok(Some(Eviction {
                 reader,
                 column,
                 position: oversized.is_none().then(|| first_position(column)),
-                expiring_cutoff: expiring.cutoff(share, are_most_expiring).or(if_unsampled),
-                persistent_cutoff: persistent.cutoff(share, !are_most_expiring).or(if_unsampled),
+                cutoff: cutoff(sample, bytes_to_free as f64 / live_bytes as f64),
                 bytes_to_free,
                 oversized,
             }))
@@ -231,8 +224,8 @@ impl Shard {
                 return ControlFlow::Break(());
             }
             rows_read += 1;
-            if let Some(Candidate { victim, expires, rank }) = found
-                && Some(rank) <= if expires { eviction.expiring_cutoff } else { eviction.persistent_cutoff }
+            if let Some(Candidate { victim, rank }) = found
+                && rank <= eviction.cutoff
             {
                 eviction.bytes_to_free = eviction.bytes_to_free.saturating_sub(victim.bytes);
                 victims.push(victim);
@@ -300,7 +293,9 @@ mod tests {
 
     /// The victims of each step of an eviction.
     fn steps(shard: &Shard, bytes_max: u64) -> Option<Vec<Vec<String>>> {
-        let mut eviction = shard.plan_eviction(bytes_max, bytes_max, |key, _| key.starts_with("lock/")).unwrap()?;
+        let last_use = Box::new(|key: &str| (key == "expiring 0").then_some(i64::MAX));
+        let mut eviction =
+            shard.plan_eviction(bytes_max, bytes_max, |key, _| key.starts_with("lock/"), last_use).unwrap()?;
         let steps = std::iter::from_fn(|| shard.next_victims(&mut eviction).unwrap());
         Some(steps.map(|victims| victims.iter().map(|victim| victim.key.to_string()).collect()).collect())
     }
@@ -322,7 +317,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn expiring_and_persistent_keys_lose_the_same_share_and_exempt_keys_stay() {
+    async fn the_least_recently_used_keys_go_and_exempt_keys_stay() {
         let (_dir, store, shard) = opened();
         let value = Value::from(vec![0; 30_000]);
         shard.put("lock/oldest", "holder").await.unwrap();
@@ -339,11 +334,14 @@ mod tests {
             .unwrap();
         let victims = |bytes_max| Some(steps(&shard, bytes_max)?.concat().join(", "));
         assert_eq!(victims(used), None);
-        // One byte too many: only the larger kind gives up a key. That is the expiring kind, whose key names are longer, and of those keys
-        // number 7 expires first.
-        assert_eq!(victims(used - 1).unwrap(), "expiring 7", "the larger kind gives up its earliest key");
-        assert_eq!(victims(used / 100 * 76).unwrap(), "lasting 0, lasting 1, expiring 6, expiring 7");
+        assert_eq!(victims(used - 1).unwrap(), "lasting 0");
+        assert_eq!(victims(used / 100 * 76).unwrap(), "lasting 0, lasting 1, expiring 1, lasting 2");
         assert_eq!(victims(31_000).unwrap().split(", ").count(), 15);
+        // Every key is used again between the sample and the pass.
+        let uses = std::sync::atomic::AtomicI64::new(i64::MAX / 2);
+        let last_use = Box::new(move |_: &str| Some(uses.fetch_add(1, std::sync::atomic::Ordering::Relaxed)));
+        let mut overtaken = shard.plan_eviction(used - 1, used - 1, |_, _| false, last_use).unwrap().unwrap();
+        assert!(shard.next_victims(&mut overtaken).unwrap().unwrap().is_empty() && overtaken.has_candidates());
         shard.put("too large", vec![0; 900_000]).await.unwrap();
         assert_eq!(victims(used).unwrap(), "too large");
     }

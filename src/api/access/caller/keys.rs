@@ -29,6 +29,7 @@ impl Caller {
     /// Checks rights and rate for a read, and raises its consistency if the settings require that.
     pub(crate) fn admit_get(&self, get: &mut ClientGet) -> Result<(), ApiError> {
         get.consistency = self.authorizer.read_consistency(&get.at.shard, get.consistency);
+        self.touch(&get.at.shard, [&get.at.key]);
         self.admit(Permission::Read(&get.at.shard), &get.at.shard.org)
     }
 
@@ -89,6 +90,7 @@ impl Caller {
         has_waited: &mut bool,
     ) -> Result<QuotaCharge, ApiError> {
         self.admit(Permission::Write(shard), &shard.org)?;
+        self.service.touch(shard, [key]);
         let Some(added_bytes) = growth(key, change) else { return Ok(QuotaCharge::default()) };
         if !*has_waited {
             *has_waited = true;
@@ -143,7 +145,9 @@ impl Caller {
         let (mut has_waited, mut charges) = (false, Vec::new());
         for op in ops {
             let admission = match &op {
-                BatchOp::Get(_) => self.admit(Permission::Read(&shard), &shard.org),
+                BatchOp::Get(key) => {
+                    self.admit(Permission::Read(&shard), &shard.org).map(|()| self.service.touch(&shard, [key]))
+                }
                 BatchOp::Write(key, update) => self
                     .admit_one_write(&shard, key, &update.change, &mut has_waited)
                     .await

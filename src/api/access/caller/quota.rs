@@ -66,7 +66,14 @@ impl Caller {
     }
 
     pub(crate) fn is_cache(&self, shard: &ShardId) -> bool {
-        matches!(self.service.quotas.bound_of(shard), Some(ShardBound::Evicts(_)))
+        self.service.quotas.cache_limit(shard).is_some()
+    }
+
+    /// Notes the use of these keys, if the shard is a cache that the caller may read.
+    pub(crate) fn touch<'a>(&self, shard: &ShardId, keys: impl IntoIterator<Item = &'a Key>) {
+        if self.is_cache(shard) && self.can_read(shard) {
+            self.service.touch(shard, keys);
+        }
     }
 
     /// Charges `added_bytes` to the quotas, or fails if they do not fit. `is_move` says that the command only moves data to a new key.

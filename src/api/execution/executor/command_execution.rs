@@ -43,7 +43,9 @@ impl BatchEvaluator<'_, '_> {
         let Some(access) = self.fresh_reads.access(self.entry_index, command, &self.execution.buffer) else {
             return CommandRun::Deferred;
         };
-        let outcome = match self.admit_and_run(command, access, is_first).await {
+        let result = self.admit_and_run(command, access, is_first).await;
+        self.batch.service.touch(&self.batch.shard, self.execution.buffer.used_keys());
+        let outcome = match result {
             // The limit that was exceeded may be one on the whole transaction buffer, or a quota of which earlier commands hold too much.
             Err(Stop::Failed(ApiError::TooLarge(_) | ApiError::QuotaExceeded(_))) if !is_first => CommandRun::Deferred,
             Err(Stop::Failed(why)) => CommandRun::Failed(why),

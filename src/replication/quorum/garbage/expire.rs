@@ -30,9 +30,7 @@ use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
 use crate::replication::quorum::reply::DecisionSender;
 use crate::store::FreeSpace;
-use crate::store::expiry::Expired;
-use crate::store::transaction::Transaction;
-use crate::store::update::{Change, Condition};
+use crate::store::expiry::{Expired, no_op_write};
 use crate::telemetry;
 use crate::types::{Key, ShardId};
 
@@ -270,16 +268,6 @@ fn pause_after_deletion(took: Duration, keys: usize, age: Duration) -> Duration 
     // Falls from 1 for values that have just expired to 0 at the age `NO_PAUSE_AGE`.
     let age_factor = 1.0 - age.div_duration_f64(NO_PAUSE_AGE).min(1.0);
     took.mul_f64(PAUSE_FACTOR * share_of_full_group * age_factor).min(PAUSE_MAX)
-}
-
-/// A no-op write on these keys, whose round deletes the expired ones.
-///
-/// It says "if all keys are absent, delete the first", which never changes anything. A read would do too, but takes longer: it sends its
-/// Prepare only after it has seen that values have expired.
-fn no_op_write(keys: Vec<Key>) -> Transaction {
-    let then = keys.first().map(|key| (key.clone(), Change::Del)).into_iter().collect();
-    let when = keys.into_iter().map(|key| (key, Condition::Absent)).collect();
-    Transaction { when, then, ..Transaction::default() }
 }
 
 /// Splits expired values into groups that are deleted together.
