@@ -277,7 +277,7 @@ impl CheckConfig {
         let environment = Environment::of_process();
         let setup = Setup::load(Some(&self.file), &environment, Overrides::default())?;
         setup.check_files().map_err(Failure::Configuration)?;
-        for warning in setup.memory_warning(&environment).into_iter().chain(setup.limit_warnings()) {
+        for warning in setup.memory_warning(&environment).into_iter().chain(setup.unused_entry_warnings()) {
             tracing::warn!("{warning}");
         }
         Ok(output::print(&setup.to_toml())?)

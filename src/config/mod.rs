@@ -208,10 +208,18 @@ impl Setup {
         ))
     }
 
-    /// A warning for each entry of `[limits]` that can never apply.
+    /// A warning for each entry of `[limits]` and `socket.local_reads` that can never apply.
     #[must_use]
-    pub fn limit_warnings(&self) -> Vec<String> {
-        crate::api::limits::limit_warnings(&self.config.limits, &self.shard_limits)
+    pub fn unused_entry_warnings(&self) -> Vec<String> {
+        let mut warnings = crate::api::limits::limit_warnings(&self.config.limits, &self.shard_limits);
+        warnings.extend(self.local_reads.iter().filter_map(|local| {
+            let quorum = self.quorum_reads.iter().find(|quorum| quorum.covers(local))?;
+            Some(format!(
+                "socket.local_reads: the entry \"{local}\" never applies, because \"{quorum}\" in socket.quorum_reads overrides it; \
+                 narrow that entry, or remove this one"
+            ))
+        }));
+        warnings
     }
 
     pub(crate) fn memory_bounds(&self) -> MemoryBounds {

@@ -200,7 +200,7 @@ impl Node {
     /// `start_kind` tells a first start from a restart within this process. A restart that finds no journal has lost its data directory.
     async fn start_as(start_kind: StartKind, setup: Setup, environment: NodeEnvironment) -> Result<Self, Error> {
         let memory = setup.memory_bounds();
-        setup.limit_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+        setup.unused_entry_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
         let Setup {
             config,
             quorum_reads,

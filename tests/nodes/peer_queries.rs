@@ -1,7 +1,7 @@
 //! Commands whose answers lie with other nodes.
 
 use super::redis::Redis;
-use crate::common::{Cluster, Node, start_all, until};
+use crate::common::{Cluster, Node, start_all};
 use crate::operator::sees;
 
 async fn on(node: &Node) -> Redis {
@@ -51,8 +51,6 @@ async fn voters_and_observers_share_clients_scripts_and_flushes() {
         assert_eq!(listener.reply().await, ["message", "__redis__:invalidate"], "nil stands for all keys");
         assert_eq!(asker.number("SET k v; WAIT 2 0").await, 2);
     }
-    let mut redis = on(&cluster.nodes[0]).await;
-    until("the memory is measured", async || redis.ask("INFO").await[0].contains("used_memory_peak_human:")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,6 +58,8 @@ async fn wait_counts_only_replicas_that_have_the_writes() {
     let mut cluster = Cluster::start(3).await;
     let mut redis = on(&cluster.nodes[0]).await;
     assert_eq!(redis.ask("SET k 1; WAITAOF 1 2 0").await, ["1", "2"]);
+    assert_eq!(redis.number("EVAL return(redis.call(ARGV[1],2,0)) 0 WAIT").await, 1, "a script does not wait");
+    assert_eq!(redis.ask("WAITAOF 0 x 0").await, ["-ERR value is out of range, must be positive"]);
     cluster.nodes[2].terminate();
     assert_eq!(redis.number("SET k 2; WAIT 1 0").await, 1);
     assert_eq!(redis.number("WAIT 2 100").await, 1);

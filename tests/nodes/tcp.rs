@@ -106,12 +106,9 @@ async fn a_client_is_known_by_its_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn info_tells_the_memory_in_use() {
     let cluster = start("").await;
-    until("the memory is measured", async || {
-        let info = ask(&cluster.nodes[0], "INFO memory\r\nQUIT\r\n");
-        let used = info.lines().find_map(|line| line.strip_prefix("used_memory:")?.parse::<u64>().ok());
-        used.is_some_and(|bytes| bytes > 1 << 20)
-    })
-    .await;
+    let info = ask(&cluster.nodes[0], "INFO memory\r\nQUIT\r\n");
+    let used = info.lines().find_map(|line| line.strip_prefix("used_memory:")?.parse::<u64>().ok());
+    assert!(used > Some(1 << 20) && info.contains("used_memory_peak_human:"), "{info}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -101,7 +101,7 @@ impl ShardPattern {
         &self.0
     }
 
-    pub(super) fn covers(&self, other: &Self) -> bool {
+    pub(crate) fn covers(&self, other: &Self) -> bool {
         self.0.covers(&other.0) && self.1.covers(&other.1)
     }
 

@@ -16,7 +16,8 @@ use crate::api::resp::request::{Job, Request};
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("wait", 3, "", NO_KEY, |a, l| wait(a, l, false))
-        .about("generic", "3.0.0", O_1, "Waits until so many further replicas have the connection's writes"),
+        .about("generic", "3.0.0", O_1, "Waits until so many further replicas have the connection's writes")
+        .in_scripts(true),
     Spec::new("waitaof", 4, "", NO_KEY, wait_for_disks)
         .about("generic", "7.2.0", O_1, "Waits until so many further replicas have the connection's writes on disk"),
 ];
@@ -25,7 +26,7 @@ fn wait_for_disks(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal
     if !(0..=1).contains(&integer(args.at(1))?) {
         return Err(Refusal::new("ERR value is out of range, value must between 0 and 1"));
     }
-    if integer(args.at(2))? < 0 {
+    if !matches!(integer(args.at(2)), Ok(0..)) {
         return Err(Refusal::new("ERR value is out of range, must be positive"));
     }
     wait(args, limits, true)

@@ -16,6 +16,7 @@ use crate::api::resp::reply::Reply;
 use crate::api::resp::request::{HandlerContext, Job, Request};
 use crate::api::resp::{REDIS_VERSION, Shared, keyspace_info, slow_log};
 use crate::cluster::status::{ClusterReport, ClusterStatus};
+use crate::telemetry::process_bytes;
 
 // `Spec::new` takes the name, the arity (negative for a minimum), the flags, the positions of the keys, and the parser. `costs` replaces
 // the default estimate of processor work, and `in_scripts` says whether scripts may call the command.
@@ -88,7 +89,8 @@ fn report(sections: &[Bytes], keyspace: &Keyspace, caller: &Caller, shared: &Sha
         is_default || [name, "all", "everything"].into_iter().any(is_named)
     };
     let ClusterReport { status, vitals, .. } = caller.cluster_report();
-    let used = vitals.get(&status.node).and_then(|own| own.memory_bytes);
+    // A node that has just started has no sample yet.
+    let used = vitals.get(&status.node).and_then(|own| own.memory_bytes).or_else(|| process_bytes("VmRSS:"));
     let sections = [
         ("Server", server(&status, caller, shared)),
         ("Clients", clients(shared)),
@@ -152,7 +154,7 @@ fn memory_max(caller: &Caller) -> u64 {
 fn memory(used_bytes: Option<u64>, bytes_max: u64, policy: &str) -> Vec<String> {
     let used = used_bytes.into_iter().flat_map(|bytes| {
         let mebibytes = |bytes| bytes as f64 / f64::from(1 << 20);
-        let peak = crate::telemetry::process_bytes("VmHWM:").unwrap_or(0).max(bytes);
+        let peak = process_bytes("VmHWM:").unwrap_or(0).max(bytes);
         [
             format!("used_memory:{bytes}"),
             format!("used_memory_human:{:.2}M", mebibytes(bytes)),
@@ -236,9 +238,10 @@ fn config_set(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let wanted: Vec<_> = args.pairs_from(2).map(|(name, value)| (name.to_ascii_lowercase(), value.to_vec())).collect();
     Ok(Request::server_query(move |handler_context, reply| {
         let settings = settings(handler_context);
+        let is_cache = handler_context.caller.is_cache(&handler_context.session.keyspace.shard);
         for (name, wanted) in &wanted {
             let state = match settings.iter().find(|(known, _)| known.as_bytes() == name) {
-                Some((name, value)) if holds(name, value, &String::from_utf8_lossy(wanted)) => continue,
+                Some((name, value)) if holds(name, value, &String::from_utf8_lossy(wanted), is_cache) => continue,
                 Some((_, value)) => format!("it is '{value}'"),
                 None => "there is no such setting".to_owned(),
             };
@@ -252,11 +255,12 @@ fn config_set(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 /// Whether a setting with this value gives a client what it asks for with `wanted`.
-fn holds(name: &str, value: &str, wanted: &str) -> bool {
+fn holds(name: &str, value: &str, wanted: &str, is_cache: bool) -> bool {
     match name {
-        // Events cannot be turned off. `A` names all usual classes, `d` those of modules, and `e` evictions, which come as deletions.
+        // Events cannot be turned off. `A` names all usual classes, `d` those of modules, and `e` evictions, which a cache reports as deletions.
         "notify-keyspace-events" => {
-            !wanted.is_empty() && wanted.chars().all(|class| value.contains(class) || "Ade".contains(class))
+            let implied = if is_cache { "Ad" } else { "Ade" };
+            !wanted.is_empty() && wanted.chars().all(|class| value.contains(class) || implied.contains(class))
         }
         "maxmemory" | "proto-max-bulk-len" => parse_size(wanted) == value.parse().ok(),
         "unixsocket" => wanted == value,
