@@ -42,7 +42,8 @@ impl Leases {
         let is_voter = true;
         let bytes_max = handles.store.memory().lease_table(is_voter);
         Self {
-            grantor: LeaseGrantor::new(handles.handshake.boot() << BOOT_SHIFT, bytes_max),
+            // Recalls cannot be refused, and may add half to a full table.
+            grantor: LeaseGrantor::new(handles.handshake.boot() << BOOT_SHIFT, bytes_max / 3 * 2),
             held: Vec::new(),
             held_bytes: 0,
             may_release: false,
