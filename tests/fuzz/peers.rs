@@ -18,7 +18,7 @@ use outrigger::replication::journal::{Durability, Journal, JournalConfig};
 use outrigger::replication::outbox::OutboxBounds;
 use outrigger::replication::quorum::{Foundations, InstalledMembership, NodeHandshake, QuorumConfig, QuorumStatus};
 use outrigger::replication::register::{
-    Address, Body, Bundle, BundleBody, BundleMessage, Lineage, Message, Record, Refusal, Vote,
+    Address, Body, Bundle, BundleBody, BundleMessage, LeaseMessage, Lineage, Message, Record, Refusal, Vote,
 };
 use outrigger::replication::wire::{self, Answer, Batch, GcRound, Request};
 use outrigger::store::digest::{Digest, Sum};
@@ -34,6 +34,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::json;
 use tokio::runtime::Runtime;
 
 use crate::fuzz::engine::{Target, fast_dir, hash};
@@ -135,6 +136,13 @@ fn seeds() -> Vec<Vec<u8>> {
     let Address { shard, key } = address();
     let of_several = |body| batch(Vec::new(), vec![BundleMessage { shard: shard.clone(), body }]);
     seeds.extend(bundles(&shard).into_iter().map(of_several));
+    let wanted = json!({"e": 1, "t": [1, 1], "w": [shard, [[key, 0, 0]]]});
+    let notice = json!({"n": 2, "r": [7, 8], "g": wanted});
+    for lease in [json!({"Request": [1, wanted]}), json!({"Notice": [1, notice]}), json!({"Confirm": [1, 2]})] {
+        let trailer = wire::encode(&lease).unwrap();
+        wire::decode::<LeaseMessage>(&trailer).unwrap();
+        seeds.push([batch(Vec::new(), Vec::new()), trailer.to_vec()].concat());
+    }
     let collection = GcRound { shard: shard.clone(), floor: Ballot(0xfff), epoch: 1 };
     let requests = [
         Request::Refuse(collection.clone()),
@@ -175,6 +183,8 @@ fn bundles(shard: &ShardId) -> Vec<BundleBody> {
         BundleBody::Held { round: ballot, votes: votes.clone() },
         BundleBody::Prepare { ballot, keys },
         BundleBody::Promised { ballot, votes, bundles: vec![(bundle.clone(), true)] },
+        // A conditional Accept.
+        BundleBody::Promised { ballot, votes: Vec::new(), bundles: vec![(bundle.clone(), false)] },
         BundleBody::Accept(bundle.clone()),
         BundleBody::Accepted(ballot),
         BundleBody::Learn(bundle.clone()),
@@ -338,8 +348,11 @@ impl World {
                 batch.bundles.iter().map(|several| format!("several {:?}", std::mem::discriminant(&several.body))),
             );
             self.send(batch, rng);
-            // A check or its answer follows its batch, and is lost when that is encoded anew.
-            if input.windows(5).any(|word| word == b"Check") {
+            // A message about a check or a lease follows its batch, and is lost when that is encoded anew.
+            if ["Check", "Request", "Notice", "Confirm"]
+                .iter()
+                .any(|name| String::from_utf8_lossy(input).contains(name))
+            {
                 self.tell(Bytes::copy_from_slice(input), rng);
             }
         } else if input.starts_with(&[PATCHES]) || rng.random_ratio(1, 16) {
