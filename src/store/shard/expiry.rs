@@ -12,6 +12,7 @@
 use super::Shard;
 use super::context::RECHECK_NANOS;
 use crate::store::Error;
+use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries;
 pub use crate::store::sqlite::queries::Expired;
 use crate::store::transaction::Transaction;
@@ -44,10 +45,11 @@ impl Shard {
         found.map(|(expired, _)| expired)
     }
 
-    /// About how many values in the file have expired, up to `limit`, and their bytes. Blocking.
+    /// About how many values in the file have expired and are not deleted or replaced yet, up to `limit`, and their bytes. Blocking.
     pub(crate) fn expired_in_file(&self, limit: u64) -> Result<(u64, u64), Error> {
         let time = self.check_usable()?.time();
-        self.query("counting the expired values of", |conn| queries::expired_size(conn, time, limit))
+        let is_unchanged = |key: &Key| self.state.overlay.get(Visibility::Committed, key).is_none();
+        self.query("counting the expired values of", |conn| queries::expired_size(conn, time, limit, is_unchanged))
     }
 
     /// [`Store::report_expiry`](crate::Store::report_expiry) for a write that builds on what this node shows of the key.
@@ -66,12 +68,13 @@ impl Shard {
     /// shards.
     fn expired_at(&self, time: i64, limit: usize) -> Result<(Vec<Expired>, Option<Expiry>), Error> {
         // Read the overlay first: a frame that leaves it meanwhile is in the file by then.
-        let waiting = self.state.overlay.copy_all_committed().frames;
-        // Whether the file has any expired row, even one that a waiting frame replaces.
+        let waiting = self.state.overlay.copy_committed_in_steps();
+        // Whether the file has an expired row that a waiting frame replaces.
         let mut has_expired_row = false;
         let is_unchanged = |key: &str| {
-            has_expired_row = true;
-            waiting.binary_search_by(|(changed, _)| changed.as_str().cmp(key)).is_err()
+            let is_changed = waiting.binary_search_by(|(changed, _)| changed.as_str().cmp(key)).is_ok();
+            has_expired_row |= is_changed;
+            !is_changed
         };
         let (mut expired, mut next) = self.query("looking for expired values in", |conn| {
             Ok((

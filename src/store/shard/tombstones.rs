@@ -19,7 +19,19 @@ use crate::store::sqlite::queries;
 use crate::store::sqlite::writer::Writer;
 use crate::types::{Ballot, Key};
 
+/// So few tombstones are read for every count.
+const RECOUNTED_MAX: u64 = 4_096;
+
 impl Shard {
+    /// Like `count_tombstones`, but many are read only once for each collection: until then, the `oldest` of an earlier count stands.
+    pub(crate) fn recount_tombstones(&self, oldest: Option<Ballot>) -> Result<Tombstones, Error> {
+        self.check_usable()?;
+        match self.context().summaries.counts(self.id()).map(|counts| counts.tombstones()) {
+            Some(count) if count > RECOUNTED_MAX && oldest > Some(self.gc_floor()) => Ok(Tombstones { count, oldest }),
+            _ => self.count_tombstones(),
+        }
+    }
+
     /// Counts the tombstones in the file. Their age goes by their ballots, as their collection does. Blocking: it reads each one.
     pub fn count_tombstones(&self) -> Result<Tombstones, Error> {
         self.check_usable()?;

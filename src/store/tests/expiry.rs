@@ -160,3 +160,16 @@ async fn time_follows_the_cluster() {
     store.adjust_expiry_clock(0, hour);
     assert_eq!(store.time(), hour.nanos(), "the time must follow a ballot that is an hour ahead");
 }
+
+/// Regression: deletions that gathered in memory counted as a backlog of expired values, for which writers are throttled.
+#[test]
+fn values_whose_deletions_wait_for_the_file_are_no_backlog() {
+    let (_dir, store, shard) = opened();
+    let write = |n, op, ballot| commit(&store, &frame(&shard_a(), &format!("k{n}"), op, ballot, ballot));
+    (0..2_100).for_each(|n| write(n, Op::Put(Value::from("vv").expiring(Some(Expiry(START_TIME)))), 1));
+    shard.wait_applied();
+    assert_eq!(shard.expired_in_file(2_000).unwrap(), (2_000, 4_000));
+    let _held = shard.hold_applier();
+    (3..2_100).for_each(|n| write(n, Op::Del, 2));
+    assert_eq!((shard.expired_in_file(2_000).unwrap(), shard.expired(2_000).unwrap().len()), ((3, 6), 3));
+}

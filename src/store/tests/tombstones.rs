@@ -216,3 +216,16 @@ fn a_file_without_rows_shrinks() {
     assert_eq!((value_of(&shard, "k1"), value_of(&shard, "k2")), (None, Some(b"new".to_vec())));
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
 }
+
+/// Regression: all tombstones of a busy shard were read every 30 seconds.
+#[test]
+fn many_tombstones_are_read_once_for_each_collection() {
+    let (_dir, store, shard) = opened();
+    (100..4_300).for_each(|n| commit(&store, &del(&format!("k{n}"), n, n)));
+    shard.wait_applied();
+    let recount =
+        |oldest| shard.recount_tombstones(oldest).map(|found| (found.count, found.oldest.unwrap().0)).unwrap();
+    assert_eq!([recount(None), recount(Some(Ballot(50)))], [(4_200, 100), (4_200, 50)]);
+    shard.raise_floor(Ballot(109), &[]).unwrap();
+    assert_eq!(recount(Some(Ballot(100))), (4_190, 110));
+}

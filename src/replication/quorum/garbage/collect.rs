@@ -65,6 +65,7 @@ pub(in crate::replication::quorum) async fn collect(handles: Handles, grace: Dur
     let check_interval = (grace / CHECKS_PER_GRACE).clamp(CHECK_EVERY_MIN, CHECK_EVERY_MAX);
     let mut collector = Collector {
         schedule: Schedule::new(grace),
+        oldest: BTreeMap::new(),
         count_gauge: gauge!(telemetry::TOMBSTONES),
         age_gauge: gauge!(telemetry::TOMBSTONE_AGE),
         handles,
@@ -131,6 +132,8 @@ struct Collector {
     handles: Handles,
     /// Each shard's tombstone count and oldest tombstone, from which it follows when the shard is due.
     schedule: Schedule,
+    /// The ballot of each shard's oldest tombstone, at its last count.
+    oldest: BTreeMap<ShardId, Option<Ballot>>,
     /// The number of tombstones on this node.
     count_gauge: Gauge,
     /// The age of the oldest tombstone, in seconds.
@@ -143,15 +146,20 @@ impl Collector {
         let with_tombstones = self.handles.store.summaries_with_tombstones();
         // The schedule forgets all other shards, and returns those whose tombstones have changed since they were last counted.
         let to_recount = self.schedule.retain_and_list_uncounted(&with_tombstones);
+        self.oldest.retain(|shard, _| with_tombstones.contains_key(shard));
         for shard in to_recount {
+            let oldest = self.oldest.remove(&shard).flatten();
             let tombstone_checksum = with_tombstones.get(&shard).map_or(0, |summary| summary.sum.dead);
             let counted = match self.handles.store.find(&shard).await {
-                Ok(Some(copy)) => blocking(move || copy.count_tombstones()).await,
+                Ok(Some(copy)) => blocking(move || copy.recount_tombstones(oldest)).await,
                 Ok(None) => continue,
                 Err(error) => Err(error.into()),
             };
             match counted {
-                Ok(tombstones) => self.schedule.record_count(shard, tombstone_checksum, tombstones),
+                Ok(tombstones) => {
+                    self.oldest.insert(shard.clone(), tombstones.oldest);
+                    self.schedule.record_count(shard, tombstone_checksum, tombstones);
+                }
                 Err(HelperError::Store(store::Error::Closed) | HelperError::Stopping) => {}
                 Err(error) => tracing::debug!(%shard, %error, "deletions could not be counted"),
             }

@@ -401,6 +401,20 @@ impl Overlay {
         self.copy_all(Visibility::Committed)
     }
 
+    /// The same frames, but of no single moment, so that commits and reads never wait long for the lock.
+    pub(crate) fn copy_committed_in_steps(&self) -> Vec<(Key, Arc<PendingFrame>)> {
+        const STEP_FRAMES_MAX: usize = 1_024;
+        let mut frames: Vec<(Key, _)> = Vec::new();
+        loop {
+            let start = frames.last().map_or_else(String::new, |(last, _)| format!("{}\0", last.as_str()));
+            let step = self.copy_range(Visibility::Committed, &start, None, STEP_FRAMES_MAX, || ());
+            frames.extend(step.frames);
+            if step.complete {
+                return frames;
+            }
+        }
+    }
+
     /// Makes batch numbers continue after that of the last batch in the file.
     pub(crate) fn resume_batch_numbers(&self, last_in_file: u64) {
         let mut state = self.state.lock();

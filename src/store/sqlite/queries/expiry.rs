@@ -2,7 +2,11 @@
 
 use rusqlite::{Connection, OptionalExtension};
 
+use super::version;
 use crate::types::{Expiry, Key};
+
+/// The values are looked up apart from this, so that a key whose deletion waits in memory costs no search of `kv`.
+const DUE: &str = "SELECT key, expires, upd FROM outrigger_expiry WHERE expires <= ?1 ORDER BY expires";
 
 /// A value that has expired and is still stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,10 +26,9 @@ pub(crate) fn expired(
     limit: usize,
     mut is_wanted: impl FnMut(&str) -> bool,
 ) -> rusqlite::Result<Vec<Expired>> {
-    let mut statement = conn.prepare_cached(
-        "SELECT e.key, e.expires, octet_length(e.key) + octet_length(kv.value) FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd \
-         WHERE e.expires <= ?1 ORDER BY e.expires",
-    )?;
+    let mut statement = conn.prepare_cached(DUE)?;
+    let mut size =
+        conn.prepare_cached("SELECT octet_length(key) + octet_length(value) FROM kv WHERE key = ?1 AND upd = ?2")?;
     let mut rows = statement.query([time])?;
     let mut expired = Vec::new();
     while expired.len() < limit
@@ -34,8 +37,10 @@ pub(crate) fn expired(
         if let Ok(key) = row.get_ref(0)?.as_str()
             && is_wanted(key)
             && let Ok(key) = Key::parse_stored(key)
+            && let upd = version(row.get_ref(2)?)
+            && let Some(bytes) = size.query_row((key.as_str(), upd.0), |row| row.get::<_, i64>(0)).optional()?
         {
-            let bytes = usize::try_from(row.get::<_, i64>(2)?).unwrap_or(usize::MAX);
+            let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
             expired.push(Expired { key, expires: Expiry(row.get(1)?), bytes });
         }
     }
@@ -44,13 +49,26 @@ pub(crate) fn expired(
 
 /// An estimate of how many values have expired by `time`, up to `limit`, and of their bytes. It does not compare versions, so it also
 /// counts a row that another program has overwritten. `upd` is stored behind the value, and reading it would mean reading that too.
-pub(crate) fn expired_size(conn: &Connection, time: i64, limit: u64) -> rusqlite::Result<(u64, u64)> {
-    let mut size = conn.prepare_cached(
-        "SELECT count(*), coalesce(sum(bytes), 0) FROM (SELECT octet_length(kv.value) AS bytes FROM outrigger_expiry AS e \
-         CROSS JOIN kv ON kv.key = e.key WHERE e.expires <= ?1 LIMIT ?2)",
-    )?;
-    let (count, bytes): (i64, i64) = size.query_row([time, limit.cast_signed()], |row| row.try_into())?;
-    Ok((count.unsigned_abs(), bytes.unsigned_abs()))
+pub(crate) fn expired_size(
+    conn: &Connection,
+    time: i64,
+    limit: u64,
+    is_wanted: impl Fn(&Key) -> bool,
+) -> rusqlite::Result<(u64, u64)> {
+    let mut statement = conn.prepare_cached(DUE)?;
+    let mut size = conn.prepare_cached("SELECT octet_length(value) FROM kv WHERE key = ?1")?;
+    let (mut rows, mut count, mut total) = (statement.query([time])?, 0, 0);
+    while count < limit
+        && let Some(row) = rows.next()?
+    {
+        if let Ok(Ok(key)) = row.get_ref(0)?.as_str().map(Key::parse_stored)
+            && is_wanted(&key)
+            && let Some(bytes) = size.query_row([key.as_str()], |row| row.get::<_, i64>(0)).optional()?
+        {
+            (count, total) = (count + 1, total + bytes.unsigned_abs());
+        }
+    }
+    Ok((count, total))
 }
 
 /// The earliest expiry at `time` or later.
