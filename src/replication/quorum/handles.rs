@@ -220,6 +220,8 @@ pub(super) enum HelperError {
     /// Only a read of all rows can tell how two replicas differ.
     #[error("recent changes do not explain how the replicas differ")]
     Unexplained,
+    #[error("the peer is still copying the shard")]
+    PeerIsLoading,
     /// In a scrub, the peer has far more rows in a key range than this node.
     #[error(
         "the peer has more than {} rows in a key range in which this node has few: start this node with an empty data directory",

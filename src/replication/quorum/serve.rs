@@ -12,13 +12,12 @@
 //! - *scrubbing*, a background check that the replicas' rows have the same values.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use super::Input;
 use super::catch_up::on_demand::settle;
-use super::catch_up::recent::{self, ChangesRequest, RepairRequest};
+use super::catch_up::recent::{self, ChangesAnswer, ChangesRequest, RepairRequest};
 use super::catch_up::rows::{RowFetcher, own_digest, wait_for_fetches};
 use super::catch_up::{on_demand, roots, snapshot};
 use super::chunked::MessageChunk;
@@ -47,8 +46,6 @@ use crate::types::{Ballot, Key, NodeId, ShardId, Value};
 const CALLS_MAX: usize = 16;
 /// The same for long lists of recent changes, which are held in memory.
 const LONG_LISTS_MAX: usize = 2;
-/// How long such a list waits for a snapshot that is being loaded.
-const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The permits for serving calls. Voters and observers have a set each, so that many observers that fetch their copies cannot
 /// keep a voter from catching up.
@@ -297,10 +294,11 @@ async fn send_changes(
     permits: &CallPermits,
     request: ChangesRequest,
 ) -> Result<(), HelperError> {
+    if handles.store.loaded_shard(&request.shard).is_some_and(|copy| copy.is_snapshot_under_way()) {
+        return send_part(call, &ChangesAnswer::Loading).await;
+    }
     let is_long = request.buckets.is_some();
     if is_long {
-        // Half a copy would make the caller read all its keys. But its other shards wait meanwhile.
-        let _ = tokio::time::timeout(SNAPSHOT_WAIT_MAX, snapshot::sync(handles, &request.shard)).await;
         wait_for_fetches(handles, Some(&request.shard)).await;
     }
     let _permit = permit(call, if is_long { &permits.long_lists } else { &permits.short_lists }).await?;

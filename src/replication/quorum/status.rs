@@ -50,7 +50,7 @@ pub struct QuorumStatus {
     pub reachable: usize,
     /// Why this node is no member.
     pub not_joined: Option<String>,
-    /// Why this node's new disk has not yet taken over the vote of its previous disk.
+    /// Why this node's new disk has not yet taken over the vote and the rows of its previous disk.
     pub not_replaced: Option<String>,
     /// Why there is no quorum.
     pub no_quorum: Option<String>,

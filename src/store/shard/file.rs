@@ -59,7 +59,12 @@ impl ShardFile {
         shard.state.overlay.resume_batch_numbers(meta.last_batch_number);
         Self::schedule_cleanup(shard, &conn).map_err(Error::sqlite("reading", path))?;
         let gc_floor = meta.gc_floor;
-        let writer = Writer::new(conn, meta, Arc::clone(disk), path.to_owned());
+        let has_snapshot = schema::snapshot_position(&conn).map_err(Error::sqlite("reading", path))?.is_some();
+        let mut writer = Writer::new(conn, meta, Arc::clone(disk), path.to_owned());
+        // A killed process leaves rows of a snapshot that are neither synced nor in the journal, and a comparison would count them.
+        if has_snapshot {
+            writer.sync()?;
+        }
         let summary = writer.summary();
         let is_empty = summary.is_some_and(|summary| summary.sum == Sum::default());
         shard.file_opened(gc_floor, is_empty);

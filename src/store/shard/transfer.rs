@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::Shard;
-use crate::store::sqlite::queries;
 use crate::store::sqlite::writer::Writer;
+use crate::store::sqlite::{queries, schema};
 use crate::store::{Error, StoredRow};
 use crate::types::Key;
 
@@ -104,16 +104,34 @@ impl Shard {
         self.state.transfer.has_unsynced_rows.load(Ordering::SeqCst)
     }
 
-    /// Waits until the rows so far are in the file, and returns the bytes that it uses. Blocking.
-    pub(crate) fn flush_snapshot(&self) -> Result<u64, Error> {
+    /// Whether a task is loading a snapshot, taking it over from another, or syncing it.
+    pub(crate) fn is_snapshot_under_way(&self) -> bool {
+        self.has_unsynced_snapshot() && self.state.transfer.progress.try_lock().is_err()
+    }
+
+    /// See [`schema::snapshot_position`]. Blocking.
+    pub(crate) fn snapshot_position(&self) -> Result<Option<String>, Error> {
+        self.query("reading", schema::snapshot_position)
+    }
+
+    /// Waits until the rows up to `last_key` are in the file, notes that there, and returns the bytes that it uses. Blocking.
+    pub(crate) fn flush_snapshot(&self, last_key: Option<&Key>) -> Result<u64, Error> {
         self.flush()?;
+        self.set_snapshot_position(Some(last_key.map_or("", Key::as_str)))?;
         self.used_bytes()
     }
 
+    fn set_snapshot_position(&self, position: Option<&str>) -> Result<(), Error> {
+        self.check_fatal(self.with_writer(|writer| writer.set_snapshot_position(position))?)
+    }
+
     /// Makes the rows so far durable, and gives back the WAL's space unless it is being read. Blocking.
-    pub(crate) fn sync_snapshot(&self) -> Result<(), Error> {
+    pub(crate) fn sync_snapshot(&self, is_done: bool) -> Result<(), Error> {
         self.flush()?;
         self.sync()?;
+        if is_done {
+            self.set_snapshot_position(None)?;
+        }
         let truncated =
             self.with_writer(|writer| writer.with_busy_timeout(Duration::ZERO, Writer::checkpoint_truncate))?;
         self.check_fatal(truncated).map(drop)

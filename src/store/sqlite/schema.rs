@@ -59,6 +59,7 @@ const TABLES: [(&str, &str); 6] = [
 /// The meta key that marks the file as a complete copy of its shard: it has every row that its node has been sent. The value is the disk
 /// ID, because a node that starts over with a new ID may have lost some of those rows.
 const COMPLETE_KEY: &str = "whole";
+const SNAPSHOT_KEY: &str = "snapshot";
 
 /// The facts that a shard file keeps about itself.
 #[derive(Debug)]
@@ -237,6 +238,19 @@ pub(crate) fn mark_complete(conn: &Connection, disk_id: StorageId) -> rusqlite::
 /// Removes the mark of a complete copy.
 pub(crate) fn unmark_complete(conn: &Connection) -> rusqlite::Result<()> {
     conn.execute("DELETE FROM outrigger_meta WHERE key = ?1", [COMPLETE_KEY]).map(drop)
+}
+
+/// The last key of an unfinished snapshot, which is empty before the first. A wrong one costs only time, since a comparison follows.
+pub(crate) fn snapshot_position(conn: &Connection) -> rusqlite::Result<Option<String>> {
+    let get = "SELECT value FROM outrigger_meta WHERE key = ?1";
+    conn.query_row(get, [SNAPSHOT_KEY], |row| Ok(row.get(0).unwrap_or_default())).optional()
+}
+
+pub(crate) fn set_snapshot_position(conn: &Connection, position: Option<&str>) -> rusqlite::Result<()> {
+    match position {
+        Some(key) => set_meta(conn, SNAPSHOT_KEY, key),
+        None => conn.execute("DELETE FROM outrigger_meta WHERE key = ?1", [SNAPSHOT_KEY]).map(drop),
+    }
 }
 
 /// Sets the size of the connection's page cache.

@@ -39,8 +39,14 @@ pub(in crate::replication::quorum) struct ChangesRequest {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::replication::quorum) enum ChangesAnswer {
-    Head { epoch: u64, checksums: Checksums, is_all: bool },
+    Head {
+        epoch: u64,
+        checksums: Checksums,
+        is_all: bool,
+    },
     Changed(#[serde(deserialize_with = "at_most::<_, _, PAIRS_PER_ANSWER_MAX>")] Vec<(Key, SummedRow)>),
+    /// The whole answer of a peer that is loading a snapshot. Half a copy would make both nodes read all their keys.
+    Loading,
 }
 
 /// What one exchange has shown.
@@ -81,8 +87,10 @@ pub(super) async fn compare(
     request: ChangesRequest,
 ) -> Result<ComparedChanges, HelperError> {
     let mut answers = peer.ask(&RepairRequest::Changes(request.clone())).await?;
-    let Some(ChangesAnswer::Head { epoch, checksums, is_all }) = answers.next_of().await? else {
-        return Err(HelperError::UnexpectedAnswer);
+    let (epoch, checksums, is_all) = match answers.next_of().await? {
+        Some(ChangesAnswer::Head { epoch, checksums, is_all }) => (epoch, checksums, is_all),
+        Some(ChangesAnswer::Loading) => return Err(HelperError::PeerIsLoading),
+        _ => return Err(HelperError::UnexpectedAnswer),
     };
     let mut rows = KeyMap::default();
     while let Some(answer) = answers.next_of().await? {

@@ -38,7 +38,7 @@ use crate::types::{Ballot, Key, NodeId, ShardId};
 
 /// How long after a failed comparison the next is tried.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Pause between two passes of one comparison, so that commits in flight can arrive.
+/// Pause between two passes of one comparison, so that commits in flight can arrive. Also before a peer that loads a snapshot is asked again.
 const RECHECK_PAUSE: Duration = Duration::from_millis(300);
 /// Timeout for the fetch lock, which keeps comparisons with different peers from fetching the same rows.
 const FETCH_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -164,6 +164,15 @@ impl<'a> RowFetcher<'a> {
 
     /// Fetches all rows of `shard` that are newer on the peer. The peer first settles its open votes, so that those are included.
     pub(super) async fn catch_up_shard(&mut self, shard: &ShardId) -> Result<(), HelperError> {
+        loop {
+            match self.try_catch_up_shard(shard).await {
+                Err(HelperError::PeerIsLoading) => tokio::time::sleep(RECHECK_PAUSE).await,
+                ended => return ended,
+            }
+        }
+    }
+
+    async fn try_catch_up_shard(&mut self, shard: &ShardId) -> Result<(), HelperError> {
         self.fetched_rows += snapshot::load_if_due(&self.peer, self.handles, shard).await?;
         if !self.peer.lists_changes() {
             self.peer.send_acked(&Request::Settle(shard.clone())).await?;
@@ -213,7 +222,7 @@ impl<'a> RowFetcher<'a> {
             let find_outdated = move || {
                 let mut outdated = Vec::new();
                 for (key, ballot) in pairs {
-                    if copy.stored(&key)?.is_none_or(|row| row.ballot < ballot) {
+                    if copy.stored(&key)?.map_or_else(|| copy.gc_floor(), |row| row.ballot) < ballot {
                         outdated.push(key);
                     }
                 }
@@ -253,14 +262,18 @@ impl<'a> RowFetcher<'a> {
         shards: Vec<ShardId>,
     ) -> Result<ComparisonStatus, HelperError> {
         let mut first_error = Ok(());
-        for shard in shards {
-            let _lock = self.lock_fetches().await;
+        let mut waiting: VecDeque<_> = shards.into_iter().map(|shard| (shard, false)).collect();
+        while let Some((shard, was_put_off)) = waiting.pop_front() {
+            if was_put_off {
+                tokio::time::sleep(RECHECK_PAUSE).await;
+            }
             let compared = if comparison.is_first_pass() {
                 self.load_and_fetch_newer(comparison, &shard).await
             } else {
                 self.recheck(comparison, &shard).await
             };
             match compared {
+                Err(HelperError::PeerIsLoading) => waiting.push_back((shard, true)),
                 // A problem with one file, on either node, must not keep other shards from catching up.
                 Err(error @ (HelperError::Store(_) | HelperError::Peer(_) | HelperError::RowsNotStored)) => {
                     self.installing.clear();
@@ -275,6 +288,7 @@ impl<'a> RowFetcher<'a> {
 
     /// A later pass over one shard: records in `comparison` which buckets still differ, and fetches nothing.
     async fn recheck(&self, comparison: &mut Comparison, shard: &ShardId) -> Result<(), HelperError> {
+        let _lock = self.lock_fetches().await;
         let mine_before = own_digest(self.handles, shard).await?;
         let theirs = self.peer.ask_digest(&Request::Digest(shard.clone())).await?;
         let mine = own_digest(self.handles, shard).await?;
@@ -287,6 +301,7 @@ impl<'a> RowFetcher<'a> {
 
     async fn load_and_fetch_newer(&mut self, comparison: &mut Comparison, shard: &ShardId) -> Result<(), HelperError> {
         self.fetched_rows += snapshot::load_if_due(&self.peer, self.handles, shard).await?;
+        let _lock = self.lock_fetches().await;
         self.fetch_newer(comparison, shard).await
     }
 
@@ -354,7 +369,8 @@ impl<'a> RowFetcher<'a> {
         let _ = tokio::time::timeout(OTHER_FETCH_WAIT, wait_for_fetches(self.handles, Some(shard))).await;
         let _fetching = FetchGuard::begin(&self.handles.shards_being_fetched, shard);
         let copy = self.handles.store.get(shard).await?;
-        for keys in split_into_requests(blocking(move || missed_keys(&copy, &Versions::default(), missed)).await?) {
+        let missed = blocking(move || missed_keys(&copy, &Versions::default(), missed)).await?;
+        for keys in split_into_requests(missed.keys) {
             self.fetch(shard, keys).await?;
         }
         self.wait_installed(0).await
@@ -429,14 +445,21 @@ impl<'a> RowFetcher<'a> {
     /// Lists the peer's keys and versions in these buckets, and fetches the rows that are newer there.
     async fn fetch_missed(&mut self, copy: &Arc<Shard>, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
         let mut answers = self.peer.list_versions(shard, &buckets).await?;
-        let (shared_copy, versions_max) = (copy.clone(), self.versions_max());
-        let versions = Arc::new(blocking(move || shared_copy.versions(&buckets, versions_max)).await?);
-        let mut wanted = Vec::new();
+        let (mut versions, mut unread) = (Arc::new(Versions::default()), Some(buckets));
+        let (mut wanted, mut listed, mut lacks_old_version) = (Vec::new(), 0, false);
         while let Some(answer) = answers.next().await? {
             let Answer::Pairs(pairs) = answer else { return Err(HelperError::UnexpectedAnswer) };
             self.compared_rows.increment(pairs.len() as u64);
+            listed += pairs.len();
+            // The few rows of a peer whose copy has yet to begin are not worth a read of all rows here.
+            if let Some(buckets) = unread.take_if(|_| listed > KEYS_PER_REQUEST_MAX) {
+                let (copy, versions_max) = (copy.clone(), self.versions_max());
+                versions = Arc::new(blocking(move || copy.versions(&buckets, versions_max)).await?);
+            }
             let (copy, versions) = (copy.clone(), versions.clone());
-            wanted.extend(blocking(move || missed_keys(&copy, &versions, pairs)).await?);
+            let missed = blocking(move || missed_keys(&copy, &versions, pairs)).await?;
+            wanted.extend(missed.keys);
+            lacks_old_version |= missed.lacks_old_version;
             // Fetch the full chunks now, to bound memory. The last chunk goes on filling.
             if wanted.len() > KEYS_PER_REQUEST_MAX {
                 let mut full_chunks = split_into_requests(wanted);
@@ -449,7 +472,8 @@ impl<'a> RowFetcher<'a> {
         for keys in split_into_requests(wanted) {
             self.fetch(shard, keys).await?;
         }
-        Ok(())
+        // A late local write keeps its version, so only its ballot tells it from a row that was deleted and collected here.
+        if lacks_old_version { self.fetch_higher_ballots(shard).await } else { Ok(()) }
     }
 
     /// How many rows' versions a comparison keeps in memory.
@@ -502,16 +526,23 @@ pub(in crate::replication::quorum) async fn own_digest(
     }
 }
 
-/// The keys among the peer's `pairs` whose row is newer there. A key whose bucket did not fit into `versions` is looked up in the shard.
-fn missed_keys(copy: &Shard, versions: &Versions, pairs: Vec<(Key, Ballot)>) -> Result<Vec<Key>, store::Error> {
-    let mut missed = Vec::new();
-    for (key, theirs) in pairs {
-        let mine = match versions.of(&key) {
-            Some(known) => known,
-            None => copy.stored(&key)?.map(|row| row.upd),
-        };
+#[derive(Default)]
+struct MissedKeys {
+    keys: Vec<Key>,
+    /// The peer has a version up to this node's GC floor, of a key that has no row here.
+    lacks_old_version: bool,
+}
+
+/// The keys among the peer's `pairs` whose row is newer there. Those that `versions` does not rule out are looked up in the shard, since
+/// another fetch may have brought them.
+fn missed_keys(copy: &Shard, versions: &Versions, pairs: Vec<(Key, Ballot)>) -> Result<MissedKeys, store::Error> {
+    let mut missed = MissedKeys::default();
+    for (key, theirs) in pairs.into_iter().filter(|(key, theirs)| versions.of(key).flatten() < Some(*theirs)) {
+        let mine = copy.stored(&key)?.map(|row| row.upd);
         if should_fetch(theirs, mine, copy.gc_floor()) {
-            missed.push(key);
+            missed.keys.push(key);
+        } else {
+            missed.lacks_old_version |= mine.is_none();
         }
     }
     Ok(missed)

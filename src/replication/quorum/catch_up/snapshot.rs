@@ -15,7 +15,7 @@ use crate::replication::quorum::peer_client::PeerClient;
 use crate::replication::register::{Lineage, Record};
 use crate::replication::wire::{ROWS_BYTES_PER_ANSWER, ROWS_PER_ANSWER_MAX};
 use crate::store::{Shard, SnapshotProgress, StoredRow};
-use crate::types::{Key, ShardId};
+use crate::types::{Key, NodeId, ShardId};
 
 /// A smaller shard is fetched by the comparison alone, which saves a sync of its file.
 const SHARD_BYTES_MIN: u64 = 256 * 1024;
@@ -94,8 +94,19 @@ async fn used_bytes(copy: Arc<Shard>) -> Result<u64, HelperError> {
     blocking(move || copy.used_bytes()).await
 }
 
-/// Waits for a snapshot that is being loaded. Then loads one from this peer, or the rest of one, if the local copy serves no reads yet and
-/// has less than half of the peer's size. Returns the number of its rows.
+/// The peer if it can send a snapshot. Otherwise a replica that can, so that an observer's rows do not come key by key.
+async fn source(peer: &PeerClient<'_>, handles: &Handles, shard: &ShardId) -> Result<Option<NodeId>, HelperError> {
+    if peer.lists_changes() && handles.shard_holders().is_replicated_by(peer.node, shard) {
+        return Ok(Some(peer.node.clone()));
+    }
+    let voters = handles.ask(|reply| Input::GetVoters { reply }).await?.ok_or(HelperError::Stopping)?;
+    let replicas = voters.membership.old_replicas(shard);
+    let mut nodes = voters.peers.into_iter().filter(|(slot, _)| replicas.contains(slot)).map(|(_, node)| node);
+    Ok(nodes.find(|node| PeerClient::new(node, handles).lists_changes()))
+}
+
+/// Waits for a snapshot that is being loaded. Then, if the local copy serves no reads yet, loads the rest of an unfinished one, or a whole
+/// one if the copy has less than half of the source's size. Returns the number of its rows.
 pub(super) async fn load_if_due(peer: &PeerClient<'_>, handles: &Handles, shard: &ShardId) -> Result<u64, HelperError> {
     let holders = handles.shard_holders();
     if shard.is_system() || !(holders.is_new_here(shard) || handles.store.is_missing_rows(shard)) {
@@ -103,13 +114,17 @@ pub(super) async fn load_if_due(peer: &PeerClient<'_>, handles: &Handles, shard:
     }
     let copy = handles.store.shard(shard);
     let mut progress = copy.lock_snapshot().await;
-    if progress.is_done || !peer.lists_changes() || !holders.is_replicated_by(peer.node, shard) {
+    if progress.is_done {
         return Ok(0);
     }
-    let file_bytes_min = match handles.store.find(shard).await? {
-        Some(open) if progress.after.is_none() => SHARD_BYTES_MIN.max(2 * used_bytes(open).await?),
-        _ => SHARD_BYTES_MIN,
+    let Some(source) = source(peer, handles, shard).await? else { return Ok(0) };
+    let peer = &PeerClient::new(&source, handles);
+    let (position, own_bytes) = match handles.store.find(shard).await? {
+        Some(open) => blocking(move || Ok((open.snapshot_position()?, open.used_bytes()?))).await?,
+        None => (None, 0),
     };
+    let file_bytes_min = SHARD_BYTES_MIN.max(if position.is_some() { own_bytes / 2 } else { 2 * own_bytes });
+    progress.after = position.and_then(|key| Key::parse_stored(&key).ok());
     // An empty range tells the size, so that small shards wait for no permit.
     let probe = RangeRequest { snapshot_of: shard.clone(), after: None, range_bytes: 0, file_bytes_min };
     let Some(range) = fetch_range(peer, probe).await? else { return Ok(0) };
@@ -139,7 +154,7 @@ async fn load(
         let fetch = async { if is_last { Ok(None) } else { fetch_range(peer, request).await } };
         let write = async {
             let rows: usize = chunks.iter().map(Vec::len).sum();
-            let own_bytes = write_range(handles, copy.clone(), chunks).await?;
+            let own_bytes = write_range(handles, copy.clone(), chunks, after.clone()).await?;
             (progress.after, progress.rows, progress.is_done) = (after, progress.rows + rows as u64, is_last);
             let (rows, [here, there]) = (progress.rows, [own_bytes, file_bytes].map(|bytes| bytes >> 20));
             note.set(format!(
@@ -179,13 +194,18 @@ async fn fetch_range(peer: &PeerClient<'_>, request: RangeRequest) -> Result<Opt
 }
 
 /// Passes the rows to the driver and waits until they are in the file, whose size it returns.
-async fn write_range(handles: &Handles, copy: Arc<Shard>, chunks: Vec<RowChunk>) -> Result<u64, HelperError> {
+async fn write_range(
+    handles: &Handles,
+    copy: Arc<Shard>,
+    chunks: Vec<RowChunk>,
+    last_key: Option<Key>,
+) -> Result<u64, HelperError> {
     for rows in std::iter::once(Vec::new()).chain(chunks) {
         handles.wait_for_apply_backlog().await;
         let input = |done| Input::CommitSnapshotRows { shard: copy.id().clone(), rows, done };
         handles.ask(input).await?.ok_or(HelperError::RowsNotStored)?;
     }
-    blocking(move || copy.flush_snapshot()).await
+    blocking(move || copy.flush_snapshot(last_key.as_ref())).await
 }
 
 pub(in crate::replication::quorum) fn is_unsynced(handles: &Handles, shard: &ShardId) -> bool {
@@ -195,9 +215,10 @@ pub(in crate::replication::quorum) fn is_unsynced(handles: &Handles, shard: &Sha
 /// Waits until the rows of the shard's snapshot, if it has had one, are durable. No comparison counts before that.
 pub(in crate::replication::quorum) async fn sync(handles: &Handles, shard: &ShardId) -> Result<(), HelperError> {
     let Some(copy) = handles.store.loaded_shard(shard).filter(Shard::has_unsynced_snapshot) else { return Ok(()) };
-    let _progress = copy.lock_snapshot().await;
+    let progress = copy.lock_snapshot().await;
+    let is_done = progress.is_done;
     if let Some(open) = handles.store.find(shard).await?.filter(|open| open.has_unsynced_snapshot()) {
-        blocking(move || open.sync_snapshot()).await?;
+        blocking(move || open.sync_snapshot(is_done)).await?;
     }
     copy.mark_snapshot_synced();
     Ok(())

@@ -27,6 +27,10 @@ pub(in crate::replication::quorum) async fn refuse_old_ballots(
     handles: &Handles,
     GcRound { shard, floor, epoch }: &GcRound,
 ) -> Result<Refused, HelperError> {
+    // Step 2 would fail, after every replica had read all its rows.
+    if handles.store.loaded_shard(shard).is_some_and(|copy| copy.is_snapshot_under_way()) {
+        return Err(HelperError::FloorNotPromised);
+    }
     refuse_upto(handles, shard, *floor, Some(*epoch)).await?;
     let floor = handles.store.find(shard).await?.map_or(Ballot::ZERO, |copy| copy.gc_floor());
     Ok(Refused { floor, storage_id: handles.handshake.disk_id() })

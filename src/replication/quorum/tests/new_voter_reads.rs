@@ -66,6 +66,10 @@ async fn a_new_voter_waits_for_its_rows_after_a_restart_too() {
             "after {restarts} restarts"
         );
         assert!(new_voter.replicator.status().ready().is_err(), "after {restarts} restarts");
+        // This keeps the node unhealthy, so that no operator takes the next disk.
+        new_voter
+            .wait_for_status("copying", |status| status.not_replaced.as_ref().is_some_and(|why| why.contains("copies")))
+            .await;
         cluster.restart(2).await;
     }
     blocker.block_only(&[]);

@@ -24,14 +24,20 @@ fn rows() -> impl Iterator<Item = Frame> {
     })
 }
 
-/// Three voters with these rows, and with so little memory that a snapshot has several ranges.
+/// So little memory that a snapshot has several ranges.
+const MEMORY: MemoryBounds = MemoryBounds { overlay: 3 << 20, ..MemoryBounds::UNLIMITED };
+
 async fn filled_cluster() -> Cluster {
-    let memory = MemoryBounds { overlay: 3 << 20, ..MemoryBounds::UNLIMITED };
+    filled_with(NodeOptions::default()).await
+}
+
+/// A cluster whose replicas have these rows.
+async fn filled_with(opts: NodeOptions<'static>) -> Cluster {
+    let opts = NodeOptions { memory: MEMORY, ..opts };
     let network = Network::with_model(Arc::new(Latency(Duration::from_millis(5))));
-    let cluster =
-        Cluster::start_unconnected(network, NodeOptions { memory, ..NodeOptions::default() }).await.connected().await;
+    let cluster = Cluster::start_unconnected(network, opts).await.connected().await;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    for node in &cluster.nodes {
+    for node in cluster.replicas_and_others().0.into_iter().map(|n| &cluster.nodes[n]) {
         rows().for_each(|row| node.store.on_commit(&row));
         node.store.sync_all().unwrap();
     }
@@ -43,6 +49,7 @@ async fn assert_has_rows(node: &Node, changed: &[&str]) {
         assert_eq!(node.stored(key.as_str()).await, Some(StoredRow { op, upd, ballot }), "{key}");
     }
     assert!(!node.open_shard().await.has_unsynced_snapshot() && node.replicator.snapshot_notes().is_empty());
+    assert_eq!(node.open_shard().await.snapshot_position().unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -86,4 +93,73 @@ async fn a_snapshot_goes_on_from_another_replica_and_keeps_the_writes_meanwhile(
     assert_has_rows(&observer, &["k0003", "k1999"]).await;
     assert!(counted(&recorder, COMPARED_BYTES) < ROWS * VALUE_BYTES * 5 / 4, "{}", counted(&recorder, COMPARED_BYTES));
     observer.store.wait_for_repair(&shard(), TEST_TIMEOUT).await.unwrap();
+}
+
+/// Copies the files of a running node, as `kill -9` would leave them.
+fn copy_files(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if from.is_dir() {
+            copy_files(&from, &to);
+        } else {
+            std::fs::copy(from, to).unwrap();
+        }
+    }
+}
+
+/// Regression: a node that was killed in the second half of a snapshot fetched the rest key by key.
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_goes_on_after_its_receiver_is_killed() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let (mut cluster, killed) = (filled_cluster().await, tempfile::tempdir().unwrap());
+    cluster.wipe(2).await;
+    wait_until("most has come", async || cluster.nodes[2].stored("k1201").await.is_some()).await;
+    cluster.nodes[2].transport.close().await;
+    assert!(cluster.nodes[2].stored("k1999").await.is_none());
+    copy_files(cluster.dirs[2].path(), killed.path());
+    cluster.stop(2).await;
+    cluster.dirs[2] = killed;
+    let bytes_before = counted(&recorder, COMPARED_BYTES);
+    cluster.start_node(2).await;
+    cluster.nodes[2].wait_ready().await;
+    assert_has_rows(&cluster.nodes[2], &[]).await;
+    assert!(counted(&recorder, COMPARED_BYTES) - bytes_before < ROWS * VALUE_BYTES * 2 / 3);
+    assert!(counted(&recorder, COMPARED_ROWS) < ROWS / 2, "{}", counted(&recorder, COMPARED_ROWS));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shard_migrates_as_a_snapshot() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let cluster = filled_with(placement::opts()).await;
+    let (_, others) = cluster.replicas_and_others();
+    let to = others.iter().map(|n| node(placement::FIVE[*n])).collect();
+    cluster.nodes[0].replicator.change(VoterChange::Move { shard: shard(), to }).await.unwrap();
+    for node in others.iter().map(|n| &cluster.nodes[*n]) {
+        node.wait_for_epoch(3).await;
+        assert_has_rows(node, &[]).await;
+        node.store.wait_for_repair(&shard(), TEST_TIMEOUT).await.unwrap();
+    }
+    assert!(counted(&recorder, COMPARED_ROWS) < ROWS / 2, "{}", counted(&recorder, COMPARED_ROWS));
+    assert!(counted(&recorder, COMPARED_BYTES) < ROWS * VALUE_BYTES * 5 / 2, "{}", counted(&recorder, COMPARED_BYTES));
+}
+
+/// Regression: a voter waited a minute for its peer's snapshot, compared nothing else meanwhile, and then read all keys.
+#[tokio::test(start_paused = true)]
+async fn a_long_snapshot_holds_up_no_other_comparison() {
+    let mut cluster = filled_cluster().await;
+    let copy = cluster.nodes[2].open_shard().await;
+    let loading = (copy.lock_snapshot().await, copy.begin_loading());
+    let row = frame("new", Op::Put("v".into()), Ballot(1 << 20));
+    cluster.nodes[2].store.on_commit(&row);
+    cluster.nodes[2].store.on_commit(&Frame { shard: other_shard(), ..row });
+    cluster.restart(0).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(cluster.nodes[0].store.get(&other_shard()).await.unwrap().stored(&key("new")).unwrap().is_some());
+    tokio::time::sleep(Duration::from_secs(70)).await;
+    assert!(cluster.nodes[0].stored("new").await.is_none());
+    drop(loading);
+    cluster.nodes[0].wait_for_value("new", "v").await;
 }

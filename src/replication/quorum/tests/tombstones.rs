@@ -187,3 +187,18 @@ async fn a_single_node_collects_its_tombstones() {
     assert_eq!(only.update_ok("k", put_if_absent("again")).await.verdict, Verdict::Written);
     only.stop().await;
 }
+
+/// Regression: a late local write can replace a tombstone that has outlasted a collection. A replica that had missed both never got it.
+#[tokio::test(start_paused = true)]
+async fn a_version_below_the_gc_floor_is_fetched_if_it_was_chosen_above() {
+    let mut cluster = Cluster::start().await;
+    cluster.put_everywhere("kept", "v").await;
+    let floor = floor_above(&cluster.nodes[0], "kept").await;
+    for node in &cluster.nodes {
+        node.open_shard().await.raise_floor(floor, &[]).unwrap();
+    }
+    let late = Frame { ballot: Ballot(floor.0 + 1), ..frame("k", Op::Put("late".into()), Ballot(1 << 20)) };
+    cluster.nodes[..2].iter().for_each(|node| node.store.on_commit(&late));
+    cluster.restart(2).await;
+    cluster.nodes[2].wait_for_value("k", "late").await;
+}

@@ -15,6 +15,11 @@ use crate::types::Key;
 const BULK_WAL_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 impl Writer {
+    pub(crate) fn set_snapshot_position(&mut self, position: Option<&str>) -> Result<(), Error> {
+        self.is_unsynced = true;
+        schema::set_snapshot_position(&self.conn, position).map_err(Error::sqlite("writing", &self.path))
+    }
+
     /// As [`Writer::apply`], in one transaction, with a page cache of `cache_bytes`.
     pub(crate) fn apply_in_bulk(
         &mut self,

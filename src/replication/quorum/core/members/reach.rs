@@ -14,7 +14,7 @@ use super::peer::{CaughtUp, LinkState, PeerState};
 use super::{Members, Rounds};
 use crate::clock::Now;
 use crate::cluster::hello::{VERSION_WITH_CONDITIONAL_ACCEPTS, VERSION_WITH_PROMISES_BELOW_FLOOR};
-use crate::cluster::membership::{Member, NO_EPOCH};
+use crate::cluster::membership::{FIRST_EPOCH, Member, NO_EPOCH};
 use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::quorum::input::{AvailableVoters, Replicas};
 use crate::replication::quorum::status::PeerStatus;
@@ -220,12 +220,21 @@ impl Members {
         })
     }
 
-    /// Why this node is not ready although it is a member: it has a new disk, and the configuration still gives its vote to the old one.
-    /// Until that is replaced, the cluster is one voter short, and a rolling restart must not go on to the next node.
+    /// Why this node is not ready although it is a member: it has a new disk, and the configuration still gives its vote to the old one,
+    /// or it lacks its rows. Until then, the cluster is one voter short, and a rolling restart must not go on to the next node.
     pub(crate) fn why_not_replaced(&self) -> Option<String> {
         let me = self.me?;
-        let voter_with_old_disk =
-            self.membership().voters().find(|voter| voter.node == self.config.node && voter.slot_index() != me)?;
+        let Some(voter_with_old_disk) =
+            self.membership().voters().find(|voter| voter.node == self.config.node && voter.slot_index() != me)
+        else {
+            // The other voters can finish the change without this one.
+            let is_new_voter =
+                self.caught_up_epoch == Some(NO_EPOCH) && self.epoch() > FIRST_EPOCH && self.membership().is_voter(me);
+            return (is_new_voter && self.has_to_compare()).then(|| {
+                "this node's disk is new, and still copies the shards; `outrigger status` shows how far it is"
+                    .to_owned()
+            });
+        };
         // The message says that the vote still belongs to the old disk, and that the voters are moving it to the new one.
         let disk = voter_with_old_disk.storage_id.map_or_else(String::new, |disk| format!(" ({disk})"));
         Some(format!(
