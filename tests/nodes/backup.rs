@@ -155,6 +155,9 @@ async fn a_fresh_cluster_gets_the_same_rows_and_a_second_run_writes_nothing() {
             until("all rows are on every node", async || rows(&copy).await == wanted).await;
         }
     }
+    let pay = client(&new.nodes[0], "acme", "pay");
+    let (first, second) = (pay.get("k/000").await.unwrap().unwrap(), pay.get("k/127").await.unwrap().unwrap());
+    assert_eq!(first.upd, second.upd, "new keys are written by transactions");
     let again = summary(&run(&new.nodes[2], &restore).await);
     assert_eq!((&again["written"], &again["unchanged"]), (&0.into(), &903.into()), "{again}");
 }

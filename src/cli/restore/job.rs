@@ -8,8 +8,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger::client::{self, BATCH_BYTES_SOFT_MAX, BatchDone, BatchOp, Cas, Client, Expect, Problem, Written};
+use futures_util::future::join_all;
+use outrigger::client::{
+    self, BATCH_BYTES_SOFT_MAX, BatchDone, BatchOp, Cas, Client, Condition, Expect, Operation, Problem, Written,
+};
 use outrigger::clock::{Clock, OsClock};
+use outrigger::store::transaction::SMALL_KEYS_MAX;
 use outrigger::types::{Expiry, ShardId, ValueType};
 
 use super::{Counts, Row};
@@ -105,7 +109,7 @@ impl RestoreJob {
         let mut backoff = self.backoff();
         while !rows.is_empty() {
             let before = rows.len();
-            let Err(error) = self.attempt(client, rows).await else { continue };
+            let Err(error) = self.attempt(client, shard, rows).await else { continue };
             if is_caused_by_row(&error) {
                 return Ok(Some(error));
             }
@@ -120,11 +124,13 @@ impl RestoreJob {
 
     /// One attempt: reads the current values, writes the rows that need it, and removes the finished ones from `rows`. Returns the first
     /// error that left rows unfinished.
-    async fn attempt(&self, client: &Client, rows: &mut Vec<Row>) -> Result<(), client::Error> {
+    async fn attempt(&self, client: &Client, shard: &ShardId, rows: &mut Vec<Row>) -> Result<(), client::Error> {
+        let builder = self.builder.clone().shard(shard.org.as_str(), shard.namespace.as_str())?;
         let gets: Vec<_> = rows.iter().map(|row| BatchOp::Get(row.key.clone())).collect();
         let found = client.batch_any(&gets, &[]).await?;
         // Each row is finished, or is to be written (`writes`), or has to be retried (`unfinished`).
         let (mut unfinished, mut writes, mut first_error) = (Vec::new(), Vec::new(), None);
+        let mut new_strings = Vec::new();
         for (row, found) in std::mem::take(rows).into_iter().zip(found) {
             match current_value(client, &row.key, found).await {
                 Ok(Some(current)) if current.matches(&row) => {
@@ -135,6 +141,7 @@ impl RestoreJob {
                 Ok(Some(_)) if self.if_absent => {
                     self.counts.kept.fetch_add(1, Ordering::Relaxed);
                 }
+                Ok(None) if row.kind.is_string() && !row.was_in_transaction => new_strings.push(row),
                 Ok(_) => writes.push(row),
                 Err(error) => {
                     first_error.get_or_insert(error);
@@ -142,6 +149,7 @@ impl RestoreJob {
                 }
             }
         }
+        unfinished.extend(self.create_in_groups(&builder, new_strings).await);
         let expect = self.if_absent.then_some(Expect::Absent);
         let results = put_all(client, &writes, expect).await;
         for (mut row, result) in writes.into_iter().zip(results) {
@@ -160,6 +168,34 @@ impl RestoreJob {
         }
         *rows = unfinished;
         first_error.map_or(Ok(()), Err)
+    }
+
+    /// Writes strings by small transactions, which cost less than a round for each. Returns the rows of those that fail. The next attempt
+    /// writes them one by one, and so finds the cause.
+    async fn create_in_groups(&self, builder: &client::Builder, rows: Vec<Row>) -> Vec<Row> {
+        let now = OsClock::shared().now().wall;
+        // A client sends one request at a time.
+        let groups: Vec<_> = rows.chunks(SMALL_KEYS_MAX).map(|group| (builder.clone().build(), group)).collect();
+        let mut transactions = Vec::new();
+        for (client, group) in &groups {
+            transactions.push(group.iter().fold(client.transaction(), |all, row| {
+                let ttl = row.expires.map(|expires| expires.after(now));
+                let all = if self.if_absent { all.when(&row.key, Condition::Absent) } else { all };
+                all.then(Operation::Put { key: row.key.clone(), value: row.value.clone(), ttl })
+            }));
+        }
+        let sent: Vec<_> = transactions.iter().map(client::Transaction::send).collect();
+        let (results, mut left) = (join_all(sent).await, Vec::new());
+        let result_of_each_row = results.iter().flat_map(|result| std::iter::repeat_n(result, SMALL_KEYS_MAX));
+        for (row, result) in rows.into_iter().zip(result_of_each_row) {
+            if result.as_ref().is_ok_and(|done| done.succeeded) {
+                self.counts.written.fetch_add(1, Ordering::Relaxed);
+            } else {
+                let may_be_written = row.may_be_written || result.as_ref().is_err_and(may_have_happened);
+                left.push(Row { may_be_written, was_in_transaction: true, ..row });
+            }
+        }
+        left
     }
 }
 

@@ -202,6 +202,8 @@ struct Row {
     expires: Option<Expiry>,
     /// An earlier attempt has tried to write the row, and may have succeeded.
     may_be_written: bool,
+    /// A transaction with this row has failed.
+    was_in_transaction: bool,
     /// The row was refused as part of a batch, so it is sent in a request of its own, which accepts a larger collection.
     needs_own_request: bool,
 }

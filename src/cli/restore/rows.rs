@@ -22,8 +22,8 @@ use crate::cli::failure::{Failure, cannot};
 use crate::cli::manifest::{self, Entry};
 
 /// Rows in one chunk.
-const CHUNK_ROWS_MAX: usize = 128;
-/// Bytes of values after which a chunk is full.
+const CHUNK_ROWS_MAX: usize = 512;
+/// Bytes of keys and values after which a chunk is full.
 const CHUNK_BYTES_SOFT_MAX: usize = 1024 * 1024;
 
 /// Sends the rows of one shard's file. Stops early if the jobs have ended.
@@ -137,8 +137,16 @@ impl<'a> Chunker<'a> {
                 return self.chunks.blocking_send(large).is_ok();
             }
             Ok(Sent::Whole(kind, value)) => {
-                self.bytes += value.len();
-                self.rows.push(Row { key, kind, value, expires, may_be_written: false, needs_own_request: false });
+                self.bytes += key.len() + value.len();
+                self.rows.push(Row {
+                    key,
+                    kind,
+                    value,
+                    expires,
+                    may_be_written: false,
+                    was_in_transaction: false,
+                    needs_own_request: false,
+                });
             }
             Err(why) => self.counts.record_skipped(&self.shard, key, why),
         }
