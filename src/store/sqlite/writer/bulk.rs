@@ -8,7 +8,7 @@ use super::wal::WAL_BYTES_SOFT_MAX;
 use crate::store::error::Error;
 use crate::store::memory::cache::CacheLookup;
 use crate::store::memory::overlay::FrameBatch;
-use crate::store::sqlite::{queries, schema};
+use crate::store::sqlite::{queries, schema, upserts};
 use crate::types::Key;
 
 /// The WAL is checkpointed at a third of the file's size, or at this many bytes.
@@ -28,7 +28,9 @@ impl Writer {
         cache_bytes: usize,
     ) -> Result<(), Error> {
         let file_bytes = queries::used_bytes(&self.conn).map_err(Error::sqlite("sizing", &self.path))?;
-        let frames = self.in_file_order(batch).map_err(Error::sqlite("reading", &self.path))?;
+        // Nearly all rows are new, so none is looked for.
+        let frames = upserts::in_file_order(&mut self.conn, &batch.frames, false)
+            .map_err(Error::sqlite("reading", &self.path))?;
         let usual_cache: i64 = self
             .conn
             .pragma_query_value(None, "cache_size", |row| row.get(0))
