@@ -51,12 +51,16 @@ def play(sockets: list[str], requests: list[str], seconds_min: float = 0) -> tup
     return mean(hits), mean(sizes)
 
 
-def limit_redis(path: str, keys: int) -> None:
+def limit_redis(path: str, keys: int, requests: list[str]) -> None:
     """Gives Redis the memory that so many keys take."""
     for key in KEYS[:keys]:
         ask(path, set_command(key))
     (used,) = re.findall(r"used_memory:(\d+)", ask(path, "INFO memory")[0])
     ask(path, "FLUSHALL", f"CONFIG SET maxmemory {used} maxmemory-policy allkeys-lru")
+    # Buffers and statistics count too. A trial run shows how many keys they displace.
+    displaced = keys - play([path], requests)[1]
+    key_bytes = int(ask(path, set_command(KEYS[0]), f"MEMORY USAGE {KEYS[0]}")[1])
+    ask(path, "FLUSHALL", f"CONFIG SET maxmemory {int(used) + round(displaced * key_bytes)}")
 
 
 def main() -> None:
@@ -64,7 +68,7 @@ def main() -> None:
     with ExitStack() as stack:
         servers = Servers(stack, pods=3, settings=SETTINGS)
         rate, keys = play(servers.sockets, requests)
-        limit_redis(servers.redis_socket, round(keys))
+        limit_redis(servers.redis_socket, round(keys), requests)
         redis_rate, redis_keys = play([servers.redis_socket], requests, REDIS_SECONDS)
     print("| | keys held | hit rate |\n| --- | --- | --- |")
     print(f"| Outrigger | {keys:,.0f} | {rate:.1f} % |\n| Redis | {redis_keys:,.0f} | {redis_rate:.1f} % |")
