@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   share of the limit   0 ───────── 0.75 ───── 0.9 ───── 1 ───── 1.25
-//!                                     │         │                  └─ writers wait (here expired values and tombstones count too)
+//!                                     │         │        │        └─ writers wait, if tombstones fill it this far
+//!                                     │         │        └─ writers wait
 //!                                     │         └─ eviction starts
 //!                                     └─ eviction stops
 //! ```
@@ -11,7 +12,7 @@
 //!
 //! At 90 % of the limit the expired values go. If that is not enough, keys are evicted down to 75 %.
 //! Writers get *credit*, the bytes that they may add
-//! before the next measurement. It is a part of the space left below 125 % of the limit, so they wait only if eviction cannot keep up.
+//! before the next measurement. It is a part of the space left below those marks, so they wait only if eviction cannot keep up.
 
 use std::time::Duration;
 
@@ -63,12 +64,9 @@ impl Pressure {
         // Shrinking restarts the timer: it shows that the home is evicting, so other nodes need not.
         self.full_since = is_full.then(|| self.full_since.filter(|_| !has_shrunk).unwrap_or(now));
         let is_due = self.full_since.is_some_and(|since| is_home || now >= since + HOME_TIMEOUT);
-        let free = limit.saturating_add(limit / 4).saturating_sub(if is_gc_expected {
-            live + footprint.tombstone_bytes
-        } else {
-            live
-        });
-        // The credit is this node's share of the space below 125 % of the limit, and at most an eighth of the limit.
+        let tombstone_bytes = if is_gc_expected { footprint.tombstone_bytes } else { 0 };
+        let free = limit.saturating_sub(live + tombstone_bytes.saturating_sub(limit / 4));
+        // The credit is this node's share of the free space, and at most an eighth of the limit.
         EvictionPlan { credit: (free / WRITING_NODES).min(limit / 8), evict_to: is_due.then_some(limit / 4 * 3) }
     }
 }
@@ -86,10 +84,10 @@ mod tests {
         // The limit is 1,000 bytes, and this node is the home. `used` includes the tombstones.
         for (used, tombstones, is_gc_expected, credit, evict_to) in [
             (0, 0, true, 125, None),
-            (950, 0, true, 100, Some(750)),
-            (1_300, 0, true, 0, Some(750)),
+            (940, 0, true, 20, Some(750)),
+            (1_000, 0, true, 0, Some(750)),
             (1_300, 500, true, 0, None),
-            (9_800, 9_000, false, 125, None),
+            (9_800, 9_000, false, 66, None),
         ] {
             let plan =
                 Pressure::default().plan(1_000, footprint(used, tombstones), is_gc_expected, true, Duration::ZERO);

@@ -39,6 +39,7 @@ use crate::store::error::Error;
 use crate::store::memory::cache::CacheLookup;
 use crate::store::memory::overlay::{FrameBatch, OverlayCopy};
 use crate::store::memory::summaries::DigestState;
+use crate::store::update::Op;
 use crate::types::{Ballot, Key, StorageId};
 
 /// The most frames in one transaction. A batch may be larger, so that more of its rows share pages, but syncing all of it at
@@ -115,7 +116,7 @@ impl Writer {
         lookup_cached_row: impl Fn(&Key) -> CacheLookup,
         must_sync: bool,
     ) -> Result<(), Error> {
-        let frames = self.in_file_order(batch).map_err(Error::sqlite("reading", &self.path))?;
+        let mut frames = self.in_file_order(batch).map_err(Error::sqlite("reading", &self.path))?;
         // Without a journal, nothing would complete a partly applied batch after a crash, so use one transaction.
         if must_sync {
             return self.apply_in_one_transaction(batch.number, &frames, &lookup_cached_row, must_sync);
@@ -126,6 +127,8 @@ impl Writer {
             writer.apply_in_one_transaction(batch.number, frames, &lookup_cached_row, false)
         };
         if others_max <= TRANSACTION_FRAMES_MAX {
+            // New rows reuse the pages that deletions free, so a small cache's file does not grow by a batch.
+            frames.sort_by_key(|frame| frame.pending.op != Op::Del);
             return frames.chunks(TRANSACTION_FRAMES_MAX).try_for_each(|frames| apply(self, frames));
         }
         self.set_cache((others_max * CACHE_BYTES_PER_FRAME).clamp(schema::CACHE_BYTES, CACHE_BYTES_MAX))?;
