@@ -15,7 +15,7 @@ use crate::store::update::Row;
 use crate::types::ShardId;
 
 /// The pause before a majority is asked again. A node that has just started reaches none for a moment.
-const RETRY_DELAY: Duration = Duration::from_millis(10);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// How long the read that begins a first copy waits for it.
 const FIRST_COPY_WAIT: Duration = Duration::from_millis(100);
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::behind::RETRY_DELAY;
 use super::checked::{ReadSet, SnapshotRead};
 use super::command::{ClientGet, Consistency, ReadConsistency};
 use super::service::Service;
@@ -9,8 +10,6 @@ use crate::api::error::ApiError;
 use crate::store::update::Row;
 use crate::types::{Key, ShardId};
 
-/// The pause before a majority that is out of reach is asked again.
-const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// A read falls back if it has been refused for this long by voters that are not silent, as when their disks are full or their files lost.
 const REFUSED_FOR_MAX: Duration = Duration::from_secs(1);
 

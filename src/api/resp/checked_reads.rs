@@ -165,6 +165,7 @@ impl Connection {
             let add = |draft: &mut DraftReplies| {
                 self.time_slice.spend(value.map_or(0, |value| read.steps(value.as_bytes().len())));
                 draft.add(self.session.version, read, value.zip(row.map(|row| row.upd)))
+                    && draft.encoded.len() <= draft_bytes_max
             };
             if !(is_cheap && run.draft.as_mut().is_some_and(add)) {
                 run.draft = None;

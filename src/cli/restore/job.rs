@@ -13,7 +13,7 @@ use outrigger::client::{
     self, BATCH_BYTES_SOFT_MAX, BatchDone, BatchOp, Cas, Client, Condition, Expect, Operation, Problem, Written,
 };
 use outrigger::clock::{Clock, OsClock};
-use outrigger::store::transaction::SMALL_KEYS_MAX;
+use outrigger::store::transaction::{SMALL_BYTES_MAX, SMALL_KEYS_MAX};
 use outrigger::types::{Expiry, ShardId, ValueType};
 
 use super::{Counts, Row};
@@ -22,6 +22,8 @@ use crate::cli::failure::Failure;
 /// The initial and maximum back-off before an attempt is retried.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// A group of larger values could be a large transaction, which raises the protocol level.
+const GROUPED_VALUE_BYTES_MAX: usize = SMALL_BYTES_MAX / SMALL_KEYS_MAX / 2;
 
 /// The HTTP statuses that a restore tells apart.
 const INVALID: u16 = 400;
@@ -141,7 +143,13 @@ impl RestoreJob {
                 Ok(Some(_)) if self.if_absent => {
                     self.counts.kept.fetch_add(1, Ordering::Relaxed);
                 }
-                Ok(None) if row.kind.is_string() && !row.was_in_transaction => new_strings.push(row),
+                Ok(None)
+                    if row.kind.is_string()
+                        && !row.was_in_transaction
+                        && row.value.len() <= GROUPED_VALUE_BYTES_MAX =>
+                {
+                    new_strings.push(row)
+                }
                 Ok(_) => writes.push(row),
                 Err(error) => {
                     first_error.get_or_insert(error);

@@ -85,6 +85,7 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
                 let _ = handles.inputs.send(Input::ComparisonEnded { peer, task, same }).await;
                 return;
             }
+            Err(HelperError::PeerIsLoading) => {}
             Err(error) => {
                 count_outcome("failed");
                 tracing::warn!(peer = %node, %error, "comparing rows failed; it is tried again");
@@ -273,9 +274,17 @@ impl<'a> RowFetcher<'a> {
                 self.recheck(comparison, &shard).await
             };
             match compared {
-                Err(HelperError::PeerIsLoading) => waiting.push_back((shard, true)),
+                // A comparison with an observer ends instead, which frees its permit.
+                Err(HelperError::PeerIsLoading) if self.handles.membership.borrow().has_vote(self.peer.node) => {
+                    waiting.push_back((shard, true))
+                }
                 // A problem with one file, on either node, must not keep other shards from catching up.
-                Err(error @ (HelperError::Store(_) | HelperError::Peer(_) | HelperError::RowsNotStored)) => {
+                Err(
+                    error @ (HelperError::Store(_)
+                    | HelperError::Peer(_)
+                    | HelperError::RowsNotStored
+                    | HelperError::PeerIsLoading),
+                ) => {
                     self.installing.clear();
                     first_error = first_error.and(Err(error));
                 }

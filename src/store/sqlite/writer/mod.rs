@@ -121,8 +121,8 @@ impl Writer {
         if must_sync {
             return self.apply_in_one_transaction(batch.number, &frames, &lookup_cached_row, must_sync);
         }
-        let (overwrites, others) = frames.split_at(frames.partition_point(|frame| frame.rowid.is_some()));
-        let others_max = others.len().div_ceil(KEY_ORDER_TRANSACTIONS_MAX);
+        let overwritten = frames.partition_point(|frame| frame.rowid.is_some());
+        let others_max = (frames.len() - overwritten).div_ceil(KEY_ORDER_TRANSACTIONS_MAX);
         let apply = |writer: &mut Self, frames| {
             writer.apply_in_one_transaction(batch.number, frames, &lookup_cached_row, false)
         };
@@ -132,6 +132,7 @@ impl Writer {
             return frames.chunks(TRANSACTION_FRAMES_MAX).try_for_each(|frames| apply(self, frames));
         }
         self.set_cache((others_max * CACHE_BYTES_PER_FRAME).clamp(schema::CACHE_BYTES, CACHE_BYTES_MAX))?;
+        let (overwrites, others) = frames.split_at(overwritten);
         let mut transactions = overwrites.chunks(TRANSACTION_FRAMES_MAX).chain(others.chunks(others_max));
         let applied = transactions.try_for_each(|frames| apply(self, frames));
         applied.and(self.set_cache(schema::CACHE_BYTES))
