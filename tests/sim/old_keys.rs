@@ -53,12 +53,12 @@ pub(crate) fn holds(seed: u64) -> bool {
             member.wait_ready().await;
             let node = RespInMemory::new(member.service());
             if writes {
-                write(Redis::connect(node.clone())).await
+                write(Redis::connect(node.clone())).await;
             } else {
-                listen(&node).await
+                listen(&node).await;
             }
             done.fetch_add(1, Ordering::Relaxed);
-            std::future::pending().await
+            std::future::pending::<()>().await;
         });
         (host, own_disk)
     });

@@ -148,7 +148,7 @@ impl RestoreJob {
                         && !row.was_in_transaction
                         && row.value.len() <= GROUPED_VALUE_BYTES_MAX =>
                 {
-                    new_strings.push(row)
+                    new_strings.push(row);
                 }
                 Ok(_) => writes.push(row),
                 Err(error) => {

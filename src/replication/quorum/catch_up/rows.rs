@@ -276,7 +276,7 @@ impl<'a> RowFetcher<'a> {
             match compared {
                 // A comparison with an observer ends instead, which frees its permit.
                 Err(HelperError::PeerIsLoading) if self.handles.membership.borrow().has_vote(self.peer.node) => {
-                    waiting.push_back((shard, true))
+                    waiting.push_back((shard, true));
                 }
                 // A problem with one file, on either node, must not keep other shards from catching up.
                 Err(

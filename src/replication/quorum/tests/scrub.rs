@@ -267,7 +267,7 @@ async fn a_row_that_changes_after_it_was_compared_is_neither_taken_nor_overwritt
     victim.tamper(&shard(), "UPDATE kv SET value = x'626164'");
     let shared = cluster.clone();
     *hook.0.lock() = Some(Box::new(move || {
-        shared.all_but(0).for_each(|source| source.tamper(&shard(), "UPDATE kv SET value = x'6e6577'"))
+        shared.all_but(0).for_each(|source| source.tamper(&shard(), "UPDATE kv SET value = x'6e6577'"));
     }));
     victim.scrub(&shard()).await;
     assert!(hook.0.lock().is_none() && victim.scrub_status().mended == 0);
