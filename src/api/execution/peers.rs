@@ -2,6 +2,7 @@
 //! calls to that node from the *origin* (the node whose client sent them). It also carries *queries*, which ask other nodes
 //! about their clients (`resp/peer_queries.rs`) and the keys that those have used (`quota/recency.rs`).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,24 +12,34 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 
 use crate::cluster::hello::{VERSION_WITH_FORWARDING, VERSION_WITH_QUERIES};
+use crate::cluster::membership::majority;
 use crate::replication::quorum::NodeHandshake;
 use crate::transport::{Call, CallError, Transport};
 use crate::types::{Ballot, Key, NodeId, ShardId, Slot};
 
-/// The prefix of each request: a MessagePack string that distinguishes it from other kinds of call.
-const REQUEST: &[u8] = b"\xaacommands 1";
-const QUERY: &[u8] = b"\xa9queries 1";
-const ACCESS_TIMES: &[u8] = b"\xaeaccess times 1";
+#[derive(Clone, Copy)]
+pub(in crate::api) struct CallKind {
+    /// Begins each request: a MessagePack string that distinguishes it from other kinds of call.
+    prefix: &'static [u8],
+    since_version: u16,
+}
+
+impl CallKind {
+    pub(in crate::api) const COMMANDS: Self =
+        Self { prefix: b"\xaacommands 1", since_version: VERSION_WITH_FORWARDING };
+    pub(in crate::api) const QUERY: Self = Self { prefix: b"\xa9queries 1", since_version: VERSION_WITH_QUERIES };
+    pub(in crate::api) const ACCESS_TIMES: Self =
+        Self { prefix: b"\xaeaccess times 1", since_version: VERSION_WITH_QUERIES };
+    const ALL: [Self; 3] = [Self::COMMANDS, Self::QUERY, Self::ACCESS_TIMES];
+}
 
 type CallHandler = Box<dyn Fn(Call) + Send + Sync>;
 
 pub(crate) struct Peers {
     transport: Arc<dyn Transport>,
     handshake: Arc<NodeHandshake>,
-    /// None until the node serves clients.
-    handler: RwLock<Option<CallHandler>>,
-    query_handler: RwLock<Option<CallHandler>>,
-    access_times_handler: RwLock<Option<CallHandler>>,
+    /// By prefix. A call that comes before its handler is dropped.
+    handlers: RwLock<BTreeMap<&'static [u8], CallHandler>>,
 }
 
 /// A shard's home, if that is another node, and the round-trip time to it.
@@ -39,18 +50,15 @@ pub(in crate::api) struct Home {
 
 impl Peers {
     pub(crate) fn new(transport: Arc<dyn Transport>, handshake: Arc<NodeHandshake>) -> Arc<Self> {
-        let (handler, query_handler, access_times_handler) = Default::default();
-        Arc::new(Self { transport, handshake, handler, query_handler, access_times_handler })
+        Arc::new(Self { transport, handshake, handlers: RwLock::default() })
     }
 
     /// Handles the calls that forward commands or carry queries, and passes all others on, until the transport ends.
     pub(crate) async fn serve(self: Arc<Self>, mut calls: mpsc::Receiver<Call>, others: mpsc::Sender<Call>) {
         while let Some(mut call) = calls.recv().await {
-            let kinds =
-                [(REQUEST, &self.handler), (QUERY, &self.query_handler), (ACCESS_TIMES, &self.access_times_handler)];
-            if let Some((prefix, handler)) = kinds.into_iter().find(|(prefix, _)| call.request.starts_with(prefix)) {
-                call.request.advance(prefix.len());
-                if let Some(handler) = &*handler.read() {
+            if let Some(kind) = CallKind::ALL.iter().find(|kind| call.request.starts_with(kind.prefix)) {
+                call.request.advance(kind.prefix.len());
+                if let Some(handler) = self.handlers.read().get(kind.prefix) {
                     handler(call);
                 }
             } else if others.send(call).await.is_err() {
@@ -59,48 +67,15 @@ impl Peers {
         }
     }
 
-    /// Sets the handler for the commands that other nodes forward to this one.
-    pub(in crate::api) fn set_handler(&self, handler: impl Fn(Call) + Send + Sync + 'static) {
-        *self.handler.write() = Some(Box::new(handler));
+    /// Sets the handler for other nodes' calls of this kind.
+    pub(in crate::api) fn set_handler(&self, kind: CallKind, handler: impl Fn(Call) + Send + Sync + 'static) {
+        self.handlers.write().insert(kind.prefix, Box::new(handler));
     }
 
     /// Sends `request` to `node`, and returns the stream of its answers.
     pub(in crate::api) async fn call(
         &self,
-        node: &NodeId,
-        request: &impl Serialize,
-    ) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError> {
-        self.call_as(REQUEST, VERSION_WITH_FORWARDING, node, request).await
-    }
-
-    pub(in crate::api) fn set_query_handler(&self, handler: impl Fn(Call) + Send + Sync + 'static) {
-        *self.query_handler.write() = Some(Box::new(handler));
-    }
-
-    pub(in crate::api) async fn query(
-        &self,
-        node: &NodeId,
-        query: &impl Serialize,
-    ) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError> {
-        self.call_as(QUERY, VERSION_WITH_QUERIES, node, query).await
-    }
-
-    pub(in crate::api) fn set_access_times_handler(&self, handler: impl Fn(Call) + Send + Sync + 'static) {
-        *self.access_times_handler.write() = Some(Box::new(handler));
-    }
-
-    pub(in crate::api) async fn ask_for_access_times(
-        &self,
-        node: &NodeId,
-        request: &impl Serialize,
-    ) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError> {
-        self.call_as(ACCESS_TIMES, VERSION_WITH_QUERIES, node, request).await
-    }
-
-    async fn call_as(
-        &self,
-        prefix: &[u8],
-        since_version: u16,
+        CallKind { prefix, since_version }: CallKind,
         node: &NodeId,
         request: &impl Serialize,
     ) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError> {
@@ -143,8 +118,9 @@ impl Peers {
     /// How many replicas have a chosen write, at least.
     pub(in crate::api) fn majority(&self) -> usize {
         let membership = self.handshake.membership();
-        membership.current_placement().replicas_per_shard().min(membership.next_placement().replicas_per_shard()) / 2
-            + 1
+        majority(
+            membership.current_placement().replicas_per_shard().min(membership.next_placement().replicas_per_shard()),
+        )
     }
 
     /// This node's name, and its slot if it has one yet.

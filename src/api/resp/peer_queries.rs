@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 use super::Shared;
-use crate::api::execution::peers::Peers;
+use crate::api::execution::peers::{CallKind, Peers};
 use crate::api::execution::service::Service;
 use crate::messagepack;
 use crate::transport::Call;
@@ -63,7 +63,7 @@ impl PeerQueries {
     pub(super) fn start(service: &Arc<Service>, shared: Weak<Shared>) -> Self {
         if let Some(peers) = service.peers.get() {
             let service = Arc::downgrade(service);
-            peers.set_query_handler(move |call| {
+            peers.set_handler(CallKind::QUERY, move |call| {
                 if let Some((shared, service)) = shared.upgrade().zip(service.upgrade()) {
                     tokio::spawn(async move {
                         tokio::select! {
@@ -119,7 +119,7 @@ impl PeerQueries {
 }
 
 async fn ask(peers: &Peers, node: &NodeId, request: QueryRequest) -> Option<Bytes> {
-    let answer = peers.query(node, &request).await.ok()?.recv().await?.ok()?;
+    let answer = peers.call(CallKind::QUERY, node, &request).await.ok()?.recv().await?.ok()?;
     messagepack::decode(&answer).ok()
 }
 

@@ -28,7 +28,7 @@ use super::response::CommandResponse;
 use super::workers::{is_outage, retry_in_outage};
 use crate::api::error::{ApiError, LABELS, Written};
 use crate::api::execution::command::{Address, Consistency, Get};
-use crate::api::execution::peers::Home;
+use crate::api::execution::peers::{CallKind, Home};
 use crate::api::execution::service::Service;
 use crate::api::listening::presence::ClientProbe;
 use crate::cluster::protocol::ProtocolLevel;
@@ -265,11 +265,12 @@ impl Forwarder {
     ) -> CallEnd {
         let receipt_watch = self.executor.outbound.receipt_watches.listen(receipt.key());
         let Some(peers) = self.service.peers.get() else { return CallEnd::Lost };
-        let mut answers = match unless_silent(home.round_trip, peers.call(&home.node, request)).await {
-            Some(Ok(answers)) => answers,
-            Some(Err(_)) => return CallEnd::Lost,
-            None => return CallEnd::Silent,
-        };
+        let mut answers =
+            match unless_silent(home.round_trip, peers.call(CallKind::COMMANDS, &home.node, request)).await {
+                Some(Ok(answers)) => answers,
+                Some(Err(_)) => return CallEnd::Lost,
+                None => return CallEnd::Silent,
+            };
         // The home keeps sending heartbeats for as long as it has the request, so the wait needs a deadline of its own.
         let deadline = self.service.deadline(3 * self.service.config().timeout_max);
         // Set once the home has reported that the request is over, and only its receipt is still awaited.

@@ -26,6 +26,7 @@ use crate::api::access::authorizer::Authorizer;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Address;
+use crate::api::execution::peers::CallKind;
 use crate::api::execution::service::Service;
 use crate::api::listening::presence::ClientProbe;
 use crate::messagepack;
@@ -48,7 +49,7 @@ pub(super) fn accept_forwarded_commands(executor: &Arc<Executor>) {
     let Some(peers) = executor.service.peers.get() else { return };
     executor.service.replicator.subscribe(Arc::clone(&executor.outbound.receipt_watches) as _);
     let (executor, authorizer) = (Arc::downgrade(executor), Authorizer::open());
-    peers.set_handler(move |call| {
+    peers.set_handler(CallKind::COMMANDS, move |call| {
         let Some(executor) = executor.upgrade() else { return };
         let Some(dialect) = executor.dialect.upgrade() else { return };
         let caller = Caller::new(Arc::clone(&executor.service), Arc::clone(&authorizer), None, ClientProbe::InMemory);

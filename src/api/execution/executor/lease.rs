@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use super::forwarded_batch::{HomeAnswer, PeerRequest};
 use super::liveness::{HEARTBEAT, MISSED_HEARTBEATS_MAX, unless_silent};
 use super::state::RunningBatch;
+use crate::api::execution::peers::CallKind;
 use crate::messagepack;
 use crate::transport::CallError;
 use crate::types::Key;
@@ -38,7 +39,9 @@ impl HomeLease {
         let request = PeerRequest::Lease(shard.clone(), keys, period);
         // The outer `None` is silence. While the home waits for its latches, it sends `Working`.
         let answered = async {
-            let Ok(mut call) = unless_silent(home.round_trip, peers.call(&home.node, &request)).await? else {
+            let Ok(mut call) =
+                unless_silent(home.round_trip, peers.call(CallKind::COMMANDS, &home.node, &request)).await?
+            else {
                 return Some(None);
             };
             loop {

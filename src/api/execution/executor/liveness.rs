@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use super::Executor;
 use super::forwarded_batch::PeerRequest;
 use super::hot_keys::HOT_FOR;
+use crate::api::execution::peers::CallKind;
 use crate::api::execution::peers::Home;
 use crate::api::execution::service::Service;
 use crate::types::{NodeId, ShardId};
@@ -38,7 +39,7 @@ pub(super) async fn unless_silent<T>(round_trip: Duration, awaited: impl Future<
 
 /// Waits until the node answers. `None` if its connection ends first.
 pub(super) async fn ping(service: &Service, node: &NodeId) -> Option<()> {
-    service.peers.get()?.call(node, &PeerRequest::Ping).await.ok()?.recv().await?.ok().map(drop)
+    service.peers.get()?.call(CallKind::COMMANDS, node, &PeerRequest::Ping).await.ok()?.recv().await?.ok().map(drop)
 }
 
 impl Executor {

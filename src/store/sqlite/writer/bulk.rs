@@ -31,15 +31,10 @@ impl Writer {
         // Nearly all rows are new, so none is looked for.
         let frames = upserts::in_file_order(&mut self.conn, &batch.frames, false)
             .map_err(Error::sqlite("reading", &self.path))?;
-        let usual_cache: i64 = self
-            .conn
-            .pragma_query_value(None, "cache_size", |row| row.get(0))
-            .and_then(|usual| schema::set_cache(&self.conn, cache_bytes).map(|()| usual))
-            .map_err(Error::sqlite("writing", &self.path))?;
+        self.set_cache(cache_bytes)?;
         self.wal_bytes_max = (file_bytes / 3).clamp(WAL_BYTES_SOFT_MAX, BULK_WAL_BYTES_MAX);
         let applied = self.apply_in_one_transaction(batch.number, &frames, lookup_cached_row, false);
         self.wal_bytes_max = WAL_BYTES_SOFT_MAX;
-        applied
-            .and(self.conn.pragma_update(None, "cache_size", usual_cache).map_err(Error::sqlite("writing", &self.path)))
+        applied.and(self.set_cache(schema::CACHE_BYTES))
     }
 }
