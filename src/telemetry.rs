@@ -92,7 +92,7 @@ metrics_table! {
     SCRUB_DAMAGED, Gauge, "outrigger_scrub_damaged_shards", "Shards whose files SQLite found damaged when they were last scrubbed here.";
     SCRUB_PASS, Gauge, "outrigger_scrub_last_pass_timestamp_seconds", "Time since which every shard of this node has been scrubbed, in Unix seconds; 0 if a shard has never been scrubbed.";
     TOMBSTONES, Gauge, "outrigger_tombstones", "Tombstones (records of deletions) on this node, as last counted.";
-    TOMBSTONE_AGE, Gauge, "outrigger_tombstone_age_seconds", "Age of the oldest tombstone's version on this node, which may be half of tombstone_grace older than the deletion; 0 if there is none.";
+    TOMBSTONE_AGE, Gauge, "outrigger_tombstone_age_seconds", "Age of the oldest tombstone's ballot on this node, which may be half of tombstone_grace older than the deletion; 0 if there is none.";
     TOMBSTONES_DROPPED, Counter, "outrigger_tombstones_dropped_total", "Tombstones that this node has garbage-collected.";
     COLLECTIONS, Counter, "outrigger_tombstone_collections_total", "Attempts by this node to garbage-collect a shard's old tombstones on all replicas, by outcome: done, waiting (a replica is unreachable), different (a replica is not in sync yet), failed.";
     EXPIRED, Counter, "outrigger_expired_values_total", "Expired values whose deletion this node initiated.";

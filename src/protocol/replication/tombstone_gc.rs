@@ -1,8 +1,8 @@
 //! Garbage collection of tombstones (rule 10 of docs/protocol.md). `Schedule` decides which shards are due, and `Agreement` whether the
 //! replicas hold the rows that make it safe. Both are pure: the I/O is in `quorum/garbage/collect.rs`.
 //!
-//! A *tombstone* is the row that a deletion leaves. It is kept for at least a *grace* period. Its age is that of its version, which
-//! is what late local writes are compared with. The deletion itself may be half a period younger (rule 5).
+//! A *tombstone* is the row that a deletion leaves. It is kept for at least a *grace* period. Its age is that of its ballot.
+//! The deletion itself may be half a period younger (rule 5).
 //! A shard is due once it has a tombstone older than two grace periods. With G as the ballot of one grace period ago:
 //!
 //! 1. Every replica refuses all ballots up to G, so that nothing more is chosen up to there.
