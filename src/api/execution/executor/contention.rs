@@ -9,6 +9,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
+
 use super::Executor;
 use super::batch_execution::{BatchExecution, EntryResult};
 use super::forwarded_batch::PeerRequest;
@@ -16,6 +18,7 @@ use super::state::RunningBatch;
 use crate::api::execution::command::Address;
 use crate::api::execution::peers::CallKind;
 use crate::api::execution::transaction_buffer::RowVersion;
+use crate::cluster::protocol::ProtocolLevel;
 use crate::store::{Frame, Subscriber};
 use crate::types::{Key, NodeId, ShardId};
 
@@ -23,16 +26,39 @@ use crate::types::{Key, NodeId, ShardId};
 const ANNOUNCED_KEYS_MAX: usize = 128;
 
 /// Hears of writes that collide, but get through by retrying. Their callers would never notice the contention.
-pub(super) struct ContentionWatch(pub(super) Weak<Executor>);
+pub(super) struct ContentionWatch {
+    executor: Weak<Executor>,
+    /// The keys that a task is about to announce. Those of a transaction come one by one, and share an announcement.
+    reported: Arc<Mutex<BTreeMap<ShardId, Vec<Key>>>>,
+}
+
+impl ContentionWatch {
+    pub(super) fn new(executor: &Arc<Executor>) -> Self {
+        Self { executor: Arc::downgrade(executor), reported: Arc::default() }
+    }
+}
 
 impl Subscriber for ContentionWatch {
     fn on_commit(&self, _: &Frame) {}
 
     fn on_contended(&self, shard: &ShardId, key: &Key) {
-        if let Some(executor) = self.0.upgrade().filter(|_| !shard.is_system() && !key.is_internal()) {
-            let at = Address { shard: shard.clone(), key: key.clone() };
-            tokio::spawn(async move { executor.record_lost_round(at).await });
+        let Some(executor) = self.executor.upgrade().filter(|_| !shard.is_system() && !key.is_internal()) else {
+            return;
+        };
+        if executor.is_hot(&Address { shard: shard.clone(), key: key.clone() }) {
+            return;
         }
+        let mut reported = self.reported.lock();
+        if reported.is_empty() {
+            let reported = Arc::clone(&self.reported);
+            tokio::spawn(async move {
+                let by_shard = std::mem::take(&mut *reported.lock());
+                for (shard, keys) in by_shard {
+                    executor.record_preempted(&shard, &keys).await;
+                }
+            });
+        }
+        reported.entry(shard.clone()).or_default().push(key.clone());
     }
 }
 
@@ -98,6 +124,21 @@ impl Executor {
                 async move { service.peers.get()?.call(CallKind::COMMANDS, &node, &request).await.ok()?.recv().await };
             tokio::spawn(tokio::time::timeout(self.service.timeout(None), call));
         }
+    }
+}
+
+/// Whether an attempt that has lost may make its keys hot. Forwarding needs a protocol level, which a read must not raise.
+pub(super) fn may_mark_hot(batch: &RunningBatch, execution: &BatchExecution) -> bool {
+    let has_writes = execution.buffer.keys().any(|key| execution.buffer.is_written(key));
+    has_writes || batch.service.replicator.protocol_level() >= ProtocolLevel::PAGED_VALUES
+}
+
+/// On the home, whose batch has nowhere else to go, waits for the Accept and the Learn of the round that has outbid it. A Prepare at once
+/// would outbid that round in turn, and neither would end.
+pub(super) async fn let_winner_finish(batch: &RunningBatch) {
+    if let Some(peers) = batch.service.peers.get().filter(|_| batch.executor.home(&batch.shard).is_none()) {
+        let round_trips = peers.other_replicas(&batch.shard).into_iter().filter_map(|node| peers.round_trip(&node));
+        tokio::time::sleep(2 * round_trips.min().unwrap_or_default()).await;
     }
 }
 

@@ -116,7 +116,7 @@ impl Executor {
             batches_awaiting_majority: Arc::default(),
             last_outage: Mutex::default(),
         });
-        service.replicator.subscribe(Arc::new(ContentionWatch(Arc::downgrade(&executor))));
+        service.replicator.subscribe(Arc::new(ContentionWatch::new(&executor)));
         // The dashboard shows it from the start.
         metrics::counter!(crate::telemetry::SHIPPED_COMMANDS).increment(0);
         home::accept_forwarded_commands(&executor);

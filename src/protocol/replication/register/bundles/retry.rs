@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::round::{BundlePhase, BundleRound, Purpose, RoundJob};
+use super::tries::BundleTry;
 use crate::clock::Now;
 use crate::replication::Decision;
 use crate::replication::register::action::Action;
@@ -81,15 +82,21 @@ impl Proposer {
         // clock. So a first failure proves a rival only if that ballot is a transaction's, and is not in the future.
         let is_rival_ballot = ballot_to_exceed.kind() == RoundKind::Bundle && ballot_to_exceed.nanos() <= now.wall;
         let has_rival = round.retries > 0 || is_rival_ballot;
-        let has_open_try = round.tries.iter().any(|attempt| attempt.may_take_effect());
-        // The caller would rather forward the transaction than have it retried. That is safe only if nothing can have been written.
-        if has_rival && round.job.on_conflict == OnConflict::ReturnToCaller && !has_open_try {
-            if let Purpose::Client(id) = round.job.purpose {
-                self.returned.insert(id);
-            }
-            return self.end_job(now, &round, Some(Decision::Reject(contention_error())));
+        if has_rival && round.may_return() {
+            return self.return_to_caller(now, &round);
+        }
+        // The round has to stay. Further transactions on its keys, of any node, must not join the duel.
+        if has_rival && round.job.on_conflict == OnConflict::ReturnToCaller && !round.job.transaction.is_read() {
+            self.actions.extend(round.job.addresses().map(Action::Contended));
         }
         self.back_off_bundle(now, ballot, round);
+    }
+
+    fn return_to_caller(&mut self, now: Now, round: &BundleRound) {
+        if let Purpose::Client(id) = round.job.purpose {
+            self.returned.insert(id);
+        }
+        self.end_job(now, round, Some(Decision::Reject(contention_error())));
     }
 
     /// Advances time for the transactions: see [`Proposer::on_tick`].
@@ -102,17 +109,21 @@ impl Proposer {
             let lost_quorum_before_any_try = round.tries.is_empty() && round.quorum_error.is_some();
             round.job.deadline <= now.monotonic || lost_quorum_before_any_try
         };
-        let due = self
-            .transactions
-            .running
-            .iter()
-            .filter(|(_, round)| round.step_deadline <= now.monotonic || must_end(round));
+        let due =
+            self.transactions.running.iter().filter(|(_, round)| {
+                round.step_deadline <= now.monotonic || must_end(round) || round.has_lost_to_rival()
+            });
         let due: Vec<Ballot> = due.map(|(ballot, _)| *ballot).collect();
         for ballot in due {
             let Some(mut round) = self.transactions.running.remove(&ballot) else { continue };
             if must_end(&round) {
                 let decision = self.decision_on_giving_up(&mut round);
                 self.end_or_prolong(now, ballot, round, decision);
+                continue;
+            }
+            // Another Prepare would only outbid the winner's next round.
+            if round.has_lost_to_rival() {
+                self.return_to_caller(now, &round);
                 continue;
             }
             // Either a back-off has ended, or a step got too few answers in time. Only the latter counts as a timeout.
@@ -202,5 +213,17 @@ impl Proposer {
                 round.quorum_error = check_quorum(electorate, &round.job.shard, reachable).err();
             }
         }
+    }
+}
+
+impl BundleRound {
+    /// The caller would rather forward the transaction than have it retried. That is safe only if nothing can have been written.
+    fn may_return(&self) -> bool {
+        self.job.on_conflict == OnConflict::ReturnToCaller && !self.tries.iter().any(BundleTry::may_take_effect)
+    }
+
+    /// Whether a rival's chosen records have ruled out the tries for which the round was backing off.
+    fn has_lost_to_rival(&self) -> bool {
+        self.is_backing_off() && !self.tries.is_empty() && self.may_return()
     }
 }

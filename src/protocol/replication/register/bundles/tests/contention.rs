@@ -13,7 +13,7 @@ use rand::{RngExt, SeedableRng};
 use super::adds_to;
 use super::messages::Packet;
 use super::world::{VOTERS, World, key};
-use crate::replication::register::{BundleBody, OpId};
+use crate::replication::register::{BundleBody, OnConflict, OpId};
 use crate::store::update::{Change, Update};
 use crate::types::{Ballot, RoundKind};
 
@@ -179,6 +179,34 @@ fn a_round_claims_the_keys_of_a_bundle_that_a_late_rival_has_failed_to_complete(
         world.transact(2, adds_to(&["a", "c"]), TIMEOUT);
         assert_eq!(lose_next_learn(&mut world).kind(), expected);
     }
+}
+
+/// Regression: it prepared again, and outbid the node that had won.
+#[test]
+fn a_round_whose_try_is_ruled_out_while_it_backs_off_returns_without_another_prepare() {
+    let mut world = World::three_voters();
+    world.on_conflict = OnConflict::ReturnToCaller;
+    let loser = world.transact(0, adds_to(&["a", "b"]), TIMEOUT);
+    let mut accepts = Vec::new();
+    while !world.network.is_empty() || accepts.is_empty() {
+        (0..VOTERS).for_each(|n| world.sync(n));
+        accepts.extend(world.network.extract_if(.., |packet| packet.is_bundle_accept()));
+        if !world.network.is_empty() {
+            world.deliver_first();
+        }
+    }
+    // The winner has its promises before the loser's Accepts arrive, and its bundle is settled after they were refused.
+    world.tick(Duration::from_millis(1));
+    world.transact(1, adds_to(&["a", "c"]), TIMEOUT);
+    world.network.extend(accepts);
+    while !world.network.is_empty() {
+        world.deliver_first();
+        (0..VOTERS).for_each(|n| world.sync(n));
+    }
+    assert!(world.rejected_busy.is_empty(), "its try was open when it was refused");
+    world.tick(Duration::from_millis(1));
+    assert_eq!(world.rejected_busy, [loser]);
+    assert!(world.network.is_empty());
 }
 
 /// Delivers messages until a bundle is chosen, and returns the ballot of that round.
