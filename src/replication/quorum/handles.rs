@@ -124,9 +124,9 @@ impl Handles {
         }
     }
 
-    /// Pauses a fetch while more rows wait to be applied than the store gathers for one write.
+    /// Pauses a fetch while more rows or bytes wait to be applied than the store gathers for one write.
     pub(super) async fn wait_for_apply_backlog(&self) {
-        while self.store.apply_backlog() > store::BUFFERED_FRAMES_MAX {
+        while self.store.apply_backlog() > store::BUFFERED_FRAMES_MAX || self.store.is_falling_behind() {
             tokio::time::sleep(APPLY_BACKLOG_POLL).await;
         }
     }

@@ -9,6 +9,8 @@ use crate::types::{Org, ShardId};
 
 /// Tombstones may take as much as the quota beside it, and at least this many bytes.
 const TOMBSTONE_ALLOWANCE_BYTES_MIN: u64 = 16 * 1024 * 1024;
+/// Writes wait until a file without counts is counted only if it is no larger than this. The node's sampler counts the others.
+const AWAITED_FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct StoredUsage {
@@ -34,17 +36,13 @@ impl Store {
     /// Blocking. A closed file is opened only if writes wait for it. Until a file has been counted, its size stands in.
     pub(crate) fn usage(&self, id: &ShardId) -> StoredUsage {
         let is_being_written = self.loaded_shard(id).is_some_and(|shard| shard.has_unwritten());
-        let exact = match self.context.open_files.get(id) {
-            Some(open) => open.counts().ok(),
-            None if is_being_written => self.open(id).and_then(|open| open.counts()).ok(),
-            None => None,
-        };
-        match exact.map(|counts| counts.current).or_else(|| self.context.summaries.counts(id)) {
+        let open = self.context.open_files.get(id).or_else(|| is_being_written.then(|| self.open(id).ok())?);
+        let saved = || self.context.summaries.counts(id);
+        let file_bytes = || files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id));
+        let open = open.filter(|_| saved().is_some() || file_bytes() <= AWAITED_FILE_BYTES_MAX);
+        match open.and_then(|open| open.counts().ok()).map(|counts| counts.current).or_else(saved) {
             Some(counts) => StoredUsage { value_bytes: counts.bytes(), tombstone_bytes: counts.tombstone_bytes() },
-            None => StoredUsage {
-                value_bytes: files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id)),
-                tombstone_bytes: 0,
-            },
+            None => StoredUsage { value_bytes: file_bytes(), tombstone_bytes: 0 },
         }
     }
 

@@ -86,3 +86,18 @@ fn a_file_that_an_older_build_has_written_is_counted_once() {
     assert_eq!(shard.stats().unwrap().keys, 66);
     assert_eq!(schema::saved_counts(&file).unwrap(), Some(queries::count_all(&file).unwrap()));
 }
+
+/// After an upgrade, every write under a quota waited until all rows were read.
+#[test]
+fn the_size_of_a_large_file_stands_in_for_its_usage_until_it_is_counted() {
+    let (dir, file) = crashed();
+    let older_build =
+        "INSERT INTO kv VALUES('old', zeroblob(17 << 20), 1); DELETE FROM outrigger_meta WHERE key = 'digest'";
+    file.execute_batch(older_build).unwrap();
+    let (store, shard) = opened_at(dir.path());
+    let by_size = store.usage(&shard_a()).value_bytes;
+    assert_eq!(schema::saved_counts(&file).unwrap(), None);
+    store.totals_by_org().unwrap();
+    let counted = schema::saved_counts(&file).unwrap().unwrap().bytes();
+    assert!(counted < by_size && store.usage(&shard_a()).value_bytes == counted && shard.stats().unwrap().keys == 65);
+}
