@@ -53,6 +53,20 @@ async fn voters_and_observers_share_clients_scripts_and_flushes() {
     }
 }
 
+/// The queries of one org, each of which waited for a paused node, left no permit for another.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_org_that_looks_for_unknown_scripts_hides_none_of_another() {
+    let cluster = Cluster::start(3).await;
+    let (mut greedy, mut asker) = (on(&cluster.nodes[0]).await, on(&cluster.nodes[0]).await);
+    let digest = on(&cluster.nodes[1]).await.ask("SCRIPT LOAD return(2)").await.concat();
+    let unknown: Vec<_> = (0..64).map(|n| format!("{n:040}")).collect();
+    greedy.ask("AUTH acme/x any").await;
+    cluster.nodes[2].stop().await;
+    let (search, find) = (format!("SCRIPT EXISTS {}", unknown.join(" ")), format!("PING; SCRIPT EXISTS {digest}"));
+    let (_, found) = tokio::join!(biased; greedy.ask(&search), asker.number(&find));
+    assert_eq!(found, 1);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn wait_counts_only_replicas_that_have_the_writes() {
     let mut cluster = Cluster::start(3).await;

@@ -10,9 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
 
 use super::Shared;
+use crate::api::admission::fair::FairSemaphore;
 use crate::api::execution::peers::{CallKind, Peers};
 use crate::api::execution::service::Service;
 use crate::messagepack;
@@ -20,6 +20,7 @@ use crate::transport::Call;
 use crate::types::{NodeId, Org, ShardId};
 
 /// How many queries to all nodes, and how many requests to catch up, are under way at once. Each takes one of a link's few calls.
+/// One org gets half of them at most.
 const QUERIES_MAX: usize = 4;
 /// No further node's clients are listed once the list has this size.
 const LISTED_BYTES_SOFT_MAX: usize = 8 * 1024 * 1024;
@@ -40,6 +41,14 @@ pub(super) enum PeerQuery {
 }
 
 impl PeerQuery {
+    fn org(&self) -> Option<&Org> {
+        match self {
+            Self::NamedClients(shard, _) | Self::CatchUp(shard) => Some(&shard.org),
+            Self::Script(org, _) | Self::FlushScripts(org) => Some(org),
+            Self::InvalidateAll(shards) => shards.first().map(|shard| &shard.org),
+        }
+    }
+
     /// Adds one node's answer to those of the others. Breaks if no further one is needed.
     fn merge(&self, answers: &mut Vec<u8>, answer: &[u8]) -> ControlFlow<()> {
         answers.extend_from_slice(answer);
@@ -53,9 +62,9 @@ type QueryRequest = (PeerQuery, Option<Vec<NodeId>>);
 
 #[derive(Debug)]
 pub(super) struct PeerQueries {
-    to_all: Semaphore,
+    to_all: FairSemaphore,
     /// These may take long, and must not hold up the others.
-    catch_ups: Semaphore,
+    catch_ups: FairSemaphore,
 }
 
 impl PeerQueries {
@@ -75,7 +84,8 @@ impl PeerQueries {
                 }
             });
         }
-        Self { to_all: Semaphore::new(QUERIES_MAX), catch_ups: Semaphore::new(QUERIES_MAX) }
+        let permits = |label| service.pools.permits(label, QUERIES_MAX);
+        Self { to_all: permits("peer_queries"), catch_ups: permits("replica_waits") }
     }
 
     /// The answers of all other nodes, joined.
@@ -99,7 +109,7 @@ impl PeerQueries {
     ) {
         let hops = 1 + u32::from(relay.is_some());
         let all = async {
-            let _permit = self.to_all.acquire().await;
+            let _permit = self.to_all.take(query.org()).await;
             let mut calls = FuturesUnordered::new();
             for node in nodes {
                 calls.push(ask(peers, node, (query.clone(), (relay.as_ref() == Some(node)).then(|| nodes.to_vec()))));
@@ -113,7 +123,7 @@ impl PeerQueries {
 
     /// Whether `node` has confirmed that it has all acknowledged writes of the shard.
     pub(super) async fn catch_up(&self, peers: &Peers, node: &NodeId, shard: &ShardId) -> bool {
-        let _permit = self.catch_ups.acquire().await;
+        let _permit = self.catch_ups.take(Some(&shard.org)).await;
         ask(peers, node, (PeerQuery::CatchUp(shard.clone()), None)).await.is_some()
     }
 }
