@@ -78,6 +78,26 @@ async fn without_a_majority_plain_reads_come_from_the_copy_and_the_node_says_so(
     assert_eq!(redis.ask("GET a").await, ["3"]);
 }
 
+/// Voters that answered, but refused, made every plain read fail.
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_reads_come_from_the_copy_if_a_majority_has_lost_its_files() {
+    let mut cluster = Cluster::start(3).await;
+    let mut redis = Redis::at(&cluster.nodes[0].socket()).await;
+    assert_eq!(redis.number("MSET a 1 b 2; WAIT 2 0").await, 2);
+    for voter in &mut cluster.nodes[1..] {
+        voter.terminate();
+    }
+    for voter in &mut cluster.nodes[1..] {
+        std::fs::remove_file(voter.data().join("_/default.db")).unwrap();
+        voter.start();
+    }
+    let node = &cluster.nodes[0];
+    until("the voters are back", async || replies(&mut redis, "SELECT 1; SET k v; SELECT 0").await == ["OK"; 3]).await;
+    assert_eq!(replies(&mut redis, "GET a; PING; MGET a b").await.join(" "), "1 PONG 1 2");
+    assert!(read_by(node, "fallback").await >= 3.0 && node.log().contains("fall back"));
+    assert_eq!(replies(&mut redis, "READWRITE; GET a").await, ["OK", "-NOQUORUM"]);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn the_setting_and_the_user_give_local_reads() {
     let mut cluster = Cluster::prepare(1);

@@ -154,9 +154,23 @@ impl Service {
         &self,
         shard: &ShardId,
         keys: &[Key],
-        mut at_hand: Option<ReadSet>,
+        at_hand: Option<ReadSet>,
         timeout: Option<Duration>,
     ) -> Result<SnapshotRead, ApiError> {
+        match self.try_read_snapshot(shard, keys, at_hand, timeout).await? {
+            Some(read) => Ok(read),
+            None => Box::pin(self.read_by_round(shard, keys, timeout)).await,
+        }
+    }
+
+    /// [`Self::read_snapshot`], or `None` if replicas refuse the check. They would refuse a round too, which retries until its timeout.
+    pub(super) async fn try_read_snapshot(
+        &self,
+        shard: &ShardId,
+        keys: &[Key],
+        mut at_hand: Option<ReadSet>,
+        timeout: Option<Duration>,
+    ) -> Result<Option<SnapshotRead>, ApiError> {
         let deadline = self.deadline(timeout.unwrap_or_else(|| self.default_transaction_timeout(keys.len(), 0)));
         let time_left = || timeout.map(|_| deadline.replication_timeout());
         if keys.len() > self.read_keys_max() {
@@ -175,21 +189,22 @@ impl Service {
                 let wanted: Vec<_> = needs_round.iter().filter_map(|at: &usize| keys.get(*at)).cloned().collect();
                 let found = match Box::pin(self.read_by_round(shard, &wanted, time_left())).await? {
                     SnapshotRead::Found(found) => found,
-                    other => return Ok(other),
+                    other => return Ok(Some(other)),
                 };
                 let stale = set.rows.iter_mut().enumerate().filter(|(position, _)| needs_round.contains(position));
                 stale.zip(found).for_each(|((_, row), found)| *row = found);
             }
             let (positions, versions): (Vec<_>, _) = set.versions.into_iter().unzip();
             match self.check(shard, versions, &deadline).await {
-                CheckOutcome::Confirmed => return Ok(SnapshotRead::Found(set.rows)),
+                CheckOutcome::Confirmed => return Ok(Some(SnapshotRead::Found(set.rows))),
+                CheckOutcome::Refused => return Ok(None),
                 CheckOutcome::Unavailable => break,
                 CheckOutcome::Outdated(outdated) => {
                     needs_round.extend(outdated.iter().filter_map(|at| positions.get(*at)));
                 }
             }
         }
-        Box::pin(self.read_by_round(shard, keys, time_left())).await
+        Box::pin(self.read_by_round(shard, keys, time_left())).await.map(Some)
     }
 
     /// Reads one key by rule 6, and several by a transaction.
@@ -273,7 +288,7 @@ impl Service {
             match outcome {
                 CheckOutcome::Confirmed => {}
                 CheckOutcome::Outdated(found) => outdated.extend(found.iter().map(|at| part * CHECK_KEYS_MAX + at)),
-                CheckOutcome::Unavailable => return outcome,
+                CheckOutcome::Unavailable | CheckOutcome::Refused => return outcome,
             }
         }
         if outdated.is_empty() { CheckOutcome::Confirmed } else { CheckOutcome::Outdated(outdated) }

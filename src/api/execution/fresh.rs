@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
+
 use super::behind::RETRY_DELAY;
 use super::checked::{ReadSet, SnapshotRead};
 use super::command::{ClientGet, Consistency, ReadConsistency};
@@ -10,8 +12,8 @@ use crate::api::error::ApiError;
 use crate::store::update::Row;
 use crate::types::{Key, ShardId};
 
-/// A read falls back if it has been refused for this long by voters that are not silent, as when their disks are full or their files lost.
-const REFUSED_FOR_MAX: Duration = Duration::from_secs(1);
+/// A shorter default timeout would end a read before it can fall back.
+const DEFAULT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 impl Service {
     /// Reads one key for a client. It retries lost rounds until the timeout.
@@ -69,7 +71,10 @@ impl Service {
             return Ok(Some(SnapshotRead::Found(set.into_rows())));
         }
         let unleased = at_hand.as_ref().map_or(keys.len(), ReadSet::unconfirmed);
-        let attempt = || self.read_snapshot(shard, keys, at_hand.take(), timeout);
+        let refused =
+            || ApiError::NoQuorum(format!("too many replicas of {shard} refuse to vouch; `outrigger status` says why"));
+        let attempt =
+            || self.try_read_snapshot(shard, keys, at_hand.take(), timeout).map(|read| read?.ok_or_else(refused));
         let read = Box::pin(self.unless_majority_lost(shard, unleased, timeout, attempt)).await?;
         if matches!(read, Some(SnapshotRead::Found(_))) {
             self.metrics.fresh_reads.by_majority.increment(unleased as u64);
@@ -101,17 +106,15 @@ impl Service {
         mut attempt: impl FnMut() -> F,
     ) -> Result<Option<T>, ApiError> {
         let Some(fresh_reads) = self.replicator.fresh_reads() else { return Ok(None) };
-        // A short default timeout must not end the read before the silence has shown.
-        let deadline = self.deadline(timeout.unwrap_or(self.timeout(None).max(2 * REFUSED_FOR_MAX)));
-        let mut refused_since = None;
+        let deadline = self.deadline(timeout.unwrap_or(self.timeout(None).max(DEFAULT_TIMEOUT_MIN)));
         let asking = async {
             loop {
                 match attempt().await {
                     Err(ApiError::NoQuorum(_) | ApiError::Rejected(_) | ApiError::DiskFull(_))
                         if !deadline.left().is_zero() => {}
-                    result => return result.map(Some),
+                    result => return result.inspect(|_| fresh_reads.on_answered(shard)).map(Some),
                 }
-                if self.monotonic() >= *refused_since.get_or_insert_with(|| self.monotonic()) + REFUSED_FOR_MAX {
+                if fresh_reads.on_refused(shard) {
                     return Ok(None);
                 }
                 tokio::time::sleep(RETRY_DELAY).await;

@@ -55,6 +55,12 @@ pub trait FreshReads: Send + Sync {
 
     /// Waits until a majority of the shard's replicas has been silent for too long. The caller then reads this node's copy.
     async fn majority_lost(&self, shard: &ShardId);
+
+    /// Notes that a read was refused. True if the shard's reads have been refused for so long that the caller reads this node's copy.
+    fn on_refused(&self, shard: &ShardId) -> bool;
+
+    /// Notes that a majority has answered a read.
+    fn on_answered(&self, shard: &ShardId);
 }
 
 /// Gets updates agreed on by the nodes, and manages this node's copies of shards. The default methods suit a node without peers.

@@ -1,6 +1,6 @@
 //! What fresh reads share with the driver: this node's leases (`core/leases.rs`), and which voters are silent (`core/members/silence.rs`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -18,6 +18,24 @@ use crate::types::ShardId;
 /// A read that waits has the voters probed at this interval.
 const PROBE_EVERY: Duration = Duration::from_millis(40);
 const FALLBACK_WARNING: &str = "no majority answers: fresh reads fall back to this node's copy, which may be stale";
+/// Reads fall back once they have been refused for this long, as by replicas that have lost their files. A gap as long ends that.
+const REFUSED_FOR_MAX: Duration = Duration::from_secs(1);
+
+/// A time in which all reads of a shard were refused, by the monotonic clock.
+struct RefusedPeriod {
+    first: Duration,
+    last: Duration,
+}
+
+impl RefusedPeriod {
+    fn is_over(&self, now: Duration) -> bool {
+        now > self.last + REFUSED_FOR_MAX
+    }
+
+    fn is_long(&self) -> bool {
+        self.last >= self.first + REFUSED_FOR_MAX
+    }
+}
 
 pub(super) struct FreshReadState {
     pub(super) id: HolderId,
@@ -30,6 +48,7 @@ pub(super) struct FreshReadState {
     silent: Mutex<Option<BTreeSet<usize>>>,
     /// A read has fallen back since `silent` was set.
     has_fallen_back: AtomicBool,
+    refusals: Mutex<BTreeMap<ShardId, RefusedPeriod>>,
 }
 
 impl FreshReadState {
@@ -39,8 +58,9 @@ impl FreshReadState {
         inputs: mpsc::Sender<Input>,
         membership: watch::Receiver<Membership>,
     ) -> Self {
-        let (holder, (silent, has_fallen_back)) = (Mutex::new(LeaseHolder::new(id, None, 0)), Default::default());
-        Self { id, holder, clock, inputs, membership, silent, has_fallen_back }
+        let (holder, (silent, has_fallen_back, refusals)) =
+            (Mutex::new(LeaseHolder::new(id, None, 0)), Default::default());
+        Self { id, holder, clock, inputs, membership, silent, has_fallen_back, refusals }
     }
 
     pub(super) fn set_silent(&self, silent: Option<BTreeSet<usize>>) {
@@ -52,7 +72,9 @@ impl FreshReadState {
     }
 
     pub(super) fn warning(&self) -> Option<String> {
-        self.has_fallen_back.load(Ordering::Relaxed).then(|| FALLBACK_WARNING.to_owned())
+        let now = self.clock.monotonic();
+        let is_refused = self.refusals.lock().values().any(|refusals| refusals.is_long() && !refusals.is_over(now));
+        (is_refused || self.has_fallen_back.load(Ordering::Relaxed)).then(|| FALLBACK_WARNING.to_owned())
     }
 
     fn lacks_majority(&self, shard: &ShardId) -> bool {
@@ -85,5 +107,23 @@ impl FreshReads for FreshReadState {
         if !self.has_fallen_back.swap(true, Ordering::Relaxed) {
             tracing::warn!("{FALLBACK_WARNING}");
         }
+    }
+
+    fn on_refused(&self, shard: &ShardId) -> bool {
+        let (now, mut by_shard) = (self.clock.monotonic(), self.refusals.lock());
+        if by_shard.get(shard).is_none_or(|refusals| refusals.is_over(now)) {
+            by_shard.retain(|_, refusals| !refusals.is_over(now));
+        }
+        let refusals = by_shard.entry(shard.clone()).or_insert(RefusedPeriod { first: now, last: now });
+        let was_long = refusals.is_long();
+        refusals.last = now;
+        if refusals.is_long() && !was_long {
+            tracing::warn!(%shard, "{FALLBACK_WARNING}");
+        }
+        refusals.is_long()
+    }
+
+    fn on_answered(&self, shard: &ShardId) {
+        self.refusals.lock().remove(shard);
     }
 }

@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 
 use super::{Core, Task};
 use crate::clock::Now;
+use crate::cluster::hello::VERSION_WITH_CHECKS;
 use crate::replication::register::{
     Address, Check, CheckAction, CheckAnswer, CheckMessage, CheckOutcome, CheckTargets,
 };
@@ -68,21 +69,27 @@ impl Core {
     fn send_check(&mut self, now: Now, to: usize, check: &Arc<Check>) {
         if self.members.me() == Some(to) {
             // The reader has just had these rows in hand, so they are not waited for. If a slow file alone has them, others can vouch.
-            let answer = self.vouch_at_once(check);
-            self.checker.on_answer(now.monotonic, to, check.id, &answer);
+            match self.vouch_at_once(check) {
+                CheckAnswer::Abstains => self.checker.skip_replica(now.monotonic, to, check.id),
+                answer => self.checker.on_answer(now.monotonic, to, check.id, &answer),
+            }
         } else if !self.members.send_trailer(now, to, &CheckMessage::Check(Arc::clone(check))) {
-            self.checker.on_answer(now.monotonic, to, check.id, &CheckAnswer::Abstains);
+            self.checker.skip_replica(now.monotonic, to, check.id);
         }
     }
 
-    fn end_checked_read(&mut self, now: Now, client: CheckClient, outcome: CheckOutcome) {
+    fn end_checked_read(&mut self, now: Now, client: CheckClient, mut outcome: CheckOutcome) {
+        // Older nodes are sent no check, but may complete the majority of a round.
+        if outcome == CheckOutcome::Refused && !self.handles.handshake.older_than(VERSION_WITH_CHECKS).is_empty() {
+            outcome = CheckOutcome::Unavailable;
+        }
         let counter = match outcome {
             CheckOutcome::Confirmed => {
                 self.requests.count_confirmed_read(now.monotonic.saturating_sub(client.started));
                 &self.metrics.checks.confirmed
             }
             CheckOutcome::Outdated(_) => &self.metrics.checks.outdated,
-            CheckOutcome::Unavailable => &self.metrics.checks.unavailable,
+            CheckOutcome::Unavailable | CheckOutcome::Refused => &self.metrics.checks.unavailable,
         };
         counter.increment(client.keys as u64);
         // A client that has gone needs no answer.

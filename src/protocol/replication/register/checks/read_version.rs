@@ -62,4 +62,6 @@ pub enum CheckOutcome {
     Outdated(Vec<usize>),
     /// No majority has answered, or none can.
     Unavailable,
+    /// No majority can vouch, because replicas abstain, as those do that have lost the shard's file.
+    Refused,
 }

@@ -64,6 +64,8 @@ struct SentCheck<T> {
     asked: BTreeSet<usize>,
     /// The replicas that have vouched for all of `reads`. A read leaves that list as soon as one replica does not.
     vouchers: BTreeSet<usize>,
+    /// A replica has abstained.
+    is_refused: bool,
 }
 
 /// The checked reads of one node. `T` stands for a read's client.
@@ -130,8 +132,8 @@ impl<T> Checker<T> {
                 self.last_id += 1;
                 let targets = targets(&shard);
                 let check = Arc::new(Check { id: self.last_id, epoch: targets.epoch, shard: shard.clone(), versions });
-                let (asked, vouchers) = Default::default();
-                self.advance(now, SentCheck { check, reads, targets, sent_at: now, asked, vouchers });
+                let (asked, vouchers, is_refused) = Default::default();
+                self.advance(now, SentCheck { check, reads, targets, sent_at: now, asked, vouchers, is_refused });
             }
         }
     }
@@ -140,7 +142,7 @@ impl<T> Checker<T> {
     pub fn on_answer(&mut self, now: Duration, from: usize, id: u64, answer: &CheckAnswer) {
         let Some(mut sent) = self.sent.remove(&id) else { return };
         match answer {
-            CheckAnswer::Abstains => drop(sent.targets.available.remove(&from)),
+            CheckAnswer::Abstains => sent.is_refused |= sent.targets.available.remove(&from),
             CheckAnswer::VouchesExcept(outdated) => {
                 let is_outdated = |read: &mut WaitingRead<T>| outdated.iter().any(|at| read.positions.contains(at));
                 for read in sent.reads.extract_if(.., is_outdated) {
@@ -152,6 +154,14 @@ impl<T> Checker<T> {
             }
         }
         self.advance(now, sent);
+    }
+
+    /// Stops waiting for a replica that could not be asked for the check `id`.
+    pub fn skip_replica(&mut self, now: Duration, replica: usize, id: u64) {
+        if let Some(mut sent) = self.sent.remove(&id) {
+            sent.targets.available.remove(&replica);
+            self.advance(now, sent);
+        }
     }
 
     /// Stops waiting for a replica whose connection has ended.
@@ -194,7 +204,8 @@ impl<T> Checker<T> {
             return sent.reads.into_iter().for_each(|read| self.end(read, CheckOutcome::Confirmed));
         }
         if sent.reads.is_empty() || !quorums.is_met(|slot| has_vouched(slot) || is_available(slot)) {
-            return sent.reads.into_iter().for_each(|read| self.end(read, CheckOutcome::Unavailable));
+            let outcome = if sent.is_refused { CheckOutcome::Refused } else { CheckOutcome::Unavailable };
+            return sent.reads.into_iter().for_each(|read| self.end(read, outcome.clone()));
         }
 
         // This node's own answer comes first. It costs no message, and may show that the check is in vain.
