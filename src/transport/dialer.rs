@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
 use super::DIALS_MAX;
@@ -26,7 +27,7 @@ pub(super) enum DialOutcome {
     Connected,
     /// The address is this node's own.
     Myself,
-    /// One of the two nodes refuses the other. This needs an administrator.
+    /// One of the two nodes refuses the other. This needs an administrator, or another configuration.
     Refused,
     /// Nobody answered, or the connection broke.
     Failed,
@@ -45,6 +46,7 @@ pub(super) trait Connector: Send + Sync + 'static {
 pub(super) struct Dialer {
     backoff_max: Duration,
     tasks: Mutex<Tasks>,
+    redial: Arc<Notify>,
 }
 
 #[derive(Default)]
@@ -56,7 +58,7 @@ struct Tasks {
 impl Dialer {
     /// A dialer that pauses for at most `backoff_max` between attempts.
     pub(super) fn new(backoff_max: Duration) -> Self {
-        Self { backoff_max, tasks: Mutex::default() }
+        Self { backoff_max, tasks: Mutex::default(), redial: Arc::default() }
     }
 
     /// Starts dialling `addr`, unless that is under way.
@@ -69,8 +71,14 @@ impl Dialer {
             tracing::warn!(%addr, "not dialled: {DIALS_MAX} addresses are being dialled already");
             return;
         }
-        let task = tokio::spawn(keep_dialling(connector, addr, self.backoff_max)).abort_handle();
+        let task =
+            tokio::spawn(keep_dialling(connector, addr, self.backoff_max, Arc::clone(&self.redial))).abort_handle();
         tasks.by_addr.insert(addr, task);
+    }
+
+    /// Ends the pauses after failed and refused attempts.
+    pub(super) fn redial(&self) {
+        self.redial.notify_waiters();
     }
 
     /// Dials `addr` no more.
@@ -89,10 +97,12 @@ impl Dialer {
 }
 
 /// The task of one address: dials whenever no connection serves it, and pauses according to the outcome.
-async fn keep_dialling<C: Connector>(connector: Arc<C>, addr: SocketAddr, backoff_max: Duration) {
+async fn keep_dialling<C: Connector>(connector: Arc<C>, addr: SocketAddr, backoff_max: Duration, redial: Arc<Notify>) {
     let mut backoff = BACKOFF_MIN;
     loop {
         wait_while_connected(connector.registry(), addr).await;
+        // A request during the attempt counts too.
+        let redial = redial.notified();
         match Arc::clone(&connector).attempt(addr).await {
             DialOutcome::Connected => {
                 // Wait for the connection to show in the registry, and back off if it does not. The other end may have chosen a
@@ -107,9 +117,9 @@ async fn keep_dialling<C: Connector>(connector: Arc<C>, addr: SocketAddr, backof
                 tracing::debug!(%addr, "this is our own address: not dialled again");
                 return std::future::pending().await;
             }
-            DialOutcome::Refused => tokio::time::sleep(jittered(backoff_max)).await,
+            DialOutcome::Refused => drop(tokio::time::timeout(jittered(backoff_max), redial).await),
             DialOutcome::Failed => {
-                tokio::time::sleep(jittered(backoff)).await;
+                let _ = tokio::time::timeout(jittered(backoff), redial).await;
                 backoff = (backoff * 2).min(backoff_max);
             }
         }
@@ -145,4 +155,39 @@ async fn wait_while_connected<L: LiveConnection>(registry: &Registry<L>, addr: S
 /// Three quarters to all of `pause`, so that nodes that failed together do not try again together.
 fn jittered(pause: Duration) -> Duration {
     pause.mul_f64(0.75 + 0.25 * rand::random::<f64>())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+    use crate::transport::registry::tests::Fake;
+
+    struct RefusingPeer(Registry<Fake>, AtomicUsize);
+
+    impl Connector for RefusingPeer {
+        type Link = Fake;
+
+        async fn attempt(self: Arc<Self>, _: SocketAddr) -> DialOutcome {
+            self.1.fetch_add(1, Ordering::Relaxed);
+            DialOutcome::Refused
+        }
+
+        fn registry(&self) -> &Registry<Fake> {
+            &self.0
+        }
+    }
+
+    /// Observers reached a voter's new disk only seconds after it had its vote, and meanwhile had no failure to spare.
+    #[tokio::test(start_paused = true)]
+    async fn a_refused_address_is_dialled_again_at_once_on_request() {
+        let (dialer, peer) = (Dialer::new(BACKOFF_MAX), Arc::new(RefusingPeer(Registry::new(), AtomicUsize::new(0))));
+        dialer.dial(Arc::clone(&peer), SocketAddr::from(([127, 0, 0, 1], 7117)));
+        for attempts in 1..=2 {
+            tokio::time::sleep(BACKOFF_MAX / 10).await;
+            assert_eq!(peer.1.load(Ordering::Relaxed), attempts);
+            dialer.redial();
+        }
+    }
 }

@@ -215,6 +215,9 @@ pub trait Transport: Send + Sync + 'static {
     /// Ends the connection to `node`, so that its hello is judged anew on the next one.
     fn greet_again(&self, _node: &NodeId) {}
 
+    /// Dials the addresses without a connection now, instead of after their back-off.
+    fn redial(&self) {}
+
     /// Queues a protocol message; returns at once.
     fn send(&self, to: &NodeId, message: Bytes) -> Result<(), SendError>;
 

@@ -211,12 +211,12 @@ impl<L: LiveConnection> Registry<L> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use super::*;
 
-    struct Fake {
+    pub(in crate::transport) struct Fake {
         node: NodeId,
         process_id: u64,
         token: u64,

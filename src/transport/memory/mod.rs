@@ -374,6 +374,10 @@ impl Transport for MemoryTransport {
         self.shared.registry.forget(addr);
     }
 
+    fn redial(&self) {
+        self.shared.dialer.redial();
+    }
+
     fn greet_again(&self, node: &NodeId) {
         if let Some(link) = self.shared.registry.get(node) {
             link.wire.cut("its hello is to be judged anew");

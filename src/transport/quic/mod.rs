@@ -133,6 +133,10 @@ impl Transport for QuicTransport {
         self.shared.registry.forget(addr);
     }
 
+    fn redial(&self) {
+        self.shared.dialer.redial();
+    }
+
     fn greet_again(&self, node: &NodeId) {
         if let Some(link) = self.shared.registry.get(node) {
             link.close(close::REPLACED, "its hello is to be judged anew");

@@ -221,6 +221,8 @@ impl Members {
             rounds.set_voters(now, self.membership());
             // Drop this node's votes on shards that it no longer replicates.
             rounds.drop_unreplicated_votes(self.me, self.membership(), files);
+            // An observer has refused a voter's new disk until now.
+            self.handles.transport.redial();
         }
         self.update_reachable(rounds);
         // Do this before the configuration is published. Otherwise local reads would rely on shards that this node has not fetched yet.
