@@ -45,15 +45,17 @@ def print_row(title: str, ours: float, theirs: float, unit: str, peer: str = "")
 
 def main() -> None:
     plain = {row["what"]: row for row in json.loads(output_of("peers.sh", "--json", ONLY=""))["rows"]}
-    queue_lines = map(str.split, output_of("queues.py", ROWS="bull", TARGETS="redis,three").splitlines())
-    jobs = {cells[1]: float(cells[2]) for cells in queue_lines if cells[:1] == ["bull"]}
+    queue_lines = map(str.split, output_of("queues.py", ROWS="bull,bullmq", TARGETS="redis,three").splitlines())
+    jobs = {(cells[0], cells[1]): float(cells[2]) for cells in queue_lines if cells[:1] in (["bull"], ["bullmq"])}
 
     print("| | Outrigger | peer | ratio |\n| --- | --- | --- | --- |")
     for title, what, peer in PLAIN_ROWS:
         # Without etcd, peers.sh says so and gives no row for it.
         if row := plain.get(what):
             print_row(title, row["outrigger"], row["peer"], row["unit"], peer)
-    print_row("jobs of Bull, through all nodes", jobs["three"], jobs["redis"], "/s", "the same Redis")
+    for name in "Bull", "BullMQ":
+        ours, theirs = (jobs[name.lower(), target] for target in ("three", "redis"))
+        print_row(f"jobs of {name}, through all nodes", ours, theirs, "/s", "that Redis, without `WAIT`")
     web_rows = (line.strip("| ").split(" | ") for line in output_of("web.py").splitlines())
     web = {cells[0]: float(cells[2].split()[0]) for cells in web_rows if cells[1] == "a pool"}
     title = "a web request of six reads, in a pod 1 ms from the servers (lower is better)"

@@ -15,7 +15,7 @@ from pods import Servers, leased_share
 from queues import ROUNDS, ask
 
 KEYS = [f"key:{n:012}" for n in range(10_000)]
-LOADS = {"1 client": "-c 1 -n 8000", "50 clients": "-c 50 -n 40000", "50, pipelines of 16": "-c 50 -P 16 -n 200000"}
+LOADS = {"1 client": "-c 1 -n 12000", "50 clients": "-c 50 -n 60000", "50, pipelines of 16": "-c 50 -P 16 -n 600000"}
 
 
 def rate(server: list[str], load: str) -> float:
