@@ -363,7 +363,7 @@ def test_it_fits_wide_and_narrow_windows(page: Page, node: Node) -> None:
 
 def test_it_shows_a_shop(page: Page, node: Node) -> None:
     """The manual's picture."""
-    client = node.client("acme/shop")
+    client = node.client("acme/store")
     client.hset("user:7", mapping={"name": "Ada Lovelace", "mail": "ada@example.com", "plan": "team", "orders": 12})
     client.expire("user:7", 7200)
     client.zadd("bestsellers", {"apples": 125, "pears": 40})
@@ -371,8 +371,8 @@ def test_it_shows_a_shop(page: Page, node: Node) -> None:
     client.mset({"cart:7": '{"apples": 3}', "flag:checkout": "on", "order:1042": "paid"})
     client.set("session:9f2c41d7", "7", ex=1800)
     page.set_viewport_size({"width": 1200, "height": 560})
-    visit(page, node.url, shard="acme/shop", key="user:7")
+    visit(page, node.url, shard="acme/store", key="user:7")
     expect(listed(page)).to_have_count(7)
-    expect(page.get_by_text("ada@example.com")).to_be_visible()
+    choose(page, "user:7")
     if folder := os.environ.get("SCREENSHOTS"):
         page.screenshot(path=f"{folder}/shop.png")
