@@ -270,7 +270,8 @@ def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
             until(all_know_versions)
             before = {one: one.forwarded() for one in members}
             goes_on()
-            if is_recent:
+            # After the last step only the earlier build runs, and its forwarding is not under test.
+            if is_recent and (program, member) != (earlier, members[-1]):
                 await_forwarding(before)
 
     for clerk in clerks:

@@ -99,10 +99,20 @@ impl Executor {
         let Some(peers) = self.service.peers.get() else { return };
         let mut announcements = Vec::new();
         let replicas = peers.other_replicas(shard);
-        self.mark_hot(shard, keys);
+        let would_raise_level = self.service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES;
+        if !would_raise_level {
+            self.mark_hot(shard, keys);
+        }
         for key in keys {
             // A row's version is the ballot that wrote it, and a ballot identifies its node.
             let version = self.service.peek_row_async(shard, key).await.map(|row| row.upd);
+            if would_raise_level {
+                // The winner may be a restarted replica that only settles its votes. A real writer loses too, and then reports the key.
+                if version.is_some_and(|version| peers.is_own(version)) {
+                    continue;
+                }
+                self.mark_hot(shard, [key]);
+            }
             let last_writer =
                 version.filter(|version| !peers.is_own(*version)).and_then(|version| peers.writer_of(version));
             // The replicas get the announcement anyway, and no node is to get it twice.
