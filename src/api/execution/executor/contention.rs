@@ -148,7 +148,8 @@ pub(super) fn may_mark_hot(batch: &RunningBatch, execution: &BatchExecution) -> 
 pub(super) async fn let_winner_finish(batch: &RunningBatch) {
     if let Some(peers) = batch.service.peers.get().filter(|_| batch.executor.home(&batch.shard).is_none()) {
         let round_trips = peers.other_replicas(&batch.shard).into_iter().filter_map(|node| peers.round_trip(&node));
-        tokio::time::sleep(2 * round_trips.min().unwrap_or_default()).await;
+        // Two round trips, and half of one for their syncs.
+        tokio::time::sleep(round_trips.min().unwrap_or_default() * 5 / 2).await;
     }
 }
 
