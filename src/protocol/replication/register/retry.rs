@@ -132,6 +132,12 @@ impl Proposer {
             round.was_outbid = round.is_blocked_by_rivals();
             round.timeouts += 1;
         }
+        // One replica has a write intent, and another does not answer. That may be the intent's proposer, so the intent is overdue.
+        let causes = round.phase.refusals_mut().map(|refusals| RefusalCauses::of(refusals));
+        if let Some(causes) = causes.filter(|causes| causes.any_write_intent) {
+            round.retries += 1;
+            return self.on_step_failed(now, address, round, causes);
+        }
         if round.is_waiting_for_promises() {
             round.retries += 1;
             // Repeat the same ballot, so that a late answer to the first Prepare counts for this one too.

@@ -166,6 +166,26 @@ fn a_round_that_has_lost_at_one_replica_does_not_wait_long_for_a_dead_one() {
     }
 }
 
+/// Regression: with the intent on one survivor only, no step failed, and the write waited until that replica settled it by itself.
+#[test]
+fn a_write_settles_an_intent_that_a_dead_node_has_left_on_one_replica() {
+    let mut world = with_bundle_on(&[2], &["a", "b"]);
+    world.tick(Duration::from_millis(1));
+    let write = world.propose(1, &key("a"), Update::del(), TIMEOUT);
+    for _ in 0..20 {
+        world.tick(Duration::from_millis(5));
+        loop {
+            (0..VOTERS).for_each(|n| world.sync(n));
+            world.network.retain(|packet| packet.to != 0 && packet.from != 0);
+            if world.network.is_empty() {
+                break;
+            }
+            world.deliver_first();
+        }
+    }
+    assert!(world.answers.iter().any(|(id, _)| *id == write));
+}
+
 /// Regression: on slow disks, five nodes took one bundle from each other for over twenty seconds.
 #[test]
 fn a_round_claims_the_keys_of_a_bundle_that_a_late_rival_has_failed_to_complete() {
