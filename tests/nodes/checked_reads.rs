@@ -108,3 +108,37 @@ async fn reads_of_keys_that_are_always_written_end_and_never_go_back() {
         is_over.set(true);
     });
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watched_key_that_is_absent_again_has_changed() {
+    let cluster = start().await;
+    let mut other = reader(&cluster.nodes[0]).await;
+    let mut numbers = 0..;
+    // The observer's first `WATCH` finds it without a copy.
+    for node in [3, 1] {
+        let mut redis = Redis::at(&cluster.nodes[node].socket()).await;
+        for (work, done) in [("SET k mine", "OK"), ("INCR n", "1"), ("ECHO read", "read")] {
+            for (before, meanwhile, has_changed) in [
+                ("PING", "SET k 1; DEL k", true),
+                ("SET k 1; DEL k", "RPUSH k 1; LPOP k", true),
+                ("PING", "SET k 1; PEXPIREAT k 1", true),
+                ("SET k 1; DEL k", "DEL k", false),
+                // The bundle of this transaction votes on the key's absence.
+                ("PING", "EVAL redis.call('GET',KEYS[1])redis.call('INCR','e') 1 k", false),
+            ] {
+                let key = format!(" k{}", numbers.next().unwrap());
+                let named = |commands: &str| commands.replace(" k", &key);
+                for command in format!("DEL n; {}", named(before)).split("; ") {
+                    replies(&mut other, command).await;
+                }
+                replies(&mut redis, &named("WATCH k")).await;
+                for command in named(meanwhile).split("; ") {
+                    replies(&mut other, command).await;
+                }
+                let got = replies(&mut redis, &named(&format!("MULTI; {work}; EXEC"))).await;
+                let expected = if has_changed { vec!["OK", "QUEUED"] } else { vec!["OK", "QUEUED", done] };
+                assert_eq!(got, expected, "node {node}: {before}; WATCH; {meanwhile}; {work}");
+            }
+        }
+    }
+}

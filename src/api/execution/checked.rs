@@ -3,7 +3,6 @@
 //! A check moves no values, so it needs no admission. It never fails with an error: the read goes on with a round, which has the reason.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -95,6 +94,11 @@ impl ReadSet {
     }
 }
 
+/// Whether a condition looks at the version of a deletion, which a check does not confirm.
+pub(super) fn depends_on_deletions(transaction: &Transaction) -> bool {
+    transaction.when.iter().any(|(_, condition)| matches!(condition, Condition::Below(_)))
+}
+
 impl Service {
     /// The most keys of a transaction that does not raise the protocol level, which a read must not do.
     pub(in crate::api) fn read_keys_max(&self) -> usize {
@@ -136,8 +140,7 @@ impl Service {
         transaction: &Transaction,
         deadline: &Deadline,
     ) -> Option<TransactionOutcome> {
-        // Only this condition looks at the version of a deletion, which a check does not confirm.
-        if transaction.when.iter().any(|(_, condition)| matches!(condition, Condition::Below(_))) {
+        if depends_on_deletions(transaction) {
             return None;
         }
         let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
@@ -252,9 +255,8 @@ impl Service {
             let stored = match &copy {
                 None => Stored::default(),
                 Some(copy) if copy.would_block(key) => {
-                    let (copy, key) = (Arc::clone(copy), key.clone());
-                    let read = crate::blocking::run(move || copy.committed_row(&key));
-                    Box::pin(tokio::time::timeout(deadline.left(), read)).await.ok()?.ok()?.ok()?
+                    let read = copy.committed_row_without_blocking(key);
+                    Box::pin(tokio::time::timeout(deadline.left(), read)).await.ok()?.ok()?
                 }
                 Some(copy) => copy.committed_row(key).ok()?,
             };

@@ -15,7 +15,7 @@ use crate::api::admission::budget::{Budget, READ_STEPS, Stop};
 use crate::api::error::{ApiError, Written};
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::store::{KeyPage, ListQuery, Shard};
-use crate::types::{Key, ShardId, ValueType};
+use crate::types::{Ballot, Key, ShardId, ValueType};
 
 /// A script that loads more undeclared keys than this needs the longer timeout of a large transaction.
 const SHORT_TIMEOUT_KEYS_MAX: usize = KEYS_PER_SECOND;
@@ -52,15 +52,26 @@ impl LocalCopy {
         if buffer.undeclared_count() >= SHORT_TIMEOUT_KEYS_MAX && !self.has_long_timeout {
             return Err(Stop::NeedsLongTimeout);
         }
-        budget.charge(READ_STEPS)?;
-        // A script on an async task must not wait for a slow file. It stops instead, and runs again on a thread for long work.
-        let would_block = caller.service().store().would_block(&self.shard, || vec![key.clone()]);
-        if would_block && !budget.allows_long_work() {
-            return Err(Stop::BudgetExhausted);
-        }
+        self.charge_read(key, caller, budget)?;
         buffer.check_size()?;
         buffer.load_undeclared(key, caller.service().peek_row(&self.shard, key));
         Ok(())
+    }
+
+    /// The version of the last write of `key` that is committed here, or zero. A round commits the rows that it has found, so after a
+    /// refusal this is as new as what refused it.
+    pub(in crate::api) fn last_write(&self, key: &Key, caller: &Caller, budget: &Budget) -> Result<Ballot, Stop> {
+        self.charge_read(key, caller, budget)?;
+        let shard = caller.service().store().loaded_shard(&self.shard);
+        let stored = shard.and_then(|shard| shard.committed_row_without_opening(key).ok().flatten());
+        Ok(stored.unwrap_or_default().last_write())
+    }
+
+    /// A command on an async task must not wait for a slow file. It stops instead, and runs again on a thread for long work.
+    fn charge_read(&self, key: &Key, caller: &Caller, budget: &Budget) -> Result<(), Stop> {
+        budget.charge(READ_STEPS)?;
+        let would_block = caller.service().store().would_block(&self.shard, || vec![key.clone()]);
+        if would_block && !budget.allows_long_work() { Err(Stop::BudgetExhausted) } else { Ok(()) }
     }
 
     /// Calls `visit` for the keys that begin with `prefix`, taking the writes in the transaction buffer into account.

@@ -19,7 +19,7 @@ use crate::replication::writes::AckBy;
 use crate::store::Rejection;
 use crate::store::error::Error as StoreError;
 use crate::store::update::{Row, Update};
-use crate::types::{Key, ShardId};
+use crate::types::{Ballot, Key, ShardId};
 
 impl Service {
     /// Reads one key. A local read of a shard that is not stored here finds nothing and creates nothing.
@@ -117,6 +117,14 @@ impl Service {
             .propose_update(at, Update::read(), AckBy::Quorum(OnConflict::Retry), timeout, Written::No)
             .await??
             .after)
+    }
+
+    /// For a key that was just read and had no value: a version above which it has not been written. `None` if the file cannot be read.
+    pub(in crate::api) async fn absent_since(&self, at: &Address) -> Option<Ballot> {
+        // The read has committed here what it found, even without a copy of the rest of the shard.
+        let Some(shard) = self.store().find(&at.shard).await.ok()? else { return Some(Ballot::ZERO) };
+        let stored = shard.committed_row_without_blocking(&at.key).await.ok()?;
+        Some(stored.last_write().max(stored.floor))
     }
 
     /// The row of a key in a shard whose file is not open, if it is in memory. That happens with new shards, and when more

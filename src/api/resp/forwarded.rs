@@ -16,6 +16,7 @@ use super::reply::Version;
 use super::request::{Exclusive, Request};
 use super::script::ScriptCall;
 use super::timed::parse_item;
+use super::watched::WatchedRow;
 use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
@@ -57,12 +58,9 @@ impl DialectHooks for Shared {
             ForwardedWork::Atomic { items, is_multi, watched } => {
                 let items = items.into_iter().map(|item| item.unpack(&context)).collect::<Result<_, _>>()?;
                 let group = AtomicGroup { items, is_multi, ..AtomicGroup::default() };
-                context.command(
-                    shard,
-                    keys,
-                    CommandKind::Atomic,
-                    RedisWork::Group(group, watched.into_iter().collect()),
-                )
+                let watched =
+                    watched.into_iter().map(|(key, version)| (key, WatchedRow { version, absent_since: None }));
+                context.command(shard, keys, CommandKind::Atomic, RedisWork::Group(group, watched.collect()))
             }
             ForwardedWork::Transaction(_) => return Err(UnpackError::Refused),
         };

@@ -15,7 +15,7 @@ use super::operation::SingleKeyOp;
 use super::reply::Version;
 use super::views::ReplyNeeds;
 use super::wait::BlockingPop;
-use super::watched::Watched;
+use super::watched::{Watched, WatchedRow};
 use super::workspace::{Fetch, Workspace};
 use crate::api::access::{Permission, limits};
 use crate::api::admission::budget::{Budget, Stop};
@@ -26,7 +26,7 @@ use crate::api::execution::executor::{
 };
 use crate::api::execution::local_copy::LocalCopy;
 use crate::api::execution::pages::RequestResources;
-use crate::api::execution::transaction_buffer::{RowVersion, TransactionBuffer};
+use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::store::update::{Outcome, Update};
 use crate::types::{Key, ShardId};
 
@@ -44,7 +44,7 @@ pub(super) enum RedisWork {
     /// One try of a blocking pop, on one of its keys or on all of its streams.
     Pop(Arc<BlockingPop>),
     /// The reply is nil unless the watched keys still have these versions.
-    Group(AtomicGroup, BTreeMap<Key, RowVersion>),
+    Group(AtomicGroup, BTreeMap<Key, WatchedRow>),
 }
 
 impl Context {
@@ -136,7 +136,7 @@ impl Context {
                 return Err(several_shards_error());
             }
             self.caller.check(Permission::Read(&shard))?;
-            let watched = watched.keys.into_iter().map(|(address, version)| (address.key, version)).collect();
+            let watched = watched.keys.into_iter().map(|(address, row)| (address.key, row)).collect();
             let executor = Arc::clone(&self.shared.executor);
             Ok(executor.submit(self.command(shard, keys, kind, RedisWork::Group(group, watched)), sequence))
         });
@@ -181,9 +181,17 @@ impl DialectCommand for RedisCommand {
             }
             RedisWork::Group(group, watched) => {
                 // Each version that is checked becomes a condition of the write, so a lagging copy cannot cause a wrong nil reply.
-                if !watched.iter().all(|(key, version)| workspace.buffer.has_version(key, *version)) {
-                    return Ok(Some(CommandResponse::new(self.version, |reply| reply.nil_array())));
+                let aborted = || Ok(Some(CommandResponse::new(self.version, |reply| reply.nil_array())));
+                if !watched.iter().all(|(key, row)| workspace.buffer.has_version(key, row.version)) {
+                    return aborted();
                 }
+                let absent = || watched.iter().filter_map(|(key, row)| Some((key, row.absent_since?)));
+                for (key, since) in absent() {
+                    if copy.last_write(key, caller, budget)? > since {
+                        return aborted();
+                    }
+                }
+                absent().for_each(|(key, since)| workspace.buffer.require_absent_since(key, since));
                 workspace.undeclared_keys = Some((&copy.shard, fetch));
                 let response = CommandResponse::try_new(self.version, |reply| {
                     group.run(&mut workspace, copy, caller, &self.shared, reply)
@@ -211,6 +219,8 @@ impl DialectCommand for RedisCommand {
         match &self.work {
             // A `SELECT` inside `MULTI` changes the connection's state, which a receipt cannot report.
             RedisWork::Group(group, _) if group.selected_database.is_some() => None,
+            // A forwarded command cannot say since when a key has been absent.
+            RedisWork::Group(_, watched) if watched.values().any(|row| row.absent_since.is_some()) => None,
             RedisWork::Group(group, _) if group.is_multi => {
                 let ready_replies = group
                     .items
@@ -240,7 +250,7 @@ impl DialectCommand for RedisCommand {
                         .map(|(item, raw_args)| ForwardedItem::of(item, raw_args))
                         .collect(),
                     is_multi: group.is_multi,
-                    watched: watched.iter().map(|(key, version)| (key.clone(), *version)).collect(),
+                    watched: watched.iter().map(|(key, row)| (key.clone(), row.version)).collect(),
                 }
             }
         };

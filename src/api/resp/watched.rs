@@ -15,17 +15,25 @@ use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::execution::transaction_buffer::RowVersion;
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
-use crate::types::Key;
+use crate::types::{Ballot, Key};
 
 /// The most keys that one `WATCH` looks up at once.
 const LOOKUPS_MAX: usize = 64;
 /// The CPU cost of looking up one key, in *steps* of about a nanosecond. The task yields after each time slice of them.
 const LOOKUP_STEPS: usize = 16 * ITEM_STEPS;
 
+/// What `WATCH` has found of one key.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct WatchedRow {
+    pub(super) version: RowVersion,
+    /// For a key without a value: any write above this version is a change, even if the key is absent again afterwards.
+    pub(super) absent_since: Option<Ballot>,
+}
+
 /// The keys that `WATCH` named, and which versions they had then.
 #[derive(Debug, Default)]
 pub(super) struct Watched {
-    pub(super) keys: HashMap<Address, RowVersion>,
+    pub(super) keys: HashMap<Address, WatchedRow>,
     /// The error that makes it unknown whether a key has changed.
     pub(super) error: Option<ApiError>,
     /// The memory that the keys take.
@@ -35,11 +43,11 @@ pub(super) struct Watched {
 }
 
 impl Watched {
-    fn add(&mut self, address: Address, version: RowVersion, caller: &Caller) -> Result<(), ApiError> {
-        let bytes = self.bytes + size_of::<(Address, RowVersion)>() + address.key.as_str().len();
+    fn add(&mut self, address: Address, row: WatchedRow, caller: &Caller) -> Result<(), ApiError> {
+        let bytes = self.bytes + size_of::<(Address, WatchedRow)>() + address.key.as_str().len();
         self.reservation.get_or_insert_with(|| caller.input_reservation()).resize(bytes)?;
         self.bytes = bytes;
-        self.keys.insert(address, version);
+        self.keys.insert(address, row);
         Ok(())
     }
 }
@@ -99,10 +107,12 @@ impl Context {
             self.caller.prepay(&shard, names.len())?;
             let deadline = self.caller.deadline(self.caller.timeout(None));
             if let Some(rows) = self.caller.service().read_checked(&shard, &names, &deadline).await {
-                let mut watched = watched.lock();
-                return names.into_iter().zip(rows).try_for_each(|(key, row)| {
-                    watched.add(Address { shard: shard.clone(), key }, row.map(|row| row.upd), &self.caller)
-                });
+                let mut slice = TimeSlice::default();
+                for (key, row) in names.into_iter().zip(rows) {
+                    self.record(Address { shard: shard.clone(), key }, row.map(|row| row.upd), watched).await?;
+                    slice.spend_and_yield(LOOKUP_STEPS).await;
+                }
+                return Ok(());
             }
         }
         let context = &*self;
@@ -114,9 +124,14 @@ impl Context {
         let (mut lookups, mut slice) =
             (stream::iter(keys).map(look_up).buffer_unordered(LOOKUPS_MAX), TimeSlice::default());
         while let Some((address, version, value_bytes)) = lookups.try_next().await? {
-            watched.lock().add(address, version, &self.caller)?;
+            self.record(address, version, watched).await?;
             slice.spend_and_yield(LOOKUP_STEPS + value_bytes).await;
         }
         Ok(())
+    }
+
+    async fn record(&self, address: Address, version: RowVersion, watched: &SharedWatched) -> Result<(), ApiError> {
+        let absent_since = if version.is_none() { self.caller.service().absent_since(&address).await } else { None };
+        watched.lock().add(address, WatchedRow { version, absent_since }, &self.caller)
     }
 }

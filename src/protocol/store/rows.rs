@@ -48,6 +48,17 @@ impl Stored {
     pub fn ballot(&self) -> Ballot {
         self.row.as_ref().map_or(self.floor, |row| row.ballot)
     }
+
+    /// The version of the key's last write, which may be a deletion. Zero if none is known.
+    #[must_use]
+    pub fn last_write(&self) -> Ballot {
+        self.row.as_ref().map_or(Ballot::ZERO, |row| version_if_written(row.upd))
+    }
+}
+
+/// Zero for the versions that no write has made: a GC floor, and the one just above it with which a bundle votes on a key's absence.
+pub(super) fn version_if_written(version: Ballot) -> Ballot {
+    if version.is_overwritten() || version <= Ballot(2) { Ballot::ZERO } else { version }
 }
 
 /// Whether to fetch a row that a peer has in version `theirs`. If there is no local row, all versions up to the GC floor

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::rows::version_if_written;
 use super::update::{Change, Condition, Op, Outcome, Row, Update, Verdict, Writes};
 use crate::messagepack::at_most;
 use crate::types::{Ballot, Key};
@@ -165,7 +166,7 @@ impl Transaction {
     }
 
     /// Evaluates the transaction on the rows `before`, in the round of `ballot`. A key that is not among them has no
-    /// value. See [`Update::evaluate`].
+    /// value. See [`Update::evaluate`]. Only writes count against a [`Condition::Below`], not a GC floor that has risen.
     #[must_use]
     pub fn evaluate(
         &self,
@@ -176,7 +177,7 @@ impl Transaction {
         let evaluate = |key: &Key, condition: &Condition, change: &Change| {
             let (row, version) = before.get(key).cloned().unwrap_or_default();
             let update = Update { condition: condition.clone(), change: change.clone() };
-            update.evaluate(row, version, ballot, value_bytes_max)
+            update.evaluate(row, version_if_written(version), ballot, value_bytes_max)
         };
         let holds = |(key, condition): &(Key, Condition)| {
             evaluate(key, condition, &Change::Read).verdict != Verdict::ConditionFailed
@@ -235,6 +236,16 @@ mod tests {
             when: vec![(key("from"), Condition::UpdIs(Ballot(1))), (key("to"), Condition::Present)],
             then: vec![(key("from"), Change::Add(-5)), (key("to"), Change::Add(5)), (key("from"), Change::Read)],
             otherwise: vec![(key("from"), Change::Read)],
+        }
+    }
+
+    #[test]
+    fn only_a_write_counts_against_below() {
+        let unwritten = Transaction { when: vec![(key("k"), Condition::Below(Ballot(1)))], ..Transaction::default() };
+        // No record, its stand-in, a GC floor, its stand-in, and a deletion.
+        for (version, holds) in [(0, true), (2, true), (101, true), (103, true), (104, false)] {
+            let before = BTreeMap::from([(key("k"), (None, Ballot(version)))]);
+            assert_eq!(unwritten.evaluate(&before, Ballot(200), 100).succeeded, holds, "{version}");
         }
     }
 

@@ -60,6 +60,7 @@ pub enum Condition {
     /// - The write keeps this version, instead of getting its round's ballot. That ballot must be higher.
     ///
     /// So local writes are ordered by their timestamps, and each is applied at most once. This condition is never sent to another node.
+    /// In a transaction it has only the first effect.
     #[serde(skip)]
     Below(Ballot),
 }

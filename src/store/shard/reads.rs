@@ -121,8 +121,17 @@ impl Shard {
         Ok(Stored { row, floor: self.gc_floor() })
     }
 
+    /// [`Shard::committed_row`], on another thread if the disk is slow.
+    pub(crate) async fn committed_row_without_blocking(self: &Arc<Self>, key: &Key) -> Result<Stored, Error> {
+        if !self.would_block(key) {
+            return self.committed_row(key);
+        }
+        let (open, key) = (Arc::clone(self), key.clone());
+        blocking::run(move || open.committed_row(&key)).await.unwrap_or(Err(Error::Closed))
+    }
+
     /// [`Shard::committed_row`] without opening the file. Returns `None` if the row is only in a closed file.
-    pub(in crate::store) fn committed_row_without_opening(&self, key: &Key) -> Result<Option<Stored>, Error> {
+    pub(crate) fn committed_row_without_opening(&self, key: &Key) -> Result<Option<Stored>, Error> {
         if let Some(known) = self.committed_in_memory(key) {
             return Ok(Some(known));
         }

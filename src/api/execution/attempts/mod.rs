@@ -37,6 +37,7 @@ use std::sync::{Arc, Weak};
 use futures_util::FutureExt;
 
 use self::propose::ProposalResult;
+use super::checked::depends_on_deletions;
 use super::command::{Address, Consistency, Get};
 use super::local_copy::{Listable, LocalCopy, too_many_keys};
 use super::pages::RequestResources;
@@ -371,7 +372,7 @@ impl Attempts<'_> {
             return Err(give_up_error(self.proposals, &self.deadline));
         }
         self.proposals += 1;
-        if transaction.then.is_empty() {
+        if transaction.then.is_empty() && !depends_on_deletions(&transaction) {
             let read: Vec<_> =
                 transaction.when.iter().map(|(key, _)| (key.clone(), buffer.loaded_version(key))).collect();
             if Box::pin(self.service.check_versions(&self.copy.shard, &read, self.deadline.left())).await {

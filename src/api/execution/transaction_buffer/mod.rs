@@ -66,6 +66,8 @@ struct BufferedKey {
     current: Option<Row>,
     /// The transaction depends on the key's original row.
     is_read: bool,
+    /// It also depends on the key not having been written since this version, which an absent row alone does not show.
+    absent_since: Option<Ballot>,
     is_written: bool,
     /// Only the value's bytes were written, not its expiry.
     keeps_expiry: bool,
@@ -101,8 +103,9 @@ impl BufferedKey {
         self.is_read || self.is_written
     }
 
-    fn condition(&self) -> Option<Condition> {
-        self.is_read.then(|| unchanged_since(self.loaded_version()))
+    fn conditions(&self) -> impl Iterator<Item = Condition> {
+        let unwritten = self.absent_since.map(|version| Condition::Below(Ballot(version.0 + 1)));
+        self.is_read.then(|| unchanged_since(self.loaded_version())).into_iter().chain(unwritten)
     }
 
     fn change(&self) -> Option<Change> {
@@ -276,6 +279,12 @@ impl TransactionBuffer {
         !entry.is_written && entry.loaded_version() == version
     }
 
+    /// Makes the transaction depend on a key without a value not having been written since this version.
+    pub(in crate::api) fn require_absent_since(&mut self, key: &Key, version: Ballot) {
+        let entry = self.entry_to_read(key);
+        entry.absent_since = Some(entry.absent_since.map_or(version, |earlier| earlier.min(version)));
+    }
+
     /// The type of the key's current value, without making the transaction depend on it.
     pub(in crate::api) fn peek_kind(&self, key: &Key) -> Option<ValueType> {
         self.entries.get(key)?.current.as_ref().map(|row| row.value.value_type())
@@ -405,7 +414,7 @@ impl TransactionBuffer {
     pub(in crate::api) fn transaction(&self) -> Transaction {
         let mut transaction = Transaction::default();
         for (key, entry) in &self.entries {
-            transaction.when.extend(entry.condition().map(|condition| (key.clone(), condition)));
+            transaction.when.extend(entry.conditions().map(|condition| (key.clone(), condition)));
             transaction.then.extend(entry.change().map(|change| (key.clone(), change)));
         }
         transaction
