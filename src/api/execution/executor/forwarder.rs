@@ -233,7 +233,13 @@ impl Forwarder {
         attempt: impl Fn() -> F,
     ) -> Result<T, ApiError> {
         let Some(wait) = self.outage_wait() else { return attempt().await };
-        let retry = |_| attempt().map_err(ApiError::timeout_as_no_quorum);
+        // `BUSY` too: the write intent of a home that has died blocks its receipt until a majority has settled it.
+        let retry = |_| {
+            attempt().map_err(|why| match why {
+                ApiError::Busy(why) => ApiError::NoQuorum(why),
+                why => why.timeout_as_no_quorum(),
+            })
+        };
         // An in-memory client never counts as having left, so the retries go on whatever the commands' clients do.
         Box::pin(retry_in_outage(&self.service, &ClientProbe::InMemory, wait, retry)).await
     }

@@ -68,13 +68,13 @@ impl Proposer {
             return RoundStatus::Running;
         }
         let causes = RefusalCauses::of(refusals);
+        round.was_outbid = causes.all_due_to_rivals;
         self.on_step_failed(now, address, round, causes)
     }
 
     /// Abandons a step that too many replicas have refused, rejects the updates that are not to be retried, and backs off.
     fn on_step_failed(&mut self, now: Now, address: &Address, round: &mut Round, causes: RefusalCauses) -> RoundStatus {
         self.counts.refused += 1;
-        round.was_outbid = causes.all_due_to_rivals;
         if causes.any_write_intent {
             self.settle_intent_if_overdue(now, address, round);
         }
@@ -179,7 +179,8 @@ impl Proposer {
     /// The rejection for an update of this key whose deadline has passed before it wrote anything.
     fn why_update_expired(&self, address: &Address) -> Rejection {
         let round = self.keys.get(address).and_then(|queue| queue.round.as_ref());
-        if round.is_some_and(|round| round.was_outbid) {
+        // Without a majority nobody can settle a write intent, so one that blocks the round is no sign of other writers.
+        if round.is_some_and(|round| round.was_outbid) && self.check_quorum(&address.shard).is_ok() {
             return contention_error();
         }
         let was_refused = round.is_some_and(|round| matches!(round.phase, Phase::BackingOff));

@@ -186,6 +186,20 @@ fn a_write_settles_an_intent_that_a_dead_node_has_left_on_one_replica() {
     assert!(world.answers.iter().any(|(id, _)| *id == write));
 }
 
+/// Regression: the answer was `BUSY`, after which queue workers do not wait for the majority to return.
+#[test]
+fn a_write_behind_an_intent_blames_no_rival_if_no_majority_answers() {
+    let mut world = with_bundle_on(&[1], &["a", "b"]);
+    world.tick(Duration::from_millis(1));
+    world.propose(1, &key("a"), Update::del(), Duration::from_secs(1));
+    for _ in 0..300 {
+        world.tick(Duration::from_millis(5));
+        world.flush_local();
+        world.network.clear();
+    }
+    assert_eq!((world.answers.len(), world.rejected_busy.len()), (0, 0));
+}
+
 /// Regression: on slow disks, five nodes took one bundle from each other for over twenty seconds.
 #[test]
 fn a_round_claims_the_keys_of_a_bundle_that_a_late_rival_has_failed_to_complete() {
