@@ -1,13 +1,13 @@
 //! Deleting all keys of a shard.
 //!
 //! ```text
-//!   bring this node's copy up to date ─► a chunk of its keys, in order ─► delete them ─► the next chunk ─► the end
+//!   bring this node's copy up to date ─► a chunk of its keys ─► delete them ─► the next chunk ─► the end
 //! ```
 //!
 //! Keys are deleted by small transactions, or one by one where that fails. Those are ordinary writes: they are checked against the rules
 //! and limits, and leave tombstones. The work goes on if its client leaves. After an error, the client continues by repeating the request.
-//! Keys are visited in order, so the operation ends however fast other clients write. Keys that they write meanwhile may or may not be
-//! deleted.
+//! Keys are visited as by `SCAN`, so the deletions of a chunk share the file's pages, and the operation ends however fast other clients
+//! write. Keys that they write meanwhile may or may not be deleted.
 
 use std::time::Duration;
 
@@ -19,15 +19,13 @@ use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
 use crate::replication::register::OnConflict;
+use crate::store::ROW_OVERHEAD_BYTES;
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Update, Verdict};
-use crate::store::{PageQuery, ROW_OVERHEAD_BYTES};
 use crate::types::{Key, ShardId};
 
 /// How many keys are listed and deleted in one chunk.
 const CHUNK_KEYS: usize = 1_024;
-/// The most bytes of keys in one chunk.
-const CHUNK_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long deletion may stall, because the node is busy or the org is at its limit, before the caller gets the error.
 const STALL_MAX: Duration = Duration::from_secs(10);
 /// The pause before deletions that were refused for those reasons are retried.
@@ -79,34 +77,30 @@ impl Caller {
         while let Err(why) = self.catch_up(shard, writes).await {
             retries.wait(why).await?;
         }
-        let mut after = None;
+        let mut cursor = 0;
         loop {
-            let chunk = PageQuery {
-                prefix: String::new(),
-                after,
-                limit: CHUNK_KEYS,
-                keys_only: true,
-                bytes_max: CHUNK_BYTES_MAX,
-            };
             let retries = Retries::of(self);
-            let chunk = loop {
-                match self.page_to_clear(shard, chunk.clone()).await {
-                    Ok(chunk) => break chunk,
+            let page = loop {
+                match self.page_to_clear(shard, cursor, CHUNK_KEYS).await {
+                    Ok(page) => break page,
                     Err(why) => retries.wait(why).await?,
                 }
             };
-            let mut keys: Vec<_> = chunk.items.into_iter().map(|item| item.key).collect();
-            if writes == Consistency::Quorum {
-                keys = self.delete_in_groups(shard, &keys, deleted).await;
+            // The first page also has all keys that are not in the file yet.
+            for chunk in page.keys.chunks(CHUNK_KEYS) {
+                let left = match writes {
+                    Consistency::Quorum => self.delete_in_groups(shard, chunk, deleted).await,
+                    Consistency::Local => chunk.to_vec(),
+                };
+                self.delete_all(shard, writes, left, deleted).await?;
+                // Tombstones too can come faster than the files take them.
+                self.service().store().throttles().spend(shard, chunk.len() as u64 * ROW_OVERHEAD_BYTES);
+                self.service().wait_while_throttled(shard).await;
             }
-            self.delete_all(shard, writes, keys, deleted).await?;
-            if chunk.next.is_none() {
+            cursor = page.cursor;
+            if cursor == 0 {
                 return Ok(());
             }
-            after = chunk.next;
-            // Tombstones too can come faster than the files take them.
-            self.service().store().throttles().spend(shard, CHUNK_KEYS as u64 * ROW_OVERHEAD_BYTES);
-            self.service().wait_while_throttled(shard).await;
         }
     }
 

@@ -15,7 +15,7 @@ use crate::api::execution::batch::Replaced;
 use crate::api::execution::command::{Address, Batch, BatchOp, ClientGet, Consistency, ReadConsistency};
 use crate::api::execution::executor::Executor;
 use crate::store::update::{Change, Outcome, Row};
-use crate::store::{Page, PageQuery, ROW_OVERHEAD_BYTES, Shard};
+use crate::store::{KeyPage, ROW_OVERHEAD_BYTES, Shard};
 use crate::types::{Key, Org, ShardId};
 
 impl Caller {
@@ -190,8 +190,8 @@ impl Caller {
         self.service.catch_up(shard, writes).await
     }
 
-    pub(crate) async fn page_to_clear(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {
+    pub(crate) async fn page_to_clear(&self, shard: &ShardId, cursor: u64, limit: usize) -> Result<KeyPage, ApiError> {
         self.check(Permission::Write(shard))?;
-        self.service.page(shard, query).await
+        self.service.scan_keys(shard, None, cursor, limit).await
     }
 }
