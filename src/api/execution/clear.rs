@@ -1,17 +1,19 @@
 //! Deleting all keys of a shard.
 //!
 //! ```text
-//!   bring this node's copy up to date ─► a chunk of its keys ─► delete them ─► the next chunk ─► the end
+//!   bring this node's copy up to date ─► a page of its keys ─► delete them, in groups ─► the next page ─► the end
 //! ```
 //!
 //! Keys are deleted by small transactions, or one by one where that fails. Those are ordinary writes: they are checked against the rules
 //! and limits, and leave tombstones. The work goes on if its client leaves. After an error, the client continues by repeating the request.
-//! Keys are visited as by `SCAN`, so the deletions of a chunk share the file's pages, and the operation ends however fast other clients
+//! Keys are visited as by `SCAN`, so the deletions of a group share the file's pages, and the operation ends however fast other clients
 //! write. Keys that they write meanwhile may or may not be deleted.
 
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt};
 use tokio::sync::oneshot;
 
 use super::command::{Address, Batch, BatchOp, Consistency};
@@ -19,13 +21,15 @@ use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
 use crate::replication::register::OnConflict;
-use crate::store::ROW_OVERHEAD_BYTES;
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Update, Verdict};
+use crate::store::{KeyPage, ROW_OVERHEAD_BYTES};
 use crate::types::{Key, ShardId};
 
-/// How many keys are listed and deleted in one chunk.
-const CHUNK_KEYS: usize = 1_024;
+/// How many keys are listed at once.
+const PAGE_KEYS: usize = 1_024;
+/// How many groups of keys are being deleted at once.
+const GROUPS_IN_FLIGHT: usize = 16;
 /// How long deletion may stall, because the node is busy or the org is at its limit, before the caller gets the error.
 const STALL_MAX: Duration = Duration::from_secs(10);
 /// The pause before deletions that were refused for those reasons are retried.
@@ -61,64 +65,73 @@ impl Caller {
     }
 
     async fn clear_each(&self, shards: &[ShardId], writes: Consistency) -> Result<u64, ApiError> {
-        let mut deleted = 0;
+        let deleted = AtomicU64::new(0);
         for shard in shards {
-            match self.clear_counting(shard, writes, &mut deleted).await {
-                Err(why) if deleted > 0 => return Err(ApiError::Unfinished { deleted, why: Box::new(why) }),
-                result => result?,
+            let result = self.clear_counting(shard, writes, &deleted).await;
+            match (result, deleted.load(Ordering::Relaxed)) {
+                (Err(why), deleted @ 1..) => return Err(ApiError::Unfinished { deleted, why: Box::new(why) }),
+                (result, _) => result?,
             }
         }
-        Ok(deleted)
+        Ok(deleted.into_inner())
     }
 
     /// The work of `clear`. It counts in `deleted`, so that the count survives an error.
-    async fn clear_counting(&self, shard: &ShardId, writes: Consistency, deleted: &mut u64) -> Result<(), ApiError> {
+    async fn clear_counting(&self, shard: &ShardId, writes: Consistency, deleted: &AtomicU64) -> Result<(), ApiError> {
         let retries = Retries::of(self);
         while let Err(why) = self.catch_up(shard, writes).await {
             retries.wait(why).await?;
         }
-        let mut cursor = 0;
-        loop {
-            let retries = Retries::of(self);
-            let page = loop {
-                match self.page_to_clear(shard, cursor, CHUNK_KEYS).await {
-                    Ok(page) => break page,
-                    Err(why) => retries.wait(why).await?,
-                }
-            };
-            // The first page also has all keys that are not in the file yet.
-            for chunk in page.keys.chunks(CHUNK_KEYS) {
-                let left = match writes {
-                    Consistency::Quorum => self.delete_in_groups(shard, chunk, deleted).await,
-                    Consistency::Local => chunk.to_vec(),
-                };
-                self.delete_all(shard, writes, left, deleted).await?;
-                // Tombstones too can come faster than the files take them.
-                self.service().store().throttles().spend(shard, chunk.len() as u64 * ROW_OVERHEAD_BYTES);
-                self.service().wait_while_throttled(shard).await;
+        // After an error no group begins. Those in flight are awaited, so that they are counted.
+        let failure = OnceLock::new();
+        let failed = &failure;
+        let pages = stream::unfold(Some(0), |cursor| async move {
+            let page = self.next_page(shard, cursor?).await.map_err(|why| failed.set(why)).ok()?;
+            let groups: Vec<_> = page.keys.chunks(SMALL_KEYS_MAX).map(<[Key]>::to_vec).collect();
+            Some((stream::iter(groups), (page.cursor != 0).then_some(page.cursor)))
+        });
+        let delete = |group| async move {
+            if let Err(why) = self.delete_group(shard, writes, group, deleted).await {
+                let _ = failed.set(why);
             }
-            cursor = page.cursor;
-            if cursor == 0 {
-                return Ok(());
+        };
+        let groups = pages.flatten().take_while(|_| std::future::ready(failed.get().is_none())).boxed();
+        groups.for_each_concurrent(GROUPS_IN_FLIGHT, delete).await;
+        failure.into_inner().map_or(Ok(()), Err)
+    }
+
+    async fn next_page(&self, shard: &ShardId, cursor: u64) -> Result<KeyPage, ApiError> {
+        let retries = Retries::of(self);
+        loop {
+            match self.page_to_clear(shard, cursor, PAGE_KEYS).await {
+                Ok(page) => return Ok(page),
+                Err(why) => retries.wait(why).await?,
             }
         }
     }
 
-    /// Returns the keys whose transactions have failed, as they do if values are large or other nodes write them.
-    async fn delete_in_groups(&self, shard: &ShardId, keys: &[Key], deleted: &mut u64) -> Vec<Key> {
-        let deletions: Vec<_> = keys.chunks(SMALL_KEYS_MAX).map(|group| self.delete_group(shard, group)).collect();
-        let (counts, mut left) = (join_all(deletions).await, Vec::new());
-        for (group, count) in keys.chunks(SMALL_KEYS_MAX).zip(counts) {
-            match count {
-                Some(count) => *deleted += count,
-                None => left.extend_from_slice(group),
-            }
+    /// Deletes keys by one transaction. If that fails, as it does if values are large or other nodes write them, it goes key by key.
+    async fn delete_group(
+        &self,
+        shard: &ShardId,
+        writes: Consistency,
+        keys: Vec<Key>,
+        deleted: &AtomicU64,
+    ) -> Result<(), ApiError> {
+        // Tombstones too can come faster than the files take them.
+        self.service().wait_while_throttled(shard).await;
+        self.service().store().throttles().spend(shard, keys.len() as u64 * ROW_OVERHEAD_BYTES);
+        if writes == Consistency::Quorum
+            && let Some(count) = self.delete_together(shard, &keys).await
+        {
+            deleted.fetch_add(count, Ordering::Relaxed);
+            return Ok(());
         }
-        left
+        self.delete_all(shard, writes, keys, deleted).await
     }
 
     /// Returns how many of the keys had a value.
-    async fn delete_group(&self, shard: &ShardId, keys: &[Key]) -> Option<u64> {
+    async fn delete_together(&self, shard: &ShardId, keys: &[Key]) -> Option<u64> {
         let then = keys.iter().map(|key| (key.clone(), Change::Del)).collect();
         let transaction = Transaction { then, ..Transaction::default() };
         let (service, _) = self.authorize_transaction(shard, &transaction).await.ok()?;
@@ -132,20 +145,22 @@ impl Caller {
         shard: &ShardId,
         writes: Consistency,
         mut keys: Vec<Key>,
-        deleted: &mut u64,
+        deleted: &AtomicU64,
     ) -> Result<(), ApiError> {
-        let (mut retries, mut timeouts) = (Retries::of(self), 0);
+        let (mut retries, mut timeouts, so_far) = (Retries::of(self), 0, || deleted.load(Ordering::Relaxed));
         while !keys.is_empty() {
             let ops = keys.iter().map(|key| BatchOp::Write(key.clone(), Update::del())).collect();
             let batch = Batch { shard: shard.clone(), ops, reads: Consistency::Local, writes, timeout: None };
             // `left` collects the keys to try again. The share passed to `batch` is an empty reservation of memory for its replies.
-            let (mut left, mut failed, before) = (Vec::new(), None, *deleted);
+            let (mut left, mut failed, before) = (Vec::new(), None, so_far());
             for (key, result) in keys
                 .into_iter()
                 .zip(self.batch(None, batch.reads.into(), batch, &mut self.reply_reservation(&shard.org)).await)
             {
                 match result {
-                    Ok(outcome) => *deleted += u64::from(outcome.verdict == Verdict::Written),
+                    Ok(outcome) => {
+                        deleted.fetch_add(u64::from(outcome.verdict == Verdict::Written), Ordering::Relaxed);
+                    }
                     Err(why) => {
                         left.push(key);
                         // A permanent error takes precedence over a transient one.
@@ -155,11 +170,11 @@ impl Caller {
             }
             keys = left;
             // Progress restarts the stall timeout.
-            if *deleted > before {
+            if so_far() > before {
                 (retries, timeouts) = (Retries::of(self), 0);
             }
             match failed {
-                Some(ApiError::Timeout(_)) if *deleted > 0 && timeouts < TIMEOUTS_MAX => timeouts += 1,
+                Some(ApiError::Timeout(_)) if so_far() > 0 && timeouts < TIMEOUTS_MAX => timeouts += 1,
                 Some(why) => retries.wait(why).await?,
                 None => {}
             }
