@@ -124,7 +124,7 @@ async fn a_watched_key_that_is_absent_again_has_changed() {
                 ("PING", "SET k 1; PEXPIREAT k 1", true),
                 ("SET k 1; DEL k", "DEL k", false),
                 // The bundle of this transaction votes on the key's absence.
-                ("PING", "EVAL redis.call('GET',KEYS[1])redis.call('INCR','e') 1 k", false),
+                ("PING", "EVAL \"redis.call('GET', KEYS[1]) redis.call('INCR', 'e')\" 1 k", false),
             ] {
                 let key = format!(" k{}", numbers.next().unwrap());
                 let named = |commands: &str| commands.replace(" k", &key);
