@@ -45,12 +45,13 @@ use crate::types::{Ballot, Key, StorageId};
 /// The most frames in one transaction. A batch may be larger, so that more of its rows share pages, but syncing all of it at
 /// once would delay the journal on the same disk.
 const TRANSACTION_FRAMES_MAX: usize = 1_024;
-/// New rows and deletions take at most this many transactions of a batch. They come in key order, so each transaction rewrites the same
-/// pages of the index of expiry times.
-const KEY_ORDER_TRANSACTIONS_MAX: usize = 4;
-/// The page cache for those pages, in bytes for each frame of such a transaction.
+/// New rows and deletions come in key order, so each transaction rewrites the same pages of the index of expiry times. They take only
+/// this many transactions of a batch ...
+const KEY_ORDER_TRANSACTIONS: usize = 4;
+/// ... unless those had more frames than this. In a large file each frame changes pages of its own, which a checkpoint syncs at once.
+const KEY_ORDER_FRAMES_MAX: usize = 8_192;
+/// The page cache for that index, in bytes for each frame of such a transaction.
 const CACHE_BYTES_PER_FRAME: usize = 512;
-const CACHE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A larger file gets its digest with every transaction, so that a crash does not cost a read of all rows.
 const REBUILT_DIGEST_FILE_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
@@ -122,7 +123,7 @@ impl Writer {
             return self.apply_in_one_transaction(batch.number, &frames, &lookup_cached_row, must_sync);
         }
         let overwritten = frames.partition_point(|frame| frame.rowid.is_some());
-        let others_max = (frames.len() - overwritten).div_ceil(KEY_ORDER_TRANSACTIONS_MAX);
+        let others_max = (frames.len() - overwritten).div_ceil(KEY_ORDER_TRANSACTIONS).min(KEY_ORDER_FRAMES_MAX);
         let apply = |writer: &mut Self, frames| {
             writer.apply_in_one_transaction(batch.number, frames, &lookup_cached_row, false)
         };
@@ -131,7 +132,7 @@ impl Writer {
             frames.sort_by_key(|frame| frame.pending.op != Op::Del);
             return frames.chunks(TRANSACTION_FRAMES_MAX).try_for_each(|frames| apply(self, frames));
         }
-        self.set_cache((others_max * CACHE_BYTES_PER_FRAME).clamp(schema::CACHE_BYTES, CACHE_BYTES_MAX))?;
+        self.set_cache((others_max * CACHE_BYTES_PER_FRAME).max(schema::CACHE_BYTES))?;
         let (overwrites, others) = frames.split_at(overwritten);
         let mut transactions = overwrites.chunks(TRANSACTION_FRAMES_MAX).chain(others.chunks(others_max));
         let applied = transactions.try_for_each(|frames| apply(self, frames));
