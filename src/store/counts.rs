@@ -67,6 +67,14 @@ impl Counts {
         self.combine(other, i64::wrapping_sub)
     }
 
+    pub(super) fn with_expiries_of(self, other: Self) -> Self {
+        Self { expiring: other.expiring, expiry_sum: other.expiry_sum, ..self }
+    }
+
+    pub(super) fn has_same_sums(self, other: Self) -> bool {
+        Self { highest_version: other.highest_version, ..self } == other
+    }
+
     fn combine(self, other: Self, with: fn(i64, i64) -> i64) -> Self {
         Self {
             keys: with(self.keys, other.keys),

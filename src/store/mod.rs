@@ -72,6 +72,7 @@ pub use shard::scrub::{CommittedChunk, FingerprintedRow};
 pub(crate) use shard::transfer::SnapshotProgress;
 pub(crate) use shard::victims::Victim;
 pub use shard::{Shard, compare, expiry};
+pub(crate) use sqlite::queries::IntegrityCheck;
 pub use sqlite::readers::FILES_PER_SHARD_MAX;
 pub use sqlite::writer::RowRepair;
 pub(crate) use throttle::{ROW_OVERHEAD_BYTES, Throttle};

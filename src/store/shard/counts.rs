@@ -53,9 +53,11 @@ impl Shard {
             let writer = file.writer()?;
             // SQLite takes the snapshot at the first read.
             schema::meta(&snapshot, "batch").map_err(to_error())?;
-            let expected = writer.counts();
+            let (expected, is_counted) = (writer.counts(), writer.known_counts().is_some());
             drop(writer);
-            Ok((expected, queries::count_all(&snapshot).map_err(to_error())?))
+            let found =
+                if is_counted { queries::verified_counts(&snapshot, expected) } else { queries::count_all(&snapshot) };
+            Ok((expected, found.map_err(to_error())?))
         })?;
         let mut writer = file.writer()?;
         self.check_fatal(writer.correct_counts(expected, found))?;

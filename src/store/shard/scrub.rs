@@ -17,7 +17,7 @@ use crate::store::Error;
 use crate::store::digest::{Buckets, Fingerprint};
 use crate::store::directory::files;
 use crate::store::memory::overlay::Visibility;
-use crate::store::sqlite::queries::{self, KeyRange, ScanEnd, ScanFor};
+use crate::store::sqlite::queries::{self, IntegrityCheck, KeyRange, ScanEnd, ScanFor};
 use crate::store::sqlite::schema;
 use crate::store::sqlite::writer::RowRepair;
 use crate::store::update::Op;
@@ -56,10 +56,19 @@ impl CommittedChunk {
 impl Shard {
     /// The first thing that SQLite finds wrong with the file, if anything. Blocking: it reads all of it, indexes too.
     pub fn check_integrity(&self) -> Result<Option<String>, Error> {
+        let (mut check, mut damage) = (IntegrityCheck::default(), None);
+        while damage.is_none() && !check.is_done() {
+            damage = self.check_integrity_step(&mut check)?;
+        }
+        Ok(damage)
+    }
+
+    /// The next step of [`Shard::check_integrity`]. Blocking.
+    pub(crate) fn check_integrity_step(&self, check: &mut IntegrityCheck) -> Result<Option<String>, Error> {
         self.check_usable()?;
         let reader = self.file()?.scanner()?;
         // Report the damage without poisoning the shard, so that readable rows stay readable.
-        reader.run(|conn| match queries::integrity_check(conn) {
+        reader.run(|conn| match check.step(conn) {
             Err(error) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::DatabaseCorrupt) => {
                 Ok(Some(error.to_string()))
             }

@@ -178,6 +178,40 @@ fn a_damaged_page_is_found() {
     assert!(store.failure().is_none(), "finding damage must not poison the shard");
 }
 
+/// The pages are sound and the index has as many entries as it should, so only a lookup of the row shows the damage.
+#[test]
+fn a_wrong_index_entry_is_found_by_steps_that_hold_no_snapshot_between_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = {
+        let (store, shard) = opened_at(dir.path());
+        (0..2_000).for_each(|n| commit(&store, &put(&shard_a(), &format!("k{n:05}_"), "value", n + 1)));
+        shard.wait_applied();
+        shard.path().to_owned()
+    };
+    let mut bytes = fs::read(&path).unwrap();
+    let is_in_index = |at: &usize| !bytes[*at..].starts_with(b"k01900_value");
+    for at in memchr::memmem::find_iter(&bytes, b"k01900_").filter(is_in_index).collect::<Vec<_>>() {
+        bytes[at + 6] = b'!';
+    }
+    fs::write(&path, bytes).unwrap();
+    let (store, shard) = opened_at(dir.path());
+    let (mut check, mut steps) = (crate::store::IntegrityCheck::default(), 0);
+    let damage = loop {
+        assert!(!check.is_done());
+        if let Some(damage) = shard.check_integrity_step(&mut check).unwrap() {
+            break damage;
+        }
+        steps += 1;
+        commit(&store, &put(&shard_a(), "meanwhile", "value", 3_000 + steps));
+        shard.wait_applied();
+        let checkpoint = "PRAGMA wal_checkpoint(TRUNCATE)";
+        let is_blocked: bool =
+            rusqlite::Connection::open(&path).unwrap().query_row(checkpoint, [], |row| row.get(0)).unwrap();
+        assert!(!is_blocked);
+    };
+    assert_eq!((damage.as_str(), steps), ("row 1901 missing from index sqlite_autoindex_kv_1", 4));
+}
+
 /// The time of the last scrub, in Unix seconds, is kept in the file. It is 0 before the first.
 #[test]
 fn the_time_of_the_last_scrub_survives_a_restart() {

@@ -28,6 +28,7 @@ use super::handles::{Handles, HelperError, blocking};
 use crate::clock::Clock as _;
 use crate::cluster::membership::majority;
 use crate::cluster::status::ScrubStatus;
+use crate::store::{IntegrityCheck, ROW_OVERHEAD_BYTES, Shard};
 use crate::telemetry;
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
@@ -352,9 +353,9 @@ impl Scrubber {
         let mut findings = Findings::default();
         let Some(copy) = self.handles.store.find(shard).await? else { return Ok(None) };
         let bytes = copy.bytes_on_disk();
-        let shared_copy = copy.clone();
-        // Step 1: SQLite's own check of the file. A damaged file is discarded if the other replicas can restore it.
-        if let Some(damage) = blocking(move || shared_copy.check_integrity()).await? {
+        // Step 1: check the file's structure. A damaged file is discarded if the other replicas can restore it.
+        let (damage, paced_bytes) = self.check_integrity(&copy).await?;
+        if let Some(damage) = damage {
             counter!(telemetry::SCRUB_FOUND, "kind" => "damage").increment(1);
             if self.other_replicas(shard).await.is_ok_and(|other_replicas| other_replicas.can_do_without_this_node()) {
                 // This marks the file as failed, and `catch_up/lost.rs` then restores the shard.
@@ -372,7 +373,7 @@ impl Scrubber {
             self.altered_files.increment();
         }
         drop(copy);
-        self.limit_rate(bytes).await;
+        self.limit_rate(bytes.saturating_sub(paced_bytes)).await;
         let other_replicas = self.other_replicas(shard).await?;
         if digest_was_wrong {
             for peer in &other_replicas.peers {
@@ -387,6 +388,18 @@ impl Scrubber {
         let now = self.now();
         blocking(move || copy.set_last_scrub_time(now)).await?;
         Ok(Some(findings))
+    }
+
+    /// Returns the first damage found, and the bytes for which the rate limit has been kept.
+    async fn check_integrity(&self, copy: &Arc<Shard>) -> Result<(Option<String>, u64), HelperError> {
+        let (mut check, mut damage, mut paced_bytes) = (IntegrityCheck::default(), None, 0);
+        while damage.is_none() && !check.is_done() {
+            let copy = Arc::clone(copy);
+            (damage, check) = blocking(move || Ok((copy.check_integrity_step(&mut check)?, check))).await?;
+            let bytes = check.rows_looked_up * ROW_OVERHEAD_BYTES;
+            self.limit_rate(bytes - std::mem::replace(&mut paced_bytes, bytes)).await;
+        }
+        Ok((damage, paced_bytes))
     }
 
     async fn other_replicas(&self, shard: &ShardId) -> Result<OtherReplicas, HelperError> {

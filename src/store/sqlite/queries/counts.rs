@@ -9,6 +9,8 @@ use crate::types::Ballot;
 
 const ALL_VALUES: &str = "\
     SELECT key, upd, octet_length(value), expires FROM kv NOT INDEXED LEFT JOIN outrigger_expiry USING (key, upd)";
+const VALUES_WITHOUT_EXPIRY: &str = "SELECT key, upd, octet_length(value), NULL FROM kv NOT INDEXED";
+const EXPIRIES: &str = "SELECT key, upd, 0, expires FROM outrigger_expiry NOT INDEXED";
 const EXPIRED_VALUES: &str = "\
     SELECT key, upd, octet_length(value), expires FROM outrigger_expiry CROSS JOIN kv USING (key, upd) WHERE expires <= ?1";
 
@@ -19,8 +21,18 @@ pub(crate) fn counts(conn: &Connection) -> rusqlite::Result<Counts> {
 
 /// Reads all rows.
 pub(crate) fn count_all(conn: &Connection) -> rusqlite::Result<Counts> {
-    let gc_floor = Ballot(schema::meta(conn, "gc_floor")?);
-    Ok(count_values(conn, ALL_VALUES, [])?.plus(count_tombstones(conn, gc_floor, Ballot(i64::MAX))?))
+    Ok(count_values(conn, ALL_VALUES, [])?.plus(count_all_tombstones(conn)?))
+}
+
+/// [`count_all`] for a file that should have the `expected` counts. If its tables add up to those, that saves a lookup for each row.
+pub(crate) fn verified_counts(conn: &Connection, expected: Counts) -> rusqlite::Result<Counts> {
+    let rows = count_values(conn, VALUES_WITHOUT_EXPIRY, [])?.plus(count_all_tombstones(conn)?);
+    let sums = rows.with_expiries_of(count_values(conn, EXPIRIES, [])?);
+    if sums.has_same_sums(expected) { Ok(sums) } else { count_all(conn) }
+}
+
+fn count_all_tombstones(conn: &Connection) -> rusqlite::Result<Counts> {
+    count_tombstones(conn, Ballot(schema::meta(conn, "gc_floor")?), Ballot(i64::MAX))
 }
 
 /// Counts the values that have expired at `time`, and reads no others.

@@ -7,12 +7,14 @@
 //! | `digests` | checksums and versions, for comparisons with peers |
 //! | `counts` | numbers of keys and bytes |
 //! | `expiry` | values that have expired |
+//! | `integrity` | the structure of pages and indexes |
 //!
 //! This file has the queries about the file as a whole, and the functions that decode columns.
 
 mod counts;
 mod digests;
 mod expiry;
+mod integrity;
 mod key_range;
 mod rows;
 mod snapshot;
@@ -20,12 +22,13 @@ mod snapshot;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, params_from_iter};
 
-pub(crate) use self::counts::{count_all, count_expired, count_tombstones, counts};
+pub(crate) use self::counts::{count_all, count_expired, count_tombstones, counts, verified_counts};
 pub use self::digests::Table;
 pub(super) use self::digests::add_rows;
 pub(crate) use self::digests::{digest, digest_of_live, keys_with_raised_ballot, pairs_by_rowid, tombstone};
 pub use self::expiry::Expired;
 pub(crate) use self::expiry::{expired, expired_size, first_expiry_from};
+pub(crate) use self::integrity::{IntegrityCheck, integrity_check};
 pub(crate) use self::key_range::KeyRange;
 pub(crate) use self::rows::{ValueSize, row_by_key, row_by_rowid, row_if_small, rowid_of};
 pub(crate) use self::snapshot::{ScanEnd, ScanFor, Snapshot};
@@ -34,12 +37,6 @@ use crate::types::{Ballot, Expiry, Key, Value, ValueType};
 
 /// The most rows without a client's key that one step of a cursor walk skips.
 const SKIPPED_ROWS_MAX: usize = 4_096;
-
-/// The first thing that SQLite finds wrong with the file, if it finds anything.
-pub(crate) fn integrity_check(conn: &Connection) -> rusqlite::Result<Option<String>> {
-    let found: String = conn.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
-    Ok(Some(found).filter(|found| found != "ok"))
-}
 
 /// Whether any collection has pages, or had. An *anchor* is an internal row that names the key to which a set of pages belongs.
 pub(crate) fn has_paged_collections(conn: &Connection) -> rusqlite::Result<bool> {
