@@ -15,8 +15,8 @@ use super::attached::{Attached, Counters};
 use super::{Decision, Proposal, Replicator};
 use crate::clock::{Clock, HybridClock};
 use crate::store::transaction::{Transaction, TransactionOutcome};
-use crate::store::update::{Op, Outcome, Row, Verdict};
-use crate::store::{Error, Frame, Rejection, Shard, Store, StoredRow, Subscriber};
+use crate::store::update::{Op, Outcome, Verdict};
+use crate::store::{Error, Frame, Rejection, Shard, Store, Stored, StoredRow, Subscriber};
 use crate::types::{Ballot, Key, ShardId, Slot};
 
 /// The highest version that a write here may build on. It leaves a margin below the largest possible ballot.
@@ -134,7 +134,8 @@ impl Replicator for Unreplicated {
 /// Evaluates a proposal at Unix time `wall` in nanoseconds, and commits what it writes: to the shard, then to `on_commit`.
 fn update(shard: &Shard, proposal: &Proposal, wall: i64, on_commit: impl FnOnce(&Frame)) -> Decision<Outcome> {
     decide(shard, |counters| {
-        let (before, floor) = row(shard, &proposal.key)?;
+        let (stored, floor) = row(shard, &proposal.key)?;
+        let before = stored.row.and_then(StoredRow::into_row);
         let upd = counters.version_above(floor, wall)?;
         let has_expired = before.as_ref().is_some_and(|row| row.value.has_expired(upd.nanos()));
         let outcome = proposal.update.evaluate(before, floor, upd, shard.config().value_bytes_max);
@@ -158,11 +159,13 @@ fn transact(
     on_commit: impl FnOnce(&[Frame]),
 ) -> Decision<TransactionOutcome> {
     decide(shard, |counters| {
-        let mut rows = BTreeMap::new();
+        let (mut rows, mut floor) = (BTreeMap::new(), Ballot::ZERO);
         for key in transaction.keys() {
-            rows.insert(key.clone(), row(shard, key)?);
+            let (stored, above) = row(shard, key)?;
+            let last_write = stored.last_write();
+            rows.insert(key.clone(), (stored.row.and_then(StoredRow::into_row), last_write));
+            floor = floor.max(above);
         }
-        let floor = rows.values().map(|(_, version)| *version).max().unwrap_or_default();
         let upd = counters.version_above(floor, wall)?;
         let transacted = transaction.evaluate(&rows, upd, shard.config().value_bytes_max);
         let frames: Vec<_> =
@@ -194,10 +197,10 @@ fn decide<T>(shard: &Shard, evaluate: impl FnOnce(&mut Counters) -> Result<T, St
 }
 
 /// The row of a key, and the ballot that its next version has to exceed.
-fn row(shard: &Shard, key: &Key) -> Result<(Option<Row>, Ballot), String> {
-    let stored = shard.stored(key).map_err(|error| error.to_string())?;
-    let floor = stored.as_ref().map_or(Ballot::ZERO, |row| row.ballot).max(shard.gc_floor());
-    Ok((stored.and_then(StoredRow::into_row), floor))
+fn row(shard: &Shard, key: &Key) -> Result<(Stored, Ballot), String> {
+    let stored = shard.committed_row(key).map_err(|error| error.to_string())?;
+    let floor = stored.ballot().max(stored.floor);
+    Ok((stored, floor))
 }
 
 impl Counters {

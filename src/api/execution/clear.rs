@@ -159,7 +159,10 @@ impl Caller {
             {
                 match result {
                     Ok(outcome) => {
-                        deleted.fetch_add(u64::from(outcome.verdict == Verdict::Written), Ordering::Relaxed);
+                        // A scan may name a key twice, and a local deletion is written even if there is no value.
+                        let had_value = writes == Consistency::Quorum || outcome.before.is_some();
+                        deleted
+                            .fetch_add(u64::from(outcome.verdict == Verdict::Written && had_value), Ordering::Relaxed);
                     }
                     Err(why) => {
                         left.push(key);

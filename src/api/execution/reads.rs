@@ -119,12 +119,16 @@ impl Service {
             .after)
     }
 
-    /// For a key that was just read and had no value: a version above which it has not been written. `None` if the file cannot be read.
+    /// For a key that was just read and had no value: a version above which it has not been written. `None` if the file cannot be read,
+    /// or if a local read has found the value expired. Its deletion is yet to be written then, and is no change.
     pub(in crate::api) async fn absent_since(&self, at: &Address) -> Option<Ballot> {
         // The read has committed here what it found, even without a copy of the rest of the shard.
         let Some(shard) = self.store().find(&at.shard).await.ok()? else { return Some(Ballot::ZERO) };
+        let local_write = shard.local_write_version(&at.key).unwrap_or_default();
         let stored = shard.committed_row_without_blocking(&at.key).await.ok()?;
-        Some(stored.last_write().max(stored.floor))
+        let value = stored.row.as_ref().and_then(|row| row.op.value());
+        let has_expired = value.is_some_and(|value| value.has_expired(self.store().time()));
+        (!has_expired).then(|| stored.last_write().max(stored.floor).max(local_write))
     }
 
     /// The row of a key in a shard whose file is not open, if it is in memory. That happens with new shards, and when more

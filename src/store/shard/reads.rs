@@ -66,7 +66,11 @@ impl Shard {
     /// Whether `key` has a local write that is not agreed on yet. [`Shard::read`] returns such a write.
     #[must_use]
     pub fn has_local_write(&self, key: &Key) -> bool {
-        self.state.overlay.local_write_version(key).is_some()
+        self.local_write_version(key).is_some()
+    }
+
+    pub(crate) fn local_write_version(&self, key: &Key) -> Option<Ballot> {
+        self.state.overlay.local_write_version(key)
     }
 
     /// The keys that have such a local write, each with its version.

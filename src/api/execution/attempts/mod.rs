@@ -356,7 +356,8 @@ impl Attempts<'_> {
         let mut transaction = buffer.transaction();
         let is_in_snapshot = |(key, _): &(Key, Condition)| self.snapshot_keys.binary_search(key).is_ok();
         // Nothing is written, and all that was read is a quorum's snapshot, so there is nothing to check.
-        if transaction.then.is_empty() && transaction.when.iter().all(is_in_snapshot) {
+        let only_reads_rows = transaction.then.is_empty() && !depends_on_deletions(&transaction);
+        if only_reads_rows && transaction.when.iter().all(is_in_snapshot) {
             return Ok(CommitResult::Done { version: Ballot::ZERO, changed_by_others: Vec::new() });
         }
         let keys: Vec<_> = buffer.keys().cloned().collect();
@@ -372,7 +373,7 @@ impl Attempts<'_> {
             return Err(give_up_error(self.proposals, &self.deadline));
         }
         self.proposals += 1;
-        if transaction.then.is_empty() && !depends_on_deletions(&transaction) {
+        if only_reads_rows {
             let read: Vec<_> =
                 transaction.when.iter().map(|(key, _)| (key.clone(), buffer.loaded_version(key))).collect();
             if Box::pin(self.service.check_versions(&self.copy.shard, &read, self.deadline.left())).await {

@@ -21,6 +21,7 @@ use super::lease::HomeLease;
 use super::queue_entry::{EntrySource, ForwardError, QueueEntry};
 use super::response::CommandResponse;
 use super::state::RunningBatch;
+use super::workers::retry_in_outage;
 use super::{contention, origin, outage};
 use crate::api::admission::budget::Stop;
 use crate::api::error::ApiError;
@@ -142,14 +143,15 @@ pub(super) async fn run_first_in_proposer(batch: &mut RunningBatch) {
         EntrySource::Client(ref command, _) => {
             let result = match entry.refusal(&batch.executor) {
                 Some(why) => Err(why),
-                None => propose_command(&batch.service, command).await,
+                None => propose_command(batch, command).await,
             };
             entry.finish(result);
         }
     }
 }
 
-async fn propose_command(service: &Service, queued: &QueuedCommand) -> CommandResult {
+async fn propose_command(batch: &RunningBatch, queued: &QueuedCommand) -> CommandResult {
+    let service = &batch.service;
     queued.admit().await?;
     match &queued.work {
         CommandWork::Transaction { transaction, .. } => {
@@ -159,8 +161,16 @@ async fn propose_command(service: &Service, queued: &QueuedCommand) -> CommandRe
         CommandWork::Dialect(_, command) => {
             let (key, update) = queued.keys.first().zip(command.as_update()).ok_or_else(missing_outcome_error)?;
             let at = Address { shard: queued.shard.clone(), key: key.clone() };
-            let write = Write { at, update: update.clone(), consistency: Consistency::Quorum, timeout: None };
-            Ok(Some(command.reply_to_update(&service.write(write).await?)))
+            let consistency = Consistency::Quorum;
+            let write = |timeout| service.write(Write { at: at.clone(), update: update.clone(), consistency, timeout });
+            let outcome = match batch.executor.outage_wait(&queued.shard) {
+                Some(wait) => {
+                    Box::pin(retry_in_outage(service, queued.caller.client_probe(), wait, |left| write(Some(left))))
+                        .await
+                }
+                None => write(None).await,
+            };
+            Ok(Some(command.reply_to_update(&outcome?)))
         }
         CommandWork::Lease { .. } => Err(missing_outcome_error()),
     }
