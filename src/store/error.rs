@@ -83,6 +83,11 @@ impl Error {
         matches!(self, Self::Io { source, .. } if source.kind() == ErrorKind::NotFound)
     }
 
+    /// Whether a long read has given way to writes.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        matches!(self, Self::Sqlite { source, .. } if source.sqlite_error_code() == Some(rusqlite::ErrorCode::OperationInterrupted))
+    }
+
     /// Whether the error concerns the whole disk, not one file. After a failed sync, the page cache may show data as written that
     /// is not on disk, in any file.
     #[must_use]

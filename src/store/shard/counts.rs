@@ -36,19 +36,19 @@ impl Shard {
             return Ok(counts);
         }
         let _one_scan_at_a_time = file.full_scan_lock.lock();
-        known().map_or_else(|| self.count_rows(), Ok)
+        known().map_or_else(|| self.count_rows(None), Ok)
     }
 
     /// Corrects the counts, in case another program has changed rows. Blocking: it reads all rows.
-    pub(super) fn verify_counts(&self) -> Result<(), Error> {
+    pub(super) fn verify_counts(&self, log_growth_max: Option<u64>) -> Result<(), Error> {
         let _one_scan_at_a_time = self.file()?.full_scan_lock.lock();
-        self.check_fatal(self.count_rows()).map(drop)
+        self.check_fatal(self.count_rows(log_growth_max)).map(drop)
     }
 
     /// Counts the rows of a snapshot. The writer adds what it has changed since. The caller holds `full_scan_lock`.
-    fn count_rows(&self) -> Result<Counts, Error> {
+    fn count_rows(&self, log_growth_max: Option<u64>) -> Result<Counts, Error> {
         let (file, to_error) = (self.file()?, || Error::sqlite("counting the rows of", self.path()));
-        let (expected, found) = file.scanner()?.run(|conn| {
+        let (expected, found) = file.scanner()?.with_log_growth_max(log_growth_max)?.run(|conn| {
             let snapshot = conn.unchecked_transaction().map_err(to_error())?;
             let writer = file.writer()?;
             // SQLite takes the snapshot at the first read.

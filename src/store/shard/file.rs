@@ -103,7 +103,7 @@ impl ShardFile {
     }
 
     /// Like `reader`, for a scan of many rows. Only a few scans run at once, so this may block.
-    pub(super) fn scanner(&self) -> Result<PooledReader<'_>, Error> {
+    pub(in crate::store) fn scanner(&self) -> Result<PooledReader<'_>, Error> {
         self.readers.check_out_for_scan().map_err(|error| self.closed_or(error))
     }
 

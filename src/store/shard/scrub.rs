@@ -58,15 +58,20 @@ impl Shard {
     pub fn check_integrity(&self) -> Result<Option<String>, Error> {
         let (mut check, mut damage) = (IntegrityCheck::default(), None);
         while damage.is_none() && !check.is_done() {
-            damage = self.check_integrity_step(&mut check)?;
+            damage = self.check_integrity_step(&mut check, None)?;
         }
         Ok(damage)
     }
 
-    /// The next step of [`Shard::check_integrity`]. Blocking.
-    pub(crate) fn check_integrity_step(&self, check: &mut IntegrityCheck) -> Result<Option<String>, Error> {
+    /// The next step of [`Shard::check_integrity`]. It is [interrupted](Error::is_interrupted) if the log grows by more than so many
+    /// bytes meanwhile. The check of pages is then left out, and any other step is repeated. Blocking.
+    pub(crate) fn check_integrity_step(
+        &self,
+        check: &mut IntegrityCheck,
+        log_growth_max: Option<u64>,
+    ) -> Result<Option<String>, Error> {
         self.check_usable()?;
-        let reader = self.file()?.scanner()?;
+        let reader = self.file()?.scanner()?.with_log_growth_max(log_growth_max)?;
         // Report the damage without poisoning the shard, so that readable rows stay readable.
         reader.run(|conn| match check.step(conn) {
             Err(error) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::DatabaseCorrupt) => {
@@ -79,11 +84,17 @@ impl Shard {
     /// Checks the digest and the counts against the rows, and corrects them. Returns the buckets that were wrong. Blocking: it reads
     /// all versions from one snapshot.
     pub fn verify_digest(&self) -> Result<Buckets, Error> {
+        self.verify_digest_within(None)
+    }
+
+    /// [`Shard::verify_digest`] that is [interrupted](Error::is_interrupted) if the log grows by more than so many bytes.
+    pub(crate) fn verify_digest_within(&self, log_growth_max: Option<u64>) -> Result<Buckets, Error> {
         self.check_usable()?;
         // Builds the digest if there is none yet.
         self.digest()?;
-        let wrong_buckets = self.correct_digest()?;
-        self.verify_counts()?;
+        let wrong_buckets = self.correct_digest(log_growth_max)?;
+        // A wrong digest shows that rows were changed, so the counts are corrected at any cost.
+        self.verify_counts(log_growth_max.filter(|_| wrong_buckets.is_empty()))?;
         self.publish_summary();
         Ok(wrong_buckets)
     }
@@ -194,9 +205,9 @@ impl Shard {
 
     /// Takes the digest and a snapshot of the rows at the same moment, and computes the digest anew from the snapshot. The difference
     /// between the two is then applied to the current digest, so writes can go on meanwhile. Returns the buckets that differed.
-    fn correct_digest(&self) -> Result<Buckets, Error> {
+    fn correct_digest(&self, log_growth_max: Option<u64>) -> Result<Buckets, Error> {
         let _one_scan_at_a_time = self.file()?.full_scan_lock.lock();
-        let reader = self.file()?.scanner()?;
+        let reader = self.file()?.scanner()?.with_log_growth_max(log_growth_max)?;
         let to_error = || Error::sqlite("verifying the digest of", self.path());
         let wrong_buckets = reader.run(|conn| {
             let snapshot = conn.unchecked_transaction().map_err(to_error())?;

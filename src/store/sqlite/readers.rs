@@ -9,6 +9,7 @@ use tokio::sync::Semaphore;
 
 use super::schema;
 use crate::disk::Disk;
+use crate::store::directory::files;
 use crate::store::error::Error;
 
 /// The most connections that read one shard at a time; further readers wait for one.
@@ -20,6 +21,8 @@ pub const FILES_PER_SHARD_MAX: usize = 2 * (READERS_MAX + 1) + 1;
 pub(crate) const SCAN_READERS_MAX: usize = READERS_MAX - 1;
 /// How many of the readers lists may hold: the rest stays free for what a list's callback reads.
 pub(crate) const LIST_READERS_MAX: usize = 2;
+/// SQLite's check of pages counts each page as one instruction, and may wait for the disk each time.
+const INSTRUCTIONS_PER_LOG_CHECK: i32 = 4_096;
 
 #[derive(Debug)]
 pub(crate) struct Readers {
@@ -48,6 +51,7 @@ pub(crate) struct PooledReader<'a> {
     readers: &'a Readers,
     conn: Option<Connection>,
     scan: Option<ScanPermit<'a>>,
+    watches_log: bool,
 }
 
 /// A permit for one scan.
@@ -82,7 +86,7 @@ impl Readers {
                 return Err(Error::Closed);
             }
             if let Some(conn) = pool.idle.pop() {
-                return Ok(PooledReader { readers: self, conn: Some(conn), scan: None });
+                return Ok(PooledReader { readers: self, conn: Some(conn), scan: None, watches_log: false });
             }
             if pool.open < READERS_MAX {
                 pool.open += 1;
@@ -92,7 +96,7 @@ impl Readers {
         }
         drop(pool);
         // Created first, so that dropping it frees the slot if opening fails.
-        let mut reader = PooledReader { readers: self, conn: None, scan: None };
+        let mut reader = PooledReader { readers: self, conn: None, scan: None, watches_log: false };
         let conn = schema::open_reader(&*self.disk, &self.path)?;
         schema::set_cache(&conn, self.cache_bytes).map_err(Error::sqlite("opening", &self.path))?;
         reader.conn = Some(conn);
@@ -130,6 +134,21 @@ impl Readers {
 }
 
 impl PooledReader<'_> {
+    /// Has this reader's statements [interrupted](Error::is_interrupted) once the write-ahead log has grown by more than `bytes`. The log
+    /// cannot be reused while a snapshot is open, and a long one slows all reads and writes.
+    pub(crate) fn with_log_growth_max(mut self, bytes: Option<u64>) -> Result<Self, Error> {
+        let Readers { disk, path, .. } = self.readers;
+        if let (Some(conn), Some(bytes)) = (&mut self.conn, bytes) {
+            let (disk, log) = (Arc::clone(disk), files::wal_path(path));
+            let log_bytes_max = files::bytes(&*disk, &log).saturating_add(bytes);
+            let is_too_long = move || files::bytes(&*disk, &log) > log_bytes_max;
+            conn.progress_handler(INSTRUCTIONS_PER_LOG_CHECK, Some(is_too_long))
+                .map_err(Error::sqlite("reading", path))?;
+            self.watches_log = true;
+        }
+        Ok(self)
+    }
+
     pub(crate) fn run<T>(&self, read: impl FnOnce(&Connection) -> Result<T, Error>) -> Result<T, Error> {
         self.conn.as_ref().map_or(Err(Error::Closed), read)
     }
@@ -137,6 +156,9 @@ impl PooledReader<'_> {
 
 impl Drop for PooledReader<'_> {
     fn drop(&mut self) {
+        if self.watches_log {
+            self.conn.take_if(|conn| conn.progress_handler(0, None::<fn() -> bool>).is_err());
+        }
         let mut pool = self.readers.pool.lock();
         match self.conn.take() {
             // A connection that is still in a transaction is closed, not reused.

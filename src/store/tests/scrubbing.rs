@@ -198,7 +198,7 @@ fn a_wrong_index_entry_is_found_by_steps_that_hold_no_snapshot_between_them() {
     let (mut check, mut steps) = (crate::store::IntegrityCheck::default(), 0);
     let damage = loop {
         assert!(!check.is_done());
-        if let Some(damage) = shard.check_integrity_step(&mut check).unwrap() {
+        if let Some(damage) = shard.check_integrity_step(&mut check, None).unwrap() {
             break damage;
         }
         steps += 1;
@@ -210,6 +210,29 @@ fn a_wrong_index_entry_is_found_by_steps_that_hold_no_snapshot_between_them() {
         assert!(!is_blocked);
     };
     assert_eq!((damage.as_str(), steps), ("row 1901 missing from index sqlite_autoindex_kv_1", 4));
+}
+
+#[test]
+fn a_long_read_gives_way_once_the_log_has_grown() {
+    let (_dir, store, shard) = opened();
+    let write = |from: i64| {
+        (from..from + 3_000).for_each(|n| commit(&store, &put(&shard_a(), &format!("k{n}"), "value", n)));
+        shard.wait_applied();
+    };
+    write(1);
+    let file = shard.file().unwrap();
+    for (from, growth_max) in [(10_000, Some(1 << 30)), (20_000, Some(4_096)), (30_000, None)] {
+        let checked = file.scanner().unwrap().with_log_growth_max(growth_max).unwrap().run(|conn| {
+            let snapshot = conn.unchecked_transaction().unwrap();
+            crate::store::sqlite::schema::meta(&snapshot, "batch").unwrap();
+            write(from);
+            crate::store::IntegrityCheck::default()
+                .step(&snapshot)
+                .map_err(crate::store::Error::sqlite("checking", shard.path()))
+        });
+        let checked = checked.map_err(|error| error.is_interrupted() && store.is_transient(&error));
+        assert_eq!(checked, if growth_max == Some(4_096) { Err(true) } else { Ok(None) });
+    }
 }
 
 /// The time of the last scrub, in Unix seconds, is kept in the file. It is 0 before the first.

@@ -19,7 +19,7 @@ pub(super) async fn check_suspect_digests(handles: &Handles, differing: Vec<Shar
     let due_for_check = handles.suspect_digests.lock().note_differences(now, differing);
     for shard in due_for_check {
         let checked = match handles.store.find(&shard).await {
-            Ok(Some(copy)) => repair_digest(&copy).await,
+            Ok(Some(copy)) => repair_digest(&copy, None).await,
             Ok(None) => continue,
             Err(error) => Err(error.into()),
         };
@@ -30,9 +30,12 @@ pub(super) async fn check_suspect_digests(handles: &Handles, differing: Vec<Shar
 }
 
 /// Checks a shard's digest against its rows, and corrects it. Returns true if it was wrong.
-pub(in crate::replication::quorum) async fn repair_digest(shard: &Arc<Shard>) -> Result<bool, HelperError> {
+pub(in crate::replication::quorum) async fn repair_digest(
+    shard: &Arc<Shard>,
+    log_growth_max: Option<u64>,
+) -> Result<bool, HelperError> {
     let copy = shard.clone();
-    let wrong_buckets = blocking(move || copy.verify_digest()).await?;
+    let wrong_buckets = blocking(move || copy.verify_digest_within(log_growth_max)).await?;
     if !wrong_buckets.is_empty() {
         counter!(telemetry::SCRUB_FOUND, "kind" => "digest").increment(1);
         tracing::error!(

@@ -45,6 +45,8 @@ const CHECK_EVERY_MIN: Duration = Duration::from_secs(1);
 const CHECK_EVERY_MAX: Duration = Duration::from_secs(10 * 60);
 /// How many times per scrub period due shards are checked for and failed scrubs are retried.
 const CHECKS_PER_PERIOD: u32 = 8;
+/// A check that reads a whole file from one snapshot is left out once the file's write-ahead log has grown by this much.
+const LOG_GROWTH_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// The longest single sleep of the rate limit.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
@@ -368,7 +370,7 @@ impl Scrubber {
         }
         // Step 2: check the digest (the checksums by which nodes compare shards) against the rows. A wrong one may have hidden missing
         // rows, so those are fetched below.
-        let digest_was_wrong = repair_digest(&copy).await?;
+        let digest_was_wrong = unless_interrupted(shard, repair_digest(&copy, Some(LOG_GROWTH_BYTES_MAX)).await)?;
         if digest_was_wrong {
             self.altered_files.increment();
         }
@@ -394,8 +396,10 @@ impl Scrubber {
     async fn check_integrity(&self, copy: &Arc<Shard>) -> Result<(Option<String>, u64), HelperError> {
         let (mut check, mut damage, mut paced_bytes) = (IntegrityCheck::default(), None, 0);
         while damage.is_none() && !check.is_done() {
-            let copy = Arc::clone(copy);
-            (damage, check) = blocking(move || Ok((copy.check_integrity_step(&mut check)?, check))).await?;
+            let (shard, copy) = (copy.id(), Arc::clone(copy));
+            let step = move || Ok((copy.check_integrity_step(&mut check, Some(LOG_GROWTH_BYTES_MAX)), check));
+            let (found, next) = blocking(step).await?;
+            (damage, check) = (unless_interrupted(shard, found.map_err(HelperError::from))?, next);
             let bytes = check.rows_looked_up * ROW_OVERHEAD_BYTES;
             self.limit_rate(bytes - std::mem::replace(&mut paced_bytes, bytes)).await;
         }
@@ -443,6 +447,17 @@ impl Scrubber {
             tokio::time::sleep(step).await;
             remaining -= step;
         }
+    }
+}
+
+/// A check that has given way to writes has found nothing.
+fn unless_interrupted<T: Default>(shard: &ShardId, found: Result<T, HelperError>) -> Result<T, HelperError> {
+    match found {
+        Err(HelperError::Store(error)) if error.is_interrupted() => {
+            tracing::warn!(%shard, %error, "the scrub leaves out a check, as the shard is written too fast; run `outrigger scrub` at a quiet time");
+            Ok(T::default())
+        }
+        found => found,
     }
 }
 

@@ -50,7 +50,7 @@ impl IntegrityCheck {
             return first_problem(conn, "PRAGMA quick_check(1)");
         }
         let Some(&(table, index, column)) = INDEXES.get(self.index) else { return Ok(None) };
-        let left = match self.left.take() {
+        let left = match self.left {
             None => rowids(conn, table, index, column)?,
             left => left,
         };

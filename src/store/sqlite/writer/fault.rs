@@ -24,6 +24,7 @@ impl FileFault {
         match error {
             // A failed sync leaves pages marked clean that are not on the disk, whatever its reason.
             _ if error.affects_whole_disk() => Self::Fatal,
+            _ if error.is_interrupted() => Self::Transient,
             Error::Sqlite { source, path, .. } => Self::of_sqlite(disk, source, path),
             Error::Io { source, path, .. } => match source.kind() {
                 std::io::ErrorKind::InvalidData => Self::Fatal,
