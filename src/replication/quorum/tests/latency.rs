@@ -173,7 +173,8 @@ async fn a_majority_goes_on_with_a_contended_key_within_ten_seconds_of_a_partiti
 #[tokio::test(start_paused = true)]
 async fn every_node_gets_its_share_of_contended_transactions() {
     const ALL: usize = 300;
-    let cluster = Cluster::start_with_latency_ms(1).await;
+    // Simulated nodes tick at the same instants. With rounds of few ticks, many would begin together, and the highest slot wins a tie.
+    let cluster = Cluster::start_with_latency_ms(5).await;
     let done: [Cell<usize>; 3] = Default::default();
     let write = async |n: usize, client: usize| {
         while done.iter().map(Cell::get).sum::<usize>() < ALL {
