@@ -85,6 +85,10 @@ async fn a_change_outlives_the_node_that_drives_it() {
         let is_added = round % 2 == 0;
         let (change, voters): (_, &[&str]) =
             if is_added { ("add", &["n0", "n1", "n2", "n3"]) } else { ("remove", &["n0", "n1", "n2"]) };
+        // A node that has just restarted is ready before it has met the nodes that do not vote.
+        let has_met_n3 =
+            |now: &ClusterStatus| now.nodes.iter().any(|n| n.node.as_str() == "n3" && n.round_trip_us.is_some());
+        sees(&cluster.nodes[0], "its connection to n3", has_met_n3).await;
         let before = status(&cluster.nodes[1]).await;
         let args = ["cluster", change, "n3", "--no-wait"];
         let mut asked = command(&cluster.nodes[0], &args).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
