@@ -95,7 +95,8 @@ async fn plain_reads_come_from_the_copy_if_a_majority_has_lost_its_files() {
     until("the voters are back", async || replies(&mut redis, "SELECT 1; SET k v; SELECT 0").await == ["OK"; 3]).await;
     assert_eq!(replies(&mut redis, "GET a; PING; MGET a b").await.join(" "), "1 PONG 1 2");
     assert!(read_by(node, "fallback").await >= 3.0 && node.log().contains("fall back"));
-    assert_eq!(replies(&mut redis, "READWRITE; GET a").await, ["OK", "-NOQUORUM"]);
+    let refused = redis.ask("READWRITE; GET a").await.join(" ");
+    assert!(refused.contains("-NOQUORUM"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

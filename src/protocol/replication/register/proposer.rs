@@ -251,6 +251,7 @@ impl Proposer {
             retries: 0,
             timeouts: 0,
             was_outbid: false,
+            was_refused: false,
             can_answer: Arc::clone(&self.reachable),
             step_deadline: Duration::ZERO,
         });

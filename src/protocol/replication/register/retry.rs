@@ -68,7 +68,7 @@ impl Proposer {
             return RoundStatus::Running;
         }
         let causes = RefusalCauses::of(refusals);
-        round.was_outbid = causes.all_due_to_rivals;
+        (round.was_outbid, round.was_refused) = (causes.all_due_to_rivals, true);
         self.on_step_failed(now, address, round, causes)
     }
 
@@ -129,7 +129,7 @@ impl Proposer {
     fn retry(&mut self, now: Now, address: &Address, round: &mut Round) -> RoundStatus {
         let has_timed_out = !matches!(round.phase, Phase::BackingOff);
         if has_timed_out {
-            round.was_outbid = round.is_blocked_by_rivals();
+            (round.was_outbid, round.was_refused) = (round.is_blocked_by_rivals(), false);
             round.timeouts += 1;
         }
         // One replica has a write intent, and another does not answer. That may be the intent's proposer, so the intent is overdue.
@@ -183,7 +183,7 @@ impl Proposer {
         if round.is_some_and(|round| round.was_outbid) && self.check_quorum(&address.shard).is_ok() {
             return contention_error();
         }
-        let was_refused = round.is_some_and(|round| matches!(round.phase, Phase::BackingOff));
+        let was_refused = round.is_some_and(|round| round.was_refused || matches!(round.phase, Phase::BackingOff));
         self.deadline_rejection(&address.shard, was_refused)
     }
 

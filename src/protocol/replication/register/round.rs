@@ -114,6 +114,8 @@ pub(super) struct Round {
     pub(super) timeouts: u32,
     /// The last step failed because of a rival round, and not for missing answers or another refusal.
     pub(super) was_outbid: bool,
+    /// The last step that failed was refused, and did not time out.
+    pub(super) was_refused: bool,
     /// The replicas that can still answer: those that have been reachable ever since the last request was sent.
     pub(super) can_answer: Arc<BTreeSet<usize>>,
     /// When the round starts over, unless it has made progress.

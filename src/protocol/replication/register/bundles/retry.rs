@@ -72,7 +72,7 @@ impl Proposer {
             round.previous_claim = round.claim.take();
             return self.send_bundle_prepare(now, round);
         }
-        round.was_outbid = why.is_due_to_rival();
+        (round.was_outbid, round.was_refused) = (why.is_due_to_rival(), true);
         if !round.was_outbid {
             // No rival caused the failure, so a claim would not help, and would block other nodes that might succeed.
             round.stop_claiming_to_settle();
@@ -129,7 +129,7 @@ impl Proposer {
             // Either a back-off has ended, or a step got too few answers in time. Only the latter counts as a timeout.
             if !round.is_backing_off() {
                 round.retries += 1;
-                round.was_outbid = false;
+                (round.was_outbid, round.was_refused) = (false, false);
                 round.timeouts += 1;
             }
             self.begin_bundle_prepare(now, round);
@@ -158,7 +158,7 @@ impl Proposer {
         Decision::Reject(match round.quorum_error.take() {
             Some(no_quorum) => no_quorum,
             None if round.was_outbid => contention_error(),
-            None => self.deadline_rejection(&round.job.shard, round.is_backing_off()),
+            None => self.deadline_rejection(&round.job.shard, round.was_refused || round.is_backing_off()),
         })
     }
 

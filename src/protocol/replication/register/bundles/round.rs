@@ -186,6 +186,8 @@ pub(super) struct BundleRound {
     pub(super) retries: u32,
     /// The last step failed because of a rival round, and not for missing answers or another refusal.
     pub(super) was_outbid: bool,
+    /// The last step that failed was refused, and did not time out.
+    pub(super) was_refused: bool,
     /// The replicas that can still answer: those that have been reachable ever since the last request was sent.
     pub(super) can_answer: Arc<BTreeSet<usize>>,
     /// The replicas that refused the current step.
@@ -274,6 +276,7 @@ impl BundleRound {
             tries: Vec::new(),
             retries: 0,
             was_outbid: false,
+            was_refused: false,
             can_answer: Arc::default(),
             refused: BTreeSet::new(),
             quorum_error: None,
