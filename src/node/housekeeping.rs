@@ -138,7 +138,8 @@ async fn run_housekeeping(view: Arc<NodeView>) {
         let store = view.store.clone();
         // Closing a shard checkpoints it, which must not block this task's thread.
         let evicting = blocking::run(move || store.evict_idle());
-        if evicting.await.is_err() {
+        // The work is cancelled if the process is ending.
+        if evicting.await.is_err_and(|error| error.is_panic()) {
             tracing::error!("closing idle shards panicked; they stay open");
         }
         view.replicator.idle.sleep(HOUSEKEEPING_EVERY).await;
