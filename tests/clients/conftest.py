@@ -8,7 +8,7 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
 import redis
@@ -27,6 +27,16 @@ def until(is_so):
     while not is_so():
         assert time.monotonic() < deadline
         time.sleep(0.005)
+
+
+def wait_for(what: str, missing: Callable[[], object]) -> None:
+    """Waits until nothing is missing. Gives up when what is missing has stayed the same for long."""
+    last, deadline = None, 0.0
+    while now := missing():
+        if now != last:
+            last, deadline = now, time.monotonic() + 2 * PATIENCE
+        assert time.monotonic() < deadline, f"{what}: {now}"
+        time.sleep(0.05)
 
 
 def installed(package, program):

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 
 import pytest
 import redis
-from conftest import PATIENCE, Cluster, needs_gem, until
+from conftest import PATIENCE, Cluster, needs_gem, until, wait_for
 
 HERE = pathlib.Path(__file__).parent
 JOBS = range(12)
@@ -35,7 +35,7 @@ def urls(cluster: Cluster, namespace: str) -> list[str]:
 
 def assert_each_done_once(cluster: Cluster, namespace: str) -> None:
     client = cluster.client(namespace)
-    until(lambda: client.llen("done") >= len(JOBS))
+    wait_for("jobs left", lambda: max(len(JOBS) - client.llen("done"), 0))
     assert sorted(map(int, client.lrange("done", 0, -1))) == list(JOBS)
 
 
@@ -47,7 +47,9 @@ def workers(cluster: Cluster, namespace: str, *command: str, nodes: str = "abc")
             [word.replace("{}", node) for word in command],
             cwd=HERE,
             env=os.environ | {"REDIS_URL": cluster.tcp_url(namespace, node)},
-            start_new_session=True,
+            # Not a session: Linux's autogroups would give each worker as much processor time as all nodes and tests together.
+            process_group=0,
+            stdin=subprocess.DEVNULL,
         )
         for node in nodes
     ]

@@ -12,11 +12,10 @@ import pathlib
 import signal
 import sys
 import time
-from collections.abc import Callable
 
 import pytest
 import redis
-from conftest import PATIENCE, PATIENT, Cluster, deployed, serving
+from conftest import PATIENCE, PATIENT, Cluster, deployed, serving, wait_for
 from test_queues import needs, rq_worker, workers
 from test_workers_outlive import Nodes, has_worker, own_cluster
 
@@ -51,16 +50,6 @@ def rq_pod() -> None:
                 acknowledged += 1
                 note("acknowledged", job)
                 note("calls", acknowledged)
-        time.sleep(0.05)
-
-
-def wait_for(what: str, missing: Callable[[], object]) -> None:
-    """Waits until nothing is missing. Gives up when what is missing has stayed the same for long."""
-    last, deadline = None, 0.0
-    while now := missing():
-        if now != last:
-            last, deadline = now, time.monotonic() + 2 * PATIENCE
-        assert time.monotonic() < deadline, f"{what}: {now}"
         time.sleep(0.05)
 
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 import redis
-from conftest import PATIENCE, Cluster, serving, until
+from conftest import PATIENCE, Cluster, serving, until, wait_for
 from test_queues import HERE, celery_app, double, needs, workers
 
 PROGRAMS = ["celery", "rq", "sidekiq", "bull"]
@@ -122,10 +122,8 @@ class Load:
             self.wait_for_jobs(program, count)
 
     def wait_for_jobs(self, program: str, count: int) -> None:
-        deadline = time.monotonic() + PATIENCE
-        while len(self.acknowledged[program]) < count or self.missing(program, count):
-            assert time.monotonic() < deadline, f"{program}: {self.missing(program, count)} of the first {count}"
-            time.sleep(0.1)
+        wait_for(f"{program} takes no more jobs", lambda: max(count - len(self.acknowledged[program]), 0))
+        wait_for(f"{program} has not done", lambda: self.missing(program, count))
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:

@@ -161,7 +161,7 @@ class Process:
 
     def __init__(self, command, log):
         self.log = log
-        self.process = subprocess.Popen(command, stdout=log.open("w"), stderr=subprocess.STDOUT, stdin=subprocess.DEVNULL, start_new_session=True)
+        self.process = subprocess.Popen(command, stdout=log.open("w"), stderr=subprocess.STDOUT, stdin=subprocess.DEVNULL, process_group=0)
 
     def running(self):
         assert self.process.poll() is None, f"it ended:\n{self.log.read_text()}"
