@@ -89,6 +89,8 @@ class Cluster:
         return f"redis://acme%2F{namespace}:any@{address}"
 
     def client(self, namespace, node="a", kind=redis.Redis, **options):
+        # By default redis-py sends a command again after five seconds, so a slow write would count twice.
+        options.setdefault("socket_timeout", PATIENCE)
         return kind(unix_socket_path=self.socket(node), username=f"acme/{namespace}", password="any", **options)
 
 

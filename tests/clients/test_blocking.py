@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import redis
-from conftest import PATIENCE, Cluster, run_cluster, until
+from conftest import PATIENCE, Cluster, run_cluster, until, wait_for
 
 pytestmark = pytest.mark.xdist_group("blocking")
 
@@ -214,14 +214,17 @@ def test_no_element_is_moved_twice_or_lost_when_a_node_is_killed(cluster: Cluste
                 except redis.ResponseError as error:
                     unknown[step] += not str(error).startswith("BUSY")
 
+    def wait_for_more() -> None:
+        wanted = {kind: len(elements) + 20 for kind, elements in taken.items()}
+        wait_for("elements to take", lambda: sum(max(count - len(taken[kind]), 0) for kind, count in wanted.items()))
+
     threads = [threading.Thread(target=repeat, args=(step, node)) for step in (push, move, pop) for node in "abc"]
     for thread in threads:
         thread.start()
     try:
-        until(lambda: min(map(len, taken.values())) >= 20)
+        wait_for_more()
         os.kill(cluster.client("killed", "c").info("server")["process_id"], signal.SIGKILL)
-        before = {kind: len(elements) for kind, elements in taken.items()}
-        until(lambda: all(len(taken[kind]) >= count + 20 for kind, count in before.items()))
+        wait_for_more()
     finally:
         is_over.set()
         for thread in threads:

@@ -40,8 +40,10 @@ def test_django_channels(observers: Cluster) -> None:
     from channels_redis.core import RedisChannelLayer
 
     async def run() -> None:
+        # Its pops block for five seconds, which is also when redis-py gives up by default.
+        hosts = [{"address": observers.tcp_url("channels", node), "socket_timeout": PATIENCE} for node in "abc"]
         # It lists a group's members with a plain read.
-        layers = [RedisChannelLayer([observers.tcp_url("channels", node)]) for node in "abc"]
+        layers = [RedisChannelLayer([host]) for host in hosts]
         members = [(layer, await layer.new_channel()) for layer in layers]
         for layer, channel in members:
             await layer.group_add("room", channel)

@@ -167,9 +167,10 @@ def test_a_long_read_shows_one_moment_while_another_node_rewrites_the_pages(clus
     fill(writer, "HSET", "accounts", 40_000, lambda n: (n, 10))
     transfer = "for i=1,#ARGV do redis.call('hincrby',KEYS[1],ARGV[i],i%2*2-1) end"
     until(lambda: reader.hlen("accounts") == 40_000)
+    made, totals = 0, []
 
     def write() -> int:
-        made = 0
+        nonlocal made
         while not is_over.is_set():
             writer.eval(transfer, 1, "accounts", *random.Random(made).sample(range(40_000), 200))
             made += 1
@@ -178,10 +179,11 @@ def test_a_long_read_shows_one_moment_while_another_node_rewrites_the_pages(clus
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
         writes = pool.submit(write)
         try:
-            totals = [sum(map(int, reader.hvals("accounts"))) for _ in range(10)]
+            while len(totals) < 10 or (made < 2 and not writes.done()):
+                totals.append(sum(map(int, reader.hvals("accounts"))))
         finally:
             is_over.set()
-        assert totals == [400_000] * 10 and writes.result() > 1
+        assert set(totals) == {400_000} and writes.result() > 1
 
 
 def test_pages_go_with_their_key_however_that_goes_and_stay_with_one_that_is_renamed(cluster: Cluster) -> None:

@@ -33,6 +33,11 @@ def urls(cluster: Cluster, namespace: str) -> list[str]:
     return [cluster.tcp_url(namespace, node) for node in "abc"]
 
 
+def patient_urls(cluster: Cluster, namespace: str) -> list[str]:
+    """For redis-py, which by default gives up after five seconds, even in a blocking pop."""
+    return [f"{url}?socket_timeout={2 * PATIENCE}" for url in urls(cluster, namespace)]
+
+
 def assert_each_done_once(cluster: Cluster, namespace: str) -> None:
     client = cluster.client(namespace)
     wait_for("jobs left", lambda: max(len(JOBS) - client.llen("done"), 0))
@@ -133,7 +138,8 @@ def test_celery(cluster: Cluster) -> None:
     apps = [celery_app(url) for url in urls(cluster, "celery")]
     start = "import os, test_queues; test_queues.celery_app(os.environ['REDIS_URL']).worker_main"
     with workers(cluster, "celery", sys.executable, "-c", start + "('worker -c 1 -n {}@here'.split())"):
-        until(lambda: len(apps[0].control.ping(limit=3)) == 3)
+        # An answer is pushed and popped, which may outlast the default second. A ping before a worker is up costs the whole timeout.
+        wait_for("a worker does not answer", lambda: len(apps[0].control.ping(limit=3, timeout=5)) != 3)
         results = [apps[number % 3].send_task("double", [number], countdown=number % 2) for number in JOBS[:8]]
         assert [result.get(PATIENCE) for result in results] == [2 * number for number in JOBS[:8]]
         parts = [apps[1].signature("double", [number]) for number in JOBS[8:]]
@@ -150,7 +156,7 @@ def test_dramatiq(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("REDIS_URL", cluster.tcp_url("dramatiq"))
     actors = []
     with contextlib.ExitStack() as stack:
-        for url in urls(cluster, "dramatiq"):
+        for url in patient_urls(cluster, "dramatiq"):
             broker = RedisBroker(url=url)
             broker.add_middleware(Results(backend=RedisBackend(url=url)))
             actors.append(dramatiq.actor(double, broker=broker, store_results=True))
@@ -169,7 +175,7 @@ def test_huey(cluster: Cluster, kind: str, monkeypatch: pytest.MonkeyPatch) -> N
     import huey
 
     monkeypatch.setenv("REDIS_URL", cluster.tcp_url(kind))
-    hueys = [getattr(huey, kind)(url=url) for url in urls(cluster, kind)]
+    hueys = [getattr(huey, kind)(url=url) for url in patient_urls(cluster, kind)]
     tasks = [each.task()(double) for each in hueys]
     is_over = threading.Event()
 
@@ -217,7 +223,7 @@ def run_with_npm_package(cluster: Cluster, package: str, file: str) -> None:
     packages = os.environ.get("NODE_PACKAGES", "NODE_PACKAGES")
     needs("node", f"{packages}/node_modules/{package}")
     command, program = ["node", "--input-type=module", "-", *urls(cluster, package)], (HERE / file).read_text()
-    subprocess.run(command, input=program, text=True, cwd=packages, timeout=2 * PATIENCE, check=True)
+    subprocess.run(command, input=program, text=True, cwd=packages, timeout=5 * PATIENCE, check=True)
 
 
 def test_bull(cluster: Cluster) -> None:

@@ -6,13 +6,13 @@ import subprocess
 
 import pytest
 import redis
-from conftest import PATIENCE, serving
+from conftest import PATIENCE, PATIENT, serving
 
 PROGRAM = os.environ["OUTRIGGER"]
 
 
 def test_named_shards_are_read_through_a_quorum_and_others_are_not(tmp_path_factory: pytest.TempPathFactory) -> None:
-    with serving(tmp_path_factory, {"OUTRIGGER__SOCKET__QUORUM_READS": "acme/limits*"}) as (cluster, nodes):
+    with serving(tmp_path_factory, PATIENT | {"OUTRIGGER__SOCKET__QUORUM_READS": "acme/limits*"}) as (cluster, nodes):
         limiters = [cluster.client("limits", node, db=3) for node in "abc"]
         for limiter in limiters * 20:
             limiter.set("n", int(limiter.get("n") or 0) + 1)

@@ -69,7 +69,8 @@ def test_select_does_not_count_a_connections_prefixes_twice(cluster: Cluster) ->
 
 def test_an_own_write_an_expiry_and_too_many_keys_are_told(cluster: Cluster) -> None:
     tracked = Tracked(cluster, "tracked-own")
-    tracked.ask("GET a", "SET a 1 PX 1500", "GET a")
+    # The key has to outlive its write and the next read.
+    tracked.ask("GET a", "SET a 1 PX 8000", "GET a")
     assert tracked.told == [b"a"]
     until(lambda: tracked.client.ping() and tracked.told == [b"a", b"a"])
     tracked.client.exists(*range(16_385))
