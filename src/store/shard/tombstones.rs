@@ -82,11 +82,13 @@ impl Shard {
             context.feed.reset_watchers(self.id());
         }
         self.publish_summary();
-        // Drop the other tombstones in chunks. Each chunk changes rows without a frame, so the row cache has to be invalidated.
+        // Drop the other tombstones in chunks. That changes rows without a frame, so the row cache has to be invalidated.
         let mut dropped_count = dropped.rows;
         while let Some(after) = dropped.resume_after.take() {
             let next_chunk = self.with_writer(|writer| writer.drop_tombstones(&after))?;
-            self.state.overlay.invalidate_cached_rows();
+            if !matches!(next_chunk, Ok(Dropped { rows: 0, .. })) {
+                self.state.overlay.invalidate_cached_rows();
+            }
             dropped = self.check_fatal(next_chunk)?;
             dropped_count += dropped.rows;
         }

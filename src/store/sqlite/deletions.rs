@@ -9,16 +9,16 @@ use super::{queries, schema};
 use crate::store::digest::{Digest, Sum};
 use crate::types::Ballot;
 
-/// The most tombstones dropped in one transaction.
+/// The most tombstones that one transaction reads. It holds up the writes to the file, however few of them it drops.
 const DROP_CHUNK_ROWS_MAX: usize = 8_192;
 
 /// The tombstones with a version above `?1` and up to `?2`.
 const TOMBSTONES_BETWEEN: &str = "SELECT key, upd FROM tombstone WHERE upd > ?1 AND upd <= ?2";
-/// Up to `?3` tombstones after the key `?1` that the GC floor `?2` covers. `outrigger_ballot` has a row's ballot only if that is above its
-/// version.
-const DROPPABLE: &str = "\
-    SELECT key FROM tombstone AS t WHERE key > ?1 AND upd <= ?2 \
-    AND NOT EXISTS (SELECT 1 FROM outrigger_ballot AS b WHERE b.key = t.key AND b.ballot > ?2) ORDER BY key LIMIT ?3";
+/// Up to `?3` tombstones after the key `?1`, and whether the GC floor `?2` covers each. `outrigger_ballot` has a row's ballot only if that
+/// is above its version.
+const NEXT_TOMBSTONES: &str = "\
+    SELECT key, upd <= ?2 AND NOT EXISTS (SELECT 1 FROM outrigger_ballot AS b WHERE b.key = t.key AND b.ballot > ?2) \
+    FROM tombstone AS t WHERE key > ?1 AND typeof(key) = 'text' ORDER BY key LIMIT ?3";
 /// The numbers of used and free pages, if the file has neither rows nor tombstones.
 const PAGES_OF_EMPTY: &str = "\
     SELECT page_count - freelist_count, freelist_count FROM pragma_page_count, pragma_freelist_count \
@@ -35,7 +35,7 @@ const DROP_BALLOT: &str = "\
 #[derive(Debug, Default)]
 pub(crate) struct Dropped {
     pub(crate) rows: u64,
-    /// The last dropped key, if there may be more.
+    /// The last key that was read, if there may be more.
     pub(crate) resume_after: Option<String>,
 }
 
@@ -64,15 +64,17 @@ pub(crate) fn shrink_if_empty(conn: &Connection) -> rusqlite::Result<bool> {
 /// Drops some of the tombstones that this GC floor covers, in key order after `after`.
 pub(crate) fn drop_tombstone_chunk(conn: &Connection, floor: Ballot, after: &str) -> rusqlite::Result<Dropped> {
     let limit = i64::try_from(DROP_CHUNK_ROWS_MAX).unwrap_or(i64::MAX);
-    let mut find = conn.prepare_cached(DROPPABLE)?;
-    let found = find.query_map((after, floor.0, limit), |row| row.get::<_, String>(0))?;
-    let keys: Vec<String> = found.collect::<rusqlite::Result<_>>()?;
+    let mut find = conn.prepare_cached(NEXT_TOMBSTONES)?;
+    let found = find.query_map((after, floor.0, limit), |row| row.try_into())?;
+    let mut found: Vec<(String, bool)> = found.collect::<rusqlite::Result<_>>()?;
     let mut drop_row = conn.prepare_cached("DELETE FROM tombstone WHERE key = ?1")?;
     let mut drop_ballot = conn.prepare_cached(DROP_BALLOT)?;
-    for key in &keys {
+    let mut rows = 0;
+    for (key, _) in found.iter().filter(|(_, is_covered)| *is_covered) {
+        rows += 1;
         drop_row.execute([key])?;
         drop_ballot.execute([key])?;
     }
-    let (rows, is_full) = (keys.len() as u64, keys.len() == DROP_CHUNK_ROWS_MAX);
-    Ok(Dropped { rows, resume_after: keys.into_iter().next_back().filter(|_| is_full) })
+    let is_full = found.len() == DROP_CHUNK_ROWS_MAX;
+    Ok(Dropped { rows, resume_after: found.pop().filter(|_| is_full).map(|(key, _)| key) })
 }

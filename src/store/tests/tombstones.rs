@@ -151,6 +151,20 @@ fn more_tombstones_than_fit_into_one_transaction_are_removed() {
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
 }
 
+/// Regression: one transaction read all young tombstones, millions after a `FLUSHDB`, to find a few old ones.
+#[test]
+fn young_tombstones_count_towards_a_transaction_of_the_collection() {
+    let (_dir, store, shard) = opened();
+    (0..9_000).for_each(|n| commit(&store, &del(&format!("k{n:05}"), 1_000, 1_000)));
+    commit(&store, &del("old", 1, 1));
+    shard.wait_applied();
+    let file = rusqlite::Connection::open(shard.path()).unwrap();
+    let first = crate::store::sqlite::deletions::drop_tombstone_chunk(&file, Ballot(100), "").unwrap();
+    assert_eq!((first.rows, first.resume_after.as_deref()), (0, Some("k08191")));
+    assert_eq!(shard.raise_floor(Ballot(100), &[]).unwrap(), 1);
+    assert_eq!(rows_in_file(&shard, "tombstone").len(), 9_000);
+}
+
 /// Rows whose deletion this node has missed are removed as the floor rises, with their expiry times. A row above the floor stays.
 #[test]
 fn rows_that_were_deleted_elsewhere_are_removed_unless_above_the_floor() {
