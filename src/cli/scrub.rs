@@ -86,7 +86,7 @@ pub(super) fn remaining_problems(now: &ScrubStatus, failed: u64) -> Option<Strin
     }
     if failed > 0 {
         wrong.push(format!(
-            "{failed} shards could not be compared, as too few replicas answered or the node's log says why"
+            "{failed} shards could not be compared in full, as too few replicas answered, or they are written too fast; see the node's log"
         ));
     }
     (!wrong.is_empty()).then(|| wrong.join("; "))

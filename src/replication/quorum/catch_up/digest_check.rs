@@ -13,13 +13,16 @@ use crate::store::Shard;
 use crate::telemetry;
 use crate::types::ShardId;
 
+/// A check that reads a whole file from one snapshot is left out once the file's write-ahead log has grown by this much.
+pub(in crate::replication::quorum) const LOG_GROWTH_BYTES_MAX: u64 = 256 * 1024 * 1024;
+
 /// Takes the shards that still differ after a comparison, and checks the digests of those that have differed repeatedly.
 pub(super) async fn check_suspect_digests(handles: &Handles, differing: Vec<ShardId>) {
     let now = handles.clock.monotonic();
     let due_for_check = handles.suspect_digests.lock().note_differences(now, differing);
     for shard in due_for_check {
         let checked = match handles.store.find(&shard).await {
-            Ok(Some(copy)) => repair_digest(&copy, None).await,
+            Ok(Some(copy)) => repair_digest(&copy).await,
             Ok(None) => continue,
             Err(error) => Err(error.into()),
         };
@@ -30,12 +33,9 @@ pub(super) async fn check_suspect_digests(handles: &Handles, differing: Vec<Shar
 }
 
 /// Checks a shard's digest against its rows, and corrects it. Returns true if it was wrong.
-pub(in crate::replication::quorum) async fn repair_digest(
-    shard: &Arc<Shard>,
-    log_growth_max: Option<u64>,
-) -> Result<bool, HelperError> {
+pub(in crate::replication::quorum) async fn repair_digest(shard: &Arc<Shard>) -> Result<bool, HelperError> {
     let copy = shard.clone();
-    let wrong_buckets = blocking(move || copy.verify_digest_within(log_growth_max)).await?;
+    let wrong_buckets = blocking(move || copy.verify_digest_within(Some(LOG_GROWTH_BYTES_MAX))).await?;
     if !wrong_buckets.is_empty() {
         counter!(telemetry::SCRUB_FOUND, "kind" => "digest").increment(1);
         tracing::error!(

@@ -32,6 +32,15 @@ use crate::replication::scrub::{ReplicaReport, Verdict, judge};
 use crate::store::{self, CommittedChunk as Chunk, RowRepair, RowState as RowFingerprint, Shard, StoredRow};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
+/// A file of up to this size is taken to stay in the page cache during its scrub.
+const CACHED_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
+const PAGE_BYTES: u64 = 4_096;
+
+/// What the rate limit counts for a chunk. Rows lie in the order of their writes, so in key order each one costs a page of a large file.
+fn bytes_read(rows: usize, row_bytes: u64, file_bytes: u64) -> u64 {
+    if file_bytes > CACHED_FILE_BYTES_MAX { row_bytes.max(rows as u64 * PAGE_BYTES) } else { row_bytes }
+}
+
 /// The other replicas' answers about one chunk.
 type ChunkAnswers = Vec<(NodeId, ReplicaAnswer)>;
 
@@ -65,7 +74,7 @@ impl Scrubber {
             let floor = copy.gc_floor();
             let chunk = self.read_chunk(copy.clone(), after.clone()).await?;
             let answers = self.ask_replicas(shard, others, after.as_ref(), &chunk).await?;
-            let bytes = chunk.bytes;
+            let bytes = bytes_read(chunk.rows.len(), chunk.bytes, copy.bytes_on_disk());
             after.clone_from(&chunk.next);
             let some_replica_differs = answers.iter().any(|(_, answer)| answer.rows.is_some());
             if some_replica_differs {
@@ -239,4 +248,17 @@ fn judge_rows(
         }
     }
     Ok(judged)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: the scrub of ten million sessions counted a fourteenth of what it read, and took a third of a node's processor time.
+    #[test]
+    fn a_small_row_of_a_large_file_counts_as_a_page() {
+        assert_eq!(bytes_read(1_024, 300_000, 5 << 30), 4 << 20);
+        assert_eq!(bytes_read(1_024, 300_000, 5 << 20), 300_000);
+        assert_eq!(bytes_read(2, 1 << 20, 5 << 30), 1 << 20);
+    }
 }

@@ -21,7 +21,7 @@ use metrics::{Counter, counter, gauge};
 use tokio::sync::{mpsc, watch};
 
 use super::Input;
-use super::catch_up::digest_check::repair_digest;
+use super::catch_up::digest_check::{LOG_GROWTH_BYTES_MAX, repair_digest};
 use super::catch_up::rows::RowFetcher;
 use super::config::ScrubConfig;
 use super::handles::{Handles, HelperError, blocking};
@@ -45,8 +45,6 @@ const CHECK_EVERY_MIN: Duration = Duration::from_secs(1);
 const CHECK_EVERY_MAX: Duration = Duration::from_secs(10 * 60);
 /// How many times per scrub period due shards are checked for and failed scrubs are retried.
 const CHECKS_PER_PERIOD: u32 = 8;
-/// A check that reads a whole file from one snapshot is left out once the file's write-ahead log has grown by this much.
-const LOG_GROWTH_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// The longest single sleep of the rate limit.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
@@ -173,6 +171,21 @@ struct ShardProblems {
 struct Findings {
     problems: ShardProblems,
     repaired: u64,
+    /// A check has given way to writes, so the scrub does not count as done.
+    is_incomplete: bool,
+}
+
+impl Findings {
+    /// Passes on what a check has found. One that has given way to writes has found nothing.
+    fn unless_interrupted<T: Default>(&mut self, found: Result<T, HelperError>) -> Result<T, HelperError> {
+        match found {
+            Err(HelperError::Store(error)) if error.is_interrupted() => {
+                self.is_incomplete = true;
+                Ok(T::default())
+            }
+            found => found,
+        }
+    }
 }
 
 impl Scrubber {
@@ -301,8 +314,17 @@ impl Scrubber {
     async fn scrub_and_record(&mut self, shard: &ShardId) {
         let scrubbed = self.scrub(shard).await;
         match scrubbed {
-            Ok(Some(Findings { problems, repaired })) => {
-                self.last_scrubbed.insert(shard.clone(), self.now());
+            Ok(Some(Findings { mut problems, repaired, is_incomplete })) => {
+                if is_incomplete {
+                    problems.is_damaged |= self.problems.get(shard).is_some_and(|known| known.is_damaged);
+                    self.postpone(shard);
+                    tracing::warn!(
+                        %shard,
+                        "the scrub left out a check, as the shard is written too fast; it is tried again, or run `outrigger scrub` at a quiet time"
+                    );
+                } else {
+                    self.last_scrubbed.insert(shard.clone(), self.now());
+                }
                 tracing::debug!(%shard, repaired, problems.is_damaged, problems.unclear, "scrubbed");
                 if problems == ShardProblems::default() {
                     self.problems.remove(shard);
@@ -315,17 +337,19 @@ impl Scrubber {
                 self.problems.remove(shard);
             }
             Err(error) => {
-                self.update_status(|status| status.failed += 1);
-                // Postpone the shard, so that the local checks are not repeated for as long as a replica is
-                // unreachable.
-                let after = self.every / CHECKS_PER_PERIOD;
-                self.retry_at
-                    .insert(shard.clone(), self.now() + i64::try_from(after.as_secs()).unwrap_or(i64::MAX / 2));
+                self.postpone(shard);
                 tracing::warn!(%shard, %error, "scrubbing broke off; it is tried again");
             }
         }
         self.publish_problems();
         self.update_status(|status| status.done += 1);
+    }
+
+    /// Counts a scrub as failed, and delays the next try, since its cause is likely to last.
+    fn postpone(&mut self, shard: &ShardId) {
+        self.update_status(|status| status.failed += 1);
+        let after = self.every / CHECKS_PER_PERIOD;
+        self.retry_at.insert(shard.clone(), self.now() + i64::try_from(after.as_secs()).unwrap_or(i64::MAX / 2));
     }
 
     /// Stops counting unclear rows that were rewritten: all replicas take the new version.
@@ -356,7 +380,7 @@ impl Scrubber {
         let Some(copy) = self.handles.store.find(shard).await? else { return Ok(None) };
         let bytes = copy.bytes_on_disk();
         // Step 1: check the file's structure. A damaged file is discarded if the other replicas can restore it.
-        let (damage, paced_bytes) = self.check_integrity(&copy).await?;
+        let (damage, paced_bytes) = self.check_integrity(&copy, &mut findings).await?;
         if let Some(damage) = damage {
             counter!(telemetry::SCRUB_FOUND, "kind" => "damage").increment(1);
             if self.other_replicas(shard).await.is_ok_and(|other_replicas| other_replicas.can_do_without_this_node()) {
@@ -370,7 +394,7 @@ impl Scrubber {
         }
         // Step 2: check the digest (the checksums by which nodes compare shards) against the rows. A wrong one may have hidden missing
         // rows, so those are fetched below.
-        let digest_was_wrong = unless_interrupted(shard, repair_digest(&copy, Some(LOG_GROWTH_BYTES_MAX)).await)?;
+        let digest_was_wrong = findings.unless_interrupted(repair_digest(&copy).await)?;
         if digest_was_wrong {
             self.altered_files.increment();
         }
@@ -387,19 +411,25 @@ impl Scrubber {
             return Ok(None);
         }
         let Some(copy) = self.handles.store.find(shard).await? else { return Ok(None) };
-        let now = self.now();
-        blocking(move || copy.set_last_scrub_time(now)).await?;
+        if !findings.is_incomplete {
+            let now = self.now();
+            blocking(move || copy.set_last_scrub_time(now)).await?;
+        }
         Ok(Some(findings))
     }
 
     /// Returns the first damage found, and the bytes for which the rate limit has been kept.
-    async fn check_integrity(&self, copy: &Arc<Shard>) -> Result<(Option<String>, u64), HelperError> {
+    async fn check_integrity(
+        &self,
+        copy: &Arc<Shard>,
+        findings: &mut Findings,
+    ) -> Result<(Option<String>, u64), HelperError> {
         let (mut check, mut damage, mut paced_bytes) = (IntegrityCheck::default(), None, 0);
         while damage.is_none() && !check.is_done() {
-            let (shard, copy) = (copy.id(), Arc::clone(copy));
+            let copy = Arc::clone(copy);
             let step = move || Ok((copy.check_integrity_step(&mut check, Some(LOG_GROWTH_BYTES_MAX)), check));
             let (found, next) = blocking(step).await?;
-            (damage, check) = (unless_interrupted(shard, found.map_err(HelperError::from))?, next);
+            (damage, check) = (findings.unless_interrupted(found.map_err(HelperError::from))?, next);
             let bytes = check.rows_looked_up * ROW_OVERHEAD_BYTES;
             self.limit_rate(bytes - std::mem::replace(&mut paced_bytes, bytes)).await;
         }
@@ -447,17 +477,6 @@ impl Scrubber {
             tokio::time::sleep(step).await;
             remaining -= step;
         }
-    }
-}
-
-/// A check that has given way to writes has found nothing.
-fn unless_interrupted<T: Default>(shard: &ShardId, found: Result<T, HelperError>) -> Result<T, HelperError> {
-    match found {
-        Err(HelperError::Store(error)) if error.is_interrupted() => {
-            tracing::warn!(%shard, %error, "the scrub leaves out a check, as the shard is written too fast; run `outrigger scrub` at a quiet time");
-            Ok(T::default())
-        }
-        found => found,
     }
 }
 

@@ -78,6 +78,8 @@ pub(super) struct PausedDisk(Arc<Mutex<Delays>>);
 struct Delays {
     syncs: bool,
     opening: Option<PathBuf>,
+    /// What the next looks at a write-ahead log find as its size.
+    log_sizes: std::collections::VecDeque<u64>,
 }
 
 /// A guard. Disk operations that begin after it is dropped take their usual time again.
@@ -94,6 +96,11 @@ impl PausedDisk {
     pub(super) fn hold_syncs(&self) -> Hold {
         self.0.lock().syncs = true;
         Hold(self.clone())
+    }
+
+    /// Write-ahead logs seem to grow by a GiB with each of the next looks at them, as under many writes.
+    pub(super) fn grow_logs(&self) {
+        self.0.lock().log_sizes = (0..8).map(|gib| gib << 30).collect();
     }
 
     /// It takes [`DELAY`] to open this shard file.
@@ -141,6 +148,11 @@ impl Disk for PausedDisk {
     }
 
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>> {
+        if path.extension().is_some_and(|extension| extension == "db-wal")
+            && let Some(bytes) = self.0.lock().log_sizes.pop_front()
+        {
+            return Ok(Some(Kind::File(bytes)));
+        }
         OsDisk.kind(path)
     }
 

@@ -245,6 +245,25 @@ async fn a_scrub_is_running_from_its_request_to_its_end() {
     }
 }
 
+/// Regression: a scrub that had left out the check of pages was reported as a full pass.
+#[tokio::test(start_paused = true)]
+async fn a_scrub_that_gives_way_to_writes_is_not_done() {
+    let (dir, disk) = (tempfile::tempdir().unwrap(), paused::PausedDisk::default());
+    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
+    let opts = NodeOptions { voters: &["a"], disk: Some(&shared), ..NodeOptions::default() };
+    let node = Node::start_as(&Network::new(), dir.path(), "a", opts).await;
+    node.wait_ready().await;
+    (1..2_000).for_each(|n| node.store.on_commit(&frame(&format!("k{n}"), Op::Put("v".into()), Ballot(n))));
+    node.store.sync_all().unwrap();
+    let copy = node.store.find(&shard()).await.unwrap().unwrap();
+    disk.grow_logs();
+    for is_done in [false, true] {
+        node.replicator.scrub(Some(shard())).unwrap();
+        let ended = *node.replicator.scrub_status().wait_for(|status| !status.running).await.unwrap();
+        assert_eq!((ended.failed, copy.last_scrub_time().unwrap() > 0), (1, is_done));
+    }
+}
+
 /// A network that runs a function once, when a node next asks for rows.
 #[derive(Default)]
 struct BeforeFetch(parking_lot::Mutex<Option<Box<dyn FnOnce() + Send>>>);
