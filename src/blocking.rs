@@ -71,10 +71,36 @@ fn result_of<T: 'static>(
 
 /// Runs long work that borrows from its task. On a multi-threaded runtime, another thread serves the other tasks meanwhile.
 pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
-    if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+    if Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread) {
         tokio::task::block_in_place(work)
     } else {
         work()
+    }
+}
+
+/// A value whose drop may block, and so runs by [`in_place`]. The last close of an unlinked file frees its pages and blocks, which takes
+/// seconds for some gigabytes.
+#[derive(Debug)]
+pub(crate) struct BlockingDrop<T>(Option<T>);
+
+impl<T> BlockingDrop<T> {
+    pub(crate) fn new(value: T) -> Self {
+        Self(Some(value))
+    }
+}
+
+impl<T> std::ops::Deref for BlockingDrop<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        let Some(value) = &self.0 else { unreachable!("only the drop takes the value") };
+        value
+    }
+}
+
+impl<T> Drop for BlockingDrop<T> {
+    fn drop(&mut self) {
+        in_place(|| self.0 = None);
     }
 }
 
@@ -120,3 +146,26 @@ pub use self::add_simulated_delay as owe;
 pub use self::run_then_delay as timed;
 #[doc(hidden)]
 pub use self::with_simulated_delay as owing;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct WaitsForAnotherTask;
+
+    impl Drop for WaitsForAnotherTask {
+        fn drop(&mut self) {
+            let (done, is_done) = std::sync::mpsc::channel();
+            tokio::spawn(async move { done.send(()) });
+            is_done.recv_timeout(Duration::from_secs(60)).unwrap();
+        }
+    }
+
+    /// Regression: at the end of a backup of 5 GiB, a node was silent for so long that its peers disconnected.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_during_a_blocking_drop() {
+        tokio::spawn(async { drop(BlockingDrop::new(WaitsForAnotherTask)) }).await.unwrap();
+        run(|| drop(BlockingDrop::new(WaitsForAnotherTask))).await.unwrap();
+        std::thread::spawn(|| drop(BlockingDrop::new(()))).join().unwrap();
+    }
+}

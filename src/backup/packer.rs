@@ -20,6 +20,7 @@ use super::error::BackupError;
 use super::format::{BackupId, CHUNK_ROWS_MAX, ChunkName, ChunkRows, FORMAT, SavedChunk, SavedRow};
 use super::scratch;
 use super::seal::Keyring;
+use crate::blocking::BlockingDrop;
 use crate::clock::ClockOffset;
 use crate::types::{Key, Value, ValueType};
 
@@ -44,7 +45,7 @@ pub(super) struct PackerContext {
 /// Where a new chunk is buffered.
 pub(super) enum Spooled {
     Memory(Bytes),
-    File { file: Arc<File>, at: u64, bytes: usize },
+    File { file: Arc<BlockingDrop<File>>, at: u64, bytes: usize },
 }
 
 impl Spooled {
@@ -75,7 +76,7 @@ pub struct ChunkPacker {
     pub(super) new: Vec<(ChunkName, Spooled)>,
     memory_bytes: usize,
     /// The buffer file and its length.
-    file: Option<(Arc<File>, u64)>,
+    file: Option<(Arc<BlockingDrop<File>>, u64)>,
 }
 
 impl ChunkPacker {
@@ -140,7 +141,7 @@ impl ChunkPacker {
         scratch::check_free_space(directory, bytes)?;
         let (file, at) = match self.file.take() {
             Some(begun) => begun,
-            None => (scratch::unlinked_file(directory, |file, _| Ok(Arc::new(file)))?, 0),
+            None => (Arc::new(scratch::unlinked_file(directory, |file, _| Ok(file))?), 0),
         };
         file.write_all_at(&object, at)
             .map_err(|error| BackupError::file("write a scratch file in", directory, &error))?;

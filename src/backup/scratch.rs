@@ -5,6 +5,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use super::error::BackupError;
+use crate::blocking::BlockingDrop;
 use crate::disk::OsDisk;
 use crate::store::COPY_FREE_BYTES_MIN;
 
@@ -12,13 +13,13 @@ use crate::store::COPY_FREE_BYTES_MIN;
 pub(super) fn unlinked_file<T>(
     directory: &Path,
     open: impl FnOnce(File, &Path) -> Result<T, BackupError>,
-) -> Result<T, BackupError> {
+) -> Result<BlockingDrop<T>, BackupError> {
     // At startup, a node removes leftover files with such a name from its own directory.
     let path = directory.join(format!("copy-{:016x}.backup", rand::random::<u64>()));
     let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path);
     let opened = open(file.map_err(|error| BackupError::file("make a scratch file in", directory, &error))?, &path);
     fs::remove_file(&path).map_err(|error| BackupError::file("remove", &path, &error))?;
-    opened
+    opened.map(BlockingDrop::new)
 }
 
 /// Refuses `bytes` more if they would take the free space that shards need to grow.

@@ -27,6 +27,7 @@ use super::point::RestorePoint;
 use super::repository::{REQUESTS_MAX, Repository};
 use super::scratch;
 use super::tree::SavedTree;
+use crate::blocking::BlockingDrop;
 use crate::collections;
 use crate::types::{Expiry, Key, ShardId, Value, ValueType};
 
@@ -55,7 +56,7 @@ pub struct StagedRows {
 }
 
 struct StagingFile {
-    connection: Connection,
+    connection: BlockingDrop<Connection>,
     directory: PathBuf,
     /// Each shard's number in the file.
     numbers: BTreeMap<ShardId, i64>,

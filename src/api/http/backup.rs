@@ -25,7 +25,7 @@ use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::execution::backup::Copied;
 use crate::api::execution::command::{Consistency, parse_org};
-use crate::blocking;
+use crate::blocking::{self, BlockingDrop};
 use crate::types::Flaw;
 
 /// How much of a copy is read at once.
@@ -83,7 +83,8 @@ pub(super) async fn copy(caller: Caller, request: Request) -> Result<Response, A
     }
     let (bytes, flaw) = (copied.copy.bytes(), copied.flaw);
     // After an error the body ends before its announced length, so no client mistakes it for complete.
-    let chunks = futures_util::stream::try_unfold((copied, 0), |(copied, at)| read_chunk(copied, at));
+    let chunks =
+        futures_util::stream::try_unfold((BlockingDrop::new(copied), 0), |(copied, at)| read_chunk(copied, at));
     let mut response = Body::from_stream(chunks).into_response();
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/vnd.sqlite3"));
@@ -95,7 +96,7 @@ pub(super) async fn copy(caller: Caller, request: Request) -> Result<Response, A
 }
 
 /// The chunk of a copy at offset `at`, and the next offset. `None` at the end.
-async fn read_chunk(copied: Copied, at: u64) -> io::Result<Option<(Bytes, (Copied, u64))>> {
+async fn read_chunk(copied: BlockingDrop<Copied>, at: u64) -> io::Result<Option<(Bytes, (BlockingDrop<Copied>, u64))>> {
     let read = blocking::run(move || {
         let bytes = CHUNK_BYTES.min(copied.copy.bytes().saturating_sub(at));
         let mut chunk = vec![0; usize::try_from(bytes).unwrap_or(0)];
