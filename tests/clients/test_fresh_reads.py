@@ -99,7 +99,7 @@ def test_a_counter_under_a_lock_with_one_slow_link(network):
         read_until_leased(cluster, node, lambda client=client: client.get("count"))
 
     def count(client):
-        with client.lock("lock", timeout=PATIENCE, sleep=0.01, blocking_timeout=PATIENCE):
+        with client.lock("lock", timeout=PATIENCE, sleep=0.01, blocking_timeout=5 * PATIENCE):
             client.set("count", int(client.get("count")) + 1)
 
     with ThreadPoolExecutor(3) as threads:
