@@ -17,7 +17,7 @@ const TOMBSTONES_BETWEEN: &str = "SELECT key, upd FROM tombstone WHERE upd > ?1 
 /// Up to `?3` tombstones after the key `?1`, and whether the GC floor `?2` covers each. `outrigger_ballot` has a row's ballot only if that
 /// is above its version.
 const NEXT_TOMBSTONES: &str = "\
-    SELECT key, upd <= ?2 AND NOT EXISTS (SELECT 1 FROM outrigger_ballot AS b WHERE b.key = t.key AND b.ballot > ?2) \
+    SELECT key, (upd <= ?2) IS TRUE AND NOT EXISTS (SELECT 1 FROM outrigger_ballot AS b WHERE b.key = t.key AND b.ballot > ?2) \
     FROM tombstone AS t WHERE key > ?1 AND typeof(key) = 'text' ORDER BY key LIMIT ?3";
 /// The numbers of used and free pages, if the file has neither rows nor tombstones.
 const PAGES_OF_EMPTY: &str = "\
