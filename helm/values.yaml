@@ -89,6 +89,9 @@ observers:
     # Empty: one is made, if serviceAccount.create is true.
     existingName: ""
     annotations: {}
+  # No observer copies a larger shard than this, as in 16MiB: it asks the voters instead. 0: no copies. Empty: all that fit.
+  # An earlier image, without store.copy_size_max, does not start with it.
+  copySizeMax: ""
   # Of every observer: in that Deployment, in your own chart, or injected.
   sidecar:
     # As sidecar.startApplicationWhen. A new observer has nothing to read until it has joined.
@@ -100,7 +103,7 @@ observers:
     # Of sidecar.env, observers get only the settings of [access], [limits], [store], [timeouts] and [cluster].
     env: []
     volumeMounts: []
-    # For the copies of the shards that the pod uses. Empty: no limit.
+    # For the copies of the shards that the pod uses. A shard that does not fit is used without a copy. Empty: no limit.
     emptyDirSizeLimit: ""
 
 # Adds an observer to each new pod of this namespace that has the label `outrigger/inject: RELEASE`. The cluster needs
@@ -244,7 +247,7 @@ persistence:
   accessModes: [ReadWriteOnce]
   size: 8Gi
   annotations: {}
-  # Of the emptyDir. Empty: no limit.
+  # Of the emptyDir, and the default of node.disk_max. Empty: no limit.
   emptyDirSizeLimit: ""
 
 serviceAccount:

@@ -93,6 +93,22 @@ annotations:
 {{- include "outrigger.scheduling" (set (omit .Values "affinity") "affinity" (pick (.Values.affinity | default dict) "nodeAffinity")) -}}
 {{- end -}}
 
+{{/* Takes a container's `env` and a name. Empty for no. */}}
+{{- define "outrigger.hasVariable" -}}
+{{- range first . -}}
+{{- if eq .name (last $) }}true{{ end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The limit of the data's emptyDir, if any, as the program reads sizes. To Kubernetes, 0 is no limit and m a thousandth of a byte. */}}
+{{- define "outrigger.emptyDirLimit" -}}
+{{- $quantity := .Values.persistence.emptyDirSizeLimit | default "" -}}
+{{- $number := regexFind "^[0-9.]+" $quantity | float64 -}}
+{{- if and $number (not .Values.persistence.enabled) -}}
+{{- hasSuffix "m" $quantity | ternary (divf $number 1000 | ceil | printf "%.0f") $quantity }}B
+{{- end -}}
+{{- end -}}
+
 {{/* A duration as the schema allows it, such as 1d12h, in milliseconds. */}}
 {{- define "outrigger.milliseconds" -}}
 {{- $units := dict "ms" 1 "s" 1000 "m" 60000 "h" 3600000 "d" 86400000 -}}

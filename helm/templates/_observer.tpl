@@ -67,9 +67,18 @@ has to wait as the voters do. The path is never opened. */ -}}
 {{- if and ($scope.Values.backup).to $scope.Values.backup.restoreIfNew -}}
 {{- $_ := set $values "backup" (dict "to" "/the-voters-backups" "restoreIfNew" true) -}}
 {{- end -}}
+{{- $ownEnv := $own.env | default list -}}
+{{- $size := ($values.observers).copySizeMax -}}
+{{- /* A number is bytes. Helm would take 0 for unset, and write a large one with an exponent. */ -}}
+{{- if not (or (kindIs "invalid" $size) (typeIs "string" $size)) -}}
+{{- $size = printf "%dB" (int64 $size) -}}
+{{- end -}}
+{{- if and $size (not (include "outrigger.hasVariable" (list $ownEnv "OUTRIGGER__STORE__COPY_SIZE_MAX"))) -}}
+{{- $ownEnv = append $ownEnv (dict "name" "OUTRIGGER__STORE__COPY_SIZE_MAX" "value" $size) -}}
+{{- end -}}
 {{- $env := list -}}
 {{- range $values.sidecar.env -}}
-{{- if regexMatch "^OUTRIGGER__(ACCESS|LIMITS|STORE|TIMEOUTS|CLUSTER)__" .name -}}
+{{- if and (regexMatch "^OUTRIGGER__(ACCESS|LIMITS|STORE|TIMEOUTS|CLUSTER)__" .name) (not (include "outrigger.hasVariable" (list $ownEnv .name))) -}}
 {{- $env = append $env . -}}
 {{- end -}}
 {{- end -}}
@@ -78,7 +87,7 @@ has to wait as the voters do. The path is never opened. */ -}}
   "startApplicationWhen" ($own.startApplicationWhen | default "ready")
   "readyWithoutQuorum" $own.readyWithoutQuorum
   "resources" ($own.resources | default $resources)
-  "env" (concat $env ($own.env | default list))
+  "env" (concat $env $ownEnv)
   "volumeMounts" $own.volumeMounts) -}}
 {{- $_ = set $values "persistence" (dict "emptyDirSizeLimit" $own.emptyDirSizeLimit) -}}
 {{- /* The pod's user is anybody's, and many images run as 65532:65532. A group of its own keeps the chart's rule of access to the sidecar. */ -}}

@@ -69,6 +69,11 @@ Pods are started in parallel: none is ready before a majority is there. For Depl
     # Here, so that `kubectl exec … outrigger restore` finds it too.
     - { name: OUTRIGGER__BACKUP__KEY_FILE, value: /etc/outrigger/backup/backup.key }
     {{- end }}
+    {{- /* Not node.disk_max itself, which earlier images refuse. */}}
+    {{- $limit := include "outrigger.emptyDirLimit" . }}
+    {{- if and $limit (not (include "outrigger.hasVariable" (list .Values.sidecar.env "OUTRIGGER_EMPTY_DIR_LIMIT"))) }}
+    - { name: OUTRIGGER_EMPTY_DIR_LIMIT, value: {{ quote $limit }} }
+    {{- end }}
     {{- with .Values.sidecar.env }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

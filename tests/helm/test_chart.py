@@ -9,6 +9,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import tomllib
 
 import jsonschema
 import kubernetes_validate
@@ -373,3 +374,79 @@ def test_a_redis_port_is_on_loopback_and_told_to_the_application():
     assert 'listen = "127.0.0.1:6379"' in manifests.toml()
     [application] = manifests.of("StatefulSet")[0]["spec"]["template"]["spec"]["containers"]
     assert {"name": "REDIS_URL", "value": "redis://127.0.0.1:6379"} in application["env"]
+
+
+COPY_SIZE_MAX, EMPTY_DIR_LIMIT = "OUTRIGGER__STORE__COPY_SIZE_MAX", "OUTRIGGER_EMPTY_DIR_LIMIT"
+
+
+def values_of(variable, workload):
+    spec = workload["spec"]["template"]["spec"]
+    node = (spec.get("initContainers") or spec["containers"])[0]
+    return [entry["value"] for entry in node["env"] if entry["name"] == variable]
+
+
+def of_voters_and_observers(variable, values, chart=CHART):
+    manifests = render(merged({"observers": {"enabled": True}}, values), chart=chart)
+    return tuple(values_of(variable, manifests.one(kind)) for kind in ("StatefulSet", "Deployment"))
+
+
+def empty_dirs(voters, observers):
+    return {"persistence": {"enabled": False, "emptyDirSizeLimit": voters}, "observers": {"sidecar": {"emptyDirSizeLimit": observers}}}
+
+
+@pytest.mark.parametrize(
+    ("size", "passed"), [("", []), (None, []), ("1.5Gi", ["1.5Gi"]), ("0", ["0"]), (0, ["0B"]), (10**9, ["1000000000B"])]
+)
+def test_the_copy_size_is_for_observers_alone(size, passed):
+    assert of_voters_and_observers(COPY_SIZE_MAX, {"observers": {"copySizeMax": size}}) == ([], passed)
+
+
+@pytest.mark.parametrize("size", ["1e9", "1.5", 1.5, -1, "none", False])
+def test_a_copy_size_that_the_program_cannot_read_is_refused(size):
+    with pytest.raises(HelmError, match="copySizeMax"):
+        render({"observers": {"copySizeMax": size}})
+
+
+@pytest.mark.parametrize(
+    ("quantity", "passed"),
+    [("", []), ("0", []), ("0.0Gi", []), ("100Mi", ["100MiB"]), (".5G", [".5GB"]), ("99999999.5", ["99999999.5B"]), ("1288490188800m", ["1288490189B"])],
+)
+def test_a_node_is_told_the_limit_of_its_empty_dir(quantity, passed):
+    assert of_voters_and_observers(EMPTY_DIR_LIMIT, empty_dirs(quantity, "")) == (passed, [])
+    on_volumes = merged(empty_dirs("1Gi", quantity), {"persistence": {"enabled": True}})
+    assert of_voters_and_observers(EMPTY_DIR_LIMIT, on_volumes) == ([], passed)
+
+
+@pytest.mark.parametrize("variable", [COPY_SIZE_MAX, EMPTY_DIR_LIMIT])
+def test_the_most_specific_size_is_passed_once(variable):
+    def env(size):
+        return {"sidecar": {"env": [{"name": variable, "value": size}]}}
+
+    values = merged(empty_dirs("1Gi", "1Gi"), {"observers": {"copySizeMax": "1GiB"}}, env("2GiB"))
+    assert of_voters_and_observers(variable, values) == (["2GiB"], ["1GiB"])
+    assert of_voters_and_observers(variable, merged(values, {"observers": env("3GiB")})) == (["2GiB"], ["3GiB"])
+
+
+def test_included_and_injected_observers_get_their_sizes(tmp_path):
+    own = shutil.copytree(HERE / "observer-chart", tmp_path / "shop")
+    shutil.copytree(CHART, own / "charts/outrigger")
+    values = merged(empty_dirs("", "1Gi"), {"observers": {"copySizeMax": 0}, "injection": {"enabled": True}})
+    (own / "values.yaml").write_text(yaml.safe_dump({"outrigger": values}))
+    manifests = render(chart=own)
+    [mutation] = manifests.one("MutatingAdmissionPolicy")["spec"]["mutations"]
+    for variable, size in (COPY_SIZE_MAX, "0B"), (EMPTY_DIR_LIMIT, "1GiB"):
+        assert values_of(variable, manifests.one("Job")) == [size]
+        assert f'"name": dyn("{variable}"), "value": dyn("{size}")' in mutation["jsonPatch"]["expression"]
+
+
+@pytest.mark.parametrize("defaults", sorted(ROOT.glob("tests/released/*/defaults.yaml")), ids=lambda path: path.parent.name)
+def test_reused_values_have_no_copy_size_until_it_is_set(defaults, tmp_path):
+    reused = shutil.copytree(CHART, tmp_path / "chart")
+    shutil.copy(defaults, reused / "values.yaml")
+    assert of_voters_and_observers(COPY_SIZE_MAX, {}, reused) == ([], [])
+    assert of_voters_and_observers(COPY_SIZE_MAX, {"observers": {"copySizeMax": "16MiB"}}, reused) == ([], ["16MiB"])
+
+
+def test_sizes_in_config_stand_beside_the_charts_own_keys():
+    read = tomllib.loads(render({"config": {"node": {"disk_max": "1GiB"}, "store": {"copy_size_max": "0B"}}}).toml())
+    assert (read["node"], read["store"]) == ({"data_dir": "/var/lib/outrigger", "disk_max": "1GiB"}, {"copy_size_max": "0B"})

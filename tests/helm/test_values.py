@@ -110,7 +110,7 @@ def test_what_would_fail_later_is_refused_by_name(values: Values, word: str) -> 
 
 def test_every_key_of_the_program_is_in_the_schema_or_set_by_the_chart() -> None:
     keys = re.findall(r'^    \w+\("([\w.]+)"', (ROOT / "src/config/layers.rs").read_text(), re.M)
-    own = r"(node|peer|access|limits|backup)\.|socket\.(path|mode|listen|tls)|cluster\.(id|voters|key_file|tls)|admin\.listen"
+    own = r"node\.(?!disk_max)|(peer|access|limits|backup)\.|socket\.(path|mode|listen|tls)|cluster\.(id|voters|key_file|tls)|admin\.listen"
     sections = json.loads((CHART / "values.schema.json").read_text())["properties"]["config"]["properties"]
     named = {f"{name}.{key}" for name, section in sections.items() for key in section["properties"]}
     assert named == {key for key in keys if not re.match(own, key)}

@@ -159,6 +159,8 @@ spec:
               fieldPath: status.podIP
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
+        - name: OUTRIGGER_EMPTY_DIR_LIMIT
+          value: 1GiB
         image: outrigger:0.4.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
