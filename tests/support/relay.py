@@ -7,6 +7,7 @@ import select
 import socket
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
 
@@ -22,6 +23,7 @@ class Relay:
     def __init__(self, delay: float = 0) -> None:
         self.delay = delay
         self.slow: dict[tuple[str, str], float] = {}
+        self.received_bytes: Counter[str] = Counter()
         self._readers: dict[socket.socket, Callable[[], None]] = {}
         self._nodes: dict[int, tuple[str, socket.socket]] = {}
         self._due: list[tuple[float, int, Callable[[], object]]] = []
@@ -37,6 +39,7 @@ class Relay:
             packet, (_, source) = public.recvfrom(READ_BYTES_MAX)
             if source in self._nodes:
                 sender, outlet = self._nodes[source]
+                self.received_bytes[name] += len(packet)
                 self._after(self.slow.get((sender, name), self.delay), partial(outlet.sendto, packet, (HOST, port)))
 
         self._nodes[port], self._readers[public] = (name, public), receive
