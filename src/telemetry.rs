@@ -100,6 +100,7 @@ metrics_table! {
     SWEPT_PAGES, Counter, "outrigger_swept_pages_total", "Pages of deleted, replaced or trimmed collections whose deletion this node initiated.";
     THROTTLED_WRITES, Counter, "outrigger_throttled_writes_total", "Writes that waited for shard files to keep up, or for eviction or the deletion of expired or dropped data.";
     TORN_SHARDS, Gauge, "outrigger_torn_shards", "Shards whose copy on this node may be inconsistent, holding only part of a transaction. Their lists, watches and backups wait until the node has caught up.";
+    USED_SHARDS, Gauge, "outrigger_used_shards", "Shards that this node's clients use, by `copy`: complete, fetching, or none if the shard exceeds store.copy_size_max or the disk.";
     LOST_SHARDS, Gauge, "outrigger_lost_shards", "Shards whose files failed on this node. It does not vote on them until it has fetched their data from other replicas.";
     BACKUP_LAST, Gauge, "outrigger_backup_last_success_timestamp_seconds", "When the cluster's last good backup ended, in Unix seconds; 0 before the first. Only with backup.to.";
     BACKUP_SHIPPED, Gauge, "outrigger_backup_shipped_timestamp_seconds", "Time up to which the cluster's changes are backed up, in Unix seconds; 0 before the first backup that has rows.";

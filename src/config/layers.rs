@@ -48,6 +48,7 @@ const fn tables(path: &'static str) -> KeySpec {
 pub const KEYS: &[KeySpec] = &[
     text("node.name", Some("--name")),
     text("node.data_dir", Some("--data-dir")),
+    text("node.disk_max", None),
     text("node.memory_max", None),
     text("socket.path", Some("--socket")),
     text("socket.mode", None),
@@ -78,6 +79,7 @@ pub const KEYS: &[KeySpec] = &[
     text("admin.org_metrics_max", None),
     text("store.idle_evict_after", None),
     text("store.cache_size", None),
+    text("store.copy_size_max", None),
     text("store.unused_drop_after", None),
     text("store.tombstone_grace", None),
     text("store.scrub_every", None),

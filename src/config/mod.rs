@@ -114,6 +114,10 @@ pub struct Setup {
     pub(crate) tls: Option<PortTlsPaths>,
     /// `node.memory_max` in bytes, or else the limit of the process's control group: for `Node::builder`.
     pub memory_max: Option<u64>,
+    /// `node.disk_max` in bytes, or the variable `OUTRIGGER_EMPTY_DIR_LIMIT` if that is less: for `Node::builder`.
+    pub disk_max: Option<u64>,
+    /// `store.copy_size_max` in bytes: for `Node::builder`.
+    pub copy_size_max: Option<u64>,
     /// The Kubernetes StatefulSet that the environment variable `OUTRIGGER_STATEFUL_SET` names.
     pub(crate) stateful_set: Option<StatefulSet>,
     /// `[traces]`, if tracing is enabled.
@@ -134,6 +138,8 @@ impl From<Config> for Setup {
             browser: false,
             tls: None,
             memory_max: None,
+            disk_max: None,
+            copy_size_max: None,
             stateful_set: None,
             traces: None,
             backup: None,
@@ -150,11 +156,13 @@ impl Setup {
         }
         layers.add_environment(environment)?;
         layers.add_overrides(overrides);
-        let memory_max =
-            validate::memory_max(&layers)?.or(environment.memory_limit.map(|bytes| bytes.max(MEMORY_BYTES_MIN)));
+        let memory_max = validate::optional_size(&layers, "node.memory_max", MEMORY_BYTES_MIN)?
+            .or(environment.memory_limit.map(|bytes| bytes.max(MEMORY_BYTES_MIN)));
         let config = validate::validate(&layers, environment.pod_ip(), &MemoryBounds::of(memory_max))?;
         Ok(Self {
             memory_max,
+            disk_max: validate::disk_max(&layers, environment)?,
+            copy_size_max: validate::optional_size(&layers, "store.copy_size_max", 0)?,
             listen: validate::port(&layers, &config.access)?,
             quorum_reads: validate::shard_patterns(&layers, "socket.quorum_reads")?,
             local_reads: validate::shard_patterns(&layers, "socket.local_reads")?,

@@ -23,6 +23,8 @@ pub(super) fn to_toml(
         browser,
         tls,
         memory_max,
+        disk_max,
+        copy_size_max,
         traces,
         backup,
         stateful_set: _,
@@ -39,7 +41,9 @@ pub(super) fn to_toml(
         }
     };
     let mut node = vec![("name", text(&config.node.name)), ("data_dir", path(&config.node.data_dir))];
-    node.extend(memory_max.map(|bytes| ("memory_max", text(size(usize::try_from(bytes).unwrap_or(usize::MAX))))));
+    let optional_size =
+        |key, bytes: &Option<u64>| bytes.map(|bytes| (key, text(size(usize::try_from(bytes).unwrap_or(usize::MAX)))));
+    node.extend(optional_size("memory_max", memory_max).into_iter().chain(optional_size("disk_max", disk_max)));
     section("node", &node);
     let mut socket = vec![
         ("path", path(&config.socket.path)),
@@ -86,7 +90,10 @@ pub(super) fn to_toml(
     let mut admin = vec![("listen", text(config.admin.listen))];
     admin.extend((*org_metrics_max > 0).then(|| ("org_metrics_max", org_metrics_max.to_string())));
     section("admin", &admin);
-    section("store", &store(config));
+    section(
+        "store",
+        &store(config).into_iter().chain(optional_size("copy_size_max", copy_size_max)).collect::<Vec<_>>(),
+    );
     section("timeouts", &[("propose", duration(config.timeouts.propose))]);
     if let Some(traces) = traces {
         section("traces", &show_traces(traces));

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 
+use super::layers::Environment;
 use super::layers::{Layers, Raw, SourcedValue, shortened};
 use super::render::size;
 use super::{
@@ -21,7 +22,7 @@ use crate::api::access::{RULE_ITEMS_MAX, Rule, ShardPattern, may_listen};
 use crate::backup::{BackupConfig, Location, Repository, location_typo};
 use crate::cluster::hello::CLUSTER_ID_BYTES_MAX;
 use crate::cluster::membership::VOTERS_MAX;
-use crate::memory::{MEMORY_BYTES_MIN, MemoryBounds};
+use crate::memory::MemoryBounds;
 use crate::replication::outbox::{OUTBOX_BYTES_LIMIT, OUTBOX_ENTRIES_LIMIT};
 use crate::text::{looks_secret, redacted};
 use crate::transport::port_identity::PortTlsPaths;
@@ -75,14 +76,31 @@ pub(super) fn validate(layers: &Layers, pod_ip: Option<&str>, memory: &MemoryBou
     })
 }
 
-pub(super) fn memory_max(layers: &Layers) -> Result<Option<u64>, ConfigError> {
-    let want = format!("a size of at least {}, as in \"1GiB\"", size(MEMORY_BYTES_MIN as usize));
-    let text = layers.scalar("node.memory_max", String::new(), &want)?;
+pub(super) fn optional_size(layers: &Layers, key: &str, bytes_min: u64) -> Result<Option<u64>, ConfigError> {
+    let want = format!("a size of at least {}, as in \"1GiB\"", size(bytes_min as usize));
+    let text = layers.scalar(key, String::new(), &want)?;
     if text.is_empty() {
         return Ok(None);
     }
-    let bytes = text.parse::<ByteSize>().ok().map(|size| size.as_u64()).filter(|bytes| *bytes >= MEMORY_BYTES_MIN);
-    bytes.map(Some).ok_or_else(|| layers.invalid_value("node.memory_max", &want))
+    let bytes = text.parse::<ByteSize>().ok().map(|size| size.as_u64()).filter(|bytes| *bytes >= bytes_min);
+    bytes.map(Some).ok_or_else(|| layers.invalid_value(key, &want))
+}
+
+/// The chart names its `emptyDir`'s limit in a variable that older images ignore.
+pub(super) fn disk_max(layers: &Layers, environment: &Environment) -> Result<Option<u64>, ConfigError> {
+    const VARIABLE: &str = "OUTRIGGER_EMPTY_DIR_LIMIT";
+    const BYTES_MIN: u64 = 16 * 1024 * 1024;
+    let parse = |text: &str| {
+        text.parse::<ByteSize>().map(|size| size.as_u64()).map_err(|_| ConfigError::Invalid {
+            key: "node.disk_max".to_owned(),
+            origin: format!("environment variable {VARIABLE}"),
+            got: format!("{text:?}"),
+            want: "a size, as in \"1Gi\"".to_owned(),
+        })
+    };
+    // To Kubernetes a limit of zero is none.
+    let of_pod = environment.get(VARIABLE).map(parse).transpose()?.filter(|bytes| *bytes > 0);
+    Ok(optional_size(layers, "node.disk_max", BYTES_MIN)?.into_iter().chain(of_pod).min())
 }
 
 pub(super) fn shard_patterns(layers: &Layers, key: &'static str) -> Result<Vec<ShardPattern>, ConfigError> {

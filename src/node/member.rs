@@ -17,6 +17,7 @@ use super::files::{self, FileBudget};
 use super::former;
 use super::housekeeping::{self, CallStage};
 use super::kubernetes::PodResolver;
+use super::limited_disk::LimitedDisk;
 use super::scaling::PodScaling;
 use super::settings::{driver_config, gossip_config, service_config, store_config};
 use super::view::NodeView;
@@ -28,7 +29,7 @@ use crate::cluster::gossip::Gossip;
 use crate::cluster::hello::{LocalNode, PROTOCOL_VERSIONS};
 use crate::cluster::membership::Membership;
 use crate::cluster::status::{ClusterAdmin, StatusSource};
-use crate::config::{Config, StatefulSet};
+use crate::config::{Config, Setup};
 use crate::disk::{self, Disk, OsDisk};
 use crate::memory::MemoryBounds;
 use crate::replication::journal::{self, Journal, JournalConfig};
@@ -100,16 +101,20 @@ impl Member {
     /// Opens the data, replays the journal and joins the others. Returns before a quorum answers; see
     /// [`Member::wait_ready`].
     pub async fn start(config: &Config, environment: NodeEnvironment) -> Result<Self, Error> {
-        Self::start_as(StartKind::First, config, MemoryBounds::UNLIMITED, None, environment).await
+        Self::start_as(StartKind::First, &Setup::from(config.clone()), MemoryBounds::UNLIMITED, environment).await
+    }
+
+    /// Like [`Member::start`], within the setup's `memory_max`, `disk_max` and `copy_size_max`.
+    pub async fn start_with(setup: &Setup, environment: NodeEnvironment) -> Result<Self, Error> {
+        Self::start_as(StartKind::First, setup, setup.memory_bounds(), environment).await
     }
 
     /// Starts the journal, the store, the transport, the driver, gossip and the service, in that order. In Kubernetes, the pods of
     /// `stateful_set` are the voters.
     pub(super) async fn start_as(
         start_kind: StartKind,
-        config: &Config,
+        Setup { config, stateful_set, disk_max, copy_size_max, .. }: &Setup,
         memory: MemoryBounds,
-        stateful_set: Option<StatefulSet>,
         environment: NodeEnvironment,
     ) -> Result<Self, Error> {
         let NodeEnvironment { clock, disk, network, segment_bytes, open_files_max } = environment;
@@ -117,6 +122,7 @@ impl Member {
         let (data_dir, node) = (&config.node.data_dir, &config.node.name);
         disk::create_directory(&*disk, data_dir)
             .map_err(|source| Error::DataDirectory { path: data_dir.clone(), source })?;
+        let disk = LimitedDisk::wrap(disk, data_dir, *disk_max);
         let initial_membership = initial_membership(config)?;
 
         // 1. The journal and the store. The reserved disk space is released first, if the start needs it.
@@ -158,7 +164,8 @@ impl Member {
             recovered,
             installed,
         };
-        let replicator = QuorumReplicator::start(driver_config(config), driver_parts).await?;
+        let replicator =
+            QuorumReplicator::start_with_copy_limit(driver_config(config), driver_parts, *copy_size_max).await?;
 
         // 4. The view, from which the status is built, and gossip.
         let advertise = if is_in_process || config.is_alone() {
@@ -173,7 +180,7 @@ impl Member {
         }
         if !config.is_alone() {
             let gossip_config = gossip_config(config, advertise, started_at_ms);
-            let pods = PodResolver::new(stateful_set, view.replicator.watch());
+            let pods = PodResolver::new(stateful_set.clone(), view.replicator.watch());
             let (transport, state) = (view.transport.clone(), view.gossiped_state());
             let gossip = Gossip::start_with_resolver(gossip_config, transport, gossip_inbox, state, pods).await?;
             *view.gossip.write() = Some(gossip);

@@ -19,6 +19,7 @@ mod files;
 mod former;
 mod housekeeping;
 mod kubernetes;
+mod limited_disk;
 mod member;
 mod rules;
 mod sampler;
@@ -212,7 +213,7 @@ impl Node {
             traces,
             backup,
             ..
-        } = setup;
+        } = setup.clone();
         let metrics = admin::install_metrics()?;
         let authorizer =
             Authorizer::with_read_settings(config.access.clone(), config.limits.clone(), quorum_reads, local_reads)?;
@@ -222,7 +223,7 @@ impl Node {
 
         // 1. Join the cluster, and start the backup scheduler.
         let disk = Arc::clone(&environment.disk);
-        let member = Member::start_as(start_kind, &config, memory, setup.stateful_set, environment).await?;
+        let member = Member::start_as(start_kind, &setup, memory, environment).await?;
         let may_restore_from_backups = backup.as_ref().is_some_and(|backup| backup.restore_if_new);
         let backup_scheduler = match backup {
             Some(backup) => Some(member.start_backups(backup).await),

@@ -149,7 +149,7 @@ impl VisibleCounts {
 }
 
 /// What `INFO` shows of a shard.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct KeyCounts {
     pub(crate) keys: u64,
     /// Those of them with a time to live.

@@ -100,7 +100,7 @@ def cluster(tmp_path_factory):
 
 
 def run_cluster(tmp_path_factory):
-    with serving(tmp_path_factory, PATIENT) as (cluster, _):
+    with (remote if os.environ.get("WITHOUT_COPIES") else serving)(tmp_path_factory, PATIENT) as (cluster, _):
         yield cluster
 
 
@@ -110,16 +110,32 @@ def observers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.fixture(scope="session")
+def without_copies(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with remote(tmp_path_factory, PATIENT) as (cluster, _):
+        yield cluster
+
+
 Started = tuple[Cluster, list[subprocess.Popen[bytes]]]
 
 
 def deployed(
-    tmp_path_factory: pytest.TempPathFactory, variables: dict[str, str], relay: Relay | None = None
+    tmp_path_factory: pytest.TempPathFactory,
+    variables: dict[str, str],
+    relay: Relay | None = None,
+    pod_variables: dict[str, str] | None = None,
 ) -> contextlib.AbstractContextManager[Started]:
     """A cluster whose nodes a, b and c are observers, as in an application's pods. The voters' processes come last."""
     cluster = Cluster(tmp_path_factory.mktemp("o"))
     configure(cluster.home, [*"abc"], relay)
-    return running(cluster, [*"abc", *VOTERS], variables)
+    return running(cluster, [*"abc", *VOTERS], variables, pod_variables)
+
+
+def remote(
+    tmp_path_factory: pytest.TempPathFactory, variables: dict[str, str]
+) -> contextlib.AbstractContextManager[Started]:
+    """The same, with observers that keep no copies."""
+    return deployed(tmp_path_factory, variables | {"OUTRIGGER__STORE__COPY_SIZE_MAX": "0B"})
 
 
 def serving(
@@ -134,7 +150,9 @@ def serving(
 
 
 @contextlib.contextmanager
-def running(cluster: Cluster, names: list[str], variables: dict[str, str]) -> Iterator[Started]:
+def running(
+    cluster: Cluster, names: list[str], variables: dict[str, str], pod_variables: dict[str, str] | None = None
+) -> Iterator[Started]:
     log, program, nodes = cluster.home / "log", os.environ["OUTRIGGER"], []
 
     def is_ready() -> bool:
@@ -146,7 +164,8 @@ def running(cluster: Cluster, names: list[str], variables: dict[str, str]) -> It
     with log.open("w") as output, contextlib.ExitStack() as stack:
         for name in names:
             command = [program, "serve", "--config", cluster.home / name / "node.toml"]
-            nodes.append(stack.enter_context(subprocess.Popen(command, stderr=output, env=os.environ | variables)))
+            environment = os.environ | variables | ({} if name in VOTERS else pod_variables or {})
+            nodes.append(stack.enter_context(subprocess.Popen(command, stderr=output, env=environment)))
             stack.callback(nodes[-1].kill)
         until(is_ready)
         yield cluster, nodes

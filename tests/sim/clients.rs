@@ -409,6 +409,7 @@ async fn read_locally(
             log.shown.so_far(&node, name)
         });
         let Ok(row) = service.get(get).await else { continue };
+        sometimes!(handle.is_remote(&at.shard), "a shard was read without a copy");
         let upd = row.as_ref().map(|row| row.upd.0);
         if let Some(row) = &row {
             log.with(|log| log.acknowledged.seen(name, row.value.as_bytes(), row.upd.0));

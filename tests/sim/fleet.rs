@@ -1,6 +1,7 @@
 //! A world of three voters and a Deployment's observers: they start at once, are rolled out while the voters restart, and vanish.
 //!
-//! Every pod writes a key. Some go on writing and publishing, and listen to the others that do.
+//! Every pod writes a key. Some go on writing and publishing, and listen to the others that do. All read a flag under a lease, which a
+//! voter changes. Two of three pods keep no copy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use std::time::Duration;
 
 use outrigger::api::RespInMemory;
 use outrigger::clock::Clock;
+use outrigger::config::Setup;
 use outrigger::node::{Member, Network, NodeEnvironment};
 use outrigger::transport::Lane;
 use outrigger::transport::memory::{self, KillMode, MessageOutcome, NetworkModel};
@@ -31,6 +33,7 @@ use crate::{random, story};
 const OBSERVERS: usize = 24;
 const TALKERS: usize = 8;
 const TALK_EVERY: Duration = Duration::from_secs(1);
+const FLAG_EVERY: Duration = Duration::from_secs(3);
 /// A turn of each host, and so about the network's delay.
 const TURN: Duration = Duration::from_millis(10);
 const SEGMENT_BYTES: u64 = 256 * 1024;
@@ -63,6 +66,10 @@ impl NetworkModel for Wire {
 struct Ledger {
     acknowledged: Mutex<Vec<String>>,
     heard: AtomicU64,
+    /// The flag's last acknowledged value.
+    flag: AtomicU64,
+    /// The reads that took no time, and so no round trip.
+    leased_reads: AtomicU64,
     is_quiet: AtomicBool,
 }
 
@@ -134,14 +141,16 @@ impl Fleet {
             self.until("the members are the pods", WITHIN, Self::are_members_pods)?;
         }
         self.ledger.is_quiet.store(true, Ordering::Relaxed);
-        self.until("every pod has every key", WITHIN, Self::is_converged)?;
+        self.until("every pod has every key, or no file", WITHIN, Self::is_converged)?;
         self.check_idle_traffic()?;
         (4..self.pods.len()).for_each(|place| self.kill(place, KillMode::Silent));
         self.pods.truncate(4);
         self.until("all that vanished are struck off, and no other", STRUCK_WITHIN, Self::are_members_pods)?;
         let (keys, heard) = (self.ledger.acknowledged.lock().len(), self.ledger.heard.load(Ordering::Relaxed));
         println!("{keys:>12} keys acknowledged, {heard} messages heard from other pods");
-        (heard == 0).then(|| story::fail("no message was heard".to_owned()))
+        let leased = self.ledger.leased_reads.load(Ordering::Relaxed);
+        println!("{leased:>12} reads under a lease");
+        (heard == 0 || leased == 0).then(|| story::fail("no message was heard, or no read was leased".to_owned()))
     }
 
     fn add(&mut self, name: NodeId, talks: bool) {
@@ -210,6 +219,9 @@ impl Fleet {
     fn is_converged(&self) -> bool {
         let (shard, keys) = (outrigger::types::ShardId::parse("", "default").unwrap(), self.ledger.acknowledged.lock());
         self.pods.iter().all(|pod| {
+            if let Some(node) = pod.handle().filter(|node| node.is_remote(&shard)) {
+                return !node.manager.exists(&shard);
+            }
             let Some(copy) = pod.handle().and_then(|node| node.manager.get_if_open(&shard)) else { return false };
             keys.iter().rev().all(|key| matches!(copy.stored(&outrigger::types::Key::parse(key).unwrap()), Ok(Some(_))))
         })
@@ -262,13 +274,16 @@ impl Application {
     async fn run(self, environment: NodeEnvironment, shared: Shared) {
         let mut config = config(&self.name, &voters(), 0, None, None);
         config.store.unused_drop_after = Duration::from_secs(3_600);
-        let member = Box::pin(Member::start(&config, environment)).await.expect("it starts");
+        let mut setup = Setup::from(config);
+        setup.copy_size_max = (self.name.as_str().bytes().map(usize::from).sum::<usize>() % 3 > 0).then_some(0);
+        let member = Box::pin(Member::start_with(&setup, environment)).await.expect("it starts");
         let (node, manager) = (self.name.clone(), member.store().clone());
         *shared.handle.lock() = Some(Handle { node, view: member.view(), manager, govern: member.govern() });
         member.wait_ready().await;
         let node = RespInMemory::new(member.service());
         tokio::select! {
             () = self.write(Redis::connect(node.clone())) => {}
+            () = self.use_flag(Redis::connect(node.clone())) => {}
             () = self.listen(node), if self.talks => {}
             () = shared.leave.notified() => {}
         }
@@ -290,6 +305,27 @@ impl Application {
                 return std::future::pending().await;
             }
         }
+    }
+
+    /// The first voter changes the flag. No other node may read an older value than was acknowledged.
+    async fn use_flag(&self, mut redis: Redis) {
+        let Ledger { flag, leased_reads, is_quiet, .. } = &*self.ledger;
+        let number =
+            |said: Said| if let Said::Words(words) = said { words[0].parse().unwrap_or(0) } else { panic!("{said:?}") };
+        while !is_quiet.load(Ordering::Relaxed) {
+            if self.name.as_str() == "a" {
+                flag.store(number(redis.ask("INCR flag").await), Ordering::Relaxed);
+                sleep(FLAG_EVERY).await;
+            }
+            for _ in 0..4 {
+                let (least, began) = (flag.load(Ordering::Relaxed), tokio::time::Instant::now());
+                assert!(least == 0 || number(redis.ask("GET flag").await) >= least, "{} read an old flag", self.name);
+                leased_reads.fetch_add(u64::from(least > 0 && began.elapsed().is_zero()), Ordering::Relaxed);
+                sleep(3 * TURN).await;
+            }
+            sleep(TALK_EVERY).await;
+        }
+        std::future::pending().await
     }
 
     /// From an observer's first message on, all come, in order and behind their writes.

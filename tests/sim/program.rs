@@ -7,7 +7,7 @@ use std::time::Duration;
 use outrigger::clock::Clock;
 use outrigger::cluster::change::VoterChange;
 use outrigger::cluster::status::{ClusterAdmin, Role, StatusSource};
-use outrigger::config::{Config, Environment, Overrides};
+use outrigger::config::{Config, Environment, Overrides, Setup};
 use outrigger::disk::Disk;
 use outrigger::node::{Member, Network, NodeEnvironment};
 use outrigger::replication::journal::{Journal, JournalConfig, JournalError};
@@ -45,6 +45,10 @@ impl Handle {
     /// Whether all rows of the shard are to be here: it is replicated here, or used.
     pub(crate) fn holds(&self, shard: &ShardId) -> bool {
         self.replicates(shard) || self.manager.replicator().is_some_and(|replicator| replicator.has_copy(shard))
+    }
+
+    pub(crate) fn is_remote(&self, shard: &ShardId) -> bool {
+        self.manager.replicator().is_some_and(|replicator| replicator.is_remote(shard))
     }
 
     pub(crate) fn replicates(&self, shard: &ShardId) -> bool {
@@ -98,6 +102,7 @@ pub(crate) struct Program {
     pub(crate) factor: Option<usize>,
     /// Its last run left a ceiling an hour ahead.
     pub(crate) is_ahead: bool,
+    pub(crate) copy_size_max: Option<u64>,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) network: Arc<memory::Network>,
     pub(crate) shared: Shared,
@@ -139,7 +144,21 @@ fn put_ahead(disk: &Arc<dyn Disk>, ceiling: Ballot) -> Result<(), JournalError> 
 
 impl Program {
     pub(crate) async fn run(self, clock: Arc<dyn Clock>) {
-        let Self { name, voters, boot, late, grace, factor, is_ahead, disk, network, shared, log, random } = self;
+        let Self {
+            name,
+            voters,
+            boot,
+            late,
+            grace,
+            factor,
+            is_ahead,
+            copy_size_max,
+            disk,
+            network,
+            shared,
+            log,
+            random,
+        } = self;
         if is_ahead {
             let is_done = put_ahead(&disk, Ballot(clock.now().wall + HOUR_NANOS)).is_ok();
             sometimes!(is_done, "a disk was ahead of time beside one that forgot");
@@ -151,7 +170,9 @@ impl Program {
             segment_bytes: SEGMENT_BYTES,
             open_files_max: None,
         };
-        let member = match Box::pin(Member::start(&config(&name, &voters, boot, grace, factor), environment)).await {
+        let mut setup = Setup::from(config(&name, &voters, boot, grace, factor));
+        setup.copy_size_max = copy_size_max;
+        let member = match Box::pin(Member::start_with(&setup, environment)).await {
             Ok(member) => member,
             Err(error) => {
                 tell!("does not start: {error}");

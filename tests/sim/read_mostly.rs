@@ -76,7 +76,11 @@ pub(crate) fn live(world: &mut World) {
             befall(world, episode);
         }
     }
-    for node in world.sound_nodes().values().filter(|node| !node.holds(&pipelines::shard())) {
+    for node in world
+        .sound_nodes()
+        .values()
+        .filter(|node| !node.holds(&pipelines::shard()) && !node.is_remote(&pipelines::shard()))
+    {
         story::fail(format!("{} reads all the time, and has not fetched a copy", node.node));
     }
     world.log.with(|log| log.quiet = true);

@@ -43,6 +43,7 @@ pub(crate) const DECLARED: &[&str] = &[
     "a write was refused by a full disk",
     "the fate of a write was unknown",
     "a condition failed",
+    "a shard was read without a copy",
     "a local write was accepted",
     "a lease was taken",
     "a lease was another client's",

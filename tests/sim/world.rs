@@ -109,6 +109,8 @@ pub(crate) struct Machine {
 }
 
 pub(crate) struct World {
+    /// In some worlds nodes keep no copies, or none beyond the first few rows.
+    copy_size_max: Option<u64>,
     pub(crate) random: StdRng,
     pub(crate) machines: Vec<Machine>,
     pub(crate) weather: Arc<SeededWeather>,
@@ -246,6 +248,7 @@ impl World {
         let factor = voters::factor(seed).filter(|_| !ends_ahead && is_usual);
         log.with(|log| log.choosy = factor.map(|factor| factor + seed as usize % 3));
         let mut world = Self {
+            copy_size_max: [Some(0), None, Some(1_024), None][random::stream(seed, "copies").random_range(0..4)],
             random,
             machines,
             weather,
@@ -370,6 +373,8 @@ impl World {
             grace: self.grace,
             factor: self.factor,
             is_ahead: std::mem::take(&mut machine.is_ahead),
+            // Every third start copies all shards, and the next finds their files.
+            copy_size_max: self.copy_size_max.filter(|_| !(machine.boots as usize + place).is_multiple_of(3)),
             disk: machine.disk.mount(),
             network: Arc::clone(&self.network),
             shared: machine.shared.clone(),

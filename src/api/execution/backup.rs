@@ -46,7 +46,9 @@ impl Service {
 
     /// With [`Consistency::Quorum`]: waits until this node's copy has every write that any node acknowledged before the call.
     pub(in crate::api) async fn catch_up(&self, shard: &ShardId, consistency: Consistency) -> Result<(), ApiError> {
-        if consistency == Consistency::Quorum { Ok(self.replicator.catch_up(shard).await?) } else { Ok(()) }
+        let caught_up = if consistency == Consistency::Quorum { self.replicator.catch_up(shard).await } else { Ok(()) };
+        // The replica that lists a remote shard catches up itself.
+        if self.replicator.is_remote(shard) { Ok(()) } else { Ok(caught_up?) }
     }
 
     /// A copy of a shard with every write that was acknowledged before the call: by any node with [`Consistency::Quorum`], by this one with
@@ -70,6 +72,9 @@ impl Service {
         // Try to bring this node's rows of the shard up to date, but go on if that fails. The result is then marked as `Flaw::Behind`.
         let within = if self.has_majority(shard) { REPAIR_TIMEOUT } else { self.timeout(None) };
         let is_whole = matches!(tokio::time::timeout(within, self.fetch_copy(shard)).await, Ok(Ok(())));
+        if self.replicator.is_remote(shard) {
+            return Err(crate::store::Rejection::needs_copy(shard).into());
+        }
         let (store, id) = (Arc::clone(self.store()), shard.clone());
         if !store.exists(shard) && !store.shards_missing_rows().contains(shard) {
             return Ok(None);

@@ -41,7 +41,7 @@ impl Service {
     /// The read that starts a shard's first copy waits briefly. A small shard is then complete after one read, and stays readable in an
     /// outage.
     pub(super) async fn begin_first_copy(&self, shard: &ShardId) {
-        if !self.replicator.has_or_is_fetching_copy(shard) {
+        if !self.replicator.is_remote(shard) && !self.replicator.has_or_is_fetching_copy(shard) {
             let _ = Box::pin(tokio::time::timeout(FIRST_COPY_WAIT, self.fetch_copy(shard))).await;
         }
     }
@@ -81,11 +81,11 @@ impl Service {
             if !is_intermediate {
                 return Ok(row);
             }
-            // This fails while the shard's file is lost. The loop then tries another quorum read.
-            if let Ok(Some(shard)) = self.store().find(&address.shard).await
-                && let Ok(stored) = shard.read_without_blocking(&address.key).await
+            // This fails while the shard's file is lost, or if the row was not remembered. The loop then tries another quorum read.
+            if let Some(stored) = self.last_found(address).await.and_then(|stored| stored.row)
+                && row.is_some_and(|row| stored.upd > row.upd)
             {
-                return Ok(stored);
+                return Ok(stored.into_row().filter(|row| !row.value.has_expired(self.store().time())));
             }
             if deadline.left().is_zero() {
                 return Err(ApiError::Busy(format!(
@@ -99,6 +99,11 @@ impl Service {
     /// Whether the key has a local write: one that this node has acknowledged, and that the replicas have not agreed on yet.
     pub(in crate::api) fn has_local_write(&self, at: &Address) -> bool {
         self.store().loaded_shard(&at.shard).is_some_and(|shard| shard.has_local_write(&at.key))
+    }
+
+    /// What the key's local write shows, if it has one.
+    pub(super) fn read_local_write(&self, at: &Address) -> Option<Option<Row>> {
+        self.store().loaded_shard(&at.shard)?.read_local_write(&at.key)
     }
 
     /// Opens the shard for reading many keys. If the node is behind, it first tries to catch up on the shard.

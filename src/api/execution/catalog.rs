@@ -73,6 +73,20 @@ impl Service {
         Ok(shards)
     }
 
+    /// The status's line on the visible shards that this node uses without a copy, if there are any.
+    pub(in crate::api) fn remote_shards_note(&self, is_visible: impl Fn(&ShardId) -> bool) -> Option<String> {
+        const NAMED_MAX: usize = 16;
+        let shards: Vec<_> = self.replicator.remote_shards().into_iter().filter(is_visible).collect();
+        let mut names: Vec<_> = shards.iter().take(NAMED_MAX).map(ShardId::to_string).collect();
+        names.extend((shards.len() > NAMED_MAX).then(|| format!("and {} more", shards.len() - NAMED_MAX)));
+        (!names.is_empty()).then(|| {
+            format!(
+                "used without a copy, beyond store.copy_size_max or the disk: {}. `outrigger shards` lists the copies",
+                names.join(", ")
+            )
+        })
+    }
+
     /// Statistics of each shard that `is_visible` accepts, of `org` or of all orgs.
     pub async fn shard_statuses(
         &self,

@@ -41,8 +41,8 @@ pub(in crate::api) struct ReadSet {
     rows: FoundRows,
     /// The positions and versions of the rows that have to be checked.
     versions: Vec<(usize, ReadVersion)>,
-    /// The positions of the rows that have expired, and have to be read by a round.
-    expired: Vec<usize>,
+    /// The positions of the rows that have to be read by a round: they have expired, or are not remembered of a remote shard.
+    uncheckable: Vec<usize>,
     /// The time by which the values expire.
     time: i64,
     bytes: usize,
@@ -53,12 +53,12 @@ impl ReadSet {
     /// An empty set, with room for so many `keys`.
     pub(in crate::api) fn new(service: &Service, keys: usize) -> Self {
         let (rows, versions) = (Vec::with_capacity(keys), Vec::with_capacity(keys));
-        Self { rows, versions, expired: Vec::new(), time: service.store().time(), bytes: 0, reservation: None }
+        Self { rows, versions, uncheckable: Vec::new(), time: service.store().time(), bytes: 0, reservation: None }
     }
 
     /// Lets leases confirm what they can (rule 20), once all rows are added. They would not cover the moment of a later round.
     pub(in crate::api) fn use_leases(&mut self, service: &Service, shard: &ShardId) {
-        if let Some(fresh_reads) = service.replicator.fresh_reads().filter(|_| self.expired.is_empty()) {
+        if let Some(fresh_reads) = service.replicator.fresh_reads().filter(|_| self.uncheckable.is_empty()) {
             fresh_reads.remove_leased(shard, &mut self.versions);
             service.metrics.fresh_reads.by_lease.increment((self.rows.len() - self.versions.len()) as u64);
         }
@@ -66,7 +66,7 @@ impl ReadSet {
 
     /// How many rows still need a check or a round.
     pub(in crate::api) fn unconfirmed(&self) -> usize {
-        self.versions.len() + self.expired.len()
+        self.versions.len() + self.uncheckable.len()
     }
 
     pub(in crate::api) fn into_rows(self) -> FoundRows {
@@ -78,12 +78,18 @@ impl ReadSet {
         self.bytes
     }
 
+    /// Adds a key of which nothing is known here.
+    fn add_unknown(&mut self) {
+        self.uncheckable.push(self.rows.len());
+        self.rows.push(None);
+    }
+
     /// Adds the next key. `None` if the set has outgrown a check, or the memory for replies.
     pub(in crate::api) fn add(&mut self, service: &Service, shard: &ShardId, key: &Key, stored: Stored) -> Option<()> {
         self.bytes += stored.row.as_ref().map_or(0, |row| row.op.value_bytes());
         match ReadVersion::of(key, &stored, self.time) {
             Some(version) => self.versions.push((self.rows.len(), version)),
-            None => self.expired.push(self.rows.len()),
+            None => self.uncheckable.push(self.rows.len()),
         }
         self.rows.push(stored.row.and_then(StoredRow::into_row));
         let pool = &service.pools.large_responses;
@@ -186,10 +192,18 @@ impl Service {
                 at_hand = self.read_copy(shard, keys, &deadline).await;
             }
             let Some(mut set) = at_hand.take() else { break };
-            needs_round.extend(&set.expired);
+            needs_round.extend(&set.uncheckable);
             if !needs_round.is_empty() {
                 set.versions.retain(|(position, _)| !needs_round.contains(position));
                 let wanted: Vec<_> = needs_round.iter().filter_map(|at: &usize| keys.get(*at)).cloned().collect();
+                if wanted.len() > self.read_keys_max() && self.replicator.is_remote(shard) {
+                    // Several rounds bring the rows here, and the next check finds whether they are of one moment.
+                    for part in wanted.chunks(self.read_keys_max()) {
+                        Box::pin(self.read_by_round(shard, part, time_left())).await?;
+                    }
+                    needs_round.clear();
+                    continue;
+                }
                 let found = match Box::pin(self.read_by_round(shard, &wanted, time_left())).await? {
                     SnapshotRead::Found(found) => found,
                     other => return Ok(Some(other)),
@@ -210,8 +224,21 @@ impl Service {
         Box::pin(self.read_by_round(shard, keys, time_left())).await.map(Some)
     }
 
-    /// Reads one key by rule 6, and several by a transaction.
     async fn read_by_round(
+        &self,
+        shard: &ShardId,
+        keys: &[Key],
+        timeout: Option<Duration>,
+    ) -> Result<SnapshotRead, ApiError> {
+        let read = self.propose_read(shard, keys, timeout).await?;
+        if let SnapshotRead::Found(rows) = &read {
+            self.remember_absences(shard, keys, rows);
+        }
+        Ok(read)
+    }
+
+    /// Reads one key by rule 6, and several by a transaction.
+    async fn propose_read(
         &self,
         shard: &ShardId,
         keys: &[Key],
@@ -241,18 +268,27 @@ impl Service {
         Ok(SnapshotRead::Found(keys.iter().map(|key| rows.get(key).cloned().flatten()).collect()))
     }
 
-    /// `None` if the rows are too many or too large, or cannot be read in time. Also without a copy, when a check would only fail.
+    /// `None` if the rows are too many or too large, or cannot be read in time. Also during a first copy, when a check would only fail.
     pub(super) async fn read_copy(&self, shard: &ShardId, keys: &[Key], deadline: &Deadline) -> Option<ReadSet> {
-        if keys.len() > TRANSACTION_KEYS_MAX || !self.replicator.has_copy(shard) {
+        let is_remote = self.replicator.is_remote(shard);
+        if keys.len() > TRANSACTION_KEYS_MAX || !(self.replicator.has_copy(shard) || is_remote) {
             return None;
         }
         let copy = match self.store().get_if_open(shard) {
+            _ if is_remote => None,
             None => Box::pin(tokio::time::timeout(deadline.left(), self.store().find(shard))).await.ok()?.ok()?,
             open => open,
         };
         let (mut set, mut slice) = (ReadSet::new(self, keys.len()), TimeSlice::default());
         for key in keys {
             let stored = match &copy {
+                None if is_remote => {
+                    let Some(known) = self.remote_row(shard, key) else {
+                        set.add_unknown();
+                        continue;
+                    };
+                    known
+                }
                 None => Stored::default(),
                 Some(copy) if copy.would_block(key) => {
                     let read = copy.committed_row_without_blocking(key);
@@ -269,7 +305,7 @@ impl Service {
 
     async fn confirm(&self, shard: &ShardId, set: ReadSet, deadline: &Deadline) -> Option<FoundRows> {
         let versions = set.versions.into_iter().map(|(_, version)| version).collect();
-        (set.expired.is_empty() && self.check(shard, versions, deadline).await == CheckOutcome::Confirmed)
+        (set.uncheckable.is_empty() && self.check(shard, versions, deadline).await == CheckOutcome::Confirmed)
             .then_some(set.rows)
     }
 

@@ -5,8 +5,11 @@
 //!
 //! An *attempt* is one run of the script. A `Stop` ends it. Except for a failure, the script then runs again with what it lacked.
 
+use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::transact::KEYS_PER_SECOND;
 use super::transaction_buffer::TransactionBuffer;
@@ -35,6 +38,20 @@ pub(in crate::api) enum Listable {
     NotYet,
     /// The copy to list. `None` if the shard is stored nowhere.
     CaughtUp(Option<Arc<Shard>>),
+    /// The shard is remote, so each list is fetched from a replica.
+    Remote(Arc<Mutex<FetchedLists>>),
+}
+
+/// A prefix, and the type of the keys if only one is wanted.
+pub(super) type KeySelection = (String, Option<ValueType>);
+
+#[derive(Default)]
+pub(in crate::api) struct FetchedLists {
+    /// Each in the order of the keys' hashes.
+    pub(super) lists: HashMap<KeySelection, Arc<Vec<Key>>>,
+    pub(super) bytes: usize,
+    /// What the last attempt has stopped for.
+    pub(super) wanted: Option<KeySelection>,
 }
 
 impl LocalCopy {
@@ -64,7 +81,8 @@ impl LocalCopy {
         self.charge_read(key, caller, budget)?;
         let shard = caller.service().store().loaded_shard(&self.shard);
         let stored = shard.and_then(|shard| shard.committed_row_without_opening(key).ok().flatten());
-        Ok(stored.unwrap_or_default().last_write())
+        let remembered = caller.service().remote_row(&self.shard, key).unwrap_or_default();
+        Ok(stored.unwrap_or_default().last_write().max(remembered.last_write()))
     }
 
     /// A command on an async task must not wait for a slow file. It stops instead, and runs again on a thread for long work.
@@ -82,7 +100,9 @@ impl LocalCopy {
         mut visit: impl FnMut(Key) -> Result<(), Stop>,
     ) -> Result<(), Stop> {
         let query = ListQuery { prefix, after: None, keys_only: true };
-        if let Some(shard) = self.caught_up()? {
+        if let Some(keys) = self.fetched_list((query.prefix.clone(), None))? {
+            keys.iter().filter(|key| !buffer.is_written(key)).cloned().try_for_each(&mut visit)?;
+        } else if let Some(shard) = self.caught_up()? {
             let mut result = Ok(());
             let walked = shard.walk(&query, |item| {
                 if !buffer.is_written(&item.key) {
@@ -97,20 +117,20 @@ impl LocalCopy {
     }
 
     /// One step of `SCAN`: the next keys from `cursor` on, and the cursor after them, which is 0 at the end. Keys that only the transaction
-    /// buffer has come in the last step.
+    /// buffer has come in the last step. Those without the prefix may be left out.
     pub(in crate::api) fn scan_page(
         &self,
-        only_type: Option<ValueType>,
+        (prefix, only_type): KeySelection,
         cursor: u64,
         limit: usize,
         buffer: &TransactionBuffer,
     ) -> Result<KeyPage, Stop> {
-        let shard = self.caught_up()?;
+        let (shard, fetched) = (self.caught_up()?, self.fetched_list((prefix, only_type))?);
         let mut page = match shard {
             Some(shard) => {
                 shard.scan_keys(only_type, cursor, limit).map_err(|error| ApiError::from_store(error, Written::No))?
             }
-            None => KeyPage::default(),
+            None => fetched.as_ref().map(|keys| KeyPage::by_hash_among(keys, cursor, limit)).unwrap_or_default(),
         };
         let is_wanted_type = |value_type| only_type.is_none_or(|only_type| only_type == value_type);
         // A key that the buffer has written is listed only if it still has a value of the wanted type.
@@ -120,6 +140,11 @@ impl LocalCopy {
         if is_last_page {
             // The scan has returned the keys that the copy has with the wanted type. Add the other written keys.
             let was_scanned = |key: &Key| {
+                if let Some(keys) = &fetched {
+                    return keys
+                        .binary_search_by_key(&(KeyPage::hash_of(key), key), |key| (KeyPage::hash_of(key), key))
+                        .is_ok();
+                }
                 let row = shard.and_then(|shard| shard.read(key).ok().flatten());
                 row.is_some_and(|row| is_wanted_type(row.value.value_type()))
             };
@@ -128,11 +153,23 @@ impl LocalCopy {
         Ok(page)
     }
 
+    /// The keys of a remote shard, or a `Stop` if they have to be fetched first. `None` for any other shard.
+    fn fetched_list(&self, selection: KeySelection) -> Result<Option<Arc<Vec<Key>>>, Stop> {
+        let Listable::Remote(fetched) = &self.listable else { return Ok(None) };
+        let mut fetched = fetched.lock();
+        if let Some(keys) = fetched.lists.get(&selection) {
+            return Ok(Some(Arc::clone(keys)));
+        }
+        fetched.wanted = Some(selection);
+        Err(Stop::NeedsCatchUp)
+    }
+
     /// The shard to list, or a `Stop` if the copy has to catch up first.
     fn caught_up(&self) -> Result<Option<&Arc<Shard>>, Stop> {
         match &self.listable {
             Listable::NotYet => Err(Stop::NeedsCatchUp),
             Listable::CaughtUp(shard) => Ok(shard.as_ref()),
+            Listable::Remote(_) => Ok(None),
         }
     }
 }

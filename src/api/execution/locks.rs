@@ -94,6 +94,9 @@ impl Caller {
             } else {
                 Some(self.watch_with_notifier(&at.shard, vec![at.key.to_string()], &notifier)?)
             };
+            if let Some(followed) = watch.as_ref().and_then(|_| self.service().follow_prefixes(&at.shard)) {
+                followed.await;
+            }
             let lease = self.lease(at, ttl)?;
             let change = Change::Put(holder.clone().expiring(Some(lease.expires)));
             // Try to create the key.

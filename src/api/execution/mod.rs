@@ -11,6 +11,7 @@
 //! | waiting for changes | `watch.rs`; `locks.rs`, whose waiters queue in `key_locks.rs` |
 //! | large collections | `pages/` |
 //! | reads of this node's copy | `behind.rs` while the node catches up, `local_copy.rs` for scripts |
+//! | shards of which this node has no copy | `remote/` |
 //! | whole shards | `shards.rs`, `catalog.rs`, `backup.rs` |
 //! | features that older nodes lack | `protocol_levels.rs` |
 //! | commands that go to another node | `peers.rs` |
@@ -33,6 +34,7 @@ pub(super) mod pages;
 pub(super) mod peers;
 mod protocol_levels;
 mod reads;
+pub(super) mod remote;
 mod scan;
 pub mod service;
 mod shards;

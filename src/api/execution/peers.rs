@@ -11,7 +11,7 @@ use parking_lot::RwLock;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use crate::cluster::hello::{VERSION_WITH_FORWARDING, VERSION_WITH_QUERIES};
+use crate::cluster::hello::{VERSION_WITH_FORWARDING, VERSION_WITH_QUERIES, VERSION_WITH_REMOTE_SHARDS};
 use crate::cluster::membership::majority;
 use crate::replication::quorum::NodeHandshake;
 use crate::transport::{Call, CallError, Transport};
@@ -30,7 +30,8 @@ impl CallKind {
     pub(in crate::api) const QUERY: Self = Self { prefix: b"\xa9queries 1", since_version: VERSION_WITH_QUERIES };
     pub(in crate::api) const ACCESS_TIMES: Self =
         Self { prefix: b"\xaeaccess times 1", since_version: VERSION_WITH_QUERIES };
-    const ALL: [Self; 3] = [Self::COMMANDS, Self::QUERY, Self::ACCESS_TIMES];
+    pub(in crate::api) const REMOTE: Self = Self { prefix: b"\xa8remote 1", since_version: VERSION_WITH_REMOTE_SHARDS };
+    const ALL: [Self; 4] = [Self::COMMANDS, Self::QUERY, Self::ACCESS_TIMES, Self::REMOTE];
 }
 
 type CallHandler = Box<dyn Fn(Call) + Send + Sync>;

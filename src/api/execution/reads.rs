@@ -16,9 +16,9 @@ use crate::api::admission::load::LoadPermit;
 use crate::api::error::{ApiError, Written};
 use crate::replication::register::{Contended, OnConflict};
 use crate::replication::writes::AckBy;
-use crate::store::Rejection;
 use crate::store::error::Error as StoreError;
 use crate::store::update::{Row, Update};
+use crate::store::{Rejection, Stored};
 use crate::types::{Ballot, Key, ShardId};
 
 impl Service {
@@ -33,6 +33,9 @@ impl Service {
             }
             return Box::pin(self.read_quorum_within(get.at, get.timeout, &deadline)).await;
         }
+        if self.replicator.is_remote(&get.at.shard) {
+            return Box::pin(self.get_remote(&get)).await;
+        }
         // A node that is behind asks a majority first.
         if self.replicator.is_behind()
             && let BehindRead::FromQuorum(row) = Box::pin(self.read_while_behind(&get)).await?
@@ -46,6 +49,8 @@ impl Service {
         let result =
             if has_copy { read.await } else { Box::pin(self.race_first_copy_with_quorum_read(&get, read)).await };
         match result {
+            // The copy was given up meanwhile, or has turned out to be too large.
+            _ if self.replicator.is_remote(&get.at.shard) => Box::pin(self.get_remote(&get)).await,
             Ok(row) => Ok(row),
             // A restart left the key's last write undecided; a quorum read settles it.
             Err(StoreError::Unsettled) => Box::pin(self.read_stored_row_by_quorum(&get.at, get.timeout))
@@ -58,7 +63,10 @@ impl Service {
     /// Reads from this node's copy of the shard. Waits up to `timeout` for that copy if it has to be fetched first.
     async fn read_local(&self, at: &Address, timeout: Duration) -> Result<Option<Row>, StoreError> {
         // If this node has a local write of the key, it returns that, even without a copy of the rest of the shard.
-        if !self.replicator.has_copy(&at.shard) && !self.has_local_write(at) {
+        if !self.replicator.has_copy(&at.shard) {
+            if let Some(row) = self.read_local_write(at) {
+                return Ok(row);
+            }
             let fetched = tokio::time::timeout(timeout, self.fetch_copy(&at.shard)).await;
             fetched.map_err(|_| Rejection::no_copy_within(&at.shard, timeout))??;
         }
@@ -123,18 +131,41 @@ impl Service {
     /// or if a local read has found the value expired. Its deletion is yet to be written then, and is no change.
     pub(in crate::api) async fn absent_since(&self, at: &Address) -> Option<Ballot> {
         // The read has committed here what it found, even without a copy of the rest of the shard.
-        let Some(shard) = self.store().find(&at.shard).await.ok()? else { return Some(Ballot::ZERO) };
-        let local_write = shard.local_write_version(&at.key).unwrap_or_default();
-        let stored = shard.committed_row_without_blocking(&at.key).await.ok()?;
+        let local_write = self
+            .store()
+            .loaded_shard(&at.shard)
+            .and_then(|shard| shard.local_write_version(&at.key))
+            .unwrap_or_default();
+        let stored = self.last_found(at).await?;
         let value = stored.row.as_ref().and_then(|row| row.op.value());
         let has_expired = value.is_some_and(|value| value.has_expired(self.store().time()));
         (!has_expired).then(|| stored.last_write().max(stored.floor).max(local_write))
     }
 
+    /// The newest row that this node has of the key, in its file or without one. `None` if the file cannot be read.
+    pub(super) async fn last_found(&self, Address { shard, key }: &Address) -> Option<Stored> {
+        let file = if self.replicator.is_remote(shard) { None } else { self.store().find(shard).await.ok()? };
+        let in_file = match file {
+            Some(file) => file.committed_row_without_blocking(key).await.ok()?,
+            None => Stored::default(),
+        };
+        Some(
+            self.remote_row(shard, key)
+                .filter(|known| !self.replicator.has_copy(shard) && known.ballot() > in_file.ballot())
+                .unwrap_or(in_file),
+        )
+    }
+
     /// The row of a key in a shard whose file is not open, if it is in memory. That happens with new shards, and when more
-    /// shards are in use than may be open at once.
+    /// shards are in use than may be open at once. Without a copy, it is the row that a round has found last.
     pub(super) fn peek_row_in_memory(&self, shard: &ShardId, key: &Key) -> Option<Row> {
-        self.store().loaded_shard(shard).filter(|_| self.replicator.has_copy(shard))?.read_from_memory(key)
+        let loaded = self.store().loaded_shard(shard)?;
+        if self.replicator.has_copy(shard) {
+            return loaded.read_from_memory(key);
+        }
+        let remembered =
+            || loaded.remote_row(key)?.row?.into_row().filter(|row| !row.value.has_expired(self.store().time()));
+        loaded.read_local_write(key).unwrap_or_else(remembered)
     }
 
     /// A guess at the key's row, from the open file or from memory. It blocks if it has to read a slow file. A row whose size was just

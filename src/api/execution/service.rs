@@ -16,6 +16,8 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::key_locks::KeyLocks;
 use super::peers::Peers;
+use super::remote::follower::OwnRemoteWrites;
+use super::remote::state::RemoteState;
 use crate::api::admission::fair::FairSemaphore;
 use crate::api::admission::load::Load;
 use crate::api::admission::pools::Pools;
@@ -38,6 +40,8 @@ const BLOCKING_JOBS_MAX: usize = 16;
 const COMPUTATIONS_MAX: usize = 8;
 /// How many temporary copies of shards, made for backups, are on this node's disk at once; further ones wait.
 pub(super) const COPIES_MAX: usize = 2;
+/// How many lists are read from replicas at once: half of the calls that may be open to one peer. One org gets half of them.
+const REMOTE_LISTS_MAX: usize = 16;
 /// How many large bodies are parsed at once. One org gets half of them.
 const PARSERS_MAX: usize = 4;
 
@@ -89,6 +93,7 @@ pub struct Service {
     pub(crate) quotas: ShardQuotas,
     /// For forwarding commands to other nodes. Unset without a cluster.
     pub(in crate::api) peers: OnceLock<Arc<Peers>>,
+    pub(super) remote: RemoteState,
     /// The cluster's last refusal to store large collections in pages, and its time (`protocol_levels.rs`).
     pub(super) pages_refused: parking_lot::Mutex<Option<(ApiError, Duration)>>,
     serves_key_browser: AtomicBool,
@@ -113,6 +118,8 @@ pub(in crate::api) struct ServicePermits {
     pub(in crate::api) long_computations: FairSemaphore,
     /// Held by a command from when it turns out to change many rows until it ends.
     pub(super) wide_commands: FairSemaphore,
+    /// To read a list from a replica.
+    pub(super) remote_lists: FairSemaphore,
     /// To hold the full list of an org in memory.
     pub(super) org_lists: Arc<Semaphore>,
     /// To keep a temporary copy of a shard on disk, for a backup.
@@ -128,6 +135,7 @@ impl ServicePermits {
             computations: pools.permits("computations", COMPUTATIONS_MAX),
             long_computations: pools.permits("long_computations", COMPUTATIONS_MAX),
             wide_commands: pools.permits("wide_commands", COMPUTATIONS_MAX),
+            remote_lists: pools.permits("remote_lists", REMOTE_LISTS_MAX),
             org_lists: Arc::new(Semaphore::new(ORG_LISTS_MAX)),
             backup_copies: Arc::new(Semaphore::new(COPIES_MAX)),
         }
@@ -181,6 +189,7 @@ impl Service {
             messages,
             quotas: ShardQuotas::default(),
             peers: OnceLock::new(),
+            remote: RemoteState::default(),
             pages_refused: parking_lot::Mutex::default(),
             serves_key_browser: AtomicBool::new(false),
             syncs_writes: AtomicBool::new(true),
@@ -203,6 +212,8 @@ impl Service {
     /// Enables forwarding commands to and from other nodes. Call it before clients are served.
     pub(crate) fn set_peers(&self, peers: Arc<Peers>) {
         self.serve_access_times(&peers);
+        self.serve_remote_shards(&peers);
+        self.replicator.subscribe(Arc::new(OwnRemoteWrites(Weak::clone(&self.this))));
         let _ = self.peers.set(peers);
     }
 

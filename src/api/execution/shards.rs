@@ -17,19 +17,25 @@ use super::command::Scope;
 use super::service::Service;
 use crate::api::error::{ApiError, Written};
 use crate::store::error::Error as StoreError;
-use crate::store::{Rejection, Shard};
+use crate::store::{KeyCounts, Rejection, Shard};
 use crate::types::ShardId;
 
 impl Service {
     /// The shard, if it can be read without waiting for it to be opened.
     pub(in crate::api) fn shard_if_open(&self, shard: &ShardId) -> Option<Arc<Shard>> {
-        if self.replicator.has_copy(shard) { self.store().get_if_open(shard) } else { None }
+        // In this order: a file that is held cannot be discarded.
+        let open = self.store().get_if_open(shard);
+        if self.replicator.has_copy(shard) { open } else { None }
     }
 
     /// The shard, if anything is stored in it. Never creates it. If this node has no copy of it yet, waits for one.
     pub(in crate::api) async fn open_or_fetch_shard(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
-        self.find_here(shard).await
+        let found = self.find_here(shard).await?;
+        if self.replicator.is_remote(shard) {
+            return Err(ApiError::Busy(format!("this node has just given up its copy of {shard}; try again")));
+        }
+        Ok(found)
     }
 
     /// [`Service::find`] for reading many keys: waits, up to a request's timeout, while the copy holds only part of a transaction.
@@ -50,6 +56,7 @@ impl Service {
     /// The error for a list that timed out.
     pub(in crate::api) fn list_timeout_error(&self, scope: &Scope, timeout: Duration) -> ApiError {
         match scope {
+            Scope::Shard(shard) if self.replicator.is_remote(shard) => ApiError::Timeout(Written::No),
             Scope::Shard(shard) if !self.replicator.has_copy(shard) => Rejection::no_copy_within(shard, timeout).into(),
             Scope::Shard(shard) if self.store().is_inconsistent(shard) => Rejection::inconsistent(shard).into(),
             _ => ApiError::Timeout(Written::No),
@@ -63,8 +70,19 @@ impl Service {
 
     /// The number of live keys of a shard; 0 if it is not stored here.
     pub async fn count(&self, shard: &ShardId) -> Result<u64, ApiError> {
+        if self.is_listed_remotely(shard).await? {
+            return Ok(self.remote_key_counts(shard, true).await?.keys);
+        }
         let Some(found) = self.open_after_catch_up(shard).await? else { return Ok(0) };
         Ok(self.blocking(Some(&shard.org), move |_| found.stats()).await?.keys)
+    }
+
+    pub(in crate::api) async fn key_counts(&self, shard: &ShardId) -> Result<KeyCounts, ApiError> {
+        if self.is_listed_remotely(shard).await? {
+            return self.remote_key_counts(shard, true).await;
+        }
+        let Some(found) = self.open_after_catch_up(shard).await? else { return Ok(KeyCounts::default()) };
+        self.blocking(Some(&shard.org), move |_| found.key_counts()).await
     }
 
     /// Requests a scrub of one of this node's shards.

@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -68,6 +69,7 @@ pub use self::WatchEvent as Told;
 pub struct Watching {
     watch: Arc<Watch>,
     stage: WatchStage,
+    is_resumed: bool,
 }
 
 #[derive(Debug)]
@@ -90,11 +92,22 @@ impl Service {
     /// Fails with [`ApiError::Busy`] if there are too many watchers, or the node is stopping.
     pub async fn watch(&self, shard: &ShardId, prefix: &str, since: Option<EventId>) -> Result<Watching, ApiError> {
         let _token = self.track_request_unless_draining()?;
-        let notifier = Arc::new(Notify::new());
-        let watch = self.feed().watch(shard, vec![prefix.to_owned()], since, notifier);
-        let watch = Arc::new(watch.map_err(|error| ApiError::from_store(error, Written::No))?);
+        let watch_since = |since| {
+            let watch = self.feed().watch(shard, vec![prefix.to_owned()], since, Arc::new(Notify::new()));
+            watch.map(Arc::new).map_err(|error| ApiError::from_store(error, Written::No))
+        };
+        // Of a remote shard the feed has only the changes that were watched at their time.
+        let watch = watch_since(since.filter(|_| !self.needs_follower(shard)))?;
         if watch.is_resumed() {
-            return Ok(Watching { watch, stage: WatchStage::Live });
+            return Ok(Watching { watch, stage: WatchStage::Live, is_resumed: true });
+        }
+        if self.is_listed_remotely(shard).await? {
+            OptionFuture::from(self.follow_prefixes(shard)).await;
+            let (mut rows, began) = Box::pin(self.remote_snapshot(shard, prefix)).await?;
+            let watch = Some(watch_since(Some(began))?).filter(|watch| watch.is_resumed()).ok_or(WatchEnd::Lost)?;
+            let first = Some(Box::pin(rows.next()).await?.unwrap_or_default());
+            let (rest, began) = (Some(SnapshotRows::Remote(Box::new(rows))), Arc::new(Mutex::new(began)));
+            return Ok(Watching { watch, stage: WatchStage::Snapshot { first, rest, began }, is_resumed: false });
         }
         // If the shard does not exist, the empty snapshot is of this moment, and everything created later is reported as a change.
         let began = Arc::new(Mutex::new(watch.skip_to_latest()));
@@ -105,7 +118,12 @@ impl Service {
             .await?;
         // Read the first rows now, so that a snapshot that cannot be read fails this call, before any event is sent.
         let first = if let Some(rest) = &mut rest { rest.next().await? } else { None };
-        Ok(Watching { watch, stage: WatchStage::Snapshot { first: Some(first.unwrap_or_default()), rest, began } })
+        // The snapshot's moment may have come after the copy was given up, and its watchers were told.
+        if self.replicator.is_remote(shard) {
+            return Err(WatchEnd::Lost.into());
+        }
+        let stage = WatchStage::Snapshot { first: Some(first.unwrap_or_default()), rest, began };
+        Ok(Watching { watch, stage, is_resumed: false })
     }
 }
 
@@ -113,7 +131,7 @@ impl Watching {
     /// True if the watch resumes after the requested id, without a snapshot.
     #[must_use]
     pub fn is_resumed(&self) -> bool {
-        self.watch.is_resumed()
+        self.is_resumed
     }
 
     /// Waits for the next events, at least one. An error ends the watch, and `None` follows it.

@@ -117,14 +117,22 @@ impl Subscriber for RecentCommits {
         if frame.key.is_internal() {
             return;
         }
-        self.ring.lock().push(KeyVersion(frame.shard.clone(), frame.key.clone(), frame.upd), self.clock.monotonic());
+        self.add(KeyVersion(frame.shard.clone(), frame.key.clone(), frame.upd));
         self.committed.notify_waiters();
+    }
+
+    fn on_commit_without_copy(&self, frames: &[Frame]) {
+        self.on_commit_together(frames);
     }
 }
 
 impl RecentCommits {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
         Self { clock, ring: Mutex::default(), committed: Notify::new() }
+    }
+
+    pub(super) fn add(&self, version: KeyVersion) {
+        self.ring.lock().push(version, self.clock.monotonic());
     }
 
     /// The org's recent commits from the position `cursor` on, newest first. Moves the cursor past all commits so far.
@@ -159,7 +167,7 @@ impl RecentCommits {
         replicator.wait_for_subscribers();
         for version in versions.iter().rev().filter(|KeyVersion(shard, ..)| !replicator.has_or_is_fetching_copy(shard))
         {
-            self.ring.lock().push(version.clone(), self.clock.monotonic());
+            self.add(version.clone());
         }
     }
 

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::{Mutex, RwLock};
 
-use super::causality::RecentCommits;
+use super::causality::{KeyVersion, RecentCommits};
 use super::duplicates::{DuplicateFilter, MessageId};
 use super::mailbox::{Delivery, Mailbox, Publication, SharedMessage};
 use super::remote::{RemoteTopics, SubscriberSource};
@@ -30,7 +30,7 @@ use crate::api::admission::pools::Pools;
 use crate::api::error::ApiError;
 use crate::clock::Clock;
 use crate::memory::MemoryBounds;
-use crate::types::{NodeId, ShardId};
+use crate::types::{Ballot, Key, NodeId, ShardId};
 
 /// How many patterns of a namespace may share the prefix before their first wildcard. Each is tried on every message with that prefix.
 const PATTERNS_ALIKE_MAX: usize = 4096;
@@ -174,6 +174,11 @@ impl Hub {
             Some(page)
         });
         pages.flatten().take_while(move |topic| topic.has_same_scope_and_kind(&first))
+    }
+
+    /// Keeps later messages from overtaking a write that another node has made for this one, which gets no frame of it.
+    pub(in crate::api) fn note_commit(&self, shard: &ShardId, key: Key, version: Ballot) {
+        self.commits.add(KeyVersion(shard.clone(), key, version));
     }
 }
 

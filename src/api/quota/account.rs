@@ -50,6 +50,8 @@ pub(super) struct UsageCount {
     /// `Balance::released_bytes` before the count. It may have missed the writes that have ended since.
     pub(super) released_bytes: u64,
     pub(super) ended_at: Duration,
+    /// A replica has counted, because this node lacks a copy.
+    pub(super) is_remote: bool,
 }
 
 /// Bytes that count against a quota until this is dropped, when their write has ended.

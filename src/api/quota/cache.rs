@@ -125,7 +125,8 @@ impl CacheTask {
             let plan = state.pressure.plan(limit, footprint, is_gc_expected, self.is_home(), now);
             self.apply_plan(&plan, &mut state, limit, now);
             let is_evicting_usefully = !state.eviction.is_empty() && state.back_off_until.is_none();
-            if footprint != state.last_footprint || is_evicting_usefully {
+            // Without a copy, other nodes' writes are no reason to go on asking a replica.
+            if (footprint != state.last_footprint && !service.replicator.is_remote(shard)) || is_evicting_usefully {
                 state.last_active = now;
             }
             state.last_footprint = footprint;
@@ -193,6 +194,10 @@ impl CacheTask {
 
     /// Counts the cache's bytes, and returns them with its GC floor.
     async fn measure(&self) -> Result<(Footprint, Ballot), ApiError> {
+        if self.service.replicator.is_remote(&self.shard) {
+            let value_bytes = self.service.remote_usage(&self.shard, false).await?.value_bytes;
+            return Ok((Footprint { value_bytes, tombstone_bytes: 0 }, Ballot::ZERO));
+        }
         let Some(open) = self.service.find_here(&self.shard).await? else { return Ok(Default::default()) };
         let gc_floor = open.gc_floor();
         let VisibleCounts { current, expired, .. } = self.service.blocking(None, move |_| open.counts()).await?;

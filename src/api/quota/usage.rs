@@ -9,10 +9,13 @@ use std::time::Duration;
 use super::account::{Account, Balance, HeldBytes, Quota, UsageCount};
 use crate::api::error::ApiError;
 use crate::api::execution::service::Service;
+use crate::store::StoredUsage;
 use crate::types::{Key, ShardId};
 
 /// A count is used for at most this long to refuse writes, since values expire and tombstones go without one.
 const COUNT_AGE_MAX: Duration = Duration::from_millis(100);
+/// A replica's count is used for at most this long to admit writes.
+const REMOTE_COUNT_AGE_MAX: Duration = Duration::from_millis(500);
 /// How often the rows are counted for one write, if other writes keep ending meanwhile.
 const COUNTS_MAX: usize = 3;
 
@@ -75,7 +78,12 @@ impl Service {
     /// The estimate. Just after a count, it leaves out what other nodes and other shards have written since.
     fn used_bytes(&self, balance: &Balance, shard: &ShardId, quota: Quota, is_counted: bool) -> u64 {
         let Some(count) = balance.last_count else { return u64::MAX };
-        let written = if is_counted {
+        // Without a copy this node sees no writes but its own.
+        let is_remote = count.is_remote || self.replicator.is_remote(shard);
+        if is_remote && !is_counted && self.monotonic() > count.ended_at + REMOTE_COUNT_AGE_MAX {
+            return u64::MAX;
+        }
+        let written = if is_counted || is_remote {
             balance.released_bytes - count.released_bytes
         } else {
             self.store().written_bytes(&shard.org) - count.written_bytes
@@ -96,15 +104,36 @@ impl Service {
         if account.balance.lock().last_count.is_some_and(is_current) {
             return Ok(());
         }
+        let (written_bytes, released_bytes) =
+            (self.store().written_bytes(&shard.org), account.balance.lock().released_bytes);
+        // Without a majority, local writes go by what this node has.
+        let _ = self.replicator.decide_on_copy(shard).await;
+        let remote = if quota.is_of_org {
+            self.replicator.remote_shards().into_iter().find(|other| other.org == shard.org)
+        } else {
+            self.replicator.is_remote(shard).then(|| shard.clone())
+        };
+        let usage = match &remote {
+            Some(remote) => self.remote_usage(remote, quota.is_of_org).await?,
+            None => self.usage_here(shard, quota.is_of_org).await?,
+        };
+        account.balance.lock().last_count = Some(UsageCount {
+            usage,
+            written_bytes,
+            released_bytes,
+            ended_at: self.monotonic(),
+            is_remote: remote.is_some(),
+        });
+        Ok(())
+    }
+
+    /// What this node stores of the shard, or of its org.
+    pub(in crate::api) async fn usage_here(&self, shard: &ShardId, is_of_org: bool) -> Result<StoredUsage, ApiError> {
         // Expired values are left out only for open shards.
         let _held_open = self.find_here(shard).await?;
         let (store, id) = (Arc::clone(self.store()), shard.clone());
-        let (written_bytes, released_bytes) = (store.written_bytes(&id.org), account.balance.lock().released_bytes);
-        let count = move |_: &_| if quota.is_of_org { store.usage_of_org(&id.org) } else { Ok(store.usage(&id)) };
+        let count = move |_: &_| if is_of_org { store.usage_of_org(&id.org) } else { Ok(store.usage(&id)) };
         // Runs as the node's own work: writes wait for this, and should not queue behind their org's lists.
-        let usage = self.blocking(None, count).await?;
-        account.balance.lock().last_count =
-            Some(UsageCount { usage, written_bytes, released_bytes, ended_at: self.monotonic() });
-        Ok(())
+        self.blocking(None, count).await
     }
 }

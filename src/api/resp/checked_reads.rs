@@ -26,7 +26,7 @@ use crate::api::execution::executor::{is_outage, retry_in_outage};
 use crate::api::metrics::Class;
 use crate::store::transaction::SMALL_KEYS_MAX;
 use crate::store::update::Row;
-use crate::store::{Reads, VisibleValue};
+use crate::store::{Reads, Shard, VisibleValue};
 use crate::traces::TraceSpan;
 use crate::types::{Ballot, Key, ShardId, Value};
 
@@ -118,8 +118,10 @@ impl Connection {
         };
         run.keys.push(key);
         run.commands.push(RunCommand { read, accounting: None });
-        if copy.is_none_or(|copy| copy.with_reads(|reader| self.gather(&mut run, Some(reader))).is_err()) {
-            self.gather(&mut run, None);
+        let remote =
+            (copy.is_none() && service.replicator.is_remote(&run.shard)).then(|| service.store().shard(&run.shard));
+        if copy.is_none_or(|copy| copy.with_reads(|reader| self.gather(&mut run, Some(reader), None)).is_err()) {
+            self.gather(&mut run, None, remote.as_ref().filter(|shard| !shard.has_local_writes()));
         }
         // The work is charged only now, because the end of a time slice would cut the run short.
         self.time_slice.spend(copy_steps(run.rows.as_ref().map_or(0, ReadSet::bytes)));
@@ -145,8 +147,9 @@ impl Connection {
         statistics.counters_of(first.name).record_duration(took);
     }
 
-    /// Reads the row of the run's last key, and adds the next read, until the run is full or something else follows.
-    fn gather(&mut self, run: &mut ReadRun, mut reader: Option<&mut Reads<'_>>) {
+    /// Reads the row of the run's last key, and adds the next read, until the run is full or something else follows. The rows come from
+    /// the `reader` of a copy, or from what is remembered of a `remote` shard.
+    fn gather(&mut self, run: &mut ReadRun, mut reader: Option<&mut Reads<'_>>, remote: Option<&Shard>) {
         let (mut bytes, draft_bytes_max) = (0_usize, self.caller.service().pools.large_responses.allowance());
         while let (Some(key), Some(command)) = (run.keys.last(), run.commands.last()) {
             let stored = reader.as_mut().filter(|reader| !reader.would_wait(key)).and_then(|reader| {
@@ -154,6 +157,7 @@ impl Connection {
                 self.time_slice.spend(reader.take_file_reads() * READ_STEPS);
                 stored
             });
+            let stored = stored.or_else(|| remote?.remote_row(key));
             let row = stored.as_ref().and_then(|stored| stored.row.as_ref());
             let (read, value) = (&*command.read, row.and_then(|row| row.op.value()));
             let known_bytes = value.map_or(0, |value| weight(read, value));
@@ -190,7 +194,7 @@ impl Connection {
         // With another number, a command in between was refused, and its reply follows the run's.
         let joins = self.session.command_count == number
             && matches!(&request, Request::OnKey(key, SingleKeyOp::Read(_)) if self.is_idle_key_of_shard(&run.shard, key));
-        if !joins {
+        if !joins || self.waits_for_tracking(&request) {
             self.waiting_request = Some((request, bytes));
             return None;
         }

@@ -45,6 +45,7 @@ use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::execution::executor::{CountGuard, Sequence};
+use crate::api::execution::remote::follower::PollWait;
 use crate::api::messages::TopicKind;
 use crate::api::metrics::{Class, DialectMetrics};
 use crate::traces::TraceSpan;
@@ -136,6 +137,10 @@ pub(super) struct Connection {
     pub(super) subscriptions: Option<Box<Subscriptions>>,
     /// The connection has to wait until the peers have processed what it has subscribed to or published.
     pub(super) waits_for_peers: bool,
+    /// The connection has to wait until replicas follow what it tracks in remote shards.
+    pub(super) tracking_waits: Vec<PollWait>,
+    /// The number of the last command that has waited for that.
+    pub(super) followed_command: u64,
     /// Queues the commands after `MULTI`, and refuses commands after a failed login.
     pub(super) multi_and_login: MultiAndLogin,
     /// The keys of `WATCH`, with their versions.
@@ -201,6 +206,8 @@ impl Connection {
             is_client_gone: false,
             subscriptions: None,
             waits_for_peers: false,
+            tracking_waits: Vec::new(),
+            followed_command: 0,
             multi_and_login: MultiAndLogin::default(),
             watched: SharedWatched::default(),
             reads_ahead: false,

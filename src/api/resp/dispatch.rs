@@ -16,6 +16,8 @@ use super::pubsub::Publish;
 use super::reply::Reply;
 use super::request::{Exclusive, HandlerContext, Immediate, Job, Login, Queue, Request};
 use super::script::ScriptCall;
+use super::tracking::Tracking;
+use super::transaction::tracked_keys;
 use super::views::ReplyNeeds;
 use super::wait::BlockingPop;
 use super::watched::Watched;
@@ -51,6 +53,9 @@ impl Connection {
         if matches!(request, Request::Exclusive(_)) && self.waits_for_scripts(&request) {
             return StartResult::Deferred(request);
         }
+        if self.waits_for_tracking(&request) {
+            return StartResult::Deferred(request);
+        }
         self.track_keys(&request);
         match request {
             Request::OnKey(key, single_key_op) => match self.session.keyspace.address(key) {
@@ -76,6 +81,25 @@ impl Connection {
             }
         }
         self.script_search.running.is_some()
+    }
+
+    /// Whether a replica has yet to follow the keys that the request tracks in a remote shard. Begins that if need be.
+    pub(super) fn waits_for_tracking(&mut self, request: &Request) -> bool {
+        let command = self.session.command_count;
+        if self.session.is_tracking
+            && !self.caller.service().replicator.holds_every_shard()
+            && std::mem::replace(&mut self.followed_command, command) != command
+            && let Some(tracking) = &mut *self.client.tracking.lock()
+        {
+            let (command, keys) = tracked_keys(request, command, &self.caller);
+            self.tracking_waits.extend(tracking.follow_reads(
+                &self.shared.trackers,
+                &self.session.keyspace,
+                command,
+                keys,
+            ));
+        }
+        !self.tracking_waits.is_empty()
     }
 
     /// `CLIENT TRACKING`: records the request's keys before they are read, so that no change after the read is missed.
@@ -201,6 +225,9 @@ impl Connection {
             shared.statistics.counters_of(command).failed.add(1);
         }
         client.update_session(session);
+        if session.is_tracking {
+            self.tracking_waits.extend(client.tracking.lock().iter().flat_map(Tracking::prefix_waits));
+        }
     }
 
     /// Switches to another database. Checks no rights, because each command does. If `SELECT` were refused, the rest of a pipeline would

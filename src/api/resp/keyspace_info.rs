@@ -62,9 +62,7 @@ pub(super) async fn exact(mut context: Context) -> Result<Vec<String>, ApiError>
     for keyspace in
         context.keyspace.databases().into_iter().filter(|keyspace| caller.may(Permission::Read(&keyspace.shard)))
     {
-        let Some(found) = service.open_after_catch_up(&keyspace.shard).await? else { continue };
-        let counts = service.blocking(Some(&selected.org), move |_| found.key_counts()).await?;
-        lines.extend(line(keyspace.database(), counts));
+        lines.extend(line(keyspace.database(), service.key_counts(&keyspace.shard).await?));
     }
     Ok(lines)
 }
@@ -76,7 +74,9 @@ pub(super) async fn best_effort(context: &Context) -> Vec<String> {
     let (deadline, mut lines) = (caller.deadline(BEST_EFFORT_TIMEOUT), Vec::new());
     for keyspace in context.keyspace.databases() {
         let shard = &keyspace.shard;
-        if caller.may(Permission::Read(shard)) && service.replicator.has_or_is_fetching_copy(shard) {
+        if caller.may(Permission::Read(shard))
+            && (service.replicator.has_or_is_fetching_copy(shard) || service.replicator.is_remote(shard))
+        {
             let counted = tokio::time::timeout(deadline.left(), cached_or_count(context, shard)).await;
             // Asking for time zero returns the cached count even if it is out of date.
             let counted = counted.unwrap_or_else(|_| context.shared.key_counts.get(shard, Duration::ZERO));
@@ -89,6 +89,9 @@ pub(super) async fn best_effort(context: &Context) -> Vec<String> {
 /// The shard's cached count if that is still valid, or else a new one.
 async fn cached_or_count(context: &Context, shard: &ShardId) -> Option<KeyCounts> {
     let (service, shared) = (context.caller.service(), Arc::clone(&context.shared));
+    if service.replicator.is_remote(shard) {
+        return service.remote_key_counts(shard, false).await.ok();
+    }
     let (found, clock) = (service.store().find(shard).await.ok()??, Arc::clone(&service.clock));
     let permit = Arc::clone(&shared.key_counts.counting).lock_owned().await;
     if let Some(cached) = shared.key_counts.get(shard, clock.monotonic()) {

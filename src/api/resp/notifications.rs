@@ -183,9 +183,11 @@ impl Notifications {
                 Some(watch) => watch.set_prefixes(prefixes).map_err(failed)?,
                 None => {
                     let watch = caller.watch_with_notifier(&location.shard, prefixes, notifier)?;
-                    self.watches.insert(location, watch);
+                    self.watches.insert(location.clone(), watch);
                 }
             }
+            // The connection waits for this before it replies.
+            caller.service().follow_prefixes(&location.shard);
         }
         Ok(())
     }

@@ -85,14 +85,7 @@ impl HandlerContext<'_> {
     /// its connection, or the number of its `MULTI`.
     pub(super) fn track(&self, request: &Request, command: u64) {
         if let Some(tracking) = &mut *self.client.tracking.lock() {
-            let keys = match request {
-                Request::OnKey(key, SingleKeyOp::Read(_)) => vec![key],
-                Request::Exclusive(Exclusive::Keys(
-                    MultiKeyOp::Query(keys, _) | MultiKeyOp::ReadEach(keys, _) | MultiKeyOp::Atomic(keys, _),
-                )) => keys.iter().collect(),
-                Request::Exclusive(Exclusive::Script(call)) => call.keys.iter().collect(),
-                _ => return,
-            };
+            let keys = request.tracked_keys();
             tracking.record_reads(&self.shared.trackers, &self.session.keyspace, command, &keys);
         }
     }
@@ -100,6 +93,18 @@ impl HandlerContext<'_> {
 
 /// Constructors for commands on keys. A `Workspace` gives a command access to its keys in the transaction buffer.
 impl Request {
+    /// The keys that `CLIENT TRACKING` records of this request.
+    pub(super) fn tracked_keys(&self) -> Vec<&Key> {
+        match self {
+            Self::OnKey(key, SingleKeyOp::Read(_)) => vec![key],
+            Self::Exclusive(Exclusive::Keys(
+                MultiKeyOp::Query(keys, _) | MultiKeyOp::ReadEach(keys, _) | MultiKeyOp::Atomic(keys, _),
+            )) => keys.iter().collect(),
+            Self::Exclusive(Exclusive::Script(call)) => call.keys.iter().collect(),
+            _ => Vec::new(),
+        }
+    }
+
     /// A read of one key. `answer` gets the value, and must do no more work than it takes to copy it.
     pub(super) fn read(key: Key, answer: impl Fn(Option<&Value>, &mut Reply<'_>) + Send + Sync + 'static) -> Self {
         Self::costly_read(key, answer)

@@ -164,6 +164,12 @@ async fn dispatch_and_deliver(connection: &mut Connection) -> bool {
     // After a change of subscriptions, or a publish that met congestion, the peers have to catch up before the client gets its reply.
     if std::mem::take(&mut connection.waits_for_peers) {
         Box::pin(connection.caller.messages().flush()).await;
+        Box::pin(connection.caller.service().prefixes_followed()).await;
+    }
+    // Likewise, a replica has to know what a client tracks in a remote shard.
+    for followed in std::mem::take(&mut connection.tracking_waits) {
+        followed.await;
+        has_more_work = true;
     }
     has_more_work
 }

@@ -5,9 +5,10 @@
 
 use std::sync::Arc;
 
-use super::args::Refusal;
+use super::args::{Limits, Refusal};
 use super::atomic::{AtomicGroup, AtomicItem};
 use super::clients::Client;
+use super::commands::parse;
 use super::connection::COMMAND_BYTES_MAX;
 use super::context::{CommandResponse, Context};
 use super::inline::OwnedArgs;
@@ -18,9 +19,11 @@ use super::request::{Exclusive, HandlerContext, Immediate, Job, Queue, Request};
 use super::session::Session;
 use super::timed::parse_item;
 use super::watched::Watched;
+use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::execution::executor::FORWARDED_BYTES_MAX;
 use crate::api::execution::executor::Sequence;
+use crate::types::Key;
 
 /// The parsed commands of a transaction.
 struct ParsedQueue {
@@ -37,6 +40,20 @@ impl ParsedQueue {
         let first = self.keyspace.get_or_insert_with(|| selected.clone());
         if *first == *selected { Ok(()) } else { Err(several_databases_error("a transaction")) }
     }
+}
+
+/// The keys that `CLIENT TRACKING` will record of the request with this number, and the number under which. For `EXEC` those are the keys
+/// of its commands, and the number of its `MULTI`.
+pub(super) fn tracked_keys(request: &Request, number: u64, caller: &Caller) -> (u64, Vec<Key>) {
+    let keys_of = |request: &Request| request.tracked_keys().into_iter().cloned().collect::<Vec<_>>();
+    let Request::Exclusive(Exclusive::Exec(queue)) = request else { return (number, keys_of(request)) };
+    let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
+    let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (caller.time(), caller.clock_offset()) };
+    let parsed = queue.commands.iter().filter_map(|command| parse(command.args(), limits).ok());
+    (
+        number.saturating_sub(queue.commands.len() as u64 + 1),
+        parsed.flat_map(|(_, request)| keys_of(&request)).collect(),
+    )
 }
 
 impl Context {

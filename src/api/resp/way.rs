@@ -116,6 +116,10 @@ impl Connection {
     /// `None` also if the key has a local write, which a batch would not show.
     fn known_bytes(&self, address: &Address) -> Option<usize> {
         let service = self.caller.service();
+        // Of a remote shard nothing is certain. A batch bounds its rows and replies itself, if this guess is too low.
+        if service.replicator.is_remote(&address.shard) && !service.has_local_write(address) {
+            return Some(service.peek_row(&address.shard, &address.key).map_or(0, |row| row.value.as_bytes().len()));
+        }
         self.caller
             .value_bytes(address)
             .filter(|_| service.replicator.has_copy(&address.shard) && !service.has_local_write(address))

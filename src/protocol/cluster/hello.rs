@@ -21,7 +21,7 @@ pub const HELLO_BYTES_MAX: usize = 64 * 1024;
 pub const CLUSTER_ID_BYTES_MAX: usize = 256;
 /// The protocol versions that this program speaks. The constants below name the version that introduced a feature, and the rules that they
 /// cite are those of docs/protocol.md.
-pub const PROTOCOL_VERSIONS: Versions = Versions { min: ProtocolLevel::BASE.0, max: VERSION_WITH_LEASES };
+pub const PROTOCOL_VERSIONS: Versions = Versions { min: ProtocolLevel::BASE.0, max: VERSION_WITH_REMOTE_SHARDS };
 /// From this version on, a ballot shows the kind of its round and a row comes with its lineage, so a copy can detect a *gap*, a part of a
 /// transaction that it lacks (rule 17).
 pub const VERSION_WITH_GAPS: u16 = 2;
@@ -48,6 +48,8 @@ pub const VERSION_WITH_CHECKS: u16 = 11;
 pub const VERSION_WITH_CONDITIONAL_ACCEPTS: u16 = 12;
 /// From this version on a replica grants leases on what it vouches for (rule 20).
 pub const VERSION_WITH_LEASES: u16 = 12;
+/// From this version on, a replica serves lists, changes and receipts to nodes without a copy (rule 23).
+pub const VERSION_WITH_REMOTE_SHARDS: u16 = 13;
 
 /// The protocol versions that a program speaks, both ends included.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -171,6 +171,21 @@ pub trait Replicator: Send + Sync + 'static {
         self.has_copy(shard)
     }
 
+    /// Whether this node uses `shard` without a copy, and will fetch none. This does not count as a use.
+    fn is_remote(&self, _shard: &ShardId) -> bool {
+        false
+    }
+
+    /// Waits until it is decided whether `shard` is [remote](Replicator::is_remote). Its first use decides that, which may take a majority.
+    async fn decide_on_copy(&self, _shard: &ShardId) -> Result<(), Rejection> {
+        Ok(())
+    }
+
+    /// The shards that this node uses without a copy.
+    fn remote_shards(&self) -> Vec<ShardId> {
+        Vec::new()
+    }
+
     /// Whether this node may have missed writes, and can reach a majority to ask for them.
     #[doc(hidden)]
     fn is_behind(&self) -> bool {

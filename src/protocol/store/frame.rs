@@ -32,6 +32,10 @@ pub trait Subscriber: Send + Sync + 'static {
         frames.iter().for_each(|frame| self.on_commit(frame));
     }
 
+    /// Takes frames that this node's rounds have chosen or found in a shard of which it has no copy. They are not all of the shard's
+    /// frames, and may repeat.
+    fn on_commit_without_copy(&self, _frames: &[Frame]) {}
+
     /// A write of this node keeps losing rounds on this key to other nodes. It must not block.
     fn on_contended(&self, _shard: &ShardId, _key: &Key) {}
 }

@@ -33,6 +33,14 @@ impl Rejection {
         ))
     }
 
+    /// The rejection of what needs a copy of a shard that this node uses without one.
+    #[must_use]
+    pub fn needs_copy(shard: &ShardId) -> Self {
+        Self::Refused(format!(
+            "this needs a copy of {shard}, which exceeds this node's store.copy_size_max or its disk; ask a replica, or raise that"
+        ))
+    }
+
     /// The rejection of a request whose shard is still being fetched for the first time. The fetch continues without
     /// the request.
     #[must_use]

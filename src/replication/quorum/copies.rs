@@ -1,12 +1,14 @@
 //! Tracks which shards this node and its peers hold.
 //!
 //! - A node *uses* a shard if its application has read or written it lately.
-//! - A node *holds* the shards that it replicates, and those that it uses. Two nodes compare only the shards that both hold.
-//! - A node *follows* a shard that it uses but does not replicate: it has asked its peers to send it the shard's commits.
+//! - A node *holds* the shards that it replicates, and those that it uses unless they are *remote*: too large to be copied
+//!   (`catch_up/copy_size.rs`). Two nodes compare only the shards that both hold.
+//! - A node *follows* a shard that it holds but does not replicate: it has asked its peers to send it the shard's commits.
 //! - The copy of a used shard is *complete* once its initial fetch has finished. Only then may local reads use it.
 //!
 //! ```text
-//!   first use ─► follow the shard on every peer ─► fetch what a majority of its replicas has ─► complete
+//!   first use ─► ask for its size ─┬─► follow it on every peer ─► fetch what a majority has ─► complete
+//!                                  └─► remote ◄─────────────────── it has grown ──────────────────┘
 //! ```
 //!
 //! A copy is dropped if it has not been used for a long time. The copy of a shard that this node no longer replicates is
@@ -16,6 +18,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
+use tokio::sync::Notify;
 
 use crate::cluster::membership::Membership;
 use crate::types::{KeyMap, NodeId, ShardId};
@@ -25,11 +28,27 @@ pub(super) const USED_MAX: usize = 1 << 18;
 /// Maximum number of shards that a peer follows individually. A peer that follows more gets the commits of all shards.
 const FOLLOWED_MAX: usize = 65_536;
 
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum CopyState {
+    /// The shard's size is not known yet.
+    #[default]
+    Undecided,
+    Remote,
+    Fetching,
+    /// The initial fetch has finished. It began after the shard was followed, so no write fell between the two.
+    Complete,
+}
+
+impl CopyState {
+    pub(super) fn is_held(self) -> bool {
+        matches!(self, Self::Fetching | Self::Complete)
+    }
+}
+
 /// One shard that the application uses.
 #[derive(Debug, Default)]
 pub(super) struct UsedCopy {
-    /// The initial fetch has finished. It began after the shard was followed, so no write fell between the two.
-    pub(super) is_complete: bool,
+    pub(super) state: CopyState,
     /// The shard was used since the last check for unused copies.
     pub(super) recently_used: AtomicBool,
 }
@@ -51,6 +70,10 @@ struct Followed {
 /// The shards that this node's application uses, and those that each peer follows.
 #[derive(Debug, Default)]
 pub(super) struct Copies {
+    /// `store.copy_size_max`.
+    pub(super) bytes_max: Option<u64>,
+    /// Notified when it is decided whether a shard is copied.
+    pub(super) decided: Notify,
     pub(super) used: RwLock<KeyMap<ShardId, UsedCopy>>,
     followed: RwLock<BTreeMap<NodeId, Followed>>,
     /// The upcoming configuration, which says what this node is about to replicate.
@@ -71,6 +94,10 @@ pub(super) struct Copies {
 }
 
 impl Copies {
+    pub(super) fn new(bytes_max: Option<u64>) -> Self {
+        Self { bytes_max, ..Self::default() }
+    }
+
     /// Returns whether the copy is complete, so that local reads may use it. Marks the shard as used, unless it has yet to be fetched for
     /// the first time.
     pub(super) fn mark_used_and_is_complete(&self, shard: &ShardId) -> bool {
@@ -79,21 +106,24 @@ impl Copies {
             if !copy.recently_used.load(Ordering::Relaxed) {
                 copy.recently_used.store(true, Ordering::Relaxed);
             }
-            return copy.is_complete || self.has_all_shards_complete();
+            return copy.state == CopyState::Complete || self.has_all_shards_complete();
         }
         let is_complete = self.has_all_shards_complete();
         if is_complete {
             let mut used = self.used.write();
             if used.len() < USED_MAX {
-                used.insert(shard.clone(), UsedCopy { is_complete: true, recently_used: AtomicBool::new(true) });
+                used.insert(
+                    shard.clone(),
+                    UsedCopy { state: CopyState::Complete, recently_used: AtomicBool::new(true) },
+                );
             }
         }
         is_complete
     }
 
-    /// Whether this node replicates every shard, or its application uses this one. Does not count as a use.
-    pub(super) fn replicates_all_or_uses(&self, shard: &ShardId) -> bool {
-        self.replicates_all.load(Ordering::Relaxed) || self.is_in_use(shard)
+    /// Whether this node replicates every shard, or holds this one for its application. Does not count as a use.
+    pub(super) fn replicates_all_or_holds(&self, shard: &ShardId) -> bool {
+        self.replicates_all.load(Ordering::Relaxed) || self.is_held(shard)
     }
 
     /// Whether this node replicates every shard and has caught up on all of them.
@@ -157,9 +187,69 @@ impl Copies {
         self.used.read().contains_key(shard)
     }
 
+    /// `None` unless the shard is used.
+    pub(super) fn state_of(&self, shard: &ShardId) -> Option<CopyState> {
+        self.used.read().get(shard).map(|copy| copy.state)
+    }
+
+    /// Whether the shard is used, and has or gets a copy.
+    pub(super) fn is_held(&self, shard: &ShardId) -> bool {
+        self.state_of(shard).is_some_and(CopyState::is_held)
+    }
+
+    /// Whether the shard is used, and no copy is wanted so far. A new replica may not have noted its copy here yet.
+    pub(super) fn keeps_no_file(&self, shard: &ShardId) -> bool {
+        !self.replicates_all.load(Ordering::Relaxed)
+            && !shard.is_system()
+            && self.state_of(shard).is_some_and(|state| !state.is_held())
+    }
+
+    pub(super) fn is_remote(&self, shard: &ShardId) -> bool {
+        !self.replicates_all.load(Ordering::Relaxed) && self.state_of(shard) == Some(CopyState::Remote)
+    }
+
+    /// Sorted.
+    pub(super) fn shards_in(&self, state: CopyState) -> Vec<ShardId> {
+        let used = self.used.read();
+        let mut shards: Vec<_> =
+            used.iter().filter(|(_, copy)| copy.state == state).map(|(shard, _)| shard.clone()).collect();
+        shards.sort_unstable();
+        shards
+    }
+
+    pub(super) fn set_remote(&self, shard: &ShardId) {
+        self.change_state(shard, |_| true, CopyState::Remote);
+    }
+
+    pub(super) fn set_fetching(&self, shard: &ShardId) {
+        self.change_state(shard, |state| !state.is_held(), CopyState::Fetching);
+    }
+
     pub(super) fn set_complete(&self, shard: &ShardId) {
-        if let Some(copy) = self.used.write().get_mut(shard) {
-            copy.is_complete = true;
+        self.change_state(shard, CopyState::is_held, CopyState::Complete);
+    }
+
+    fn change_state(&self, shard: &ShardId, applies_to: impl Fn(CopyState) -> bool, state: CopyState) {
+        if let Some(copy) = self.used.write().get_mut(shard).filter(|copy| applies_to(copy.state)) {
+            copy.state = state;
+        }
+        self.decided.notify_waiters();
+    }
+
+    /// Waits until the shard is used, and in a state that `is_awaited`.
+    pub(super) async fn wait_for(&self, shard: &ShardId, is_awaited: impl Fn(CopyState) -> bool) {
+        loop {
+            let decided = self.decided.notified();
+            if self.state_of(shard).is_some_and(&is_awaited) {
+                return;
+            }
+            decided.await;
+        }
+    }
+
+    pub(super) fn unfollow(&self, node: &NodeId, shard: &ShardId) {
+        if let Some(peer_follows) = self.followed.write().get_mut(node) {
+            peer_follows.shards.remove(shard);
         }
     }
 
@@ -228,7 +318,14 @@ pub(super) struct ShardHolders<'a> {
 impl ShardHolders<'_> {
     /// Whether this node should have all rows of the shard. Every node holds the cluster's own (system) shard.
     pub(super) fn is_held_here(&self, shard: &ShardId) -> bool {
-        shard.is_system() || self.replicates(self.own_slot, shard) || self.copies.is_in_use(shard)
+        shard.is_system() || self.replicates(self.own_slot, shard) || self.copies.is_held(shard)
+    }
+
+    /// Whether the configuration, or the one that is being prepared, gives this node all rows of the shard.
+    pub(super) fn is_assigned_here(&self, shard: &ShardId) -> bool {
+        let next = self.copies.expected_membership.read();
+        let is_coming = next.as_ref().zip(self.own_slot).is_some_and(|(next, me)| next.is_replica(shard, me));
+        shard.is_system() || is_coming || self.replicates(self.own_slot, shard)
     }
 
     /// Whether the peer should have all rows of the shard.
@@ -242,7 +339,7 @@ impl ShardHolders<'_> {
 
     /// Whether this node has yet to complete its first copy of the shard.
     pub(super) fn is_new_here(&self, shard: &ShardId) -> bool {
-        let is_complete = self.copies.used.read().get(shard).is_some_and(|copy| copy.is_complete);
+        let is_complete = self.copies.used.read().get(shard).is_some_and(|copy| copy.state == CopyState::Complete);
         !is_complete && (self.copies.has_incomplete_shards() || !self.replicates(self.own_slot, shard))
     }
 
@@ -284,6 +381,7 @@ mod tests {
             copies.is_in_use(&shard("a")) && !copies.mark_used_and_is_complete(&shard("a")),
             "a new copy must be incomplete"
         );
+        copies.set_fetching(&shard("a"));
         copies.set_complete(&shard("a"));
         assert!(copies.mark_used_and_is_complete(&shard("a")));
         // Each `release_unused` is one check, whose closure says whether the shard is watched.

@@ -146,12 +146,23 @@ impl Handles {
         ShardHolders { membership: self.membership.borrow().clone(), own_slot: self.own_slot(), copies: &self.copies }
     }
 
-    /// The shards that this node's application uses but the node does not replicate. Peers must be asked to announce
+    /// Fails if the shard's copy was given up, so that a fetch which began before does not go on.
+    pub(super) fn check_not_given_up(&self, shard: &ShardId) -> Result<(), HelperError> {
+        let is_given_up = self.copies.is_remote(shard) && !self.shard_holders().is_assigned_here(shard);
+        if is_given_up { Err(HelperError::CopyGivenUp) } else { Ok(()) }
+    }
+
+    /// The shards that this node copies for its application, and does not replicate. Peers must be asked to announce
     /// their commits.
     pub(super) fn followed_shards(&self) -> Vec<ShardId> {
         let holders = self.shard_holders();
         let used = self.copies.used.read();
-        used.keys().filter(|shard| !holders.replicates(holders.own_slot, shard)).cloned().collect()
+        used.iter()
+            .filter(|(_, copy)| copy.state.is_held())
+            .map(|(shard, _)| shard)
+            .filter(|shard| !holders.replicates(holders.own_slot, shard))
+            .cloned()
+            .collect()
     }
 }
 
@@ -220,6 +231,8 @@ pub(super) enum HelperError {
     /// Only a read of all rows can tell how two replicas differ.
     #[error("recent changes do not explain how the replicas differ")]
     Unexplained,
+    #[error("this node has given up its copy of the shard")]
+    CopyGivenUp,
     #[error("the peer is still copying the shard")]
     PeerIsLoading,
     /// In a scrub, the peer has far more rows in a key range than this node.

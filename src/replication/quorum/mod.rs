@@ -64,7 +64,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use self::catch_up::{on_demand, used_shards};
 pub use self::config::{QuorumConfig, ScrubConfig};
-use self::copies::Copies;
+use self::copies::{Copies, CopyState};
 use self::fresh::FreshReadState;
 use self::garbage::collect;
 use self::handles::Subscribers;
@@ -401,7 +401,26 @@ impl Replicator for QuorumReplicator {
 
     fn has_or_is_fetching_copy(&self, shard: &ShardId) -> bool {
         let is_replica = |slot: Slot| self.membership.borrow().is_replica(shard, slot.replica());
-        self.copies.replicates_all_or_uses(shard) || self.handshake.slot().is_some_and(is_replica)
+        self.copies.replicates_all_or_holds(shard) || self.handshake.slot().is_some_and(is_replica)
+    }
+
+    fn is_remote(&self, shard: &ShardId) -> bool {
+        self.copies.is_remote(shard)
+    }
+
+    async fn decide_on_copy(&self, shard: &ShardId) -> Result<(), Rejection> {
+        if self.has_copy(shard) || self.has_or_is_fetching_copy(shard) {
+            return Ok(());
+        }
+        tokio::select! {
+            biased;
+            () = self.copies.wait_for(shard, |state| state != CopyState::Undecided) => Ok(()),
+            fetched = self.fetch_copy(shard) => if self.is_remote(shard) { Ok(()) } else { fetched },
+        }
+    }
+
+    fn remote_shards(&self) -> Vec<ShardId> {
+        self.copies.shards_in(CopyState::Remote)
     }
 
     fn flush_to(&self, peer: &NodeId) {
@@ -434,18 +453,25 @@ impl Replicator for QuorumReplicator {
     }
 
     async fn fetch_copy(&self, shard: &ShardId) -> Result<(), Rejection> {
+        if self.is_remote(shard) {
+            return Err(Rejection::needs_copy(shard));
+        }
         used_shards::fetch(&self.first_copy_tx, shard).await
     }
 
     fn want_copy(&self, shard: &ShardId) {
         // Not only at its first use: an earlier fetch may have failed, or a start may have found an incomplete copy.
-        if self.copies.mark_used_and_needs_fetch(shard) || !self.has_copy(shard) {
+        if self.copies.mark_used_and_needs_fetch(shard) || !(self.has_copy(shard) || self.is_remote(shard)) {
             used_shards::prefetch(&self.first_copy_tx, shard);
         }
     }
 
     async fn catch_up(&self, shard: &ShardId) -> Result<(), Rejection> {
         self.note_use(shard);
+        self.decide_on_copy(shard).await?;
+        if self.is_remote(shard) {
+            return Err(Rejection::needs_copy(shard));
+        }
         on_demand::request(&self.catch_up_tx, |reply| on_demand::CatchUpRequest::Rows(shard.clone(), reply)).await
     }
 

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use super::Input;
+use super::catch_up::copy_size::CopySizeRequest;
 use super::catch_up::on_demand::settle;
 use super::catch_up::recent::{self, ChangesAnswer, ChangesRequest, RepairRequest};
 use super::catch_up::rows::{RowFetcher, own_digest, wait_for_fetches};
@@ -245,6 +246,17 @@ async fn answer_newer_request(
         return snapshot::read_range(handles, request, |part| async move { send_part(call, &part).await }).await;
     }
     let _permit = permit(call, &permits.others).await?;
+    match wire::decode(&call.request) {
+        Ok(CopySizeRequest::SizeOf(shard)) => {
+            let store = handles.store.clone();
+            return send_part(call, &(blocking(move || store.copy_bytes(&shard)).await?,)).await;
+        }
+        Ok(CopySizeRequest::Unfollow(shard)) => {
+            handles.copies.unfollow(&call.node, &shard);
+            return Ok(());
+        }
+        Err(_) => {}
+    }
     if let Ok(part) = wire::decode(&call.request) {
         return receive_chunk(call, handles, part).await;
     }

@@ -8,6 +8,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use super::catch_up::{inconsistent, lost, on_demand, roots, used_shards};
+use super::copies::Copies;
 use super::core::{Appender, Core, Time};
 use super::driver::Driver;
 use super::garbage::{collect, expire, expiry_backlog, orphans};
@@ -69,6 +70,15 @@ impl QuorumReplicator {
     /// the clock to pass every ballot that may have been promised before the restart (rule 2 of docs/protocol.md). It also outlasts the
     /// leases that may have been granted (rule 20).
     pub async fn start(config: QuorumConfig, parts: DriverParts) -> Result<Arc<Self>, StartError> {
+        Self::start_with_copy_limit(config, parts, None).await
+    }
+
+    /// [`Self::start`] with `store.copy_size_max`.
+    pub(crate) async fn start_with_copy_limit(
+        config: QuorumConfig,
+        parts: DriverParts,
+        copy_bytes_max: Option<u64>,
+    ) -> Result<Arc<Self>, StartError> {
         let DriverParts {
             clock,
             greeter: handshake,
@@ -105,6 +115,7 @@ impl QuorumReplicator {
         let (lag, lag_watch) = Lag::new(clock.clone());
         let handles =
             Handles::new(system_clock, clock, handshake, store, transport, inputs, installed.membership.clone());
+        let handles = Handles { copies: Arc::new(Copies::new(copy_bytes_max)), ..handles };
         let (replicator, channels) = Self::new(&handles, status, lag_watch, config.scrub);
         handles.store.with_replicator(replicator.clone());
         used_shards::load_at_start(&handles).await;
@@ -221,6 +232,7 @@ impl QuorumReplicator {
         helpers.spawn(
             used_shards::maintain_copies(handles.clone(), self.first_copy_tx.clone(), config.unused_drop_after).boxed(),
         );
+        helpers.spawn(used_shards::fetch_shrunk_shards(handles.clone(), self.first_copy_tx.clone()).boxed());
         helpers.spawn(roots::compare_periodically(handles.clone()).boxed());
         // Housekeeping: detecting pauses, checking and restoring files, and deleting garbage.
         helpers.spawn(self.lag.clone().send_heartbeats().boxed());

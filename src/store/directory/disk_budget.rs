@@ -130,6 +130,12 @@ impl DiskBudget {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
+    /// Whether so many margins stay free, as of the last measurement, beside `bytes` and the frames in memory.
+    pub(crate) fn leaves_margins(&self, bytes: u64, margins: u64) -> bool {
+        let needed = self.backlog.bytes.load(Ordering::Relaxed) + margins * self.margin_bytes();
+        self.free_bytes() >= needed.saturating_add(bytes)
+    }
+
     pub(crate) fn free_space(&self) -> FreeSpace {
         let free_space = usize::from(self.free_space.load(Ordering::Relaxed));
         [FreeSpace::Plenty, FreeSpace::Tight, FreeSpace::Short].get(free_space).copied().unwrap_or(FreeSpace::Exhausted)

@@ -20,6 +20,7 @@
 mod event;
 mod key_watches;
 mod prefix_index;
+mod remote;
 mod ring;
 #[cfg(test)]
 mod tests;
@@ -273,7 +274,7 @@ impl Feed {
     }
 
     /// Makes the shard's watchers start over, because rows have changed without events.
-    pub(super) fn reset_watchers(&self, shard: &ShardId) {
+    pub(crate) fn reset_watchers(&self, shard: &ShardId) {
         let notifiers = self.ring.lock().reset_watchers(shard);
         notifiers.iter().for_each(|notifier| notifier.notify_one());
     }

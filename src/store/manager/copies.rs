@@ -35,6 +35,21 @@ impl Store {
     ///
     /// Fails as busy if another program is reading the file, so that its WAL cannot be checkpointed.
     pub fn discard(&self, id: &ShardId, may_discard: impl FnOnce() -> bool) -> Result<bool, Error> {
+        let is_gone = self.discard_file(id, may_discard, || self.context.feed.is_watched(id))?;
+        if is_gone {
+            // A watch that has started in the meantime, or that resumes later, has to start over.
+            self.context.feed.reset_watchers(id);
+        }
+        Ok(is_gone)
+    }
+
+    /// [`Store::discard`] without regard to watchers, unless `has_watchers`. Those of a remote shard do not depend on its file.
+    pub(crate) fn discard_file(
+        &self,
+        id: &ShardId,
+        may_discard: impl FnOnce() -> bool,
+        has_watchers: impl Fn() -> bool,
+    ) -> Result<bool, Error> {
         self.context.check_open()?;
         let shard = self.shard(id);
         // Note the overlay's latest frame before asking `may_discard`. If that changes, a frame was committed in between.
@@ -46,7 +61,7 @@ impl Store {
         shard.check_not_poisoned()?;
         // Frames that arrived after `may_discard` was asked must not be discarded, even if they are in the file by now.
         let has_new_frames = || shard.state.overlay.last_frame_seq() != last_frame_before;
-        let is_needed = || has_new_frames() || shard.has_pending() || self.context.feed.is_watched(id);
+        let is_needed = || has_new_frames() || shard.has_pending() || has_watchers();
         // Closing a file does not interrupt a reader, so its connection may outlive the close, and even the next opening. Such a file
         // still counts in `connected_file_count`. SQLite does not tolerate a file being removed under a connection.
         let has_no_earlier_readers = || shard.connected_file_count() == 1;
@@ -61,8 +76,6 @@ impl Store {
         // Drop what is cached about the shard: its summary, and when its values expire.
         self.context.summaries.forget(id);
         self.context.expiries.forget(id);
-        // A watch that has started in the meantime, or that resumes later, has to start over.
-        self.context.feed.reset_watchers(id);
         Ok(true)
     }
 

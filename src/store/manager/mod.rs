@@ -10,6 +10,7 @@
 
 mod catalog;
 mod copies;
+mod copy_sizes;
 mod digests;
 mod durability;
 mod eviction;

@@ -54,6 +54,14 @@ impl Store {
                 .is_some_and(|shard| keys().iter().any(|key| shard.committed_in_memory(key).is_none()))
     }
 
+    /// Remembers chosen rows of one shard of which this node has no copy. Returns those whose versions it did not know.
+    pub(crate) fn remember_remote_rows(&self, mut frames: Vec<Frame>) -> Vec<Frame> {
+        if let Some(shard) = frames.first().map(|first| self.shard(&first.shard)) {
+            frames.retain(|frame| shard.remember_remote_row(frame));
+        }
+        frames
+    }
+
     /// Enlarges the row cache for a while, for a transaction with very many keys.
     pub(crate) fn enlarge_row_cache(&self) {
         self.context.cache.enlarge(self.memory().cache_extra, self.context.clock.monotonic());

@@ -12,7 +12,7 @@ const TOMBSTONE_ALLOWANCE_BYTES_MIN: u64 = 16 * 1024 * 1024;
 /// Writes wait until a file without counts is counted only if it is no larger than this. The node's sampler counts the others.
 const AWAITED_FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct StoredUsage {
     pub(crate) value_bytes: u64,
     pub(crate) tombstone_bytes: u64,

@@ -16,6 +16,7 @@
 //! | `reads`, `value_size`, `scans`, `list`, `cursor`, `portable_scan` | read keys and ranges |
 //! | `compare`, `recent_changes`, `scrub`, `tombstones`, `expiry` | serve repair and garbage collection |
 //! | `pages`, `orphans` | serve collections that are stored in pages |
+//! | `remote_rows` | rows of a shard that is used without a copy |
 //! | `counts` | numbers of keys and bytes |
 //! | `backup`, `salvage`, `transfer` | copy the shard |
 //! | `victims` | picks the keys to evict from a shard that is used as a cache |
@@ -41,6 +42,7 @@ mod portable_scan;
 mod queue;
 pub(super) mod reads;
 pub(super) mod recent_changes;
+mod remote_rows;
 mod salvage;
 mod scans;
 pub(super) mod scrub;

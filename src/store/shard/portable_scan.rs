@@ -53,6 +53,23 @@ fn join_cursor(position: u64, tag: u16) -> Option<u64> {
     position.checked_mul(1 << TAG_BITS).map(|position| position | u64::from(tag))
 }
 
+impl KeyPage {
+    /// The position of a key in a scan by hash.
+    pub(crate) fn hash_of(key: &Key) -> u32 {
+        crc32c::crc32c(key.as_str().as_bytes())
+    }
+
+    /// A page of a scan without a file, from a cursor of any node. `keys` are in the order of their hashes.
+    pub(crate) fn by_hash_among(keys: &[Key], cursor: u64, limit: usize) -> Self {
+        let from = Some(split_cursor(cursor)).filter(|(_, tag)| *tag == BY_HASH).map_or(0, |(hash, _)| hash);
+        let (_, rest) = keys.split_at(keys.partition_point(|key| u64::from(Self::hash_of(key)) < from));
+        let last_hash = rest.get(limit.saturating_sub(1)).map_or(u32::MAX, Self::hash_of);
+        let (page, later) = rest.split_at(rest.partition_point(|key| Self::hash_of(key) <= last_hash));
+        let cursor = later.first().and_then(|next| join_cursor(Self::hash_of(next).into(), BY_HASH));
+        Self { keys: page.to_vec(), cursor: cursor.unwrap_or(0) }
+    }
+}
+
 impl Shard {
     /// Whether the cursor continues a scan of this file.
     pub(crate) fn has_issued(&self, cursor: u64) -> bool {
@@ -94,7 +111,7 @@ impl Shard {
         // Values are read only if their type is needed.
         let all_keys = ListQuery { prefix: String::new(), after: None, keys_only: type_filter.is_none() };
         self.walk(&all_keys, |item| {
-            let hash = crc32c::crc32c(item.key.as_str().as_bytes());
+            let hash = KeyPage::hash_of(&item.key);
             let is_in_page = hash >= from && next_page_hash.is_none_or(|next_page_hash| hash < next_page_hash);
             let value_type = item.value.map(|value| value.value_type());
             let has_wanted_type = type_filter.is_none() || value_type == type_filter;

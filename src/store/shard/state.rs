@@ -32,6 +32,7 @@ use super::pages::PageState;
 use super::portable_scan::FileTag;
 use super::recent_changes::RecentChanges;
 use super::transfer::TransferState;
+use crate::store::memory::cache::CacheGeneration;
 use crate::store::memory::overlay::{Overlay, PendingFrame, Visibility};
 use crate::store::sqlite::queries::KeyRange;
 use crate::store::sqlite::writer::{FileFault, LeftoverWal};
@@ -53,6 +54,9 @@ pub(in crate::store) struct ShardState {
     /// The GC floor: a missing row counts as deleted at this ballot. It is raised before the rows that it covers leave the file.
     /// Zero if the file has never been opened.
     gc_floor: AtomicI64,
+    /// The cache generation of the rows that are remembered without a copy, and the highest GC floor that a replica has reported.
+    pub(super) remote_generation: CacheGeneration,
+    pub(super) remote_gc_floor: AtomicI64,
     unsettled: Mutex<Unsettled>,
     /// The number of entries in `unsettled`, so that reads can skip its lock while there are none.
     unsettled_count: AtomicUsize,
@@ -117,6 +121,8 @@ impl ShardState {
             path: context.shard_path(&id),
             id,
             gc_floor: AtomicI64::default(),
+            remote_generation: context.cache.new_generation(),
+            remote_gc_floor: AtomicI64::default(),
             overlay: Overlay::new(Arc::clone(&context.backlog), Arc::clone(&context.cache), !has_file),
             context,
             recent: Mutex::default(),

@@ -192,6 +192,7 @@ impl Caller {
         let mut cluster = self.service.cluster_status().cluster();
         let is_visible = |shard: &ShardId| self.may(Permission::Govern) || self.can_read(shard);
         cluster.notes.extend(self.service.quotas.status_lines(is_visible));
+        cluster.notes.extend(self.service.remote_shards_note(is_visible));
         if self.may(Permission::Govern) { cluster } else { cluster.showing(|shard| self.can_read(shard)) }
     }
 

@@ -43,7 +43,7 @@ use super::local_copy::{Listable, LocalCopy, too_many_keys};
 use super::pages::RequestResources;
 use super::service::Service;
 use super::transaction_buffer::{RowVersion, TransactionBuffer};
-use crate::api::admission::budget::{Deadline, MissingPages, READ_STEPS, Stop, TimeSlice};
+use crate::api::admission::budget::{Budget, Deadline, MissingPages, READ_STEPS, Stop, TimeSlice};
 use crate::api::admission::fair::FairPermit;
 use crate::api::admission::load::{Demand, LoadPermit};
 use crate::api::admission::work_memory::MemoryUse;
@@ -51,7 +51,8 @@ use crate::api::error::ApiError;
 use crate::replication::register::{OnChosen, OnConflict};
 use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction};
 use crate::store::update::{Condition, Row, Writes};
-use crate::types::{Ballot, Key, ShardId};
+use crate::store::{Item, KeyPage, ListQuery};
+use crate::types::{Ballot, Key, ShardId, Value};
 
 /// The most attempts of one change while concurrent writes conflict with it.
 const ATTEMPTS_MAX: usize = 1_000;
@@ -321,6 +322,10 @@ impl Attempts<'_> {
 
     /// Catches up with a majority on the shard, so that the next attempt can list its keys.
     async fn make_copy_listable(&mut self) -> Result<(), ApiError> {
+        self.service.replicator.decide_on_copy(&self.copy.shard).await?;
+        if self.service.replicator.is_remote(&self.copy.shard) {
+            return self.fetch_wanted_list().await;
+        }
         // Catching up on all that a node has missed can take far longer than a command's timeout. So that comes first, with a timeout of
         // its own, and the deadline is postponed by as long as it took.
         if self.service.replicator.is_behind() {
@@ -338,6 +343,27 @@ impl Attempts<'_> {
         let shard = in_time.map_err(|_| give_up_error(self.proposals, &self.deadline))??;
         self.copy.listable = Listable::CaughtUp(shard);
         // The copy may now be newer than the snapshot. So the next attempt must have the replicas check its rows, even if it only reads.
+        self.snapshot_keys.clear();
+        Ok(())
+    }
+
+    /// The same for a remote shard: fetches from a replica the keys that the last attempt has asked for.
+    async fn fetch_wanted_list(&mut self) -> Result<(), ApiError> {
+        let Listable::Remote(fetched) = &self.copy.listable else {
+            self.copy.listable = Listable::Remote(Arc::default());
+            return Ok(());
+        };
+        let Some((prefix, only_type)) = fetched.lock().wanted.take() else { return Ok(()) };
+        let query = ListQuery { prefix: prefix.clone(), after: None, keys_only: only_type.is_none() };
+        let has_type = move |item: &Item, _: &Budget| Ok(item.value.as_ref().map(Value::value_type) == only_type);
+        let bytes_max = self.service.memory_bounds().list_page.saturating_sub(fetched.lock().bytes);
+        let search = self.service.search_keys(&self.copy.shard, query, bytes_max, Box::new(has_type));
+        let in_time = tokio::time::timeout(self.deadline.left(), search).await;
+        let mut keys = in_time.map_err(|_| give_up_error(self.proposals, &self.deadline))??;
+        keys.sort_by_cached_key(KeyPage::hash_of);
+        let mut fetched = fetched.lock();
+        fetched.bytes += keys.iter().map(|key| key.as_str().len()).sum::<usize>();
+        fetched.lists.insert((prefix, only_type), Arc::new(keys));
         self.snapshot_keys.clear();
         Ok(())
     }

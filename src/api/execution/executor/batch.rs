@@ -105,6 +105,14 @@ async fn attempt_until_done(
         if should_forward(batch, &hot) {
             return BatchEnd::Contended(hot);
         }
+        // A node without a copy could only guess the rows, and its rounds cost more than the home's.
+        if service.replicator.is_remote(&batch.shard)
+            && std::env::var_os("NOFWD").is_none()
+            && let Some(written) = execution.buffer.keys().find(|key| execution.buffer.is_written(key))
+            && origin::may_forward(batch)
+        {
+            return BatchEnd::Contended(vec![written.clone()]);
+        }
         contention::record_local_use(batch, &execution);
         // Step 3: propose and reply.
         let end = propose(batch, attempts, execution, first).await;

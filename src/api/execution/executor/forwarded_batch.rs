@@ -21,6 +21,7 @@ use super::receipt::RecordedReply;
 use crate::api::execution::transaction_buffer::RowVersion;
 use crate::replication::forwarding;
 use crate::store::transaction::Transaction;
+use crate::store::update::Row;
 use crate::types::{Key, ShardId};
 
 /// The most bytes of commands in one forwarded batch, and so also of one forwarded command. A call's request is limited to 1 MiB.
@@ -38,7 +39,12 @@ pub(super) enum PeerRequest {
     Lease(ShardId, Vec<Key>, Duration),
     /// Asks whether the receiver is alive.
     Ping,
+    /// `Run`, from an origin without a copy. A `SentReceipt` follows the answer `SeeReceipt`, as a second value.
+    RunWithoutCopy(ForwardedBatch),
 }
+
+/// The receipt's row on the home, and those of its keys that have been written since the batch began.
+pub(super) type SentReceipt = (Row, Vec<Key>);
 
 /// Commands of one shard, which the home runs in this order.
 #[derive(Serialize, Deserialize)]

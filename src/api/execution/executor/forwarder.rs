@@ -20,7 +20,7 @@ use metrics::counter;
 
 use super::Executor;
 use super::command::{CommandResult, QueuedCommand};
-use super::forwarded_batch::{FORWARDED_BYTES_MAX, ForwardedBatch, HomeAnswer, PeerRequest};
+use super::forwarded_batch::{FORWARDED_BYTES_MAX, ForwardedBatch, HomeAnswer, PeerRequest, SentReceipt};
 use super::liveness::unless_silent;
 use super::outbound::{ForwardResult, OutboundBatch};
 use super::receipt::RecordedReply;
@@ -67,6 +67,8 @@ impl Drop for ForwarderTask {
 enum CallEnd {
     /// This node's copy has the request's receipt.
     Received(EndedBatch<RecordedReply>),
+    /// The home has sent the receipt, and named the keys that were written.
+    Sent(EndedBatch<RecordedReply>, Vec<Key>),
     /// The home's last answer. It is `Working` if a client has left while its pop still waits at the home.
     Answered(HomeAnswer),
     Silent,
@@ -78,13 +80,13 @@ impl Forwarder {
     /// The node to which the shard's commands on hot keys are forwarded. `None` if they have to run on this node.
     pub(super) fn home(&self) -> Option<Home> {
         let Self { service, executor, shard } = self;
-        // The receipt is read from this node's copy, so there must be one.
-        let has_copy = service.replicator.has_copy(shard);
+        // The receipt is read from this node's copy, or sent to a node that will have none.
+        let gets_receipt = service.replicator.has_copy(shard) || service.replicator.is_remote(shard);
         // A home would not see this node's local writes, which are not agreed on yet.
         let has_local_writes = || service.store().loaded_shard(shard).is_some_and(|shard| shard.has_local_writes());
         // A receipt is an internal row, like a collection's page. Those need a protocol level that the cluster may have refused.
         let allows_internal_rows = || service.recent_refusal_of_pages().is_none();
-        if !has_copy || has_local_writes() || service.is_draining() || !allows_internal_rows() {
+        if !gets_receipt || has_local_writes() || service.is_draining() || !allows_internal_rows() {
             return None;
         }
         executor.home(shard)
@@ -179,7 +181,12 @@ impl Forwarder {
         }
 
         // Step 3: find out what has run.
+        let mut written = None;
         let received = match end {
+            CallEnd::Sent(ended, keys) => {
+                written = Some(keys);
+                Ok(ended)
+            }
             CallEnd::Received(ended) => Ok(ended),
             CallEnd::Answered(answer) => Err(receipt.on_call_end(Some(answer))),
             CallEnd::Silent | CallEnd::Lost => Err(receipt.on_call_end(None)),
@@ -199,7 +206,15 @@ impl Forwarder {
             Err(AfterCall::RunLocally) => return Ok(ForwardResult::run_locally()),
             Err(AfterCall::TryAgain) => return Ok(ForwardResult::try_again()),
         };
-        let (content, version) = receipt.finish(ended, now);
+        let (mut content, version) = receipt.finish(ended, now);
+        // Without a copy, reads ask a majority. Only clients' caches and later messages need to know of the writes.
+        if let Some(written) = written.filter(|_| self.service.replicator.is_remote(&self.shard)) {
+            content.keys.clear();
+            for key in written.into_iter().filter(|key| !key.is_internal()) {
+                self.service.on_own_remote_write(&self.shard, &key, version);
+                self.service.messages.note_commit(&self.shard, key, version);
+            }
+        }
         Ok(self.results_from_receipt(commands, content, version).await)
     }
 
@@ -211,9 +226,11 @@ impl Forwarder {
         commands: &[&Arc<QueuedCommand>],
         receipt: &ReceiptHandle,
     ) -> CallEnd {
-        let mut request = PeerRequest::Run(batch);
+        let is_remote = self.service.replicator.is_remote(&self.shard);
+        let mut request = if is_remote { PeerRequest::RunWithoutCopy(batch) } else { PeerRequest::Run(batch) };
         let end = self.call_once(home, &request, commands, receipt).await;
-        if let (CallEnd::Answered(answer), PeerRequest::Run(batch)) = (&end, &mut request)
+        if let (CallEnd::Answered(answer), PeerRequest::Run(batch) | PeerRequest::RunWithoutCopy(batch)) =
+            (&end, &mut request)
             && answer.allows_resend()
         {
             batch.scripts = script_texts(commands);
@@ -292,7 +309,13 @@ impl Forwarder {
                     }
                 }
                 answer = answers.recv(), if !is_receipt_due => {
-                    match answer.and_then(|answer| messagepack::decode(&answer.ok()?).ok()) {
+                    let answer = answer.and_then(Result::ok).unwrap_or_default();
+                    if let Some((row, written)) = messagepack::decode_second::<SentReceipt>(&answer)
+                        && let Some(ended) = receipt.end_in(&row)
+                    {
+                        return CallEnd::Sent(ended, written);
+                    }
+                    match messagepack::decode(&answer).ok() {
                         // A heartbeat. Keep waiting, unless the client of a blocking pop has left.
                         Some(HomeAnswer::Working) if commands.iter().all(|command| command.check_pop_client().is_ok()) => {}
                         // The receipt is on its way to this node's copy.

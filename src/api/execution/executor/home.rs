@@ -13,12 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::de::IgnoredAny;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::Executor;
 use super::command::{CommandResult, CommandWork, QueuedCommand};
 use super::dialect::DialectHooks;
-use super::forwarded_batch::{ForwardedBatch, ForwardedWork, HomeAnswer, PeerRequest, UnpackError};
+use super::forwarded_batch::{ForwardedBatch, ForwardedWork, HomeAnswer, PeerRequest, SentReceipt, UnpackError};
 use super::liveness::{HEARTBEAT, ping, unless_silent};
 use super::queue_entry::{EntrySource, ForwardError, LatchName, QueueEntry, ReceivedBatch};
 use super::receipt::RecordedReply;
@@ -30,6 +31,7 @@ use crate::api::execution::peers::CallKind;
 use crate::api::execution::service::Service;
 use crate::api::listening::presence::ClientProbe;
 use crate::messagepack;
+use crate::replication::forwarding::Receipt;
 use crate::transport::Call;
 use crate::types::{Key, NodeId, ShardId};
 
@@ -60,8 +62,11 @@ pub(super) fn accept_forwarded_commands(executor: &Arc<Executor>) {
 /// Serves one call of an origin.
 async fn serve_call(context: HomeContext, Call { node, request, answers }: Call) -> Result<(), CallAborted> {
     // Requests other than a batch to run are handled in full here.
-    let forwarded_batch = match messagepack::decode(&request).map_err(|_| CallAborted)? {
-        PeerRequest::Run(forwarded_batch) => forwarded_batch,
+    let (receipt_to_send, forwarded_batch) = match messagepack::decode(&request).map_err(|_| CallAborted)? {
+        PeerRequest::Run(batch) => (None, batch),
+        PeerRequest::RunWithoutCopy(batch) => {
+            (Some(Address { shard: batch.shard.clone(), key: batch.receipt_key.clone() }), batch)
+        }
         PeerRequest::Lease(shard, keys, period) if can_be_home(context.caller.service(), &shard) => {
             return grant_lease(context, &node, shard, keys, period, &answers).await;
         }
@@ -83,10 +88,26 @@ async fn serve_call(context: HomeContext, Call { node, request, answers }: Call)
     let received = with_heartbeat(&context.executor, &answers, result_rx).await?;
     // The channel closes without a result if the batch's task was cancelled.
     let result = received.map_err(|_| CallAborted)?;
+    if result.is_ok()
+        && let Some(receipt) = receipt_to_send
+    {
+        let answer = answer_with_receipt(context.caller.service(), &receipt).await.ok_or(CallAborted)?;
+        return answers.send(answer).await.map_err(|_| CallAborted);
+    }
     // Send the commit at once, because the origin waits to see the receipt in its copy.
     context.caller.service().replicator.flush_to(&node);
     let answer = final_answer(&context, result, has_resp_reply).ok_or(CallAborted)?;
     send_answer(&answers, answer).await
+}
+
+/// `SeeReceipt` and a `SentReceipt`.
+async fn answer_with_receipt(service: &Service, receipt: &Address) -> Option<Bytes> {
+    let (row, copy) = (service.last_found(receipt).await?.row?.into_row()?, service.store().shard(&receipt.shard));
+    let Receipt::<IgnoredAny> { mut keys, .. } = messagepack::decode(row.value.as_bytes()).ok()?;
+    keys.retain(|key| copy.committed_in_memory(key).is_none_or(|stored| stored.last_write() >= row.upd));
+    let (mut encoded, sent): (_, SentReceipt) = (rmp_serde::to_vec(&HomeAnswer::SeeReceipt).ok()?, (row, keys));
+    rmp_serde::encode::write(&mut encoded, &sent).ok()?;
+    Some(encoded.into())
 }
 
 /// Translates the result of a forwarded batch into the last answer of its call. `None` if it is unknown whether the batch was written.

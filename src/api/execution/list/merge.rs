@@ -98,7 +98,7 @@ impl Merge {
     ) -> Result<(), StoreError> {
         let mut chunk = ListChunk::default();
         shard.walk(query, |item| {
-            if !wanted.is_still_wanted() || self.horizon.as_ref().is_some_and(|horizon| item.key > *horizon) {
+            if !wanted.is_still_wanted() || !self.may_keep(&item.key) {
                 return ControlFlow::Break(());
             }
             chunk.push(item);
@@ -109,6 +109,10 @@ impl Merge {
         })?;
         self.add(shard.namespace(), Page { items: chunk.items, next: None });
         Ok(())
+    }
+
+    pub(super) fn may_keep(&self, key: &Key) -> bool {
+        self.horizon.as_ref().is_none_or(|horizon| key <= horizon)
     }
 
     /// True if rows had to be dropped for their size, although fewer than `limit` remain. Meaningful only with `KeyAtLimit::Kept`.

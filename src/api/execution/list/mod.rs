@@ -15,6 +15,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use self::merge::{KeyAtLimit, ListChunk, Merge, item_bytes};
 use super::command::{List, Scope};
+use super::remote::lists::RemoteRows;
 use super::service::Service;
 use crate::api::admission::fair::FairPermit;
 use crate::api::admission::work_memory::WorkMemory;
@@ -52,21 +53,23 @@ impl Listing {
 }
 
 /// The rows of a snapshot, read at the client's pace. Their shard stays open meanwhile.
-pub(in crate::api) struct SnapshotRows {
-    rows: Rows,
-    shard: Arc<Shard>,
-    _permit: FairPermit,
+pub(in crate::api) enum SnapshotRows {
+    Local { rows: Rows, _shard: Arc<Shard>, _permit: FairPermit },
+    Remote(Box<RemoteRows>),
 }
 
 impl SnapshotRows {
     pub(in crate::api) async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
-        self.rows.next().await.map_err(|error| ApiError::from_store(error, Written::No))
+        match self {
+            Self::Local { rows, .. } => rows.next().await.map_err(|error| ApiError::from_store(error, Written::No)),
+            Self::Remote(rows) => Box::pin(rows.next()).await,
+        }
     }
 }
 
 impl std::fmt::Debug for SnapshotRows {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.shard.fmt(f)
+        f.debug_struct("SnapshotRows").finish_non_exhaustive()
     }
 }
 
@@ -132,7 +135,7 @@ impl Service {
         let Some(shard) = self.open_without_partial_transaction(shard).await? else { return Ok(None) };
         let rows =
             shard.rows_as_of(query, on_snapshot).await.map_err(|error| ApiError::from_store(error, Written::No))?;
-        Ok(Some(SnapshotRows { rows, shard, _permit }))
+        Ok(Some(SnapshotRows::Local { rows, _shard: shard, _permit }))
     }
 
     /// Starts a full list. An org's list covers the shards that `is_visible` accepts. `rows_max` is the most rows that the client will
@@ -146,6 +149,10 @@ impl Service {
     ) -> Result<FullListing, ApiError> {
         match scope {
             Scope::Shard(shard) => {
+                if self.is_listed_remotely(&shard).await? {
+                    let (_, rows) = Box::pin(self.remote_rows(&shard, query, None)).await?;
+                    return Ok(FullListing::Shard(SnapshotRows::Remote(Box::new(rows))));
+                }
                 Ok(self.open_snapshot(&shard, query, || ()).await?.map_or(FullListing::Nothing, FullListing::Shard))
             }
             Scope::Org(org) => {
@@ -191,11 +198,19 @@ impl Service {
         let bytes_max = ORG_LIST_BYTES_MAX.min(self.org_list_memory_max());
         let mut merge = Merge::new(rows_max, bytes_max, KeyAtLimit::Kept);
         for id in shards {
-            let Some(shard) = self.open_without_partial_transaction(&id).await? else { continue };
             let query = query.clone();
-            merge = self
-                .blocking(Some(&id.org), move |wanted| merge.add_shard(&shard, &query, wanted).map(|()| merge))
-                .await?;
+            if self.is_listed_remotely(&id).await? {
+                let (_, mut rows) = Box::pin(self.remote_rows(&id, query, None)).await?;
+                while let Some(items) = Box::pin(rows.next()).await?
+                    && items.first().is_some_and(|first| merge.may_keep(&first.key))
+                {
+                    merge.add(&id.namespace, Page { items, next: None });
+                }
+            } else if let Some(shard) = self.open_without_partial_transaction(&id).await? {
+                merge = self
+                    .blocking(Some(&id.org), move |wanted| merge.add_shard(&shard, &query, wanted).map(|()| merge))
+                    .await?;
+            }
             if merge.is_over_size() {
                 return Err(ApiError::TooLarge(format!(
                     "the list has more than {bytes_max} bytes of keys and values: ask for pages, with limit and after"
@@ -244,6 +259,9 @@ impl Service {
 
     /// One page of one shard.
     pub(in crate::api) async fn page(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {
+        if self.is_listed_remotely(shard).await? {
+            return self.remote_page(shard, query).await;
+        }
         let Some(open_shard) = self.open_without_partial_transaction(shard).await? else {
             return Ok(Page { items: Vec::new(), next: None });
         };

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::request_resources::{MISSING_MAX, RequestResources};
+use super::request_resources::RequestResources;
 use super::written::WrittenPages;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, MissingPages, Stop};
 use crate::api::admission::work_memory::MemoryUse;
@@ -46,6 +46,7 @@ pub(in crate::api) struct PageReader {
     /// The bytes of all pages that were read, kept or not.
     read_bytes: Cell<usize>,
     missing: RefCell<Vec<PageRef>>,
+    missing_max: usize,
     /// Why the command must stop, other than for missing pages.
     stop: RefCell<Option<Stop>>,
 }
@@ -66,6 +67,7 @@ impl PageReader {
             kept_bytes: Cell::new(0),
             read_bytes: Cell::new(0),
             missing: RefCell::default(),
+            missing_max: resources.missing_max(),
             stop: RefCell::default(),
         })
     }
@@ -144,7 +146,7 @@ impl PageReader {
 
 impl PageSource for PageReader {
     fn page(&self, wanted: PageRef, is_kept: bool) -> Option<TreeNode> {
-        if self.stop.borrow().is_some() || self.missing.borrow().len() >= MISSING_MAX {
+        if self.stop.borrow().is_some() || self.missing.borrow().len() >= self.missing_max {
             return None;
         }
         match self.load(wanted, is_kept) {

@@ -33,7 +33,7 @@ use crate::store::{ReplacedRows, Shard};
 use crate::types::{Key, ShardId};
 
 /// With this many missing pages, the whole copy is considered stale, and catches up.
-pub(super) const MISSING_MAX: usize = 64;
+const MISSING_MAX: usize = 64;
 /// How long a request's first retry waits for the shard's file to be opened, or for a first copy of the shard to be fetched.
 pub(super) const COPY_WAIT_MAX: Duration = Duration::from_millis(100);
 
@@ -97,7 +97,9 @@ impl RequestResources {
     /// Versions of a page that the local copy does not show.
     pub(super) fn other_versions(&self, key: &Key) -> impl Iterator<Item = Bytes> {
         let replaced = self.replaced.as_ref().map(|rows| rows.versions(key));
-        replaced.into_iter().flatten().chain(self.fetched.get(key).cloned())
+        let remembered =
+            self.service.remote_row(&self.shard, key).and_then(|known| Some(known.row?.into_row()?.value.into_bytes()));
+        replaced.into_iter().flatten().chain(self.fetched.get(key).cloned()).chain(remembered)
     }
 
     /// Retains the pages that writers replace from now on in one large collection, unless too many requests already retain pages.
@@ -123,7 +125,16 @@ impl RequestResources {
 
     /// Whether reading the head again has not helped. From then on, both pages and heads are read from a quorum, so that they match.
     fn needs_quorum(&self) -> bool {
-        self.retries > 1
+        self.retries > 1 || self.is_remote()
+    }
+
+    fn is_remote(&self) -> bool {
+        self.service.replicator.is_remote(&self.shard)
+    }
+
+    /// How many missing pages an attempt names. Without a copy that grows, so that a large read needs few attempts.
+    pub(super) fn missing_max(&self) -> usize {
+        MISSING_MAX + if self.is_remote() { 4 * self.fetched.len() } else { 0 }
     }
 
     /// Prepares the next attempt of a read that was stopped for lack of pages or memory. Any other `stop` becomes an error, in which `what`
@@ -202,7 +213,10 @@ impl RequestResources {
             // Whatever has not arrived by then is requested page by page.
             tokio::time::timeout(deadline.left() / 2, caught_up).await.unwrap_or(Ok(()))?;
         }
-        let rows = try_join_all(pages.iter().map(|page| self.read_quorum(page.key(), deadline))).await?;
+        let mut rows = Vec::new();
+        for part in pages.chunks(MISSING_MAX) {
+            rows.extend(try_join_all(part.iter().map(|page| self.read_quorum(page.key(), deadline))).await?);
+        }
         for (page, row) in pages.into_iter().zip(rows) {
             // A page can be decoded only if it has the version that the head names.
             let is_wanted_version = |bytes: &Bytes| page.decode(bytes).is_some();

@@ -263,6 +263,11 @@ impl Context {
             if self.caller.is_draining() {
                 self.shared.blocked_clients.end_all_waits();
             }
+            if let Some(followed) =
+                self.caller.service().follow_keys(&address.shard, std::slice::from_ref(&address.key))
+            {
+                followed.await;
+            }
             match self.serve(&address, &waiters).await {
                 KeyCheck::Idle => {
                     fruitless_checks = 0;
@@ -325,7 +330,9 @@ impl Context {
     }
 
     async fn local_value(&self, address: &Address) -> Result<Option<Value>, ApiError> {
-        let get = Get { at: address.clone(), consistency: Consistency::Local, timeout: Some(RETRY_AFTER) };
+        // Without a copy, this takes a round trip or two.
+        let timeout = (!self.caller.service().replicator.is_remote(&address.shard)).then_some(RETRY_AFTER);
+        let get = Get { at: address.clone(), consistency: Consistency::Local, timeout };
         Ok(self.caller.service().get(get).await?.map(|row| row.value))
     }
 }

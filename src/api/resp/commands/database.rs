@@ -193,9 +193,9 @@ async fn scan_page(mut context: Context, cursor: u64, scan: Scan) -> Result<Comm
 fn scan_in_script(cursor: u64, scan: Scan) -> KeySearch {
     Box::new(move |copy, workspace, reply| {
         let (pattern, limit) = (scan.pattern.as_deref().unwrap_or(b"*"), scan.count.min(PAGE_KEYS_MAX));
-        prefix_in(copy, workspace.keyspace, pattern)?;
+        let prefix = prefix_in(copy, workspace.keyspace, pattern)?;
         workspace.budget.charge(LARGE_ITEM_STEPS + limit * ITEM_STEPS)?;
-        let listed = copy.scan_page(scan.type_filter, cursor, limit, workspace.buffer)?;
+        let listed = copy.scan_page((prefix, scan.type_filter), cursor, limit, workspace.buffer)?;
         let keys = if scan.is_type_known {
             matching(&listed.keys, &Glob::new(pattern), workspace.budget)?
         } else {

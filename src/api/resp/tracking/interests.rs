@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::api::resp::key_encoding::decode_key;
+use crate::api::resp::key_encoding::{decode_key, encoded_prefix};
 use crate::types::Key;
 
 /// The approximate memory overhead of a recorded read, besides its key.
@@ -37,6 +37,11 @@ impl Interests {
     /// How many prefixes the other connections track.
     pub(super) fn prefixes_of_others(&self, id: i64) -> usize {
         self.prefixes.iter().filter(|(_, owner)| *owner != id).count()
+    }
+
+    /// The tracked prefixes, each as what its stored keys begin with.
+    pub(super) fn key_prefixes(&self) -> Vec<String> {
+        self.prefixes.iter().map(|(prefix, _)| encoded_prefix(prefix).to_owned()).collect()
     }
 
     pub(super) fn add_read(&mut self, key: &Key, id: i64) {

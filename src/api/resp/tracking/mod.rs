@@ -28,6 +28,7 @@ use self::tracker::{Follower, Tracker};
 use super::keyspace::Keyspace;
 use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
+use crate::api::execution::remote::follower::PollWait;
 use crate::types::{Key, ShardId};
 
 /// The most keys of one command that are tracked.
@@ -167,14 +168,49 @@ impl Tracking {
         self.shards.get_mut(shard).ok_or_else(too_many)
     }
 
-    /// Records keys that are about to be read by the command with this number, or by the transaction that began with it.
-    pub(super) fn record_reads(&mut self, trackers: &Trackers, keyspace: &Keyspace, command: u64, keys: &[&Key]) {
-        let is_wanted = match self.mode {
+    /// Whether the keys that the command with this number reads are recorded.
+    fn records(&self, command: u64) -> bool {
+        match self.mode {
             TrackingMode::AllReads => true,
             TrackingMode::OptIn => command == self.caching_command_number,
             TrackingMode::OptOut => command != self.caching_command_number,
             TrackingMode::Broadcast => false,
-        };
+        }
+    }
+
+    /// Has replicas follow those keys of remote shards that [`Self::record_reads`] is about to record. Returns what to wait for.
+    pub(super) fn follow_reads(
+        &mut self,
+        trackers: &Trackers,
+        keyspace: &Keyspace,
+        command: u64,
+        keys: Vec<Key>,
+    ) -> Vec<PollWait> {
+        let (mut by_shard, mut waits) = (BTreeMap::<_, Vec<_>>::new(), self.prefix_waits());
+        if self.records(command) && keys.len() <= KEYS_MAX {
+            for key in keys {
+                if let Ok(shard) = keyspace.shard_of(key.as_str()) {
+                    by_shard.entry(shard.into_owned()).or_default().push(key);
+                }
+            }
+        }
+        for (shard, keys) in by_shard {
+            if self.follow(trackers, &shard).is_ok() {
+                waits.extend(self.follower.caller.service().follow_keys(&shard, &keys));
+            }
+        }
+        waits
+    }
+
+    /// What to wait for until replicas follow the prefixes in remote shards.
+    pub(super) fn prefix_waits(&self) -> Vec<PollWait> {
+        let with_prefixes = self.shards.iter().filter(|(_, (_, prefixes))| !prefixes.is_empty());
+        with_prefixes.filter_map(|(shard, _)| self.follower.caller.service().follow_keys(shard, &[])).collect()
+    }
+
+    /// Records keys that are about to be read by the command with this number, or by the transaction that began with it.
+    pub(super) fn record_reads(&mut self, trackers: &Trackers, keyspace: &Keyspace, command: u64, keys: &[&Key]) {
+        let is_wanted = self.records(command);
         if is_wanted && keys.len() > KEYS_MAX {
             // Too many to record: invalidate the client's whole cache instead.
             return self.follower.invalidate(None);

@@ -14,6 +14,7 @@ use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
+use crate::api::execution::service::Service;
 use crate::store::feed::{Watch, WatchEnd};
 use crate::types::{Key, ShardId};
 
@@ -67,6 +68,7 @@ impl Trackers {
         let notifier = Arc::new(Notify::new());
         // The empty prefix matches every key of the shard.
         let watch = caller.watch_with_notifier(shard, vec![String::new()], &notifier)?;
+        watch.set_needed_prefixes(Vec::new());
         let (interests, followers) = Default::default();
         let state = TrackerState {
             shard: shard.clone(),
@@ -74,7 +76,12 @@ impl Trackers {
             followers,
             reservation: caller.service().pools.tracking.reservation_for(&shard.org),
         };
-        let tracker = Arc::new(Tracker { watch, notifier: Arc::clone(&notifier), state: Mutex::new(state) });
+        let tracker = Arc::new(Tracker {
+            service: Arc::clone(caller.service()),
+            watch,
+            notifier: Arc::clone(&notifier),
+            state: Mutex::new(state),
+        });
         shards.retain(|_, tracker| tracker.strong_count() > 0);
         shards.insert(shard.clone(), Arc::downgrade(&tracker));
         tokio::spawn(send_all_changes(Arc::downgrade(&tracker), notifier));
@@ -94,6 +101,7 @@ async fn send_all_changes(tracker: Weak<Tracker>, notifier: Arc<Notify>) {
 }
 
 pub(super) struct Tracker {
+    service: Arc<Service>,
     watch: Watch,
     notifier: Arc<Notify>,
     state: Mutex<TrackerState>,
@@ -127,7 +135,12 @@ impl Tracker {
             return Err(ApiError::Busy(why));
         }
         state.interests.remove_prefixes(id);
+        let has_prefixes = !prefixes.is_empty();
         prefixes.into_iter().for_each(|prefix| state.interests.add_prefix(prefix, id));
+        self.watch.set_needed_prefixes(state.interests.key_prefixes());
+        if has_prefixes {
+            self.service.follow_prefixes(&state.shard);
+        }
         state.followers.insert(id, follower);
         Ok(())
     }
@@ -135,6 +148,7 @@ impl Tracker {
     pub(super) fn remove_follower(&self, id: i64) {
         let mut state = self.state.lock();
         state.interests.remove_prefixes(id);
+        self.watch.set_needed_prefixes(state.interests.key_prefixes());
         state.followers.remove(&id);
     }
 
@@ -143,7 +157,7 @@ impl Tracker {
         let state = &mut *self.state.lock();
         state.interests.add_read(key, id);
         // The watch reports no changes at the moment, so the key must not be cached.
-        if self.watch.check_open().is_err() {
+        if self.watch.check_open().is_err() || !self.service.hears_of(&state.shard, key) {
             state.invalidate(id, key);
         }
         while state.reservation.resize(state.interests.bytes()).is_err()
@@ -167,12 +181,14 @@ impl Tracker {
         let taken = self.watch.take(CHUNK_EVENTS, usize::MAX).inspect_err(|cut| {
             if *cut != WatchEnd::Stopping {
                 self.watch.skip_to_latest();
+                // The shard may have become remote.
+                self.service.follow_prefixes(&state.shard);
             }
             state.followers.values().for_each(|follower| follower.invalidate(None));
         });
-        let Ok(taken) = taken else { return false };
-        for event in &taken.events {
-            state.interests.changed(&event.key).into_iter().for_each(|id| state.invalidate(id, &event.key));
+        let Ok(taken) = taken else { return taken != Err(WatchEnd::Stopping) };
+        for key in taken.events.iter().map(|event| &event.key).chain(&self.watch.take_changed_keys()) {
+            state.interests.changed(key).into_iter().for_each(|id| state.invalidate(id, key));
         }
         // The reservation only shrinks, so this cannot fail.
         let _ = state.reservation.resize(state.interests.bytes());

@@ -221,6 +221,12 @@ impl Proposer {
         self.begin_round(now, address, local_record, direct_ballot);
     }
 
+    /// Like [`Proposer::start`], on a node without a copy (rule 23). `known` is any chosen record of the key, whose value the replicas then
+    /// need not send. It may be older than one that this node has forgotten, so the round is never direct.
+    pub fn start_without_copy(&mut self, now: Now, address: &Address, known: Option<Record>) {
+        self.begin_round(now, address, known, None);
+    }
+
     /// Begins a round. `local_record` is this node's record of the key. With a `direct_ballot`, the round may skip the Prepare.
     pub(super) fn begin_round(
         &mut self,

@@ -84,6 +84,10 @@ async fn restore(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> 
 
 /// Fetches the peer's rows, including records that it had accepted but not yet committed.
 async fn fetch(peer: &crate::types::NodeId, shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
+    // Nothing reads the file of a remote shard.
+    if handles.check_not_given_up(shard).is_err() {
+        return Ok(());
+    }
     let mut fetcher = RowFetcher::new(peer, handles);
     fetcher.catch_up_shard(shard).await?;
     // A record that was chosen again keeps its version, so the comparison above misses its higher ballot. Fetch those ballots too, because

@@ -4,6 +4,7 @@
 //! - `on_demand` does that with a majority.
 //! - `snapshot` fills a new copy before it is compared.
 //! - `used_shards` fetches the shards that the application uses, and `unused_shards` drops the copies that are no longer needed.
+//! - `copy_size` decides which of the used shards are too large to be copied.
 //! - `lost` refetches shards whose file failed.
 //! - `inconsistent` repairs copies that hold only part of a transaction.
 //! - `roots` checks whether two nodes that hold different sets of shards differ in those that both hold.
@@ -11,6 +12,7 @@
 //!
 //! `../serve.rs` answers their requests on the peer.
 
+pub(super) mod copy_size;
 pub(super) mod digest_check;
 pub(super) mod inconsistent;
 pub(super) mod lost;

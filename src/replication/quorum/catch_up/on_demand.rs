@@ -200,7 +200,7 @@ async fn list_shards(handles: &Handles) -> Result<Vec<ShardId>, Rejection> {
 
 /// Runs `ask` on the peers until those that have answered and this node form a quorum of `shard`, and returns the answers. Without a
 /// shard, it needs enough voters to include a majority of every shard's replicas.
-async fn ask_majority<T>(
+pub(super) async fn ask_majority<T>(
     handles: &Handles,
     shard: Option<&ShardId>,
     ask: impl Fn(NodeId) -> BoxFuture<'static, Result<T, HelperError>>,

@@ -85,7 +85,7 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
                 let _ = handles.inputs.send(Input::ComparisonEnded { peer, task, same }).await;
                 return;
             }
-            Err(HelperError::PeerIsLoading) => {}
+            Err(HelperError::PeerIsLoading | HelperError::CopyGivenUp) => {}
             Err(error) => {
                 count_outcome("failed");
                 tracing::warn!(peer = %node, %error, "comparing rows failed; it is tried again");
@@ -504,6 +504,7 @@ impl<'a> RowFetcher<'a> {
     /// Passes rows to the driver. Only a few chunks are in flight at a time, so that fetched rows do not pile up in memory.
     async fn install(&mut self, shard: &ShardId, rows: Vec<(Key, Record)>) -> Result<(), HelperError> {
         self.handles.wait_for_apply_backlog().await;
+        self.handles.check_not_given_up(shard)?;
         self.wait_installed(INSTALLS_MAX - 1).await?;
         let address = |key| Address { shard: shard.clone(), key };
         let rows = rows.into_iter().map(|(key, record)| (address(key), record)).collect();

@@ -202,6 +202,7 @@ async fn write_range(
 ) -> Result<u64, HelperError> {
     for rows in std::iter::once(Vec::new()).chain(chunks) {
         handles.wait_for_apply_backlog().await;
+        handles.check_not_given_up(copy.id())?;
         let input = |done| Input::CommitSnapshotRows { shard: copy.id().clone(), rows, done };
         handles.ask(input).await?.ok_or(HelperError::RowsNotStored)?;
     }

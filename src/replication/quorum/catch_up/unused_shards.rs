@@ -41,12 +41,16 @@ pub(super) async fn drop_unneeded_copies(handles: &Handles, membership: &Members
                 // The shard may have been used again in the meantime.
                 let is_still_unneeded =
                     || !unneeded_among(vec![shard.clone()], &handles, &membership, &epochs).is_empty();
-                handles.store.discard(&shard, is_still_unneeded)
+                if handles.copies.is_remote(&shard) {
+                    handles.store.discard_file(&shard, is_still_unneeded, || false)
+                } else {
+                    handles.store.discard(&shard, is_still_unneeded)
+                }
             }
         };
         match blocking(discard).await {
             Ok(true) => {
-                tracing::info!(%shard, "this node's copy was given up: it neither replicates nor uses the shard");
+                tracing::info!(%shard, "this node's copy was given up: it neither replicates the shard nor reads it from a copy");
             }
             Ok(false) => {}
             Err(HelperError::Stopping) => return,

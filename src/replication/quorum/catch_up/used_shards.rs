@@ -12,12 +12,14 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 
+use super::copy_size::{RETURN_FACTOR, give_up_large_copies, needs_copy, should_copy};
 use super::on_demand;
 use super::unused_shards::{drop_unneeded_copies, stored_shards};
-use crate::replication::quorum::copies::{FollowMode, USED_MAX, UsedCopy};
+use crate::replication::quorum::copies::{CopyState, FollowMode, USED_MAX, UsedCopy};
 use crate::replication::quorum::handles::{Handles, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::Rejection;
+use crate::telemetry;
 use crate::types::{NodeId, ShardId};
 
 /// Maximum number of queued requests for a first copy.
@@ -31,6 +33,10 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Interval between attempts to drop unneeded copies.
 const RECHECK_PAUSE: Duration = Duration::from_secs(5);
+/// How often the copies that are being written are measured.
+const MEASURE_EVERY: Duration = Duration::from_millis(200);
+/// How often the replicas are asked whether a remote shard has shrunk.
+const RETURN_CHECK_EVERY: Duration = Duration::from_secs(60);
 /// Timeout for telling a peer which shards this node follows.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -75,7 +81,8 @@ async fn mark_stored_as_used(handles: &Handles) {
             tracing::warn!(%shard, %error, "could not find out whether this copy is complete");
             false
         });
-        let copy = UsedCopy { is_complete, recently_used: AtomicBool::new(true) };
+        let state = if is_complete { CopyState::Complete } else { CopyState::Fetching };
+        let copy = UsedCopy { state, recently_used: AtomicBool::new(true) };
         handles.copies.used.write().entry(shard).or_insert(copy);
     }
 }
@@ -147,6 +154,7 @@ pub(in crate::replication::quorum) async fn maintain_copies(
     let mut unused_timer = tokio::time::interval(unused_drop_after / 2);
     unused_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     unused_timer.tick().await;
+    let mut is_discarding = false;
     let mut recheck_timer = tokio::time::interval(RECHECK_PAUSE);
     recheck_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -158,6 +166,7 @@ pub(in crate::replication::quorum) async fn maintain_copies(
                 let before = std::mem::replace(&mut membership, changes.borrow_and_update().clone());
                 handles.copies.on_membership(&before, &membership, |node| handles.handshake.connected_disk(node).is_some());
                 handles.copies.update_replicates_all(&handles.shard_holders());
+                fetch_needed_copies(&handles, &requests);
                 // If this node has missed a configuration, a forced recovery may have taken place without it.
                 let has_missed_a_configuration = !membership.is_same_or_next_step(&before);
                 if has_missed_a_configuration {
@@ -171,7 +180,18 @@ pub(in crate::replication::quorum) async fn maintain_copies(
             }
             // A shard that was not used between two of these ticks no longer counts as used.
             _ = unused_timer.tick() => handles.copies.release_unused(|shard| handles.store.feed().is_watched(shard)),
+            () = handles.idle.sleep(MEASURE_EVERY), if !handles.copies.has_all_shards_complete() => {
+                // No further copy is given up for lack of room while the file of the last one may be about to go.
+                if is_discarding || give_up_large_copies(&handles, handles.store.shards_being_written()).await {
+                    drop_unneeded_copies(&handles, &membership).await;
+                    is_discarding = !is_discarding
+                        || handles.copies.shards_in(CopyState::Remote).iter().any(|shard| handles.store.exists(shard));
+                }
+            }
             _ = recheck_timer.tick() => {
+                fetch_needed_copies(&handles, &requests);
+                is_discarding = give_up_large_copies(&handles, handles.followed_shards()).await;
+                update_gauges(&handles);
                 // A watched shard counts as used for as long as the watch lasts.
                 let watched = handles.store.feed().watched().into_iter().filter(|shard| !shard.is_system());
                 for shard in watched {
@@ -186,22 +206,80 @@ pub(in crate::replication::quorum) async fn maintain_copies(
     }
 }
 
-/// Marks the shard as used, and makes its copy complete within `FETCH_TIMEOUT`.
+/// Fetches the remote shards that cannot stay remote.
+fn fetch_needed_copies(handles: &Handles, requests: &mpsc::Sender<CopyRequest>) {
+    for shard in handles.copies.shards_in(CopyState::Remote).iter().filter(|shard| needs_copy(handles, shard)) {
+        return_to_copy(handles, requests, shard);
+    }
+}
+
+/// Fetches the remote shards that have become small. Ends with the driver.
+pub(in crate::replication::quorum) async fn fetch_shrunk_shards(handles: Handles, requests: mpsc::Sender<CopyRequest>) {
+    loop {
+        // Each has been remote for a whole pause when it is looked at.
+        let shards = handles.copies.shards_in(CopyState::Remote);
+        tokio::time::sleep(RETURN_CHECK_EVERY).await;
+        // Watchers would have to start over.
+        for shard in shards.iter().filter(|shard| !handles.store.feed().is_watched(shard)) {
+            if should_copy(&handles, shard, RETURN_FACTOR).await == Ok(true) && handles.copies.is_remote(shard) {
+                return_to_copy(&handles, &requests, shard);
+            }
+        }
+    }
+}
+
+fn return_to_copy(handles: &Handles, requests: &mpsc::Sender<CopyRequest>, shard: &ShardId) {
+    tracing::info!(%shard, "this node fetches a copy of a shard that it has used without one");
+    handles.copies.set_fetching(shard);
+    handles.store.feed().reset_watchers(shard);
+    prefetch(requests, shard);
+}
+
+fn update_gauges(handles: &Handles) {
+    let used = handles.copies.used.read();
+    for (label, state) in
+        [("complete", CopyState::Complete), ("fetching", CopyState::Fetching), ("none", CopyState::Remote)]
+    {
+        let count = used.iter().filter(|(shard, copy)| copy.state == state && !shard.is_system()).count();
+        metrics::gauge!(telemetry::USED_SHARDS, "copy" => label).set(count as f64);
+    }
+}
+
+/// Marks the shard as used, and makes its copy complete within `FETCH_TIMEOUT`, unless the shard is or becomes remote.
 async fn fetch_first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
     // Mark the shard before asking any peer, so that a configuration change in the meantime asks the peers again.
     if !handles.copies.try_mark_used(shard) {
         return Err(Rejection::Busy(format!("{USED_MAX} shards are used on this node already; try again later")));
     }
-    let fetched = tokio::time::timeout(FETCH_TIMEOUT, make_complete(shard, handles)).await;
+    if handles.copies.state_of(shard) == Some(CopyState::Undecided) {
+        if should_copy(handles, shard, 1).await.map_err(|why| explain(shard, why))? {
+            handles.copies.set_fetching(shard);
+        } else {
+            tracing::debug!(%shard, "this node uses the shard without a copy");
+            handles.copies.set_remote(shard);
+        }
+    }
+    let fetched = tokio::select! {
+        biased;
+        () = handles.copies.wait_for(shard, |state| state == CopyState::Remote) => return Err(Rejection::needs_copy(shard)),
+        fetched = tokio::time::timeout(FETCH_TIMEOUT, make_complete(shard, handles)) => fetched,
+    };
     fetched.map_err(|_| Rejection::no_copy_within(shard, FETCH_TIMEOUT))??;
     handles.copies.set_complete(shard);
     Ok(())
 }
 
+fn explain(shard: &ShardId, why: Rejection) -> Rejection {
+    match why {
+        Rejection::NoQuorum(why) => Rejection::NoQuorum(format!("this node has no copy of {shard} yet: {why}")),
+        other => other,
+    }
+}
+
 /// Fetches the rows that a majority of the replicas has, unless this node is a replica that has caught up. Then records on disk that the
 /// copy is complete.
 async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
-    let no_copy = |why: String| Rejection::NoQuorum(format!("this node has no copy of {shard} yet: {why}"));
+    let no_copy = |why: String| explain(shard, Rejection::NoQuorum(why));
     let (replicates, is_only_replica) = {
         let holders = handles.shard_holders();
         if shard.is_system() || handles.copies.has_all_shards_complete() {
@@ -219,10 +297,7 @@ async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejecti
     let is_caught_up = is_only_replica || (replicates && handles.copies.is_caught_up.load(Ordering::Relaxed));
     if !is_caught_up {
         // A reader waits for this fetch, so it must not queue behind comparisons of all shards.
-        on_demand::fetch_shard(shard, &handles.with_own_fetch_lock()).await.map_err(|why| match why {
-            Rejection::NoQuorum(why) => no_copy(why),
-            other => other,
-        })?;
+        on_demand::fetch_shard(shard, &handles.with_own_fetch_lock()).await.map_err(|why| explain(shard, why))?;
     }
     let (store, id, disk) = (handles.store.clone(), shard.clone(), handles.handshake.disk_id());
     blocking(move || store.mark_complete(&id, disk)).await.map_err(|error| no_copy(error.to_string()))

@@ -189,6 +189,9 @@ impl Core {
     /// Passes a replica's answer to the proposer.
     fn on_bundle_answer(&mut self, now: Now, from: usize, message: BundleMessage) {
         self.trace_vote(from, || RoundMessage::of_bundle(&message));
+        if let BundleBody::Held { votes, .. } = &message.body {
+            self.note_remote_gc_floor(&message.shard, votes);
+        }
         // Release the round's claim if its own node refuses it. A refusal that names a higher ballot only outbids it, and the claim stays.
         if let BundleBody::Refused { ballot, above: NO_HIGHER_BALLOT, .. } = message.body {
             let proposers_slot = ballot.slot().replica();

@@ -187,7 +187,10 @@ impl Core {
                 None
             }
             // The answer to a `Read`. It is not a vote.
-            Body::Held { .. } => None,
+            Body::Held { ref vote, .. } => {
+                self.note_remote_gc_floor(&message.address.shard, std::slice::from_ref(vote));
+                None
+            }
             _ => return self.run_task(now, Task::Message { from, epoch: self.members.epoch(), message }),
         };
         self.trace_vote(from, || RoundMessage::of_key(&message));
@@ -230,6 +233,8 @@ impl Core {
             // withheld until the record of `ballot` is visible.
             Body::Decided { id, decision, ballot } => {
                 let (id, address, is_visible) = (OpId(id), message.address, stored.ballot() >= ballot);
+                // Without a copy, reads ask a majority.
+                let is_visible = is_visible || self.is_remote(&address.shard);
                 if !is_visible && !self.gets_all_commits(&address.shard) {
                     // The home may not know yet that this node subscribes to the shard.
                     self.members.send(now, from, Message { address: address.clone(), body: Body::Pull { ballot } });
@@ -325,7 +330,7 @@ impl Core {
             let votes_on_configuration = self.rounds.is_replica(self.members.me(), &address.shard);
             return votes_on_configuration;
         }
-        self.gets_all_commits(&address.shard) || self.handles.copies.is_in_use(&address.shard)
+        self.gets_all_commits(&address.shard) || self.handles.copies.is_held(&address.shard)
     }
 
     /// Whether this node gets all commits of the shard, whether or not it is used here.

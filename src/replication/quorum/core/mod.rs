@@ -36,6 +36,7 @@ mod leases;
 mod members;
 mod messages;
 mod patches;
+mod remote;
 mod requests;
 mod rounds;
 mod tasks;

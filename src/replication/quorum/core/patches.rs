@@ -35,6 +35,7 @@ impl Core {
         }
         let row = match stored {
             Some(stored) => stored.row.clone(),
+            None if self.is_remote(&address.shard) => self.files.remote_row(address).row,
             None => self.files.row_without_waiting(address),
         };
         // Use the row only if the record builds directly on it. Otherwise the row is outdated, and the others no longer have that row.

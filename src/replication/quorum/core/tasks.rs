@@ -11,6 +11,7 @@ use crate::types::{Ballot, ShardId};
 impl Core {
     /// Runs a task with its key's row, or parks it if the shard's file is closed or slow.
     pub(super) fn run_task(&mut self, now: Now, task: Task) {
+        let Some(task) = self.run_if_remote(now, task) else { return };
         if self.files.would_block(&task) {
             return self.park(now, task);
         }
@@ -32,7 +33,7 @@ impl Core {
 
     /// Carries out a task, given its key's row. Votes and requests for votes are valid only in one epoch, so they are dropped if that has
     /// changed since they arrived.
-    fn run_task_with_row(&mut self, now: Now, task: Task, stored: &Stored) {
+    pub(super) fn run_task_with_row(&mut self, now: Now, task: Task, stored: &Stored) {
         match task {
             Task::Message { epoch, message, .. }
                 if epoch != self.members.epoch() && message.body.requires_same_epoch() => {}

@@ -316,6 +316,10 @@ impl Overlay {
         self.state.lock().local_writes.get(key).map(|local| local.upd)
     }
 
+    pub(crate) fn local_write(&self, key: &Key) -> Option<StoredRow> {
+        self.state.lock().local_writes.get(key).map(|local| local.to_stored())
+    }
+
     pub(crate) fn local_write_versions(&self) -> Vec<(Key, Ballot)> {
         self.state.lock().local_writes.iter().map(|(key, local)| (key.clone(), local.upd)).collect()
     }

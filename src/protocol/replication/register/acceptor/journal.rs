@@ -6,6 +6,7 @@ use super::{Acceptor, Entry};
 use crate::clock::Now;
 use crate::replication::register::message::Address;
 use crate::replication::register::record::LocalWrite;
+use crate::replication::register::record::Record;
 use crate::replication::register::sealed::{Durable, Lsn, Sealed};
 use crate::replication::register::take_all::take_all;
 
@@ -53,6 +54,11 @@ impl Acceptor {
         let ceiling_lsn = self.ensure_ceiling(write.upd, now);
         let lsn = self.append(Entry::Local(address.clone(), write));
         Sealed::new(lsn.max(ceiling_lsn), inner)
+    }
+
+    /// Journals the chosen record that ends a local write, on a node that stores no rows of its shard.
+    pub fn journal_end_of_local_write(&mut self, address: &Address, record: &Record) {
+        self.append(Entry::Chosen(address.clone(), record.clone()));
     }
 
     /// Adds an entry to the journal's next batch, and returns its position.

@@ -173,6 +173,18 @@ impl Files {
         }
     }
 
+    /// What this node remembers of a key of a remote shard. A missing row says nothing.
+    pub(crate) fn remote_row(&self, address: &Address) -> Stored {
+        self.store.shard(&address.shard).remote_row(&address.key).unwrap_or_default()
+    }
+
+    /// Remembers chosen records of one remote shard, and tells the subscribers of the new versions.
+    pub(crate) fn remember_remote_rows(&mut self, commits: &[Commit]) {
+        let frames: Vec<_> = commits.iter().map(|commit| self.frame(commit)).collect();
+        let frames = self.store.remember_remote_rows(frames);
+        self.subscribers.read().iter().for_each(|subscriber| subscriber.on_commit_without_copy(&frames));
+    }
+
     fn report_expiry(&self, Commit { address, record }: &Commit) {
         if record.op.value().is_some() {
             self.store.report_expiry(&address.shard, &address.key, record.upd, |ballot| record.successor_of(ballot));

@@ -52,6 +52,20 @@ impl Rounds {
         self.mark_pre_joint_vote_settled(&commit.address, commit.record.ballot);
     }
 
+    /// Learns of a chosen record of a remote shard.
+    pub(crate) fn on_chosen_without_copy(
+        &mut self,
+        now: Now,
+        Commit { address, record }: &Commit,
+        ends_local_write: bool,
+    ) {
+        self.proposer.observe(now, record.ballot);
+        self.proposer.on_chosen(address, record);
+        if ends_local_write {
+            self.acceptor.journal_end_of_local_write(address, record);
+        }
+    }
+
     /// Called if the store already has the record chosen at this ballot, or a later one. Closes the votes up to that ballot.
     pub(crate) fn on_already_stored(&mut self, address: &Address, ballot: Ballot, files: &mut Files) {
         self.acceptor.on_stored(address, ballot);

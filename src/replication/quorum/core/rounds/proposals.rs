@@ -12,6 +12,7 @@ use crate::cluster::membership::Membership;
 use crate::cluster::placement::ReplicaLookup;
 use crate::replication::register::OnConflict;
 use crate::replication::register::{Action, Address, Bundle, BundleMessage, Message, OpId};
+use crate::store::StoredRow;
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::Update;
 use crate::store::{Rejection, Stored};
@@ -98,6 +99,17 @@ impl Rounds {
         local: Ballot,
     ) -> Option<(Ballot, Message)> {
         self.proposer.start(now, address, &mut self.acceptor, stored, local);
+        self.proposer.take_request(address)
+    }
+
+    /// The same in a remote shard, of which this node remembers the row `known`.
+    pub(crate) fn start_round_without_copy(
+        &mut self,
+        now: Now,
+        address: &Address,
+        known: Option<StoredRow>,
+    ) -> Option<(Ballot, Message)> {
+        self.proposer.start_without_copy(now, address, known.map(|row| self.acceptor.record_of(address, row)));
         self.proposer.take_request(address)
     }
 

@@ -12,7 +12,9 @@
 //! version for every key that it has an event for. For other keys the caller supplies it ([`Previous`]). If the caller does not know it
 //! either, the channel's history is incomplete, and its watchers start over with a snapshot.
 
-use std::collections::{HashMap, VecDeque};
+mod remote;
+
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use super::event::{Event, EventBatch, Previous, WatchEnd};
@@ -83,6 +85,10 @@ struct Channel {
 struct Watcher<Notifier> {
     shard: ShardId,
     prefixes: Vec<String>,
+    /// Single keys that it watches too. Its owner bounds them.
+    keys: HashSet<Key>,
+    /// Set for the watcher that serves clients' caches.
+    tracking: Option<remote::TrackingWatcher>,
     /// An event number. `None` if no event that concerns it is left.
     next_unread: Option<u64>,
     /// If set, the watcher must start over with a snapshot.
@@ -201,14 +207,19 @@ impl<Notifier: Clone> Ring<Notifier> {
         (ballot, upd): (Ballot, Ballot),
         previous_expiry: Option<Expiry>,
     ) -> Vec<Notifier> {
-        let Some(channel) = self.channels.get_mut(shard) else { return Vec::new() };
-        self.last_number += 1;
-        let number = self.last_number;
         // Rounds judge expiry by their ballots, and take a fresh one for a value that has expired (rules 5 and 15).
         let has_expired =
             *op == Op::Del && previous_expiry.is_some_and(|previous_expiry| previous_expiry.is_past(upd.nanos()));
-        let event = Event { number, key: key.clone(), op: op.clone(), upd, has_expired };
-        let expires = op.value().and_then(Value::expires);
+        self.append(shard, Event { number: 0, key: key.clone(), op: op.clone(), upd, has_expired }, ballot)
+    }
+
+    /// Gives the event the next number, and adds it.
+    fn append(&mut self, shard: &ShardId, mut event: Event, ballot: Ballot) -> Vec<Notifier> {
+        let Some(channel) = self.channels.get_mut(shard) else { return Vec::new() };
+        self.last_number += 1;
+        event.number = self.last_number;
+        let (number, key, upd) = (event.number, &event.key.clone(), event.upd);
+        let expires = event.op.value().and_then(Value::expires);
         channel.latest.insert(key.clone(), LatestEvent { number, ballot, upd, expires });
         self.bytes += event.cost();
         channel.events.push_back(event);
@@ -328,6 +339,8 @@ impl<Notifier: Clone> Ring<Notifier> {
         let watcher = Watcher {
             shard: shard.clone(),
             prefixes: Vec::new(),
+            keys: HashSet::new(),
+            tracking: None,
             next_unread: None,
             has_missed_change: false,
             notifier,
@@ -468,7 +481,9 @@ impl<Notifier: Clone> Ring<Notifier> {
         let visible = std::iter::from_fn(|| unread.next_if(|event| event.number <= last_visible));
         for event in visible.take(SCAN_EVENTS_MAX) {
             upto = event.number;
-            if watcher.prefixes.iter().any(|prefix| event.key.as_str().starts_with(prefix.as_str())) {
+            if watcher.keys.contains(&event.key)
+                || watcher.prefixes.iter().any(|prefix| event.key.as_str().starts_with(prefix.as_str()))
+            {
                 bytes += event.bytes();
                 events.push(event.clone());
                 if events.len() >= events_max || bytes >= bytes_max {
@@ -488,6 +503,8 @@ impl<Notifier: Clone> Ring<Notifier> {
     pub(super) fn remove_watcher(&mut self, id: WatcherId, now: Duration) {
         // Removing prefixes cannot exceed their limit.
         let _ = self.set_prefixes(id, Vec::new());
+        let keys: Vec<_> = self.watchers.get(&id).into_iter().flat_map(|watcher| &watcher.keys).cloned().collect();
+        self.change_keys(id, &[], &keys);
         if let Some(watcher) = self.watchers.remove(&id) {
             self.leave_channel(&watcher.shard, now);
         }

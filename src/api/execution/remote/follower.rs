@@ -1,0 +1,286 @@
+//! Brings the changes that this node's watchers need of a remote shard into its feed, from a subscription on one replica.
+//!
+//! One task for each shard polls, one poll at a time: when the replica wakes it, when watchers want more, and to see that the replica
+//! is alive. A watcher waits for the poll that names its prefix or key before it reads, or confirms a subscription. If changes may have
+//! been missed, as when the replica dies, all watchers start over.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use super::call::without_copy_error;
+use super::lists::RemoteRows;
+use super::messages::{ChangesPoll, PolledChange, PolledChanges, ReplicaQuery};
+use super::state::{EventNumbering, PollProgress, ShardFollower};
+use crate::api::error::ApiError;
+use crate::api::execution::service::Service;
+use crate::store::feed::{Event, EventId, WatchEnd};
+use crate::store::{Frame, ListQuery, Subscriber};
+use crate::types::{Ballot, Key, NodeId, ShardId};
+
+/// The longest pause between two polls.
+const POLL_EVERY: Duration = Duration::from_secs(1);
+/// The pause after no replica has answered.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// A subscription outlasts its last watcher by this long, since a worker blocks again after each job.
+const LINGER: Duration = Duration::from_secs(5);
+/// If the prefixes are longer than this together, the whole shard is followed instead.
+const PREFIXES_BYTES_MAX: usize = 256 * 1024;
+/// The followed keys of a shard take at most the memory for tracking, divided by this. A replica keeps those of many nodes.
+const KEYS_MEMORY_DIVISOR: usize = 16;
+
+/// Ends once a poll has been answered or has failed.
+pub(in crate::api) type PollWait = BoxFuture<'static, ()>;
+
+impl ShardFollower {
+    /// `None` if the poll has ended.
+    fn wait_for(&self, poll: u64) -> Option<PollWait> {
+        let mut progress = self.progress.subscribe();
+        let is_due = progress.borrow().ended < poll;
+        is_due.then(|| async move { drop(progress.wait_for(|progress| progress.ended >= poll).await) }.boxed())
+    }
+}
+
+impl Service {
+    /// Whether this node gets the shard's changes only by asking for them, or does not know that yet.
+    pub(in crate::api) fn needs_follower(&self, shard: &ShardId) -> bool {
+        !self.replicator.has_or_is_fetching_copy(shard)
+    }
+
+    /// Call it when the shard's watchers have changed their prefixes. Those are followed after the wait.
+    pub(in crate::api) fn follow_prefixes(&self, shard: &ShardId) -> Option<PollWait> {
+        self.with_follower(shard, |follower| {
+            let mut interest = follower.interest.lock();
+            interest.prefixes_poll = interest.next_poll();
+            interest.prefixes_poll
+        })
+    }
+
+    /// Waits for what [`Self::follow_prefixes`] has begun in any shard.
+    pub(in crate::api) async fn prefixes_followed(&self) {
+        let wait = |follower: &Arc<ShardFollower>| follower.wait_for(follower.interest.lock().prefixes_poll);
+        let waits: Vec<_> = self.remote.followers.lock().values().filter_map(wait).collect();
+        futures_util::future::join_all(waits).await;
+    }
+
+    /// After the wait, the feed tells of the next change of each key, or else makes the shard's watchers start over.
+    pub(in crate::api) fn follow_keys(&self, shard: &ShardId, keys: &[Key]) -> Option<PollWait> {
+        self.with_follower(shard, |follower| {
+            let known =
+                |key| self.remote_row(shard, key).and_then(|known| known.row).map_or(Ballot::ZERO, |row| row.upd);
+            let mut interest = follower.interest.lock();
+            let bytes_max = self.memory_bounds().tracking / KEYS_MEMORY_DIVISOR;
+            for key in interest.evict(bytes_max, |key| self.feed().has_key_watch(shard, key)) {
+                self.feed().note_changed_key(shard, &key);
+            }
+            let poll = keys.iter().map(|key| interest.add(key, || known(key))).max();
+            poll.unwrap_or(0).max(interest.prefixes_poll)
+        })
+    }
+
+    /// Whether the feed will tell of the key's next change.
+    pub(in crate::api) fn hears_of(&self, shard: &ShardId, key: &Key) -> bool {
+        !self.needs_follower(shard)
+            || self.follower(shard).is_some_and(|follower| follower.interest.lock().is_followed(key))
+    }
+
+    /// Tells of a write of this node at once, so that its client's cache is invalidated with the reply.
+    pub(in crate::api) fn on_own_remote_write(&self, shard: &ShardId, key: &Key, upd: Ballot) {
+        if let Some(follower) = self.follower(shard).filter(|_| !key.is_internal())
+            && follower.interest.lock().on_change(key, upd) != Some(false)
+        {
+            self.feed().note_changed_key(shard, key);
+        }
+    }
+
+    /// The snapshot of a watch whose prefix is followed, and the position in this node's feed from which its changes go on.
+    pub(in crate::api) async fn remote_snapshot(
+        &self,
+        shard: &ShardId,
+        prefix: &str,
+    ) -> Result<(RemoteRows, EventId), ApiError> {
+        let unreachable = || without_copy_error(shard, "no replica reports its changes");
+        let follower = self.follower(shard).ok_or_else(unreachable)?;
+        let mut progress = follower.progress.subscribe();
+        let subscription = progress.borrow().subscription.clone();
+        let (replica, _) = subscription.as_ref().ok_or_else(unreachable)?;
+        let numbering = Arc::new(EventNumbering::default());
+        follower.numberings.lock().push(Arc::downgrade(&numbering));
+        let before = self.feed().position();
+        let (last_event, rows) = self.remote_rows(shard, ListQuery::prefix(prefix), Some(replica)).await?;
+        follower.poll_due.notify_one();
+        let reached = progress.wait_for(|now| now.subscription != subscription || now.upto >= last_event).await;
+        if !reached.is_ok_and(|now| now.subscription == subscription) {
+            return Err(WatchEnd::Lost.into());
+        }
+        let in_snapshot = numbering.lock().iter().rfind(|(there, _)| *there <= last_event).copied();
+        Ok((rows, in_snapshot.map_or(before, |(_, here)| self.feed().id(here))))
+    }
+
+    fn follower(&self, shard: &ShardId) -> Option<Arc<ShardFollower>> {
+        self.remote.followers.lock().get(shard).cloned()
+    }
+
+    /// Runs `change` on the shard's follower, which is started if need be. It returns the poll to wait for.
+    fn with_follower(&self, shard: &ShardId, change: impl FnOnce(&ShardFollower) -> u64) -> Option<PollWait> {
+        let service = self.needs_follower(shard).then(|| self.this.upgrade())??;
+        let mut followers = self.remote.followers.lock();
+        let follower = followers.entry(shard.clone()).or_insert_with(|| {
+            let (interest, numberings) = (Mutex::default(), Mutex::default());
+            let follower = Arc::new(ShardFollower {
+                interest,
+                poll_due: Notify::new(),
+                progress: watch::Sender::default(),
+                numberings,
+            });
+            let poller = Poller {
+                service,
+                shard: shard.clone(),
+                follower: Arc::clone(&follower),
+                subscription: None,
+                prefixes: Vec::new(),
+                has_gap: false,
+            };
+            tokio::spawn(poller.run());
+            follower
+        });
+        let poll = change(follower);
+        if poll >= follower.interest.lock().next_poll() {
+            follower.poll_due.notify_one();
+        }
+        follower.wait_for(poll)
+    }
+}
+
+/// Hears of what this node's own rounds write in remote shards.
+pub(in crate::api) struct OwnRemoteWrites(pub(in crate::api) Weak<Service>);
+
+impl Subscriber for OwnRemoteWrites {
+    fn on_commit(&self, _: &Frame) {}
+
+    fn on_commit_without_copy(&self, frames: &[Frame]) {
+        let Some(service) = self.0.upgrade() else { return };
+        for frame in frames.iter().filter(|frame| service.peers.get().is_some_and(|peers| peers.is_own(frame.upd))) {
+            service.on_own_remote_write(&frame.shard, &frame.key, frame.upd);
+        }
+    }
+}
+
+struct Poller {
+    service: Arc<Service>,
+    shard: ShardId,
+    follower: Arc<ShardFollower>,
+    subscription: Option<(NodeId, u64)>,
+    /// Those that the subscription has.
+    prefixes: Vec<String>,
+    /// Watchers have gone without a subscription, and have to start over once there is one.
+    has_gap: bool,
+}
+
+impl Poller {
+    async fn run(mut self) {
+        let mut watched_at = self.service.monotonic();
+        loop {
+            let _ = tokio::time::timeout(POLL_EVERY, self.follower.poll_due.notified()).await;
+            let is_decided = self.service.replicator.decide_on_copy(&self.shard).await.is_ok();
+            if self.end_if_unneeded(&mut watched_at) {
+                return;
+            }
+            let was_subscribed = self.subscription.is_some();
+            // After a loss, the second poll begins a subscription on any replica.
+            if is_decided && (self.poll().await || (was_subscribed && self.poll().await)) {
+                continue;
+            }
+            let ended = self.on_loss();
+            if was_subscribed {
+                self.service.feed().reset_watchers(&self.shard);
+            }
+            self.follower.progress.send_replace(PollProgress { ended, ..PollProgress::default() });
+            tokio::time::sleep(RETRY_AFTER).await;
+        }
+    }
+
+    /// Under the lock of the followers, so that a new watcher either counts here or starts another task.
+    fn end_if_unneeded(&self, watched_at: &mut Duration) -> bool {
+        let Self { service, shard, follower, .. } = self;
+        let (mut followers, now) = (service.remote.followers.lock(), service.monotonic());
+        if service.feed().is_watched(shard) {
+            *watched_at = now;
+        }
+        let ends = now > *watched_at + LINGER || service.is_draining() || !service.needs_follower(shard);
+        if ends {
+            followers.remove(shard);
+            follower.progress.send_replace(PollProgress { ended: u64::MAX, ..PollProgress::default() });
+        }
+        ends
+    }
+
+    /// Returns whether it was answered.
+    async fn poll(&mut self) -> bool {
+        let Self { service, shard, follower, .. } = &*self;
+        let (poll, has_more) = follower.interest.lock().begin_poll();
+        let mut prefixes = service.feed().needed_prefixes(shard);
+        if prefixes.iter().map(String::len).sum::<usize>() > PREFIXES_BYTES_MAX {
+            prefixes = vec![String::new()];
+        }
+        let (subscription, changed) = (self.subscription.as_ref().map(|(_, id)| *id), prefixes != self.prefixes);
+        let query =
+            ReplicaQuery::Poll(ChangesPoll { subscription, prefixes: changed.then(|| prefixes.clone()), ..poll });
+        let answer = match &self.subscription {
+            Some((replica, _)) => service.call_replica(replica, shard, &query).await.map_err(ApiError::from),
+            None => service.call_any_replica(shard, &query).await,
+        };
+        let (PolledChanges { subscription, changes, upto }, call) = match answer {
+            Ok(answer) => answer,
+            Err(why) => {
+                if let Some((replica, _)) = &self.subscription {
+                    tracing::info!(%shard, %replica, %why, "a replica no longer reports changes, so watchers start over");
+                }
+                self.on_loss();
+                return false;
+            }
+        };
+        if self.has_gap {
+            service.feed().reset_watchers(shard);
+        }
+        self.record(changes);
+        if has_more {
+            follower.poll_due.notify_one();
+        }
+        let (ended, subscription) = (follower.interest.lock().on_answer(), Some((call.replica, subscription)));
+        follower.progress.send_replace(PollProgress { ended, subscription: subscription.clone(), upto });
+        (self.subscription, self.prefixes, self.has_gap) = (subscription, prefixes, false);
+        true
+    }
+
+    fn on_loss(&mut self) -> u64 {
+        (self.subscription, self.prefixes, self.has_gap) = (None, Vec::new(), true);
+        self.follower.interest.lock().on_loss()
+    }
+
+    fn record(&self, changes: Vec<PolledChange>) {
+        let (feed, shard, mut events) = (self.service.feed(), &self.shard, Vec::new());
+        for PolledChange { number, key, upd, op, has_expired } in changes {
+            let mut interest = self.follower.interest.lock();
+            let is_news = interest.on_change(&key, upd) == Some(true);
+            // Tracking tells of one change only.
+            if is_news && interest.is_followed(&key) && !feed.has_key_watch(shard, &key) {
+                interest.remove(&key);
+            }
+            match op {
+                Some(op) => events.push(Event { number, key, op, upd, has_expired }),
+                None if is_news => feed.note_changed_key(shard, &key),
+                None => {}
+            }
+        }
+        let mut numberings = self.follower.numberings.lock();
+        numberings.retain(|numbering| numbering.strong_count() > 0);
+        feed.push_remote(shard, events, |there, here| {
+            numberings.iter().filter_map(Weak::upgrade).for_each(|numbering| numbering.lock().push((there, here)));
+        });
+    }
+}

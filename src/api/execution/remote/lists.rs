@@ -1,0 +1,139 @@
+//! Lists, scans and counts of a remote shard, which a replica serves.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+
+use super::call::{ReplicaCall, without_copy_error};
+use super::messages::{ListedRow, ReplicaQuery};
+use crate::api::admission::fair::FairPermit;
+use crate::api::error::{ApiError, Written};
+use crate::api::execution::service::Service;
+use crate::store::{Item, KeyCounts, KeyPage, ListQuery, Page, PageQuery, StoredUsage};
+use crate::types::{Key, NodeId, ShardId, ValueType};
+
+/// How long a list waits for its turn.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a list looks whether the local writes before it have been chosen.
+const OUTBOX_CHECK_EVERY: Duration = Duration::from_millis(5);
+/// How often a list turns to another replica without getting a row.
+const FAILOVERS_MAX: usize = 3;
+
+/// The rows of a replica's snapshot. If that replica fails, the rest comes from a later snapshot of another.
+pub(in crate::api) struct RemoteRows {
+    service: Arc<Service>,
+    shard: ShardId,
+    /// What is left to list.
+    query: ListQuery,
+    /// `None` at the end.
+    call: Option<ReplicaCall>,
+    _permit: FairPermit,
+}
+
+impl RemoteRows {
+    pub(in crate::api) async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
+        for _ in 0..FAILOVERS_MAX {
+            let Some(call) = &mut self.call else { return Ok(None) };
+            match call.next::<Vec<ListedRow>>().await {
+                Ok(rows) => {
+                    let items: Vec<Item> = rows.into_iter().map(Item::from).collect();
+                    self.query.after = items.last().map(|last| last.key.clone());
+                    self.call.take_if(|_| items.is_empty());
+                    return Ok(self.call.is_some().then_some(items));
+                }
+                Err(why) => self.service.on_replica_failed(&call.replica, &why),
+            }
+            (_, *call) = self.service.call_any_replica::<u64>(&self.shard, &rows_query(&self.query)).await?;
+        }
+        Err(without_copy_error(&self.shard, "its replicas keep breaking off the list"))
+    }
+}
+
+fn rows_query(query: &ListQuery) -> ReplicaQuery {
+    let ListQuery { prefix, after, keys_only } = query.clone();
+    ReplicaQuery::Rows { prefix, after, keys_only }
+}
+
+impl Service {
+    /// Whether the shard is remote. If not, waits until this node has its copy.
+    pub(in crate::api) async fn is_listed_remotely(&self, shard: &ShardId) -> Result<bool, ApiError> {
+        match self.fetch_copy(shard).await {
+            Ok(()) => Ok(false),
+            Err(_) if self.replicator.is_remote(shard) => Ok(true),
+            Err(error) => Err(ApiError::from_store(error, Written::No)),
+        }
+    }
+
+    /// Opens a snapshot on `replica`, or on any. Also returns the number of that replica's last event before it.
+    pub(in crate::api) async fn remote_rows(
+        &self,
+        shard: &ShardId,
+        query: ListQuery,
+        replica: Option<&NodeId>,
+    ) -> Result<(u64, RemoteRows), ApiError> {
+        let _permit = self.begin_remote_list(shard).await?;
+        let (last_event, call) = match replica {
+            Some(replica) => self.call_replica(replica, shard, &rows_query(&query)).await?,
+            None => self.call_any_replica(shard, &rows_query(&query)).await?,
+        };
+        let service = self.this.upgrade().ok_or_else(|| ApiError::Busy("this node is shutting down".to_owned()))?;
+        Ok((last_event, RemoteRows { service, shard: shard.clone(), query, call: Some(call), _permit }))
+    }
+
+    pub(in crate::api) async fn remote_page(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {
+        let PageQuery { prefix, after, limit, keys_only, bytes_max } = query;
+        let query = ReplicaQuery::Page { prefix, after, keys_only, limit, bytes_max };
+        let (rows, next): (Vec<ListedRow>, _) = self.list_remotely(shard, query).await?;
+        Ok(Page { items: rows.into_iter().map(Item::from).collect(), next })
+    }
+
+    pub(in crate::api) async fn remote_scan(
+        &self,
+        shard: &ShardId,
+        only_type: Option<ValueType>,
+        cursor: u64,
+        limit: usize,
+    ) -> Result<KeyPage, ApiError> {
+        let (keys, cursor) = self.list_remotely(shard, ReplicaQuery::Scan { only_type, cursor, limit }).await?;
+        Ok(KeyPage { keys, cursor })
+    }
+
+    pub(in crate::api) async fn remote_random_key(&self, shard: &ShardId) -> Result<Option<Key>, ApiError> {
+        self.list_remotely(shard, ReplicaQuery::RandomKey).await
+    }
+
+    /// Unless it `is_exact`, the count may miss the latest writes.
+    pub(in crate::api) async fn remote_key_counts(
+        &self,
+        shard: &ShardId,
+        is_exact: bool,
+    ) -> Result<KeyCounts, ApiError> {
+        self.list_remotely(shard, ReplicaQuery::KeyCounts { is_exact }).await
+    }
+
+    /// Writes wait for this, so it does not queue behind lists.
+    pub(in crate::api) async fn remote_usage(&self, shard: &ShardId, is_of_org: bool) -> Result<StoredUsage, ApiError> {
+        Ok(Box::pin(self.call_any_replica(shard, &ReplicaQuery::Usage { is_of_org })).await?.0)
+    }
+
+    async fn list_remotely<T: DeserializeOwned>(&self, shard: &ShardId, query: ReplicaQuery) -> Result<T, ApiError> {
+        let _permit = self.begin_remote_list(shard).await?;
+        Ok(Box::pin(self.call_any_replica(shard, &query)).await?.0)
+    }
+
+    /// Waits until the replicas have this node's local writes, and for a permit.
+    async fn begin_remote_list(&self, id: &ShardId) -> Result<FairPermit, ApiError> {
+        let (shard, deadline) = (self.store().shard(id), self.deadline(self.timeout(None)));
+        for (key, version) in shard.local_write_versions() {
+            while shard.local_write_version(&key) == Some(version) {
+                if deadline.left().is_zero() {
+                    return Err(without_copy_error(id, "its local writes have not reached the replicas yet"));
+                }
+                tokio::time::sleep(OUTBOX_CHECK_EVERY).await;
+            }
+        }
+        let permit = tokio::time::timeout(PERMIT_TIMEOUT, self.permits.remote_lists.take(Some(&id.org))).await;
+        permit.map_err(|_| ApiError::Busy("too many lists are being read from replicas; try again".to_owned()))
+    }
+}

@@ -1,0 +1,144 @@
+//! A replica's answers to the nodes that have no copy. They have checked their clients' rights and limits.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use serde::Serialize;
+use tokio::sync::mpsc::Sender;
+
+use super::messages::{HEARTBEAT, LAST_PART, ListedRow, MORE_PARTS, ReplicaQuery, ReplicaRequest};
+use crate::api::error::ApiError;
+use crate::api::execution::list::PAGE_KEYS_MAX;
+use crate::api::execution::peers::{CallKind, Peers};
+use crate::api::execution::service::Service;
+use crate::messagepack;
+use crate::store::{ListQuery, PageQuery, Rejection};
+use crate::transport::Call;
+use crate::types::{NodeId, ShardId};
+
+const PART_BYTES_MAX: usize = 128 * 1024;
+
+impl Service {
+    /// From now on the node answers the calls of `call.rs`.
+    pub(in crate::api) fn serve_remote_shards(&self, peers: &Peers) {
+        let service = Weak::clone(&self.this);
+        peers.set_handler(CallKind::REMOTE, move |call| {
+            if let Some(service) = service.upgrade() {
+                tokio::spawn(service.serve_remote_call(call));
+            }
+        });
+    }
+
+    async fn serve_remote_call(self: Arc<Self>, Call { node, request, answers }: Call) {
+        let Ok((shard, query)) = messagepack::decode::<ReplicaRequest>(&request) else { return };
+        let heartbeats = async {
+            loop {
+                tokio::time::sleep(HEARTBEAT).await;
+                let _ = answers.try_send(Bytes::from_static(&[MORE_PARTS]));
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            () = answers.closed() => return,
+            result = Box::pin(self.answer_remote_query(node, &shard, query, &answers)) => result,
+            () = heartbeats => return,
+        };
+        let why = match result {
+            Ok(()) => return,
+            Err(ApiError::NoQuorum(why)) => Rejection::NoQuorum(why),
+            Err(why) => Rejection::Busy(format!("a replica of {shard} says: {why}")),
+        };
+        send_parts(&answers, rmp_serde::to_vec(&Err::<(), _>(why)).unwrap_or_default()).await;
+    }
+
+    async fn answer_remote_query(
+        self: &Arc<Self>,
+        node: NodeId,
+        shard: &ShardId,
+        query: ReplicaQuery,
+        answers: &Sender<Bytes>,
+    ) -> Result<(), ApiError> {
+        let needs_all_writes = match query {
+            ReplicaQuery::Wake => {
+                self.remote.followers.lock().get(shard).inspect(|follower| follower.poll_due.notify_one());
+                return Ok(());
+            }
+            ReplicaQuery::Poll(_) | ReplicaQuery::Usage { .. } | ReplicaQuery::KeyCounts { is_exact: false } => false,
+            ReplicaQuery::Scan { cursor, .. } => !self.store().shard(shard).has_issued(cursor),
+            _ => true,
+        };
+        self.check_can_serve(shard).await?;
+        if needs_all_writes {
+            self.catch_up_before_listing(shard).await?;
+        }
+        let answer = match query {
+            ReplicaQuery::Page { prefix, after, keys_only, limit, bytes_max } => {
+                let bytes_max = bytes_max.min(self.memory_bounds().list_page);
+                let page = self.page(shard, PageQuery { prefix, after, limit, keys_only, bytes_max }).await?;
+                encode(&(page.items.into_iter().map(ListedRow::from).collect::<Vec<_>>(), page.next))
+            }
+            ReplicaQuery::Rows { prefix, after, keys_only } => {
+                self.send_rows(shard, ListQuery { prefix, after, keys_only }, answers).await?;
+                encode(&Vec::<ListedRow>::new())
+            }
+            ReplicaQuery::Scan { only_type, cursor, limit } => {
+                let page = self.scan_keys(shard, only_type, cursor, limit.min(PAGE_KEYS_MAX)).await?;
+                encode(&(page.keys, page.cursor))
+            }
+            ReplicaQuery::RandomKey => encode(&self.random_key(shard).await?),
+            ReplicaQuery::KeyCounts { .. } => encode(&self.key_counts(shard).await?),
+            ReplicaQuery::Usage { is_of_org } => encode(&self.usage_here(shard, is_of_org).await?),
+            // It reserves nothing, because a refusal would lose the changes that it has taken.
+            ReplicaQuery::Poll(poll) => {
+                send_parts(answers, encode(&self.answer_poll(node, shard, poll).await?)).await;
+                return Ok(());
+            }
+            ReplicaQuery::Wake => return Ok(()),
+        };
+        let mut reservation = self.pools.large_responses.reservation_for(&shard.org);
+        reservation.resize(answer.len())?;
+        send_parts(answers, answer).await;
+        Ok(())
+    }
+
+    /// A replica that is still being filled leaves the call to another.
+    async fn check_can_serve(&self, shard: &ShardId) -> Result<(), ApiError> {
+        self.check_not_draining()?;
+        let is_replica = self.peers.get().is_some_and(|peers| peers.is_replica(shard));
+        let fetched = tokio::time::timeout(self.timeout(None) / 4, self.fetch_copy(shard));
+        if is_replica && matches!(fetched.await, Ok(Ok(()))) && !self.store().is_missing_rows(shard) {
+            return Ok(());
+        }
+        Err(ApiError::Busy("it does not have all rows now; try again".to_owned()))
+    }
+
+    async fn send_rows(&self, shard: &ShardId, query: ListQuery, answers: &Sender<Bytes>) -> Result<(), ApiError> {
+        let (feed, last_event) = (Arc::clone(self.feed()), Arc::new(AtomicU64::new(self.feed().position().number)));
+        let at_snapshot = Arc::clone(&last_event);
+        let on_snapshot = move || at_snapshot.store(feed.position().number, Ordering::SeqCst);
+        let mut rows = self.open_snapshot(shard, query, on_snapshot).await?;
+        // The snapshot has been taken by the time that its first rows come.
+        let mut chunk = if let Some(rows) = &mut rows { rows.next().await? } else { None };
+        send_parts(answers, encode(&last_event.load(Ordering::SeqCst))).await;
+        while let Some((items, rows)) = chunk.zip(rows.as_mut()) {
+            send_parts(answers, encode(&items.into_iter().map(ListedRow::from).collect::<Vec<_>>())).await;
+            chunk = rows.next().await?;
+        }
+        Ok(())
+    }
+}
+
+/// The caller takes what cannot be encoded for no answer.
+fn encode(answer: &impl Serialize) -> Vec<u8> {
+    rmp_serde::to_vec(&Ok::<_, Rejection>(answer)).unwrap_or_default()
+}
+
+async fn send_parts(answers: &Sender<Bytes>, encoded: Vec<u8>) {
+    let mut parts = encoded.chunks(PART_BYTES_MAX).peekable();
+    while let Some(content) = parts.next() {
+        let mark = if parts.peek().is_some() { MORE_PARTS } else { LAST_PART };
+        // A caller that has gone ends the whole call.
+        let _ = answers.send([content, &[mark]].concat().into()).await;
+    }
+}

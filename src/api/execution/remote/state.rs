@@ -1,0 +1,53 @@
+//! What the service keeps for remote shards, on both sides.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use super::interest::Interest;
+use crate::api::admission::pool::Reservation;
+use crate::store::feed::Watch;
+use crate::types::{NodeId, ShardId};
+
+#[derive(Default)]
+pub(in crate::api) struct RemoteState {
+    /// When a replica last failed to answer, by the monotonic clock.
+    pub(super) failed_at: Mutex<BTreeMap<NodeId, Duration>>,
+    /// The feed bounds these, as it does the watched shards.
+    pub(super) followers: Mutex<BTreeMap<ShardId, Arc<ShardFollower>>>,
+    /// Those of other nodes, by a random id. Each is a watcher of the feed, which bounds them.
+    pub(super) subscriptions: Mutex<BTreeMap<u64, Arc<PeerSubscription>>>,
+}
+
+/// What a remote shard's watchers share with the task that polls for them.
+pub(super) struct ShardFollower {
+    pub(super) interest: Mutex<Interest>,
+    pub(super) poll_due: Notify,
+    pub(super) progress: watch::Sender<PollProgress>,
+    /// Each watch that is opening its snapshot has an entry.
+    pub(super) numberings: Mutex<Vec<std::sync::Weak<EventNumbering>>>,
+}
+
+/// Events' numbers on the replica and on this node.
+pub(super) type EventNumbering = Mutex<Vec<(u64, u64)>>;
+
+#[derive(Clone, Default)]
+pub(super) struct PollProgress {
+    /// The polls up to this number have been answered, or have failed.
+    pub(super) ended: u64,
+    /// The replica and the id, while there is a subscription.
+    pub(super) subscription: Option<(NodeId, u64)>,
+    /// The replica's events up to this number are here.
+    pub(super) upto: u64,
+}
+
+pub(super) struct PeerSubscription {
+    pub(super) watch: Watch,
+    pub(super) prefixes: Mutex<Vec<String>>,
+    /// The memory of its keys, and its size.
+    pub(super) memory: Mutex<(Reservation, usize)>,
+    pub(super) polled: Notify,
+}

@@ -1,0 +1,119 @@
+//! A replica's *subscriptions*: it watches prefixes and keys of a shard for a node that has no copy.
+//!
+//! The changes wait in the feed until that node polls, so a slow node takes no memory, and no call stays open. The replica wakes it
+//! once after each poll, when there is something to take.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::interest::key_weight;
+use super::messages::{ChangesPoll, PolledChange, PolledChanges, ReplicaQuery};
+use super::state::PeerSubscription;
+use crate::api::error::{ApiError, Written};
+use crate::api::execution::peers::CallKind;
+use crate::api::execution::service::Service;
+use crate::store::feed::Event;
+use crate::types::{Key, NodeId, ShardId};
+
+/// A subscription ends if it is not polled for this long.
+const UNPOLLED_MAX: Duration = Duration::from_secs(10);
+/// An answer takes no further changes once it has this many, or this many bytes.
+const CHANGES_SOFT_MAX: usize = 4_096;
+const CHANGES_BYTES_SOFT_MAX: usize = 256 * 1024;
+
+/// Whether one of the sorted `prefixes`, none of which covers another, begins `text`.
+fn is_covered(prefixes: &[String], text: &str) -> bool {
+    let (up_to_text, _) = prefixes.split_at(prefixes.partition_point(|prefix| prefix.as_str() <= text));
+    up_to_text.last().is_some_and(|prefix| text.starts_with(prefix.as_str()))
+}
+
+impl Service {
+    pub(super) async fn answer_poll(
+        self: &Arc<Self>,
+        node: NodeId,
+        shard: &ShardId,
+        poll: ChangesPoll,
+    ) -> Result<PolledChanges, ApiError> {
+        let id = poll.subscription.map_or_else(|| self.begin_subscription(node, shard), Ok)?;
+        let subscription = self.remote.subscriptions.lock().get(&id).cloned();
+        let subscription = subscription.ok_or_else(|| ApiError::Busy("the subscription has ended".to_owned()))?;
+        // A write from before a watch would otherwise be reported to it, if its commit arrives here later.
+        if poll.prefixes.iter().flatten().any(|new| !is_covered(&subscription.prefixes.lock(), new)) {
+            let caught_up = self.catch_up_before_listing(shard);
+            let _ = tokio::time::timeout(self.timeout(None).min(UNPOLLED_MAX) / 4, caught_up).await;
+        }
+        let answer = take_changes(id, &subscription).and_then(|answer| apply(&subscription, poll).map(|()| answer));
+        if answer.is_err() {
+            self.remote.subscriptions.lock().remove(&id);
+        }
+        subscription.polled.notify_one();
+        answer
+    }
+
+    fn begin_subscription(self: &Arc<Self>, node: NodeId, shard: &ShardId) -> Result<u64, ApiError> {
+        let watch = self.feed().watch(shard, Vec::new(), None, Arc::default());
+        let subscription = PeerSubscription {
+            watch: watch.map_err(|error| ApiError::from_store(error, Written::No))?,
+            prefixes: Mutex::default(),
+            memory: Mutex::new((self.pools.tracking.reservation_for(&shard.org), 0)),
+            polled: Notify::new(),
+        };
+        let id = rand::random();
+        self.remote.subscriptions.lock().insert(id, Arc::new(subscription));
+        tokio::spawn(Arc::clone(self).wake_subscriber(id, node, shard.clone()));
+        Ok(id)
+    }
+
+    /// Runs for as long as the subscription lasts.
+    async fn wake_subscriber(self: Arc<Self>, id: u64, node: NodeId, shard: ShardId) {
+        let find = || self.remote.subscriptions.lock().get(&id).cloned();
+        while let Some((subscription, peers)) = find().zip(self.peers.get()) {
+            let wake = async {
+                subscription.watch.changed().await;
+                if let Ok(mut call) = peers.call(CallKind::REMOTE, &node, &(&shard, ReplicaQuery::Wake)).await {
+                    call.recv().await;
+                }
+                if !self.is_draining() {
+                    std::future::pending::<()>().await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = subscription.polled.notified() => {}
+                _ = tokio::time::timeout(UNPOLLED_MAX, wake) => break,
+            }
+        }
+        self.remote.subscriptions.lock().remove(&id);
+    }
+}
+
+fn take_changes(id: u64, subscription: &PeerSubscription) -> Result<PolledChanges, ApiError> {
+    let (prefixes, mut changes, mut bytes) = (subscription.prefixes.lock(), Vec::new(), 0);
+    loop {
+        let taken = subscription.watch.take(CHANGES_SOFT_MAX, CHANGES_BYTES_SOFT_MAX)?;
+        for Event { number, key, op, upd, has_expired } in taken.events {
+            let op = is_covered(&prefixes, key.as_str()).then_some(op);
+            bytes += key.as_str().len() + op.as_ref().map_or(0, |op| op.value_bytes());
+            changes.push(PolledChange { number, key, upd, op, has_expired });
+        }
+        if !taken.more || changes.len() >= CHANGES_SOFT_MAX || bytes >= CHANGES_BYTES_SOFT_MAX {
+            return Ok(PolledChanges { subscription: id, changes, upto: taken.upto });
+        }
+    }
+}
+
+fn apply(subscription: &PeerSubscription, poll: ChangesPoll) -> Result<(), ApiError> {
+    let weight = |keys: &[Key]| keys.iter().map(key_weight).sum::<usize>();
+    let (reservation, bytes) = &mut *subscription.memory.lock();
+    *bytes = bytes.saturating_sub(weight(&poll.removed_keys)) + weight(&poll.added_keys);
+    reservation.resize(*bytes)?;
+    subscription.watch.change_keys(&poll.added_keys, &poll.removed_keys);
+    if let Some(prefixes) = poll.prefixes {
+        subscription.watch.set_prefixes(prefixes.clone()).map_err(|error| ApiError::from_store(error, Written::No))?;
+        *subscription.prefixes.lock() = prefixes;
+    }
+    Ok(())
+}

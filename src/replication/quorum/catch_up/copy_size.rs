@@ -1,0 +1,97 @@
+//! Decides by a used shard's size whether this node copies it, or leaves it *remote*.
+//!
+//! A shard is copied if it is within `store.copy_size_max` and fits the disk. A copy that outgrows either is given up. A remote shard is
+//! copied once twice its size would be allowed, so that one near the bound does not flap.
+
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use serde::{Deserialize, Serialize};
+
+use super::on_demand::ask_majority;
+use crate::cluster::hello::VERSION_WITH_REMOTE_SHARDS;
+use crate::replication::quorum::handles::{Handles, HelperError, blocking};
+use crate::replication::quorum::peer_client::PeerClient;
+use crate::store::Rejection;
+use crate::types::{NodeId, ShardId};
+
+/// How long replicas may take to tell a size, and peers to take note that a shard is no longer followed.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// A remote shard is copied if this many times its size is allowed.
+pub(super) const RETURN_FACTOR: u64 = 2;
+
+/// For peers with `VERSION_WITH_REMOTE_SHARDS`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::replication::quorum) enum CopySizeRequest {
+    /// Answered with the shard's bytes.
+    SizeOf(ShardId),
+    /// The sender wants no more commits of the shard.
+    Unfollow(ShardId),
+}
+
+/// Whether the shard must be copied whatever its size: this node is or becomes its replica, or a replica is too old to serve it.
+pub(super) fn needs_copy(handles: &Handles, shard: &ShardId) -> bool {
+    let holders = handles.shard_holders();
+    let older = handles.handshake.older_than(VERSION_WITH_REMOTE_SHARDS);
+    holders.is_assigned_here(shard) || older.iter().any(|peer| holders.is_replicated_by(peer, shard))
+}
+
+/// Whether to copy the shard, if it had `factor` times the size that a majority reports.
+pub(super) async fn should_copy(handles: &Handles, shard: &ShardId, factor: u64) -> Result<bool, Rejection> {
+    let bytes_max = handles.copies.bytes_max.unwrap_or(u64::MAX);
+    if needs_copy(handles, shard) || bytes_max == 0 {
+        return Ok(needs_copy(handles, shard));
+    }
+    let ask = |peer: NodeId| {
+        let (handles, request) = (handles.clone(), CopySizeRequest::SizeOf(shard.clone()));
+        let size = async move {
+            let mut answers = PeerClient::new(&peer, &handles).ask(&request).await?;
+            answers.next_of::<(u64,)>().await?.ok_or(HelperError::UnexpectedAnswer)
+        };
+        size.boxed()
+    };
+    let sizes = tokio::time::timeout(ANSWER_TIMEOUT, ask_majority(handles, Some(shard), ask)).await;
+    let sizes = sizes.map_err(|_| Rejection::no_copy_within(shard, ANSWER_TIMEOUT))??;
+    let bytes = sizes.into_iter().map(|(bytes,)| bytes).max().unwrap_or(0).saturating_mul(factor);
+    Ok(bytes <= bytes_max && handles.store.has_room_for_copy(bytes))
+}
+
+/// Makes those of these shards remote whose copies are too large. If the disk fills up, also the largest copy of all. Returns whether
+/// there were any.
+pub(super) async fn give_up_large_copies(handles: &Handles, mut shards: Vec<ShardId>) -> bool {
+    let (bytes_max, is_short) = (handles.copies.bytes_max, handles.store.is_short_of_room_for_copies());
+    if is_short {
+        shards = handles.followed_shards();
+    } else if bytes_max.is_none() {
+        return false;
+    }
+    shards.retain(|shard| handles.copies.is_held(shard) && !needs_copy(handles, shard));
+    if shards.is_empty() {
+        return false;
+    }
+    let store = handles.store.clone();
+    let find = move || {
+        let largest = is_short.then(|| store.largest_worth_discarding(&shards)).flatten();
+        let is_too_large = |shard: &ShardId| bytes_max.is_some_and(|max| max == 0 || store.is_larger_than(shard, max));
+        shards.retain(|shard| largest.as_ref() == Some(shard) || is_too_large(shard));
+        Ok(shards)
+    };
+    let given_up = blocking(find).await.unwrap_or_default();
+    for shard in &given_up {
+        let cause = if is_short { "the disk is filling up" } else { "it is larger than store.copy_size_max" };
+        tracing::info!(%shard, "this node goes on without a copy of the shard: {cause}");
+        handles.copies.set_remote(shard);
+        handles.store.feed().reset_watchers(shard);
+        for link in handles.transport.links() {
+            tokio::spawn(tokio::time::timeout(ANSWER_TIMEOUT, unfollow(handles.clone(), link.node, shard.clone())));
+        }
+    }
+    !given_up.is_empty()
+}
+
+/// A peer that misses this is told at the next comparison of rows.
+async fn unfollow(handles: Handles, peer: NodeId, shard: ShardId) {
+    if handles.handshake.peer_speaks(&peer, VERSION_WITH_REMOTE_SHARDS) {
+        let _ = PeerClient::new(&peer, &handles).send_acked(&CopySizeRequest::Unfollow(shard)).await;
+    }
+}

@@ -1,0 +1,76 @@
+//! This node's own rounds in a *remote* shard, one that it uses without a copy (rule 23 of docs/protocol.md). What they choose or find
+//! is remembered in memory, and goes to neither the journal nor a file.
+
+use super::Core;
+use super::files::Task;
+use crate::clock::Now;
+use crate::replication::Decision;
+use crate::replication::register::{Address, Body, Commit, Message, Vote};
+use crate::store::Stored;
+use crate::types::{Ballot, ShardId};
+
+impl Core {
+    pub(super) fn is_remote(&self, shard: &ShardId) -> bool {
+        self.handles.copies.keeps_no_file(shard) && !self.rounds.is_replica(self.members.me(), shard)
+    }
+
+    /// Runs the task if it is a step of such a round. Any other is returned, to run on the shard's file.
+    pub(super) fn run_if_remote(&mut self, now: Now, task: Task) -> Option<Task> {
+        let address = task.address();
+        // What the journal holds of the key is closed only by a commit to the file.
+        if !self.is_remote(&address.shard) || self.rounds.acceptor().peek(address, &Stored::default()).is_some() {
+            return Some(task);
+        }
+        match task {
+            Task::Start(address) => {
+                let stored = self.files.remote_row(&address);
+                if let Some((ballot, request)) = self.rounds.start_round_without_copy(now, &address, stored.row) {
+                    self.send_request(now, ballot, &request, None);
+                }
+            }
+            Task::Chosen { address, record, decisions } => {
+                let ballot = record.ballot;
+                self.members.mark_urgent_if_unblocks_clients(&record, &self.files.remote_row(&address));
+                self.commit_in_memory(now, &[Commit { address, record }]);
+                decisions.into_iter().for_each(|(id, decision)| self.reply_to_update(now, id, decision, ballot));
+            }
+            Task::CommitBundle { bundle, completed, .. }
+                if self.rounds.unsettled_bundle(&bundle.shard, bundle.id).is_none() =>
+            {
+                self.rounds.release_claim(bundle.ballot);
+                let commit = |(key, record)| Commit { address: Address { shard: bundle.shard.clone(), key }, record };
+                self.commit_in_memory(now, &bundle.records.into_iter().map(commit).collect::<Vec<_>>());
+                if let Some((id, outcome)) = completed {
+                    self.requests.reply_to_transaction(now, id, Decision::Accept(outcome));
+                }
+            }
+            // A pull of this node's own record, and a local write, which has to get a higher version.
+            Task::LocalWrite { .. } | Task::Message { message: Message { body: Body::Pull { .. }, .. }, .. } => {
+                let stored = Stored { floor: Ballot::ZERO, ..self.files.remote_row(task.address()) };
+                self.run_task_with_row(now, task, &stored);
+            }
+            other => return Some(other),
+        }
+        None
+    }
+
+    fn commit_in_memory(&mut self, now: Now, commits: &[Commit]) {
+        for commit in commits {
+            // Otherwise a restart would show the local write again.
+            let ends_local_write =
+                self.requests.outbox().get(&commit.address).is_some_and(|local| local.upd <= commit.record.upd);
+            self.rounds.on_chosen_without_copy(now, commit, ends_local_write);
+            self.requests.on_chosen(commit);
+        }
+        self.files.remember_remote_rows(commits);
+    }
+
+    /// Learns the GC floor of a remote shard from a replica's answer.
+    pub(super) fn note_remote_gc_floor(&self, shard: &ShardId, votes: &[Vote]) {
+        if let Some(Vote::Absent(floor)) = votes.iter().find(|vote| matches!(vote, Vote::Absent(_)))
+            && self.is_remote(shard)
+        {
+            self.handles.store.shard(shard).raise_remote_gc_floor(*floor);
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! What `ring/remote.rs` offers, under the feed's lock.
+
+use super::event::Event;
+use super::{EventId, Feed, Watch};
+use crate::types::{Key, ShardId};
+
+impl Feed {
+    /// The position after the latest event.
+    pub(crate) fn position(&self) -> EventId {
+        self.id(self.ring.lock().last_number())
+    }
+
+    /// The prefixes whose events the shard's watchers need.
+    pub(crate) fn needed_prefixes(&self, shard: &ShardId) -> Vec<String> {
+        self.ring.lock().needed_prefixes(shard)
+    }
+
+    pub(crate) fn has_key_watch(&self, shard: &ShardId, key: &Key) -> bool {
+        self.ring.lock().has_key_watch(shard, key)
+    }
+
+    /// Records events of a replica's feed, which watchers then get all at once. `on_recorded` gets each one's number there and here.
+    pub(crate) fn push_remote(&self, shard: &ShardId, events: Vec<Event>, mut on_recorded: impl FnMut(u64, u64)) {
+        let mut ring = self.ring.lock();
+        for event in events {
+            let number_there = event.number;
+            ring.push_remote(shard, event).iter().for_each(|notifier| notifier.notify_one());
+            on_recorded(number_there, ring.last_number());
+        }
+    }
+
+    /// Tells those that wait for a key of a remote shard, or track it, that it may have changed.
+    pub(crate) fn note_changed_key(&self, shard: &ShardId, key: &Key) {
+        let notifiers = self.ring.lock().note_changed_key(shard, key);
+        notifiers.iter().for_each(|notifier| notifier.notify_one());
+    }
+}
+
+impl Watch {
+    /// Changes which single keys are watched beside the prefixes.
+    pub(crate) fn change_keys(&self, added: &[Key], removed: &[Key]) {
+        self.feed.ring.lock().change_keys(self.id, added, removed);
+    }
+
+    /// Makes this watch on all keys one that asks a replica only for these prefixes, and gets [changed keys](Self::take_changed_keys).
+    pub(crate) fn set_needed_prefixes(&self, prefixes: Vec<String>) {
+        self.feed.ring.lock().set_needed_prefixes(self.id, prefixes);
+    }
+
+    pub(crate) fn take_changed_keys(&self) -> Vec<Key> {
+        self.feed.ring.lock().take_changed_keys(self.id)
+    }
+}

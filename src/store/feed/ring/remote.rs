@@ -1,0 +1,85 @@
+//! The ring's part in *remote* shards, which a node uses without a copy. A replica watches prefixes and single keys for such a node. That
+//! node adds the events under the prefixes to its own ring, and only notes of a single key that it has changed.
+
+use super::Ring;
+use crate::store::feed::event::Event;
+use crate::store::feed::prefix_index::WatcherId;
+use crate::types::{Key, ShardId};
+
+/// With more changed keys than this waiting, a tracking watcher starts over.
+const CHANGED_KEYS_MAX: usize = 16_384;
+
+/// A watcher that takes every event which happens to come, but needs only those under `needed_prefixes`.
+#[derive(Debug, Default)]
+pub(super) struct TrackingWatcher {
+    needed_prefixes: Vec<String>,
+    changed_keys: Vec<Key>,
+}
+
+impl<Notifier: Clone> Ring<Notifier> {
+    pub(in crate::store::feed) fn change_keys(&mut self, id: WatcherId, added: &[Key], removed: &[Key]) {
+        let Some(watcher) = self.watchers.get_mut(&id) else { return };
+        let Some(channel) = self.channels.get_mut(&watcher.shard) else { return };
+        for key in removed.iter().filter(|key| watcher.keys.remove(*key)) {
+            channel.index.remove(key.as_str(), id);
+        }
+        for key in added.iter().filter(|key| watcher.keys.insert((*key).clone())) {
+            channel.index.add(key.as_str(), id);
+        }
+    }
+
+    pub(in crate::store::feed) fn set_needed_prefixes(&mut self, id: WatcherId, prefixes: Vec<String>) {
+        if let Some(watcher) = self.watchers.get_mut(&id) {
+            watcher.tracking.get_or_insert_default().needed_prefixes = prefixes;
+        }
+    }
+
+    /// Sorted, and without those that another covers.
+    pub(in crate::store::feed) fn needed_prefixes(&self, shard: &ShardId) -> Vec<String> {
+        let watchers = self.watchers.values().filter(|watcher| watcher.shard == *shard);
+        let mut prefixes: Vec<_> = watchers
+            .flat_map(|watcher| {
+                watcher.tracking.as_ref().map_or(&watcher.prefixes, |tracking| &tracking.needed_prefixes)
+            })
+            .cloned()
+            .collect();
+        prefixes.sort_unstable();
+        prefixes.dedup_by(|longer, kept| longer.starts_with(kept.as_str()));
+        prefixes
+    }
+
+    pub(in crate::store::feed) fn has_key_watch(&self, shard: &ShardId, key: &Key) -> bool {
+        self.key_watches.of_key(shard, key).next().is_some()
+    }
+
+    /// Adds a replica's event, unless a local write has shown that version or a later one.
+    pub(in crate::store::feed) fn push_remote(&mut self, shard: &ShardId, event: Event) -> Vec<Notifier> {
+        let (latest, upd) = (self.channels.get(shard).and_then(|channel| channel.latest.get(&event.key)), event.upd);
+        if latest.is_some_and(|latest| latest.upd >= upd) { Vec::new() } else { self.append(shard, event, upd) }
+    }
+
+    /// Tells the key watches and tracking watchers.
+    pub(in crate::store::feed) fn note_changed_key(&mut self, shard: &ShardId, key: &Key) -> Vec<Notifier> {
+        let mut notifiers: Vec<_> = self.key_watches.of_key(shard, key).collect();
+        for id in self.channels.get(shard).into_iter().flat_map(|channel| channel.index.watchers_of("")) {
+            let Some(watcher) = self.watchers.get_mut(&id) else { continue };
+            let Some(tracking) = &mut watcher.tracking else { continue };
+            if tracking.changed_keys.len() < CHANGED_KEYS_MAX {
+                tracking.changed_keys.push(key.clone());
+            } else {
+                watcher.has_missed_change = true;
+            }
+            notifiers.push(watcher.notifier.clone());
+        }
+        notifiers
+    }
+
+    pub(in crate::store::feed) fn take_changed_keys(&mut self, id: WatcherId) -> Vec<Key> {
+        let tracking = self.watchers.get_mut(&id).and_then(|watcher| watcher.tracking.as_mut());
+        tracking.map(|tracking| std::mem::take(&mut tracking.changed_keys)).unwrap_or_default()
+    }
+
+    pub(in crate::store::feed) fn last_number(&self) -> u64 {
+        self.last_number
+    }
+}

@@ -1,0 +1,166 @@
+"""Shards that observers use without a copy: what a replica serves for them, and when a copy is given up."""
+
+import http.client
+import json
+import os
+import signal
+import subprocess
+import threading
+import urllib.parse
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import redis
+from conftest import PATIENCE, PATIENT, deployed, remote, until
+
+
+def ask(cluster, path, node="a", method="GET", **options):
+    address = urllib.parse.urlsplit(cluster.tcp_url("any", node))
+    connection = http.client.HTTPConnection(address.hostname, address.port, timeout=PATIENCE)
+    connection.request(method, path, **options)
+    return connection.getresponse()
+
+
+def is_remote(cluster, namespace, node="a"):
+    notes = json.load(ask(cluster, "/v1/cluster", node)).get("notes", [])
+    return any("without a copy" in note and f"acme/{namespace}" in note for note in notes)
+
+
+def has_file(cluster, namespace, node="a"):
+    return (cluster.home / node / f"data/acme/{namespace}.db").exists()
+
+
+def fill(client, count, size=1):
+    keys = [b"key:%05d" % number for number in range(count)]
+    for at in range(0, count, 50):
+        client.mset({key: os.urandom(size) for key in keys[at : at + 50]})
+    return keys
+
+
+def test_what_a_node_has_not_seen_is_not_absent(without_copies):
+    a, b = (without_copies.client("unseen", node, single_connection_client=True) for node in "ab")
+    a.execute_command("READONLY")
+    keys = fill(b, 300)
+    assert a.mget([*keys, "none"]) == [*b.mget(keys), None]
+    for value in (b"1", b"2"):
+        b.set("k", value)
+        assert (a.get("k"), ask(without_copies, "/v1/kv/acme/unseen/k", "c").read()) == (value, value)
+    b.delete("k")
+    assert (a.get("k"), a.dbsize(), a.info("keyspace")["db0"]["keys"]) == (None, 300, 300)
+    assert sorted(a.keys("key:*")) == sorted(a.scan_iter()) == keys
+    assert a.randomkey() in keys
+    scan = """local cursor, count = '0', 0
+        repeat local page = redis.call('SCAN', cursor, 'MATCH', 'key:*'); cursor, count = page[1], count + #page[2]
+        until cursor == '0'
+        return {count, #redis.call('KEYS', 'key:001*')}"""
+    assert a.eval(scan, 0) == [300, 100]
+    a.flushdb()
+    assert b.dbsize() == 0
+    assert not has_file(without_copies, "unseen")
+
+
+def test_a_local_write_is_read_and_listed(without_copies):
+    assert ask(without_copies, "/v1/kv/acme/alone/k?consistency=local", method="PUT", body="v").status < 300
+    client = without_copies.client("alone")
+    assert (client.get("k"), client.keys()) == (b"v", [b"k"])
+    without_copies.client("alone", "b").set("k", "w")
+    assert client.get("k") == b"w"
+    assert not has_file(without_copies, "alone")
+
+
+def test_keyspace_events_begin_with_the_subscription(without_copies):
+    a, b = (without_copies.client("events", node) for node in "ab")
+    b.set("s:before", 1)
+    events = a.pubsub()
+    events.psubscribe("__keyspace@0__:s:*")
+    assert events.get_message(timeout=PATIENCE)["type"] == "psubscribe"
+    b.set("other", 1)
+    b.hset("s:1", "f", 1)
+    heard = events.get_message(timeout=PATIENCE)
+    assert (heard["channel"], heard["data"]) == (b"__keyspace@0__:s:1", b"hset")
+    a.set("s:2", 1, px=2000)
+    assert [events.get_message(timeout=PATIENCE)["data"] for _ in "12"] == [b"set", b"expired"]
+
+
+def test_a_quota_counts_what_other_nodes_have_written(tmp_path_factory):
+    limits = {"OUTRIGGER__LIMITS__SHARDS": '[{ shard = "acme/full", bytes_max = "100KiB" }]'}
+    with remote(tmp_path_factory, PATIENT | limits) as (cluster, _):
+        cluster.client("full", "b").set("large", bytes(90_000))
+        until(lambda: all(cluster.client("full", f"voter-{number}").exists("large") for number in range(3)))
+        with pytest.raises(redis.ResponseError, match="may have 102400"):
+            cluster.client("full").set("more", bytes(20_000))
+
+
+def test_lists_and_waits_outlast_each_replica_and_name_the_setting_without_a_majority(tmp_path_factory):
+    with remote(tmp_path_factory, PATIENT) as (cluster, nodes), ThreadPoolExecutor() as pool:
+        a, b = (cluster.client("outlast", node) for node in "ab")
+        keys = fill(b, 400, 40_000)
+        for number, voter in enumerate(nodes[3:]):
+            popped = pool.submit(a.blpop, "jobs")
+            until(lambda: a.info("clients")["blocked_clients"] == 1)
+            cursor, found = a.scan(0)
+            # It is far longer than all buffers on its way.
+            listing = ask(cluster, "/v1/kv/acme/outlast?prefix=key", headers={"Accept": "application/x-ndjson"})
+            voter.send_signal(signal.SIGSTOP)
+            assert [json.loads(line)["key"].encode() for line in listing] == keys
+            while cursor:
+                cursor, more = a.scan(cursor, count=100)
+                found += more
+            assert set(found) == set(keys)
+            b.rpush("jobs", number)
+            assert popped.result() == (b"jobs", b"%d" % number)
+            voter.send_signal(signal.SIGCONT)
+            for node in ("a", "b", "voter-0", "voter-1", "voter-2"):
+                until(lambda node=node: sum(live_voters(cluster, node)) == 3)
+        nodes[3].kill()
+        nodes[4].kill()
+        for command in (["GET", "unread"], ["DBSIZE"]):
+            with pytest.raises(redis.ResponseError, match="NOQUORUM .*copy_size_max"):
+                cluster.client("ready").execute_command(*command)
+
+
+def live_voters(cluster, node):
+    return [peer["live"] for peer in json.load(ask(cluster, "/v1/cluster", node))["nodes"] if peer["role"] == "voter"]
+
+
+def test_a_copy_that_outgrows_the_bound_is_given_up(tmp_path_factory):
+    bound = {"OUTRIGGER__STORE__COPY_SIZE_MAX": "1MiB"}
+    with deployed(tmp_path_factory, PATIENT | bound) as (cluster, _), ThreadPoolExecutor() as pool:
+        a, voter = (cluster.client("grows", node) for node in ("a", "voter-0"))
+        a.set("k", 1)
+        popped = pool.submit(a.blpop, "jobs")
+        until(lambda: has_file(cluster, "grows"))
+        assert not is_remote(cluster, "grows")
+        fill(voter, 100, 20_000)
+        until(lambda: a.get("k") == b"1" and not has_file(cluster, "grows"))
+        assert is_remote(cluster, "grows")
+        voter.rpush("jobs", "job")
+        assert popped.result() == (b"jobs", b"job")
+        assert cluster.client("grows", "b").dbsize() == 101
+        assert not has_file(cluster, "grows", "b")
+        backup = [os.environ["OUTRIGGER"], "backup", "--socket", cluster.socket(), cluster.home / "backup"]
+        assert b"store.copy_size_max" in subprocess.run(backup, capture_output=True, check=False).stderr
+
+
+def test_a_node_stays_within_its_disk(tmp_path_factory):
+    limit, peak, done = 24 << 20, [0], threading.Event()
+
+    def measure(directory):
+        while not done.wait(0.02):
+            used = subprocess.run(["du", "-sB1", directory], capture_output=True, check=False).stdout
+            peak[0] = max(peak[0], int(used.split()[0]))
+
+    with deployed(tmp_path_factory, PATIENT, pod_variables={"OUTRIGGER_EMPTY_DIR_LIMIT": "24MiB"}) as (cluster, _):
+        a = cluster.client("large")
+        assert a.dbsize() == 0
+        threading.Thread(target=measure, args=[cluster.home / "a/data"], daemon=True).start()
+        try:
+            keys = fill(cluster.client("large", "voter-0"), 1_000, 40_000)
+            until(lambda: is_remote(cluster, "large") and not has_file(cluster, "large"))
+        finally:
+            done.set()
+        assert limit // 4 < peak[0] <= limit
+        for node in "ab":
+            assert cluster.client("large", node).append(keys[0], "") == 40_000
+        assert not has_file(cluster, "large", "b")
+        assert not is_remote(cluster, "ready")
