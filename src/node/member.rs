@@ -208,6 +208,7 @@ impl Member {
 
     /// Starts this node's backup scheduler.
     pub(super) async fn start_backups(&self, config: BackupConfig) -> BackupScheduler {
+        self.view.replicator.keep_copies_for_backups();
         BackupScheduler::start(SchedulerContext {
             config,
             store: self.view.store.clone(),

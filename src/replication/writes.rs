@@ -38,7 +38,7 @@ pub(crate) async fn update(
     let needs_file =
         || by == AckBy::ThisNode || !replicator.is_durable() || shard.committed_in_memory(&proposal.key).is_none();
     let _held_open = match shard.if_open() {
-        None if needs_file() => {
+        None if needs_file() && keeps_file(replicator, shard) => {
             let _span = crate::traces::span("open shard");
             Some(Box::pin(shard.opened()).await?)
         }
@@ -73,7 +73,7 @@ pub(crate) async fn transact(
     let _reservation = shard.admit_transaction(&transaction)?;
     check_overload(replicator, shard, transaction.may_write())?;
     // The driver checks the size of the keys' values before it takes the transaction, and does not open the file itself.
-    let _held_open = shard.opened().await?;
+    let _held_open = if keeps_file(replicator, shard) { Some(shard.opened().await?) } else { None };
     let is_read = transaction.is_read();
     let decision = match on_conflict {
         OnConflict::Retry => Ok(replicator.transact(shard.id(), transaction, timeout).await),
@@ -85,6 +85,11 @@ pub(crate) async fn transact(
         shard.wait_for_applier_async(timeout).await?;
     }
     Ok(Ok(transacted))
+}
+
+/// False for a shard that is remote, or may turn out to be.
+fn keeps_file(replicator: &dyn Replicator, shard: &Shard) -> bool {
+    replicator.has_or_is_fetching_copy(shard.id())
 }
 
 /// Refuses a write while the shard has too large a backlog. Reads pass, as does everything if the replicator checks this itself.

@@ -204,6 +204,9 @@ impl Load {
 
     /// The command's size estimate, if that takes only a few lookups and no waiting for a file.
     pub(in crate::api) fn try_estimate_size(&self, demand: Demand<'_>) -> Option<usize> {
+        if !self.replicator.has_or_is_fetching_copy(demand.shard) {
+            return Some(self.estimate_from(demand, 0));
+        }
         if demand.keys.len() > SMALL_KEYS_MAX {
             return None;
         }
@@ -217,8 +220,15 @@ impl Load {
         let stored_bytes = if key_count > 1 && is_heavy(local_bytes) {
             local_bytes.saturating_mul(MULTI_KEY_ROW_FACTOR)
         } else if local_bytes == 0 && !self.replicator.has_copy(demand.shard) {
-            // Without a copy of the shard, the size of the rows can only be guessed.
-            (GUESSED_BYTES * key_count).min(GUESSED_TOTAL_BYTES_MAX)
+            // Without a copy of the shard, the size of the rows can only be guessed, best by what they were last.
+            let shard = self.store.loaded_shard(demand.shard).filter(|_| key_count <= SMALL_KEYS_MAX);
+            let last_bytes = |key| Some(shard.as_ref()?.remote_row(key)?.row.map_or(0, |row| row.op.value_bytes()));
+            demand
+                .keys
+                .iter()
+                .map(last_bytes)
+                .sum::<Option<usize>>()
+                .unwrap_or((GUESSED_BYTES * key_count).min(GUESSED_TOTAL_BYTES_MAX))
         } else {
             local_bytes
         };

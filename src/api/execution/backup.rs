@@ -37,6 +37,9 @@ impl Service {
         let mut shards = if consistency == Consistency::Quorum { self.replicator.shards().await? } else { Vec::new() };
         // Add the shards whose file has failed here and is not yet restored. They look empty, and a backup must not skip them silently.
         shards.extend(self.store().shards_missing_rows());
+        if consistency == Consistency::Local {
+            shards.extend(self.replicator.remote_shards());
+        }
         shards.retain(|shard| !shard.is_system() && org.as_ref().is_none_or(|org| shard.org == *org));
         shards.extend(self.non_empty_shards(org).await?);
         shards.sort();

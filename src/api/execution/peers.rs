@@ -116,6 +116,15 @@ impl Peers {
         members.map(|member| member.node.clone()).filter(|node| *node != me).collect()
     }
 
+    /// Whether this node and those that it is connected to are a majority of the shard's replicas.
+    pub(in crate::api) fn reaches_majority(&self, shard: &ShardId) -> bool {
+        let (membership, me) = (self.handshake.membership(), self.handshake.node());
+        let is_reached = |node: &NodeId| *node == me || self.handshake.connected_disk(node).is_some();
+        membership
+            .quorums_on(shard)
+            .is_met(|slot| membership.member(slot).is_some_and(|member| is_reached(&member.node)))
+    }
+
     /// How many replicas have a chosen write, at least.
     pub(in crate::api) fn majority(&self) -> usize {
         let membership = self.handshake.membership();

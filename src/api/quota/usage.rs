@@ -106,15 +106,20 @@ impl Service {
         }
         let (written_bytes, released_bytes) =
             (self.store().written_bytes(&shard.org), account.balance.lock().released_bytes);
-        // Without a majority, local writes go by what this node has.
+        // Without a majority, local writes go by what this node knows.
         let _ = self.replicator.decide_on_copy(shard).await;
         let remote = if quota.is_of_org {
             self.replicator.remote_shards().into_iter().find(|other| other.org == shard.org)
         } else {
             self.replicator.is_remote(shard).then(|| shard.clone())
         };
-        let usage = match &remote {
-            Some(remote) => self.remote_usage(remote, quota.is_of_org).await?,
+        let last = || account.balance.lock().last_count.map(|count| count.usage);
+        let of_replica = match &remote {
+            Some(remote) => self.remote_usage(remote, quota.is_of_org).await.ok().or_else(last),
+            None => None,
+        };
+        let usage = match of_replica {
+            Some(usage) => usage,
             None => self.usage_here(shard, quota.is_of_org).await?,
         };
         account.balance.lock().last_count = Some(UsageCount {

@@ -49,6 +49,8 @@ impl CopyState {
 #[derive(Debug, Default)]
 pub(super) struct UsedCopy {
     pub(super) state: CopyState,
+    /// It may have records that a forced recovery has lost.
+    pub(super) is_for_salvage: bool,
     /// The shard was used since the last check for unused copies.
     pub(super) recently_used: AtomicBool,
 }
@@ -72,6 +74,8 @@ struct Followed {
 pub(super) struct Copies {
     /// `store.copy_size_max`.
     pub(super) bytes_max: Option<u64>,
+    /// Backups are scheduled, for which any voter may need all shards.
+    pub(super) has_backups: AtomicBool,
     /// Notified when it is decided whether a shard is copied.
     pub(super) decided: Notify,
     pub(super) used: RwLock<KeyMap<ShardId, UsedCopy>>,
@@ -114,7 +118,11 @@ impl Copies {
             if used.len() < USED_MAX {
                 used.insert(
                     shard.clone(),
-                    UsedCopy { state: CopyState::Complete, recently_used: AtomicBool::new(true) },
+                    UsedCopy {
+                        state: CopyState::Complete,
+                        recently_used: AtomicBool::new(true),
+                        is_for_salvage: false,
+                    },
                 );
             }
         }
@@ -195,6 +203,10 @@ impl Copies {
     /// Whether the shard is used, and has or gets a copy.
     pub(super) fn is_held(&self, shard: &ShardId) -> bool {
         self.state_of(shard).is_some_and(CopyState::is_held)
+    }
+
+    pub(super) fn may_give_up(&self, shard: &ShardId) -> bool {
+        self.used.read().get(shard).is_some_and(|copy| copy.state.is_held() && !copy.is_for_salvage)
     }
 
     /// Whether the shard is used, and no copy is wanted so far. A new replica may not have noted its copy here yet.

@@ -242,6 +242,11 @@ impl QuorumReplicator {
         self.fresh.warning()
     }
 
+    /// From now on, while this node is a voter, it copies the shards that it uses whatever their size.
+    pub(crate) fn keep_copies_for_backups(&self) {
+        self.copies.has_backups.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// The progress of each snapshot that this node is loading.
     pub(crate) fn snapshot_notes(&self) -> Vec<String> {
         self.copies.snapshot_notes.read().values().cloned().collect()

@@ -5,6 +5,17 @@ use super::{EventId, Feed, Watch};
 use crate::types::{Key, ShardId};
 
 impl Feed {
+    /// From now on the shard's events come from [`Self::push_remote`], and not from its frames.
+    pub(crate) fn begin_remote(&self, shard: &ShardId) {
+        self.ring.lock().begin_remote(shard);
+    }
+
+    /// Ends that, if it has begun. Watchers then start over.
+    pub(crate) fn end_remote(&self, shard: &ShardId) {
+        let notifiers = self.ring.lock().end_remote(shard);
+        notifiers.iter().for_each(|notifier| notifier.notify_one());
+    }
+
     /// The position after the latest event.
     pub(crate) fn position(&self) -> EventId {
         self.id(self.ring.lock().last_number())

@@ -35,7 +35,8 @@ impl Store {
     ///
     /// Fails as busy if another program is reading the file, so that its WAL cannot be checkpointed.
     pub fn discard(&self, id: &ShardId, may_discard: impl FnOnce() -> bool) -> Result<bool, Error> {
-        let is_gone = self.discard_file(id, may_discard, || self.context.feed.is_watched(id))?;
+        let is_gone =
+            self.discard_file(id, may_discard, |shard| shard.has_local_writes() || self.context.feed.is_watched(id))?;
         if is_gone {
             // A watch that has started in the meantime, or that resumes later, has to start over.
             self.context.feed.reset_watchers(id);
@@ -43,12 +44,12 @@ impl Store {
         Ok(is_gone)
     }
 
-    /// [`Store::discard`] without regard to watchers, unless `has_watchers`. Those of a remote shard do not depend on its file.
+    /// [`Store::discard`] without regard to watchers and local writes, unless `has_users`. Those of a remote shard do not depend on its file.
     pub(crate) fn discard_file(
         &self,
         id: &ShardId,
         may_discard: impl FnOnce() -> bool,
-        has_watchers: impl Fn() -> bool,
+        has_users: impl Fn(&Shard) -> bool,
     ) -> Result<bool, Error> {
         self.context.check_open()?;
         let shard = self.shard(id);
@@ -61,7 +62,13 @@ impl Store {
         shard.check_not_poisoned()?;
         // Frames that arrived after `may_discard` was asked must not be discarded, even if they are in the file by now.
         let has_new_frames = || shard.state.overlay.last_frame_seq() != last_frame_before;
-        let is_needed = || has_new_frames() || shard.has_pending() || has_watchers();
+        let is_needed = || {
+            has_new_frames()
+                || !shard.state.overlay.is_empty()
+                || shard.has_unsettled_keys()
+                || shard.is_restoring()
+                || has_users(&shard)
+        };
         // Closing a file does not interrupt a reader, so its connection may outlive the close, and even the next opening. Such a file
         // still counts in `connected_file_count`. SQLite does not tolerate a file being removed under a connection.
         let has_no_earlier_readers = || shard.connected_file_count() == 1;

@@ -175,7 +175,7 @@ impl Store {
     }
 
     /// Whether the shard has a file, or ought to have one because it had one before. Also true if the disk reports an error.
-    fn has_file(&self, id: &ShardId) -> bool {
+    pub(crate) fn has_file(&self, id: &ShardId) -> bool {
         let is_surely_absent = || matches!(self.context.config.disk.kind(&self.context.shard_path(id)), Ok(None));
         self.context.expected_files.has(id) || !is_surely_absent()
     }

@@ -43,6 +43,15 @@ impl Shard {
         self.state.remote_gc_floor.fetch_max(floor.0, Ordering::SeqCst);
     }
 
+    /// Notes the version of a write that another node has made for this one.
+    pub(crate) fn note_remote_write(&self, version: Ballot) {
+        self.state.last_remote_write.fetch_max(version.0, Ordering::SeqCst);
+    }
+
+    pub(crate) fn last_remote_write(&self) -> Ballot {
+        Ballot(self.state.last_remote_write.load(Ordering::SeqCst))
+    }
+
     /// What clients see of the key's local write, if it has one. Opens no file.
     pub(crate) fn read_local_write(&self, key: &Key) -> Option<Option<Row>> {
         let row = self.state.overlay.local_write(key)?.into_row();

@@ -57,6 +57,7 @@ pub(in crate::store) struct ShardState {
     /// The cache generation of the rows that are remembered without a copy, and the highest GC floor that a replica has reported.
     pub(super) remote_generation: CacheGeneration,
     pub(super) remote_gc_floor: AtomicI64,
+    pub(super) last_remote_write: AtomicI64,
     unsettled: Mutex<Unsettled>,
     /// The number of entries in `unsettled`, so that reads can skip its lock while there are none.
     unsettled_count: AtomicUsize,
@@ -123,6 +124,7 @@ impl ShardState {
             gc_floor: AtomicI64::default(),
             remote_generation: context.cache.new_generation(),
             remote_gc_floor: AtomicI64::default(),
+            last_remote_write: AtomicI64::default(),
             overlay: Overlay::new(Arc::clone(&context.backlog), Arc::clone(&context.cache), !has_file),
             context,
             recent: Mutex::default(),

@@ -210,6 +210,7 @@ impl Forwarder {
         // Without a copy, reads ask a majority. Only clients' caches and later messages need to know of the writes.
         if let Some(written) = written.filter(|_| self.service.replicator.is_remote(&self.shard)) {
             content.keys.clear();
+            self.service.store().shard(&self.shard).note_remote_write(version);
             for key in written.into_iter().filter(|key| !key.is_internal()) {
                 self.service.on_own_remote_write(&self.shard, &key, version);
                 self.service.messages.note_commit(&self.shard, key, version);

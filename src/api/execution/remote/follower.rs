@@ -30,7 +30,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 const LINGER: Duration = Duration::from_secs(5);
 /// If the prefixes are longer than this together, the whole shard is followed instead.
 const PREFIXES_BYTES_MAX: usize = 256 * 1024;
-/// The followed keys of a shard take at most the memory for tracking, divided by this. A replica keeps those of many nodes.
+/// The followed keys of a shard take at most the memory for tracking, divided by this. The replica may allow less.
 const KEYS_MEMORY_DIVISOR: usize = 16;
 
 /// Ends once a poll has been answered or has failed.
@@ -73,10 +73,6 @@ impl Service {
             let known =
                 |key| self.remote_row(shard, key).and_then(|known| known.row).map_or(Ballot::ZERO, |row| row.upd);
             let mut interest = follower.interest.lock();
-            let bytes_max = self.memory_bounds().tracking / KEYS_MEMORY_DIVISOR;
-            for key in interest.evict(bytes_max, |key| self.feed().has_key_watch(shard, key)) {
-                self.feed().note_changed_key(shard, &key);
-            }
             let poll = keys.iter().map(|key| interest.add(key, || known(key))).max();
             poll.unwrap_or(0).max(interest.prefixes_poll)
         })
@@ -234,7 +230,7 @@ impl Poller {
             Some((replica, _)) => service.call_replica(replica, shard, &query).await.map_err(ApiError::from),
             None => service.call_any_replica(shard, &query).await,
         };
-        let (PolledChanges { subscription, changes, upto }, call) = match answer {
+        let (PolledChanges { subscription, changes, keys_bytes_max, upto }, call) = match answer {
             Ok(answer) => answer,
             Err(why) => {
                 if let Some((replica, _)) = &self.subscription {
@@ -248,6 +244,9 @@ impl Poller {
             service.feed().reset_watchers(shard);
         }
         self.record(changes);
+        let bytes_max = keys_bytes_max.min(service.memory_bounds().tracking / KEYS_MEMORY_DIVISOR);
+        let evicted = follower.interest.lock().evict(bytes_max, |key| service.feed().has_key_watch(shard, key));
+        evicted.iter().for_each(|key| service.feed().note_changed_key(shard, key));
         if has_more {
             follower.poll_due.notify_one();
         }

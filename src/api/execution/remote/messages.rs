@@ -68,6 +68,8 @@ pub(super) struct ChangesPoll {
 pub(super) struct PolledChanges {
     pub(super) subscription: u64,
     pub(super) changes: Vec<PolledChange>,
+    /// The memory that the subscription's keys may take on the replica.
+    pub(super) keys_bytes_max: usize,
     /// The replica's events up to this number have been sent.
     pub(super) upto: u64,
 }

@@ -13,7 +13,7 @@ use crate::api::execution::list::PAGE_KEYS_MAX;
 use crate::api::execution::peers::{CallKind, Peers};
 use crate::api::execution::service::Service;
 use crate::messagepack;
-use crate::store::{ListQuery, PageQuery, Rejection};
+use crate::store::{FreeSpace, ListQuery, PageQuery, Rejection};
 use crate::transport::Call;
 use crate::types::{NodeId, ShardId};
 
@@ -102,12 +102,16 @@ impl Service {
         Ok(())
     }
 
-    /// A replica that is still being filled leaves the call to another.
+    /// A replica that is still being filled, or may miss commits, leaves the call to another.
     async fn check_can_serve(&self, shard: &ShardId) -> Result<(), ApiError> {
         self.check_not_draining()?;
+        if !self.peers.get().is_some_and(|peers| peers.reaches_majority(shard)) {
+            return Err(ApiError::NoQuorum("no majority of its replicas is connected".to_owned()));
+        }
+        let has_all_rows = || !self.store().is_missing_rows(shard) && self.store().free_space() != FreeSpace::Exhausted;
         let is_replica = self.peers.get().is_some_and(|peers| peers.is_replica(shard));
         let fetched = tokio::time::timeout(self.timeout(None) / 4, self.fetch_copy(shard));
-        if is_replica && matches!(fetched.await, Ok(Ok(()))) && !self.store().is_missing_rows(shard) {
+        if is_replica && matches!(fetched.await, Ok(Ok(()))) && has_all_rows() {
             return Ok(());
         }
         Err(ApiError::Busy("it does not have all rows now; try again".to_owned()))

@@ -20,6 +20,8 @@ use crate::types::{Key, NodeId, ShardId};
 
 /// A subscription ends if it is not polled for this long.
 const UNPOLLED_MAX: Duration = Duration::from_secs(10);
+/// The subscriptions share the memory for tracking, divided by this, for their keys.
+const KEYS_MEMORY_DIVISOR: usize = 2;
 /// An answer takes no further changes once it has this many, or this many bytes.
 const CHANGES_SOFT_MAX: usize = 4_096;
 const CHANGES_BYTES_SOFT_MAX: usize = 256 * 1024;
@@ -45,7 +47,11 @@ impl Service {
             let caught_up = self.catch_up_before_listing(shard);
             let _ = tokio::time::timeout(self.timeout(None).min(UNPOLLED_MAX) / 4, caught_up).await;
         }
-        let answer = take_changes(id, &subscription).and_then(|answer| apply(&subscription, poll).map(|()| answer));
+        let share = self.memory_bounds().tracking / KEYS_MEMORY_DIVISOR / self.remote.subscriptions.lock().len().max(1);
+        let answer = take_changes(&subscription).and_then(|(changes, upto)| {
+            let keys_bytes_max = apply(&subscription, poll)?.min(share);
+            Ok(PolledChanges { subscription: id, changes, keys_bytes_max, upto })
+        });
         if answer.is_err() {
             self.remote.subscriptions.lock().remove(&id);
         }
@@ -90,7 +96,7 @@ impl Service {
     }
 }
 
-fn take_changes(id: u64, subscription: &PeerSubscription) -> Result<PolledChanges, ApiError> {
+fn take_changes(subscription: &PeerSubscription) -> Result<(Vec<PolledChange>, u64), ApiError> {
     let (prefixes, mut changes, mut bytes) = (subscription.prefixes.lock(), Vec::new(), 0);
     loop {
         let taken = subscription.watch.take(CHANGES_SOFT_MAX, CHANGES_BYTES_SOFT_MAX)?;
@@ -100,20 +106,21 @@ fn take_changes(id: u64, subscription: &PeerSubscription) -> Result<PolledChange
             changes.push(PolledChange { number, key, upd, op, has_expired });
         }
         if !taken.more || changes.len() >= CHANGES_SOFT_MAX || bytes >= CHANGES_BYTES_SOFT_MAX {
-            return Ok(PolledChanges { subscription: id, changes, upto: taken.upto });
+            return Ok((changes, taken.upto));
         }
     }
 }
 
-fn apply(subscription: &PeerSubscription, poll: ChangesPoll) -> Result<(), ApiError> {
+/// Returns how much memory its keys may take. The subscriber removes the others with its next poll.
+fn apply(subscription: &PeerSubscription, poll: ChangesPoll) -> Result<usize, ApiError> {
     let weight = |keys: &[Key]| keys.iter().map(key_weight).sum::<usize>();
     let (reservation, bytes) = &mut *subscription.memory.lock();
     *bytes = bytes.saturating_sub(weight(&poll.removed_keys)) + weight(&poll.added_keys);
-    reservation.resize(*bytes)?;
+    let bytes_max = if reservation.resize(*bytes).is_ok() { usize::MAX } else { reservation.taken() };
     subscription.watch.change_keys(&poll.added_keys, &poll.removed_keys);
     if let Some(prefixes) = poll.prefixes {
         subscription.watch.set_prefixes(prefixes.clone()).map_err(|error| ApiError::from_store(error, Written::No))?;
         *subscription.prefixes.lock() = prefixes;
     }
-    Ok(())
+    Ok(bytes_max)
 }

@@ -3,6 +3,7 @@
 //! A shard is copied if it is within `store.copy_size_max` and fits the disk. A copy that outgrows either is given up. A remote shard is
 //! copied once twice its size would be allowed, so that one near the bound does not flap.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::on_demand::ask_majority;
 use crate::cluster::hello::VERSION_WITH_REMOTE_SHARDS;
+use crate::replication::quorum::copies::CopyState;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::Rejection;
@@ -29,11 +31,14 @@ pub(in crate::replication::quorum) enum CopySizeRequest {
     Unfollow(ShardId),
 }
 
-/// Whether the shard must be copied whatever its size: this node is or becomes its replica, or a replica is too old to serve it.
+/// Whether the shard must be copied whatever its size: this node is or becomes its replica, or may have to back it up, or a replica
+/// is too old to serve it.
 pub(super) fn needs_copy(handles: &Handles, shard: &ShardId) -> bool {
     let holders = handles.shard_holders();
     let older = handles.handshake.older_than(VERSION_WITH_REMOTE_SHARDS);
-    holders.is_assigned_here(shard) || older.iter().any(|peer| holders.is_replicated_by(peer, shard))
+    let backs_up =
+        handles.copies.has_backups.load(Ordering::Relaxed) && holders.membership.has_vote(&handles.handshake.node());
+    backs_up || holders.is_assigned_here(shard) || older.iter().any(|peer| holders.is_replicated_by(peer, shard))
 }
 
 /// Whether to copy the shard, if it had `factor` times the size that a majority reports.
@@ -59,13 +64,15 @@ pub(super) async fn should_copy(handles: &Handles, shard: &ShardId, factor: u64)
 /// Makes those of these shards remote whose copies are too large. If the disk fills up, also the largest copy of all. Returns whether
 /// there were any.
 pub(super) async fn give_up_large_copies(handles: &Handles, mut shards: Vec<ShardId>) -> bool {
-    let (bytes_max, is_short) = (handles.copies.bytes_max, handles.store.is_short_of_room_for_copies());
+    // The room of a copy that was given up before is about to be free.
+    let (bytes_max, is_short) =
+        (handles.copies.bytes_max, handles.store.is_short_of_room_for_copies() && !has_files_to_discard(handles));
     if is_short {
         shards = handles.followed_shards();
     } else if bytes_max.is_none() {
         return false;
     }
-    shards.retain(|shard| handles.copies.is_held(shard) && !needs_copy(handles, shard));
+    shards.retain(|shard| handles.copies.may_give_up(shard) && !needs_copy(handles, shard));
     if shards.is_empty() {
         return false;
     }
@@ -80,6 +87,7 @@ pub(super) async fn give_up_large_copies(handles: &Handles, mut shards: Vec<Shar
     for shard in &given_up {
         let cause = if is_short { "the disk is filling up" } else { "it is larger than store.copy_size_max" };
         tracing::info!(%shard, "this node goes on without a copy of the shard: {cause}");
+        handles.store.feed().begin_remote(shard);
         handles.copies.set_remote(shard);
         handles.store.feed().reset_watchers(shard);
         for link in handles.transport.links() {
@@ -87,6 +95,11 @@ pub(super) async fn give_up_large_copies(handles: &Handles, mut shards: Vec<Shar
         }
     }
     !given_up.is_empty()
+}
+
+/// Whether a remote shard still has a file.
+pub(super) fn has_files_to_discard(handles: &Handles) -> bool {
+    handles.copies.shards_in(CopyState::Remote).iter().any(|shard| handles.store.has_file(shard))
 }
 
 /// A peer that misses this is told at the next comparison of rows.

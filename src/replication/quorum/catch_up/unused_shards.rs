@@ -42,7 +42,7 @@ pub(super) async fn drop_unneeded_copies(handles: &Handles, membership: &Members
                 let is_still_unneeded =
                     || !unneeded_among(vec![shard.clone()], &handles, &membership, &epochs).is_empty();
                 if handles.copies.is_remote(&shard) {
-                    handles.store.discard_file(&shard, is_still_unneeded, || false)
+                    handles.store.discard_file(&shard, is_still_unneeded, |_| false)
                 } else {
                     handles.store.discard(&shard, is_still_unneeded)
                 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 
-use super::copy_size::{RETURN_FACTOR, give_up_large_copies, needs_copy, should_copy};
+use super::copy_size::{RETURN_FACTOR, give_up_large_copies, has_files_to_discard, needs_copy, should_copy};
 use super::on_demand;
 use super::unused_shards::{drop_unneeded_copies, stored_shards};
 use crate::replication::quorum::copies::{CopyState, FollowMode, USED_MAX, UsedCopy};
@@ -57,12 +57,13 @@ pub(in crate::replication::quorum) async fn load_at_start(handles: &Handles) {
         // restart, or it is an empty disk that has taken a voter's place.
         handles.copies.mark_new_shards_incomplete();
     }
-    mark_stored_as_used(handles).await;
+    mark_stored_as_used(handles, false).await;
 }
 
 /// Marks the shards on disk that this node does not replicate as just used, so that they are kept for now. After a forced recovery
 /// (`cluster recover`) that left this node out, they may hold records that no other node has.
-async fn mark_stored_as_used(handles: &Handles) {
+/// Those of a node that `was_voter` until then are kept whatever their size.
+async fn mark_stored_as_used(handles: &Handles, was_voter: bool) {
     let store = handles.store.clone();
     let stored = match blocking(move || stored_shards(&store)).await {
         Ok(stored) => stored,
@@ -82,8 +83,8 @@ async fn mark_stored_as_used(handles: &Handles) {
             false
         });
         let state = if is_complete { CopyState::Complete } else { CopyState::Fetching };
-        let copy = UsedCopy { state, recently_used: AtomicBool::new(true) };
-        handles.copies.used.write().entry(shard).or_insert(copy);
+        let copy = UsedCopy { state, recently_used: AtomicBool::new(true), is_for_salvage: false };
+        handles.copies.used.write().entry(shard).or_insert(copy).is_for_salvage |= was_voter;
     }
 }
 
@@ -170,7 +171,7 @@ pub(in crate::replication::quorum) async fn maintain_copies(
                 // If this node has missed a configuration, a forced recovery may have taken place without it.
                 let has_missed_a_configuration = !membership.is_same_or_next_step(&before);
                 if has_missed_a_configuration {
-                    mark_stored_as_used(&handles).await;
+                    mark_stored_as_used(&handles, before.has_vote(&handles.handshake.node())).await;
                 }
                 // This node may have stopped replicating shards that it uses, and must follow them now. Following a shard twice, or one
                 // that it replicates, does no harm, so the whole list is simply added.
@@ -179,18 +180,22 @@ pub(in crate::replication::quorum) async fn maintain_copies(
                 }
             }
             // A shard that was not used between two of these ticks no longer counts as used.
-            _ = unused_timer.tick() => handles.copies.release_unused(|shard| handles.store.feed().is_watched(shard)),
+            _ = unused_timer.tick() => handles.copies.release_unused(|shard| {
+                let is_watched = handles.store.feed().is_watched(shard);
+                if !is_watched {
+                    handles.store.feed().end_remote(shard);
+                }
+                is_watched
+            }),
             () = handles.idle.sleep(MEASURE_EVERY), if !handles.copies.has_all_shards_complete() => {
-                // No further copy is given up for lack of room while the file of the last one may be about to go.
-                if is_discarding || give_up_large_copies(&handles, handles.store.shards_being_written()).await {
+                if give_up_large_copies(&handles, handles.store.shards_being_written()).await || is_discarding {
                     drop_unneeded_copies(&handles, &membership).await;
-                    is_discarding = !is_discarding
-                        || handles.copies.shards_in(CopyState::Remote).iter().any(|shard| handles.store.exists(shard));
+                    is_discarding = has_files_to_discard(&handles);
                 }
             }
             _ = recheck_timer.tick() => {
                 fetch_needed_copies(&handles, &requests);
-                is_discarding = give_up_large_copies(&handles, handles.followed_shards()).await;
+                is_discarding |= give_up_large_copies(&handles, handles.followed_shards()).await;
                 update_gauges(&handles);
                 // A watched shard counts as used for as long as the watch lasts.
                 let watched = handles.store.feed().watched().into_iter().filter(|shard| !shard.is_system());
@@ -231,7 +236,7 @@ pub(in crate::replication::quorum) async fn fetch_shrunk_shards(handles: Handles
 fn return_to_copy(handles: &Handles, requests: &mpsc::Sender<CopyRequest>, shard: &ShardId) {
     tracing::info!(%shard, "this node fetches a copy of a shard that it has used without one");
     handles.copies.set_fetching(shard);
-    handles.store.feed().reset_watchers(shard);
+    handles.store.feed().end_remote(shard);
     prefetch(requests, shard);
 }
 
@@ -256,6 +261,7 @@ async fn fetch_first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Reje
             handles.copies.set_fetching(shard);
         } else {
             tracing::debug!(%shard, "this node uses the shard without a copy");
+            handles.store.feed().begin_remote(shard);
             handles.copies.set_remote(shard);
         }
     }

@@ -234,7 +234,11 @@ impl Core {
             Body::Decided { id, decision, ballot } => {
                 let (id, address, is_visible) = (OpId(id), message.address, stored.ballot() >= ballot);
                 // Without a copy, reads ask a majority.
-                let is_visible = is_visible || self.is_remote(&address.shard);
+                let is_remote = self.is_remote(&address.shard);
+                if is_remote {
+                    self.handles.store.shard(&address.shard).note_remote_write(ballot);
+                }
+                let is_visible = is_visible || is_remote;
                 if !is_visible && !self.gets_all_commits(&address.shard) {
                     // The home may not know yet that this node subscribes to the shard.
                     self.members.send(now, from, Message { address: address.clone(), body: Body::Pull { ballot } });

@@ -7,7 +7,7 @@ use crate::clock::Now;
 use crate::replication::Decision;
 use crate::replication::register::{Address, Body, Commit, Message, Vote};
 use crate::store::Stored;
-use crate::types::{Ballot, ShardId};
+use crate::types::ShardId;
 
 impl Core {
     pub(super) fn is_remote(&self, shard: &ShardId) -> bool {
@@ -44,10 +44,19 @@ impl Core {
                     self.requests.reply_to_transaction(now, id, Decision::Accept(outcome));
                 }
             }
-            // A pull of this node's own record, and a local write, which has to get a higher version.
-            Task::LocalWrite { .. } | Task::Message { message: Message { body: Body::Pull { .. }, .. }, .. } => {
-                let stored = Stored { floor: Ballot::ZERO, ..self.files.remote_row(task.address()) };
+            Task::LocalWrite { ref address, .. } => {
+                // Its version has to be above those of the node's earlier writes, which a home may have made.
+                let _ =
+                    self.rounds.issue_ballot_above(now, self.handles.store.shard(&address.shard).last_remote_write());
+                let stored = self.files.remote_row(address);
                 self.run_task_with_row(now, task, &stored);
+            }
+            Task::Message { message: Message { ref address, body: Body::Pull { ballot } }, .. } => {
+                // If the record is forgotten, the peer finds it in a comparison of rows.
+                let stored = self.files.remote_row(address);
+                if stored.ballot() >= ballot {
+                    self.run_task_with_row(now, task, &stored);
+                }
             }
             other => return Some(other),
         }

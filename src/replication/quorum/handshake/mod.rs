@@ -391,7 +391,7 @@ impl NodeHandshake {
     }
 
     /// The disk with which `peer` is connected, or `None` if it is not connected.
-    pub(super) fn connected_disk(&self, peer: &NodeId) -> Option<StorageId> {
+    pub(crate) fn connected_disk(&self, peer: &NodeId) -> Option<StorageId> {
         self.state.lock().connected.get(peer).map(|connected| connected.disk)
     }
 

@@ -96,6 +96,12 @@ struct Watcher<Notifier> {
     notifier: Notifier,
 }
 
+impl<Notifier> Watcher<Notifier> {
+    fn is_concerned_by(&self, key: &Key) -> bool {
+        self.keys.contains(key) || self.prefixes.iter().any(|prefix| key.as_str().starts_with(prefix.as_str()))
+    }
+}
+
 /// All channels and watchers.
 #[derive(Debug)]
 pub(super) struct Ring<Notifier> {
@@ -107,6 +113,8 @@ pub(super) struct Ring<Notifier> {
     key_watches: KeyWatches<Notifier>,
     /// Events of these shards after this number are not visible to watchers yet: they may be only a part of a transaction.
     withheld_after: HashMap<ShardId, u64>,
+    /// The shards whose events come from a replica. Frames that still reach their files are none.
+    remote_shards: HashSet<ShardId>,
     /// The shard of each event, oldest first. This is the order of eviction.
     eviction_order: VecDeque<ShardId>,
     bytes: usize,
@@ -126,6 +134,7 @@ impl<Notifier: Clone> Ring<Notifier> {
             watchers: HashMap::new(),
             key_watches: KeyWatches::new(),
             withheld_after: HashMap::new(),
+            remote_shards: HashSet::new(),
             eviction_order: VecDeque::new(),
             bytes: 0,
             prefixes: 0,
@@ -167,6 +176,9 @@ impl<Notifier: Clone> Ring<Notifier> {
     /// Records a committed frame. `previous` is used only if the channel has no event of the key. Returns the notifiers of the waiting
     /// watchers that the frame concerns.
     pub(super) fn push(&mut self, frame: &Frame, previous: Previous) -> Vec<Notifier> {
+        if self.remote_shards.contains(&frame.shard) {
+            return Vec::new();
+        }
         let Some(channel) = self.channels.get_mut(&frame.shard) else { return Vec::new() };
         let latest = channel.latest.get_mut(&frame.key);
         let seen_by_clients = latest.as_deref().map_or(previous, LatestEvent::as_previous);
@@ -187,7 +199,14 @@ impl<Notifier: Clone> Ring<Notifier> {
 
     /// What the key's latest event says of it. `None` if the shard's changes are not kept.
     pub(super) fn latest(&self, shard: &ShardId, key: &Key) -> Option<Previous> {
-        Some(self.channels.get(shard)?.latest.get(key).map_or(Previous::Unknown, LatestEvent::as_previous))
+        Some(
+            self.channels
+                .get(shard)
+                .filter(|_| !self.remote_shards.contains(shard))?
+                .latest
+                .get(key)
+                .map_or(Previous::Unknown, LatestEvent::as_previous),
+        )
     }
 
     /// Records a local write, whose version is above the key's previous one. Its later commit is not a change, nor are older
@@ -229,6 +248,8 @@ impl<Notifier: Clone> Ring<Notifier> {
         for id in channel.index.watchers_of(key.as_str()) {
             if let Some(watcher) = self.watchers.get_mut(&id)
                 && watcher.next_unread.is_none()
+                // The index takes a single key for a prefix.
+                && (watcher.keys.is_empty() || watcher.is_concerned_by(key))
             {
                 watcher.next_unread = Some(number);
                 notifiers.push(watcher.notifier.clone());
@@ -243,7 +264,7 @@ impl<Notifier: Clone> Ring<Notifier> {
     /// Withholds the shard's new events from its watchers, or releases them. A release returns the notifiers of the watchers that have
     /// unread events.
     pub(super) fn set_withheld(&mut self, shard: &ShardId, is_withheld: bool) -> Vec<Notifier> {
-        if is_withheld {
+        if is_withheld && !self.remote_shards.contains(shard) {
             self.withheld_after.insert(shard.clone(), self.last_number);
             return Vec::new();
         }
@@ -481,9 +502,7 @@ impl<Notifier: Clone> Ring<Notifier> {
         let visible = std::iter::from_fn(|| unread.next_if(|event| event.number <= last_visible));
         for event in visible.take(SCAN_EVENTS_MAX) {
             upto = event.number;
-            if watcher.keys.contains(&event.key)
-                || watcher.prefixes.iter().any(|prefix| event.key.as_str().starts_with(prefix.as_str()))
-            {
+            if watcher.is_concerned_by(&event.key) {
                 bytes += event.bytes();
                 events.push(event.clone());
                 if events.len() >= events_max || bytes >= bytes_max {

@@ -17,6 +17,15 @@ pub(super) struct TrackingWatcher {
 }
 
 impl<Notifier: Clone> Ring<Notifier> {
+    pub(in crate::store::feed) fn begin_remote(&mut self, shard: &ShardId) {
+        self.remote_shards.insert(shard.clone());
+        self.withheld_after.remove(shard);
+    }
+
+    pub(in crate::store::feed) fn end_remote(&mut self, shard: &ShardId) -> Vec<Notifier> {
+        if self.remote_shards.remove(shard) { self.reset_watchers(shard) } else { Vec::new() }
+    }
+
     pub(in crate::store::feed) fn change_keys(&mut self, id: WatcherId, added: &[Key], removed: &[Key]) {
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         let Some(channel) = self.channels.get_mut(&watcher.shard) else { return };
@@ -55,7 +64,11 @@ impl<Notifier: Clone> Ring<Notifier> {
     /// Adds a replica's event, unless a local write has shown that version or a later one.
     pub(in crate::store::feed) fn push_remote(&mut self, shard: &ShardId, event: Event) -> Vec<Notifier> {
         let (latest, upd) = (self.channels.get(shard).and_then(|channel| channel.latest.get(&event.key)), event.upd);
-        if latest.is_some_and(|latest| latest.upd >= upd) { Vec::new() } else { self.append(shard, event, upd) }
+        if latest.is_some_and(|latest| latest.upd >= upd) || !self.remote_shards.contains(shard) {
+            Vec::new()
+        } else {
+            self.append(shard, event, upd)
+        }
     }
 
     /// Tells the key watches and tracking watchers.
