@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::member::StartKind;
 use super::{Member, Network, NodeEnvironment};
 use crate::cluster::change::VoterChange;
-use crate::config::{Config, Environment, Overrides, StatefulSet};
+use crate::config::{Config, Environment, Overrides, Setup, StatefulSet};
 use crate::memory::MemoryBounds;
 use crate::replication::quorum::tests::paused;
 use crate::replication::quorum::{ReadFailure, ReadFailureCause, Reconciler};
@@ -35,7 +35,9 @@ async fn start() -> (Vec<Member>, TempDir) {
         let environment =
             NodeEnvironment { clock: paused::clock(), disk: paused::disk(), network, ..NodeEnvironment::default() };
         let set = (name == "web").then(|| StatefulSet { name: "app".to_owned(), api_server: None });
-        let started = Member::start_as(StartKind::First, &config, MemoryBounds::UNLIMITED, set, environment);
+        let mut setup = Setup::from(config);
+        setup.stateful_set = set;
+        let started = Member::start_as(StartKind::First, &setup, MemoryBounds::UNLIMITED, environment);
         nodes.push(Box::pin(started).await.unwrap());
     }
     join_all(nodes.iter().map(Member::wait_ready)).await;

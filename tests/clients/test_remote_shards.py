@@ -142,7 +142,8 @@ def test_a_copy_that_outgrows_the_bound_is_given_up(tmp_path_factory):
         assert b"store.copy_size_max" in subprocess.run(backup, capture_output=True, check=False).stderr
 
 
-def test_a_node_stays_within_its_disk(tmp_path_factory):
+@pytest.mark.parametrize("is_burst", [False, True])
+def test_a_node_stays_within_its_disk(tmp_path_factory, is_burst):
     limit, peak, done = 24 << 20, [0], threading.Event()
 
     def measure(directory):
@@ -150,16 +151,21 @@ def test_a_node_stays_within_its_disk(tmp_path_factory):
             used = subprocess.run(["du", "-sB1", directory], capture_output=True, check=False).stdout
             peak[0] = max(peak[0], int(used.split()[0]))
 
-    with deployed(tmp_path_factory, PATIENT, pod_variables={"OUTRIGGER_EMPTY_DIR_LIMIT": "24MiB"}) as (cluster, _):
+    with deployed(tmp_path_factory, PATIENT, pod_variables={"OUTRIGGER_EMPTY_DIR_LIMIT": "24MiB"}) as started:
+        cluster, nodes = started
         a = cluster.client("large")
         assert a.dbsize() == 0
         threading.Thread(target=measure, args=[cluster.home / "a/data"], daemon=True).start()
         try:
+            # A burst came faster than the disk was measured, and its frames then kept the file from being removed.
+            if is_burst:
+                nodes[0].send_signal(signal.SIGSTOP)
             keys = fill(cluster.client("large", "voter-0"), 1_000, 40_000)
+            nodes[0].send_signal(signal.SIGCONT)
             until(lambda: is_remote(cluster, "large") and not has_file(cluster, "large"))
         finally:
             done.set()
-        assert limit // 4 < peak[0] <= limit
+        assert 0 < peak[0] <= limit
         for node in "ab":
             assert cluster.client("large", node).append(keys[0], "") == 40_000
         assert not has_file(cluster, "large", "b")

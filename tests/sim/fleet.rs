@@ -318,14 +318,14 @@ impl Application {
                 sleep(FLAG_EVERY).await;
             }
             for _ in 0..4 {
-                let (least, began) = (flag.load(Ordering::Relaxed), tokio::time::Instant::now());
+                let (least, began) = (flag.load(Ordering::Relaxed), story::now());
                 assert!(least == 0 || number(redis.ask("GET flag").await) >= least, "{} read an old flag", self.name);
-                leased_reads.fetch_add(u64::from(least > 0 && began.elapsed().is_zero()), Ordering::Relaxed);
+                leased_reads.fetch_add(u64::from(least > 0 && story::now() == began), Ordering::Relaxed);
                 sleep(3 * TURN).await;
             }
             sleep(TALK_EVERY).await;
         }
-        std::future::pending().await
+        std::future::pending().await;
     }
 
     /// From an observer's first message on, all come, in order and behind their writes.

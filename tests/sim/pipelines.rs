@@ -169,7 +169,12 @@ impl Client {
             tell!("client {connection}: {lines:?} -> {said:?}");
             let may_be_stale =
                 is_read && self.kind != Kind::Quorum && counters::of(&self.node, BY_FALLBACK) > fallbacks;
-            if only_reads && !matches!(said, Said::Words(_)) && self.log.with(|log| log.pipelines.is_directed) {
+            let lacks_copy = may_be_stale && matches!(&said, Said::Refused(why) if why.contains("store.copy_size_max"));
+            if only_reads
+                && !lacks_copy
+                && !matches!(said, Said::Words(_))
+                && self.log.with(|log| log.pipelines.is_directed)
+            {
                 story::fail(format!("a plain read needs no majority, but {lines:?} got {said:?}"));
             }
             let ending = match said {

@@ -30,9 +30,9 @@ impl Service {
 
     /// The shard, if anything is stored in it. Never creates it. If this node has no copy of it yet, waits for one.
     pub(in crate::api) async fn open_or_fetch_shard(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
-        self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
+        let was_remote = self.is_listed_remotely(shard).await?;
         let found = self.find_here(shard).await?;
-        if self.replicator.is_remote(shard) {
+        if was_remote || self.replicator.is_remote(shard) {
             return Err(ApiError::Busy(format!("this node has just given up its copy of {shard}; try again")));
         }
         Ok(found)

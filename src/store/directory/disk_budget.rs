@@ -15,11 +15,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
+use parking_lot::Mutex;
+
 use super::reserve;
 use crate::disk::{self, Disk};
 use crate::store::Rejection;
 use crate::store::config::StoreConfig;
 use crate::store::memory::backlog::ApplyBacklog;
+use crate::types::ShardId;
 
 /// The error message for clients.
 pub(crate) const DISK_FULL_MESSAGE: &str = "disk full: no room for more values. Deletions still work, and what they free can be used \
@@ -74,6 +77,10 @@ pub(crate) struct DiskBudget {
     credit_bytes: AtomicU64,
     /// The bytes of admitted writes that are still in flight.
     admitted_bytes: AtomicU64,
+    /// What copies have taken in since the last check, and in the period before. It may still be on its way to the disk.
+    copy_intake_bytes: [AtomicU64; 2],
+    /// The last shard for which a write or a record has found no room.
+    refused_shard: Mutex<Option<ShardId>>,
     has_reserve: AtomicBool,
     /// A write has found the disk full since the last check.
     has_write_failed: AtomicBool,
@@ -106,6 +113,8 @@ impl DiskBudget {
             free_bytes: AtomicU64::new(u64::MAX),
             credit_bytes: AtomicU64::new(0),
             admitted_bytes: AtomicU64::new(0),
+            copy_intake_bytes: Default::default(),
+            refused_shard: Mutex::default(),
             has_reserve: AtomicBool::new(false),
             has_write_failed: AtomicBool::new(false),
             is_request_waiting: AtomicBool::new(false),
@@ -134,6 +143,22 @@ impl DiskBudget {
     pub(crate) fn leaves_margins(&self, bytes: u64, margins: u64) -> bool {
         let needed = self.backlog.bytes.load(Ordering::Relaxed) + margins * self.margin_bytes();
         self.free_bytes() >= needed.saturating_add(bytes)
+    }
+
+    /// Counts values of these sizes towards the copies' recent intake, if all of that `fits`.
+    pub(crate) fn admit_to_copy(&self, value_bytes: impl Iterator<Item = usize>, fits: impl Fn(u64) -> bool) -> bool {
+        let bytes: u64 = value_bytes.map(|bytes| (bytes as u64 + ROW_DISK_OVERHEAD_BYTES) * COPIES_PER_VALUE).sum();
+        let [current, previous] = &self.copy_intake_bytes;
+        let add = |taken: u64| Some(taken + bytes).filter(|taken| fits(taken + previous.load(Ordering::Relaxed)));
+        current.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
+    }
+
+    pub(crate) fn on_refused(&self, shard: &ShardId) {
+        *self.refused_shard.lock() = Some(shard.clone());
+    }
+
+    pub(crate) fn take_refused_shard(&self) -> Option<ShardId> {
+        self.refused_shard.lock().take()
     }
 
     pub(crate) fn free_space(&self) -> FreeSpace {
@@ -206,6 +231,8 @@ impl DiskBudget {
     /// `reusable_bytes`: the most free pages that any one file has. Blocking, and for one caller at a time.
     pub(crate) fn check(&self, is_stuck: bool, reusable_bytes: u64) {
         let bytes_left = self.measure();
+        let [current, previous] = &self.copy_intake_bytes;
+        previous.store(current.swap(0, Ordering::Relaxed), Ordering::Relaxed);
         let before = self.free_space();
         let has_write_failed = self.has_write_failed.swap(false, Ordering::Relaxed);
         let is_exhausted = has_write_failed || is_stuck || bytes_left < self.margin_bytes() / EXHAUSTED_MARGIN_DIVISOR;

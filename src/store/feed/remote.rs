@@ -16,6 +16,10 @@ impl Feed {
         notifiers.iter().for_each(|notifier| notifier.notify_one());
     }
 
+    pub(crate) fn is_remote(&self, shard: &ShardId) -> bool {
+        self.ring.lock().is_remote(shard)
+    }
+
     /// The position after the latest event.
     pub(crate) fn position(&self) -> EventId {
         self.id(self.ring.lock().last_number())

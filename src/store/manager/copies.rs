@@ -35,8 +35,9 @@ impl Store {
     ///
     /// Fails as busy if another program is reading the file, so that its WAL cannot be checkpointed.
     pub fn discard(&self, id: &ShardId, may_discard: impl FnOnce() -> bool) -> Result<bool, Error> {
-        let is_gone =
-            self.discard_file(id, may_discard, |shard| shard.has_local_writes() || self.context.feed.is_watched(id))?;
+        let is_gone = self.discard_file(id, may_discard, |shard| {
+            !shard.state.overlay.is_empty() || shard.has_local_writes() || self.context.feed.is_watched(id)
+        })?;
         if is_gone {
             // A watch that has started in the meantime, or that resumes later, has to start over.
             self.context.feed.reset_watchers(id);
@@ -45,6 +46,7 @@ impl Store {
     }
 
     /// [`Store::discard`] without regard to watchers and local writes, unless `has_users`. Those of a remote shard do not depend on its file.
+    /// Frames that wait for space go into a new file, since only the removal may free any.
     pub(crate) fn discard_file(
         &self,
         id: &ShardId,
@@ -64,7 +66,7 @@ impl Store {
         let has_new_frames = || shard.state.overlay.last_frame_seq() != last_frame_before;
         let is_needed = || {
             has_new_frames()
-                || !shard.state.overlay.is_empty()
+                || !(shard.state.overlay.is_empty() || shard.waits_for_space())
                 || shard.has_unsettled_keys()
                 || shard.is_restoring()
                 || has_users(&shard)

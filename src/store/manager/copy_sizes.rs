@@ -10,6 +10,8 @@ use crate::types::ShardId;
 const MARGINS_BESIDE_NEW_COPY: u64 = 6;
 /// With fewer, copies are given up. That is well before clients' writes are refused.
 const MARGINS_BESIDE_COPIES: u64 = 3;
+/// Records that would leave fewer are not stored.
+const MARGINS_BESIDE_INTAKE: u64 = 2;
 /// A copy below the margin divided by this is too small to matter.
 const NEGLIGIBLE_MARGIN_DIVISOR: u64 = 16;
 /// Beside a larger file, the rows that wait in memory are not worth counting.
@@ -32,6 +34,22 @@ impl Store {
 
     pub(crate) fn has_room_for_copy(&self, bytes: u64) -> bool {
         self.is_negligible(bytes) || self.context.disk_budget.leaves_margins(bytes, MARGINS_BESIDE_NEW_COPY)
+    }
+
+    /// Reserves room for other nodes' values in such a copy. They can come faster than the disk is measured.
+    pub(crate) fn admit_to_copy(&self, id: &ShardId, value_bytes: impl Iterator<Item = usize>) -> bool {
+        let budget = &self.context.disk_budget;
+        let fits = |intake| self.is_negligible(intake) || budget.leaves_margins(intake, MARGINS_BESIDE_INTAKE);
+        let is_admitted = budget.admit_to_copy(value_bytes, fits);
+        if !is_admitted {
+            budget.on_refused(id);
+        }
+        is_admitted
+    }
+
+    /// A shard that has found no room since the last call.
+    pub(crate) fn take_shard_without_room(&self) -> Option<ShardId> {
+        self.context.disk_budget.take_refused_shard()
     }
 
     pub(crate) fn is_short_of_room_for_copies(&self) -> bool {

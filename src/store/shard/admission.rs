@@ -61,9 +61,21 @@ impl Shard {
         Ok(())
     }
 
+    /// A write to a remote shard does not depend on this disk.
+    fn reserve_space(&self, writes: Writes, bytes: usize) -> Result<Option<Admitted<'_>>, Rejection> {
+        match self.reserve_space_in_file(writes, bytes) {
+            Err(_) if self.context().feed.is_remote(self.id()) => Ok(None),
+            Err(why @ Rejection::DiskFull(_)) => {
+                self.context().disk_budget.on_refused(self.id());
+                Err(why)
+            }
+            reserved => reserved,
+        }
+    }
+
     /// Reserves disk space for a write of `bytes`. Refuses a write that would only get stuck, on a full disk or a
     /// locked file.
-    fn reserve_space(&self, writes: Writes, bytes: usize) -> Result<Option<Admitted<'_>>, Rejection> {
+    fn reserve_space_in_file(&self, writes: Writes, bytes: usize) -> Result<Option<Admitted<'_>>, Rejection> {
         if writes == Writes::Nothing {
             return Ok(None);
         }

@@ -40,6 +40,30 @@ fn fill(path: &Path) {
     while file.write_all(&[1; 4096]).is_ok() {}
 }
 
+/// A copy that had filled the disk was never given up, because its last frames waited for space.
+#[test]
+fn frames_that_wait_for_space_do_not_keep_a_remote_shards_file() {
+    let Some(disk) = SmallDisk::mount("4m") else { return };
+    let large = |name, bytes, version| frame(&shard_a(), name, Op::Put(vec![1; bytes].into()), version, version);
+    let store = Store::new(disk.path().join("data")).unwrap();
+    commit(&store, &large("old", 1_000_000, 1));
+    runtime().block_on(store.close()).unwrap();
+    drop(store);
+    let store = Store::new(disk.path().join("data")).unwrap();
+    drop(store.open(&shard_a()).unwrap());
+    fill(&disk.path().join("ballast"));
+    commit(&store, &large("new", 100_000, 2));
+    assert!(matches!(store.sync_all(), Err(Error::Rejected(Rejection::DiskFull(_)))));
+    // The applier holds the file during each retry.
+    let began = std::time::Instant::now();
+    while !store.discard_file(&shard_a(), || true, |_| false).unwrap() {
+        assert!(began.elapsed().as_secs() < 60, "the file stays");
+    }
+    let shard = store.open(&shard_a()).unwrap();
+    shard.wait_applied();
+    assert_eq!((value_of(&shard, "old"), value_of(&shard, "new").unwrap().len()), (None, 100_000));
+}
+
 #[test]
 fn a_full_disk_loses_nothing_and_is_retried() {
     let Some(disk) = SmallDisk::mount("4m") else { return };

@@ -107,7 +107,6 @@ async fn attempt_until_done(
         }
         // A node without a copy could only guess the rows, and its rounds cost more than the home's.
         if service.replicator.is_remote(&batch.shard)
-            && std::env::var_os("NOFWD").is_none()
             && let Some(written) = execution.buffer.keys().find(|key| execution.buffer.is_written(key))
             && origin::may_forward(batch)
         {

@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use super::command::{QueuedCommand, missing_outcome_error};
 use super::forwarded_batch::FORWARDED_BYTES_MAX;
 use super::forwarder::Forwarder;
+use super::liveness::HEARTBEAT;
 use super::outbound::OutboundBatch;
 use super::queue_entry::EntrySource;
 use super::state::RunningBatch;
@@ -73,13 +74,22 @@ pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
         span.set_text("outrigger.replica", home.node.to_string());
     }
     // Queue them for a forwarder task, starting one if needed, and wait for the results.
-    let (count, (done, forwarded)) = (commands.len(), oneshot::channel());
-    let needs_forwarder =
-        batch.executor.outbound.push(&batch.shard, OutboundBatch { commands, bytes, hot_keys: hot, result_tx: done });
-    if needs_forwarder {
+    let (count, (result_tx, mut result_rx)) = (commands.len(), oneshot::channel());
+    // Without a copy, commands on all keys are forwarded. They share requests, unless the one before is slow.
+    let may_wait = batch.service.replicator.is_remote(&batch.shard);
+    let outbound = &batch.executor.outbound;
+    if outbound.push(&batch.shard, OutboundBatch { commands, bytes, hot_keys: hot, result_tx }, may_wait) {
         tokio::spawn(forwarder(batch).start());
     }
-    let forwarded = match forwarded.await.unwrap_or_else(|_| Err(missing_outcome_error())) {
+    let early = if may_wait { tokio::time::timeout(HEARTBEAT, &mut result_rx).await.ok() } else { None };
+    if may_wait && early.is_none() && outbound.add_forwarder(&batch.shard) {
+        tokio::spawn(forwarder(batch).start());
+    }
+    let received = match early {
+        Some(received) => received,
+        None => result_rx.await,
+    };
+    let forwarded = match received.unwrap_or_else(|_| Err(missing_outcome_error())) {
         Ok(forwarded) => forwarded,
         Err(why) => {
             let mut errors = std::iter::repeat_n(why, count);

@@ -68,13 +68,23 @@ impl ForwardResult {
 }
 
 impl Outbound {
-    /// Queues a batch. Returns true if the caller has to start a forwarder task.
-    pub(super) fn push(&self, shard: &ShardId, batch: OutboundBatch) -> bool {
+    /// Queues a batch. Returns true if the caller has to start a forwarder task. A batch that `may_wait` leaves with the next
+    /// request of a running one.
+    pub(super) fn push(&self, shard: &ShardId, batch: OutboundBatch, may_wait: bool) -> bool {
         let mut by_shard = self.by_shard.lock();
         let outbound = by_shard.entry(shard.clone()).or_default();
         outbound.waiting.push_back(batch);
         // If batches were waiting already, the task that takes them takes this one too, or comes back for it.
-        let is_needed = outbound.waiting.len() == 1 && outbound.forwarders < FORWARDS_MAX;
+        let is_needed = outbound.waiting.len() == 1 && outbound.forwarders < if may_wait { 1 } else { FORWARDS_MAX };
+        outbound.forwarders += usize::from(is_needed);
+        is_needed
+    }
+
+    /// For a batch that has waited long enough. Returns true if the caller has to start a further forwarder task.
+    pub(super) fn add_forwarder(&self, shard: &ShardId) -> bool {
+        let mut by_shard = self.by_shard.lock();
+        let Some(outbound) = by_shard.get_mut(shard) else { return false };
+        let is_needed = !outbound.waiting.is_empty() && outbound.forwarders < FORWARDS_MAX;
         outbound.forwarders += usize::from(is_needed);
         is_needed
     }

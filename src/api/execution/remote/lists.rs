@@ -28,6 +28,8 @@ pub(in crate::api) struct RemoteRows {
     query: ListQuery,
     /// `None` at the end.
     call: Option<ReplicaCall>,
+    /// A watch's changes go on from this very snapshot.
+    is_of_watch: bool,
     _permit: FairPermit,
 }
 
@@ -42,6 +44,7 @@ impl RemoteRows {
                     self.call.take_if(|_| items.is_empty());
                     return Ok(self.call.is_some().then_some(items));
                 }
+                Err(why) if self.is_of_watch => return Err(why.into()),
                 Err(why) => self.service.on_replica_failed(&call.replica, &why),
             }
             (_, *call) = self.service.call_any_replica::<u64>(&self.shard, &rows_query(&self.query)).await?;
@@ -78,7 +81,17 @@ impl Service {
             None => self.call_any_replica(shard, &rows_query(&query)).await?,
         };
         let service = self.this.upgrade().ok_or_else(|| ApiError::Busy("this node is shutting down".to_owned()))?;
-        Ok((last_event, RemoteRows { service, shard: shard.clone(), query, call: Some(call), _permit }))
+        Ok((
+            last_event,
+            RemoteRows {
+                service,
+                shard: shard.clone(),
+                query,
+                call: Some(call),
+                is_of_watch: replica.is_some(),
+                _permit,
+            },
+        ))
     }
 
     pub(in crate::api) async fn remote_page(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {

@@ -15,17 +15,21 @@ impl Service {
         if let Some(row) = self.read_local_write(at) {
             return Ok(row);
         }
-        let found = match self.read_fresh(&at.shard, std::slice::from_ref(&at.key), None, *timeout).await {
-            Ok(Some(SnapshotRead::Found(mut rows))) => rows.pop(),
-            Ok(Some(SnapshotRead::Contended | SnapshotRead::KeyByKey)) => None,
-            Ok(None) => return Err(without_copy_error(&at.shard, "no majority of its replicas answers")),
-            Err(ApiError::NoQuorum(why)) => return Err(without_copy_error(&at.shard, &why)),
-            Err(why) => return Err(why),
+        let read = async {
+            // A majority that has just fallen silent may yet answer the round in time.
+            let found = match self.read_fresh(&at.shard, std::slice::from_ref(&at.key), None, *timeout).await? {
+                Some(SnapshotRead::Found(mut rows)) => rows.pop(),
+                Some(SnapshotRead::Contended | SnapshotRead::KeyByKey) | None => None,
+            };
+            match found.filter(|row| row.as_ref().is_none_or(|row| !row.upd.is_overwritten())) {
+                Some(row) => Ok(row),
+                None => self.read_stored_row_by_quorum(at, *timeout).await,
+            }
         };
-        match found.filter(|row| row.as_ref().is_none_or(|row| !row.upd.is_overwritten())) {
-            Some(row) => Ok(row),
-            None => self.read_stored_row_by_quorum(at, *timeout).await,
-        }
+        read.await.map_err(|why: ApiError| match why.timeout_as_no_quorum() {
+            ApiError::NoQuorum(why) => without_copy_error(&at.shard, &format!("no majority answers: {why}")),
+            other => other,
+        })
     }
 
     /// What a round without a copy last found of the key. `None` if that is not known.

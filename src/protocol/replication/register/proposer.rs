@@ -112,6 +112,15 @@ impl Proposer {
         self.keys.get(address).and_then(|queue| queue.round.as_ref()).is_some_and(|round| round.ballot == ballot)
     }
 
+    /// Whether this is a Read or a Prepare whose answers no round would count any more.
+    pub fn is_obsolete(&self, request: &Message) -> bool {
+        let (Body::Read { round: ballot, .. } | Body::Prepare { ballot, .. }) = request.body else { return false };
+        let round = self.keys.get(&request.address).and_then(|queue| queue.round.as_ref());
+        !round.is_some_and(|round| {
+            round.ballot == ballot && matches!(round.phase, Phase::Reading(_) | Phase::Preparing(_))
+        })
+    }
+
     /// Counts since the start.
     #[must_use]
     pub fn counts(&self) -> ProposerCounts {

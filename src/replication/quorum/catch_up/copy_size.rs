@@ -64,9 +64,11 @@ pub(super) async fn should_copy(handles: &Handles, shard: &ShardId, factor: u64)
 /// Makes those of these shards remote whose copies are too large. If the disk fills up, also the largest copy of all. Returns whether
 /// there were any.
 pub(super) async fn give_up_large_copies(handles: &Handles, mut shards: Vec<ShardId>) -> bool {
+    let without_room = handles.store.take_shard_without_room().filter(|shard| handles.copies.may_give_up(shard));
     // The room of a copy that was given up before is about to be free.
-    let (bytes_max, is_short) =
-        (handles.copies.bytes_max, handles.store.is_short_of_room_for_copies() && !has_files_to_discard(handles));
+    let is_short =
+        (without_room.is_some() || handles.store.is_short_of_room_for_copies()) && !has_files_to_discard(handles);
+    let bytes_max = handles.copies.bytes_max;
     if is_short {
         shards = handles.followed_shards();
     } else if bytes_max.is_none() {
@@ -78,7 +80,7 @@ pub(super) async fn give_up_large_copies(handles: &Handles, mut shards: Vec<Shar
     }
     let store = handles.store.clone();
     let find = move || {
-        let largest = is_short.then(|| store.largest_worth_discarding(&shards)).flatten();
+        let largest = is_short.then(|| store.largest_worth_discarding(&shards).or(without_room)).flatten();
         let is_too_large = |shard: &ShardId| bytes_max.is_some_and(|max| max == 0 || store.is_larger_than(shard, max));
         shards.retain(|shard| largest.as_ref() == Some(shard) || is_too_large(shard));
         Ok(shards)

@@ -290,7 +290,7 @@ impl Core {
         self.commit_predecessors(now, &bundle);
         let keys: Vec<Key> = bundle.keys().cloned().collect();
         // A bundle that the acceptor already holds is committed even if space is short.
-        let has_space = self.files.has_space_for(&bundle.shard, operations(&bundle))
+        let has_space = self.admit_chosen(&bundle.shard, operations(&bundle))
             || self.rounds.unsettled_bundle(&bundle.shard, bundle.id).is_some();
         match self.rounds.read_rows(&bundle.shard, &keys, &mut self.files) {
             // The first key is in memory, but another one needs the closed file.
@@ -350,7 +350,7 @@ fn learn_without_records(message: &BundleMessage) -> Option<BundleMessage> {
     Some(BundleMessage { shard: message.shard.clone(), body: BundleBody::Learn(id_only) })
 }
 
-fn operations(bundle: &Bundle) -> impl Iterator<Item = &Op> {
+fn operations(bundle: &Bundle) -> impl Iterator<Item = &Op> + Clone {
     bundle.records.iter().map(|(_, record)| &record.op)
 }
 

@@ -152,7 +152,7 @@ impl Core {
     /// again.
     fn install_fetched_rows(&mut self, now: Now, mut rows: Vec<(Address, Record)>, done: oneshot::Sender<()>) {
         let fetched = rows.len();
-        rows.retain(|(address, record)| self.files.has_space_for(&address.shard, [&record.op]));
+        rows.retain(|(address, record)| self.admit_chosen(&address.shard, [&record.op]));
         let all_fit = rows.len() == fetched;
         let parked_before = self.files.parked_tasks();
         for (address, record) in rows {
@@ -165,7 +165,7 @@ impl Core {
     }
 
     fn commit_snapshot_rows(&mut self, now: Now, shard: &ShardId, rows: Vec<(Key, Record)>, done: oneshot::Sender<()>) {
-        if !self.files.has_space_for(shard, rows.iter().map(|(_, record)| &record.op)) {
+        if !self.admit_chosen(shard, rows.iter().map(|(_, record)| &record.op)) {
             return;
         }
         self.rounds.recover_inconsistent(now, shard, &self.files);

@@ -21,6 +21,7 @@ use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Body, Learned, Message, OpId, Record, Refusal};
 use crate::replication::wire::Batch;
 use crate::store::Stored;
+use crate::store::update::Op;
 use crate::transport::Event;
 use crate::types::{Ballot, NodeId, ShardId};
 
@@ -95,6 +96,8 @@ impl Core {
             batch = rest;
         }
         self.members.update_lagging(from, &batch.messages, &self.rounds);
+        let may_end_steps =
+            batch.messages.iter().any(|message| matches!(message.body, Body::Held { .. } | Body::Promised { .. }));
         let mut bundles = batch.bundles.into_iter().peekable();
         for message in batch.messages {
             // A batch has separate lists for single keys and for bundles. Take the bundles with lower ballots before a chosen record: it
@@ -108,6 +111,9 @@ impl Core {
         }
         for message in bundles {
             self.receive_bundle(now, from, message);
+        }
+        if may_end_steps {
+            self.members.drop_obsolete_requests(&self.rounds);
         }
     }
 
@@ -141,10 +147,8 @@ impl Core {
         }
         self.trace_request(now, &request.address.shard, || RoundMessage::of_key(request));
         let replica_set = self.rounds.replica_set(&request.address.shard);
-        if !is_read {
-            // A majority of the replicas must get the request without delay, even if some of them count as lagging.
-            self.members.ensure_prompt_majority(&replica_set);
-        }
+        // A majority of the replicas must get the request without delay, even if some of them count as lagging.
+        self.members.ensure_prompt_majority(&replica_set);
         // A ballot may be sent only if the durable ceiling covers it, so that a restart never issues it again.
         let may_send_now = is_read || ballot <= self.rounds.acceptor().ceiling();
         if may_send_now && let Err(broken) = self.rounds.check_outgoing(request) {
@@ -217,8 +221,7 @@ impl Core {
                     // A node that is no replica may get the record without an earlier Commit, so observe its ballot here.
                     self.rounds.observe_ballot(now, record.ballot);
                 }
-                if self.rounds.can_store_records(&self.files)
-                    && self.files.has_space_for(&message.address.shard, [&record.op])
+                if self.rounds.can_store_records(&self.files) && self.admit_chosen(&message.address.shard, [&record.op])
                 {
                     self.install_record(now, &message.address, record, stored);
                 } else {
@@ -335,6 +338,16 @@ impl Core {
             return votes_on_configuration;
         }
         self.gets_all_commits(&address.shard) || self.handles.copies.is_held(&address.shard)
+    }
+
+    /// Whether there is room for these chosen operations. A copy that this node could do without has to leave more free.
+    pub(super) fn admit_chosen<'a>(&self, shard: &ShardId, ops: impl IntoIterator<Item = &'a Op> + Clone) -> bool {
+        let is_dispensable = || {
+            !self.gets_all_commits(shard)
+                && (self.handles.copies.may_give_up(shard) || self.handles.copies.is_remote(shard))
+        };
+        self.files.has_space_for(shard, ops.clone())
+            && (!is_dispensable() || self.handles.store.admit_to_copy(shard, ops.into_iter().map(Op::value_bytes)))
     }
 
     /// Whether this node gets all commits of the shard, whether or not it is used here.

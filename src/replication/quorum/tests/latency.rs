@@ -97,6 +97,20 @@ async fn a_peer_that_falls_silent_delays_no_write() {
     assert_eq!(writer.replicator.status().reachable, 3, "the silence was noticed too early to prove anything");
 }
 
+/// One of the two peers is lagging, and gets no Read or Prepare that the other has answered.
+#[tokio::test(start_paused = true)]
+async fn a_lagging_peer_takes_the_place_of_a_silent_one() {
+    for silent in ["b", "c"] {
+        let (partition, cluster) = Partition::of(silent).await;
+        let writer = &cluster.nodes[0];
+        ten_writes(writer).await;
+        partition.begin(true, true);
+        for update in [Update::read(), put("v")] {
+            timeout(20 * ONE_WAY, writer.update_ok("new", update)).await.expect("a request was dropped");
+        }
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_node_without_a_majority_notices_within_twenty_seconds_and_then_refuses_at_once() {
     for (drops_inbound, drops_outbound) in [(true, true), (true, false), (false, true)] {

@@ -22,6 +22,10 @@ impl<Notifier: Clone> Ring<Notifier> {
         self.withheld_after.remove(shard);
     }
 
+    pub(in crate::store::feed) fn is_remote(&self, shard: &ShardId) -> bool {
+        self.remote_shards.contains(shard)
+    }
+
     pub(in crate::store::feed) fn end_remote(&mut self, shard: &ShardId) -> Vec<Notifier> {
         if self.remote_shards.remove(shard) { self.reset_watchers(shard) } else { Vec::new() }
     }

@@ -44,6 +44,11 @@ impl Files {
         self.journal.full_error().is_some() || self.store.free_space() >= FreeSpace::Short
     }
 
+    /// Whether the disk refuses values, but a round of this shard stores none here.
+    pub(crate) fn is_full_but_remote(&self, shard: &ShardId) -> bool {
+        self.refuses_client_values() && self.store.feed().is_remote(shard)
+    }
+
     /// The error message for clients, if `refuses_client_values`.
     pub(crate) fn disk_full_error(&self) -> Option<String> {
         self.refuses_client_values()

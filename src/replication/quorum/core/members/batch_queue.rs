@@ -3,7 +3,7 @@
 //! Queued messages normally leave as soon as the driver has handled its inputs. There are three exceptions:
 //!
 //! - *Delayed*: no client waits for any of them, so they wait a few milliseconds to share a batch. That applies to commits (notices
-//!   that a record is chosen), and to vote requests for a lagging replica.
+//!   that a record is chosen), and to requests for a lagging replica.
 //! - *Paced*: the peer is an observer, and all of them are *announcements*: reports of chosen records on which it did not vote.
 //!   They leave on the timer of `announcements.rs`.
 //! - *Blocked*: the transport refused the last batch. Nothing is sent until the next slow tick. Commits and chosen bundles are kept,
@@ -91,6 +91,8 @@ pub(super) struct BatchQueue {
 
     /// The peer's votes arrive too late to count, so requests to it are delayed. See [`lagging`](super::lagging).
     pub(super) is_lagging: bool,
+    /// The batches of votes that the peer has sent since it became lagging.
+    pub(super) late_batches: u32,
     /// The next batch is not delayed. `outgoing.rs` sets this if blocked clients on other nodes may be waiting for a write.
     pub(super) is_urgent: bool,
     delayed_since: Option<Duration>,
@@ -123,6 +125,7 @@ impl BatchQueue {
             for_relay_bytes: 0,
             dropped_forwards: Vec::new(),
             is_lagging: false,
+            late_batches: 0,
             is_urgent: false,
             delayed_since: None,
             is_blocked: false,
@@ -153,6 +156,14 @@ impl BatchQueue {
         self.chunk_sender = None;
         self.delayed_since = None;
         self.is_blocked = false;
+    }
+
+    /// Drops the next batch if it has only such messages, which must have no patches.
+    pub(super) fn clear_if_all(&mut self, is_obsolete: impl Fn(&Message) -> bool) {
+        if self.bundles.is_empty() && self.for_relay.is_empty() && self.messages.iter().all(is_obsolete) {
+            self.messages.clear();
+            (self.queued_bytes, self.delayed_since) = (0, None);
+        }
     }
 
     /// Drops a message instead of queueing it. If it forwards an update, `take_dropped_forwards` reports that.
@@ -308,7 +319,7 @@ impl BatchQueue {
             return;
         }
         let may_wait = |message: &Message| match message.body {
-            Body::Prepare { .. } | Body::Accept { .. } => self.is_lagging,
+            Body::Read { .. } | Body::Prepare { .. } | Body::Accept { .. } => self.is_lagging,
             _ => is_commit(message),
         };
         // Bundles are never delayed, nor is a report of patches that failed or of commits that were dropped.

@@ -1,12 +1,17 @@
 //! Batching for lagging replicas. A peer whose votes arrive too late to count is *lagging*: it gets its requests slightly later, in
 //! fewer and larger batches. The other peers are *prompt*.
 //!
-//! A batch costs packets, wake-ups and a sync, which is more than its votes cost. A lagging peer still gets every request, so to the
-//! protocol it is just a peer on a slower link. If a prompt peer stalls, the lagging one decides those rounds and takes its place.
+//! A batch costs packets, wake-ups and a sync, which is more than its votes cost. A lagging peer gets every Accept, and every Read
+//! and Prepare that still lacks a majority, so to the protocol it is just a peer on a slower link. If a prompt peer stalls, the lagging
+//! one decides those rounds and takes its place.
 
 use super::{Members, Rounds};
 use crate::cluster::placement::ReplicaSet;
 use crate::replication::register::{Body, Message};
+
+/// A lagging peer competes with the prompt ones again after this many late batches. Time alone would not do: a node that writes rarely
+/// would never have a lagging peer.
+const LATE_BATCHES_MIN: u32 = 16;
 
 impl Members {
     /// Judges the peer in slot `from` by the oldest vote in its batch. It is lagging if that vote's round has already ended, and the other
@@ -21,8 +26,24 @@ impl Members {
         let is_lagging = !rounds.proposer().is_round_active(address, ballot)
             && rounds.replica_set(&address.shard).quorums.is_met(is_other);
         if let Some(peer) = self.peers.get_mut(&from) {
+            peer.queue.late_batches = if peer.queue.is_lagging { peer.queue.late_batches.saturating_add(1) } else { 0 };
             peer.queue.is_lagging = is_lagging;
         }
+    }
+
+    /// Saves the batches for lagging peers that hold only Reads and Prepares which the prompt peers have answered.
+    pub(crate) fn drop_obsolete_requests(&mut self, rounds: &Rounds) {
+        // A probe (`silence.rs`) is a Read that belongs to no round.
+        let is_obsolete =
+            |request: &Message| !request.address.shard.is_system() && rounds.proposer().is_obsolete(request);
+        let lagging = self.peers.values_mut().filter(|peer| peer.queue.is_lagging);
+        lagging.for_each(|peer| peer.queue.clear_if_all(is_obsolete));
+    }
+
+    /// Called periodically, to find the fastest peers again.
+    pub(super) fn retry_lagging(&mut self) {
+        let due = self.peers.values_mut().filter(|peer| peer.queue.late_batches >= LATE_BATCHES_MIN);
+        due.for_each(|peer| peer.queue.is_lagging = false);
     }
 
     /// Makes sure that a round among these replicas does not have to wait for a lagging peer.
@@ -33,8 +54,7 @@ impl Members {
         }
     }
 
-    /// Makes all peers prompt: after a refusal, when every vote may count, and periodically, to find the fastest peers
-    /// again.
+    /// Makes all peers prompt, because after a refusal every vote may count.
     pub(crate) fn clear_lagging(&mut self) {
         self.peers.values_mut().for_each(|peer| peer.queue.is_lagging = false);
     }

@@ -175,7 +175,7 @@ impl Members {
             peer.queue.patches.on_slow_tick();
         }
         // Stop delaying requests to lagging replicas, to find the fastest peers anew.
-        self.clear_lagging();
+        self.retry_lagging();
         // Remember each peer's highest vote, to detect a disk that later forgets it.
         self.record_peer_votes();
         // Send the configuration to a few of the nodes that were not sent it at once.

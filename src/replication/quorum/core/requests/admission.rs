@@ -118,7 +118,9 @@ impl Requests {
     ) -> Option<Rejection> {
         let peers_full =
             || if writes == Writes::Values { members.reject_if_peers_full(shard, rounds, files) } else { None };
-        self.general_rejection(shard, writes, members, rounds, files)
+        let writes_here =
+            if writes == Writes::Values && files.is_full_but_remote(shard) { Writes::Deletions } else { writes };
+        self.general_rejection(shard, writes_here, members, rounds, files)
             .or_else(|| members.is_too_far_ahead().then(|| Rejection::Refused(REFUSED_AS_AHEAD.to_owned())))
             .or_else(|| members.reject_if_no_quorum_without_file(shard, rounds))
             .or_else(peers_full)
