@@ -8,6 +8,7 @@ use super::command::QueuedCommand;
 use super::queue_entry::QueueEntry;
 use super::state::RunningBatch;
 use crate::api::admission::budget::Stop;
+use crate::api::error::ApiError;
 use crate::api::execution::attempts::Attempts;
 use crate::api::execution::checked::SnapshotRead;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
@@ -58,6 +59,11 @@ impl FreshReadPlan {
         let keys: Vec<_> = keys.into_iter().cloned().collect();
         batch.wait_for_earlier_writes(&keys).await;
         let access = match batch.service.read_fresh(&batch.shard, &keys, None, None).await? {
+            // Only the fallback promises no order.
+            Some(_) if batch.entry(0).is_some_and(QueueEntry::may_be_overtaken) => {
+                let why = "a write of this pipeline has an unknown outcome, and may overtake this read; try again";
+                return Err(ApiError::Busy(why.to_owned()).into());
+            }
             Some(SnapshotRead::Found(rows)) => {
                 keys.iter().zip(rows).for_each(|(key, row)| buffer.load(key, row));
                 RowAccess::Confirmed

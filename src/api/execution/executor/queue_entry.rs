@@ -123,6 +123,11 @@ impl QueueEntry {
         !matches!(command.kind(), Some(CommandKind::LocalRead | CommandKind::FreshRead | CommandKind::Publish))
     }
 
+    /// Whether the entry has outlived a batch that may take effect, with writes that its connection sent after it.
+    pub(super) fn may_be_overtaken(&self) -> bool {
+        self.is_last_run && self.sequence.as_ref().is_some_and(|sequence| sequence.has_unknown_outcome())
+    }
+
     /// Why the entry must no longer run, if so.
     pub(super) fn refusal(&self, executor: &Executor) -> Option<ApiError> {
         let EntrySource::Client(command, result_tx) = &self.source else { return None };
