@@ -69,27 +69,27 @@ fn result_of<T: 'static>(
     })
 }
 
-/// Runs long work that borrows from its task. On a multi-threaded runtime, another thread serves the other tasks meanwhile.
-pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
-    if Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread) {
-        tokio::task::block_in_place(work)
-    } else {
-        work()
-    }
+fn is_multi_threaded() -> bool {
+    Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
 }
 
-/// A value whose drop may block, and so runs by [`in_place`]. The last close of an unlinked file frees its pages and blocks, which takes
+/// Runs long work that borrows from its task. On a multi-threaded runtime, another thread serves the other tasks meanwhile.
+pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
+    if is_multi_threaded() { tokio::task::block_in_place(work) } else { work() }
+}
+
+/// A value whose drop may block, and so leaves the workers. The last close of an unlinked file frees its pages and blocks, which takes
 /// seconds for some gigabytes.
 #[derive(Debug)]
-pub(crate) struct BlockingDrop<T>(Option<T>);
+pub(crate) struct BlockingDrop<T: Send + 'static>(Option<T>);
 
-impl<T> BlockingDrop<T> {
+impl<T: Send + 'static> BlockingDrop<T> {
     pub(crate) fn new(value: T) -> Self {
         Self(Some(value))
     }
 }
 
-impl<T> std::ops::Deref for BlockingDrop<T> {
+impl<T: Send + 'static> std::ops::Deref for BlockingDrop<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -98,9 +98,13 @@ impl<T> std::ops::Deref for BlockingDrop<T> {
     }
 }
 
-impl<T> Drop for BlockingDrop<T> {
+impl<T: Send + 'static> Drop for BlockingDrop<T> {
     fn drop(&mut self) {
-        in_place(|| self.0 = None);
+        // Not by `in_place`, which panics in an embedding program's `LocalSet`.
+        if is_multi_threaded() {
+            let value = self.0.take();
+            drop(run(move || drop(value)));
+        }
     }
 }
 
@@ -151,21 +155,28 @@ pub use self::with_simulated_delay as owing;
 mod tests {
     use super::*;
 
-    struct WaitsForAnotherTask;
+    struct WaitsForAnotherTask(tokio::sync::mpsc::UnboundedSender<()>);
 
     impl Drop for WaitsForAnotherTask {
         fn drop(&mut self) {
             let (done, is_done) = std::sync::mpsc::channel();
             tokio::spawn(async move { done.send(()) });
             is_done.recv_timeout(Duration::from_secs(60)).unwrap();
+            self.0.send(()).unwrap();
         }
     }
 
     /// Regression: at the end of a backup of 5 GiB, a node was silent for so long that its peers disconnected.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn other_tasks_run_during_a_blocking_drop() {
-        tokio::spawn(async { drop(BlockingDrop::new(WaitsForAnotherTask)) }).await.unwrap();
-        run(|| drop(BlockingDrop::new(WaitsForAnotherTask))).await.unwrap();
+        let (dropped, mut drops) = tokio::sync::mpsc::unbounded_channel();
+        let [a, b, c] = [dropped.clone(), dropped.clone(), dropped].map(WaitsForAnotherTask).map(BlockingDrop::new);
+        tokio::spawn(async { drop(a) }).await.unwrap();
+        run(|| drop(b)).await.unwrap();
+        tokio::task::LocalSet::new().run_until(async { drop(c) }).await;
+        for _ in 0..3 {
+            assert_eq!(drops.recv().await, Some(()));
+        }
         std::thread::spawn(|| drop(BlockingDrop::new(()))).join().unwrap();
     }
 }

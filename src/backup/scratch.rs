@@ -10,7 +10,7 @@ use crate::disk::OsDisk;
 use crate::store::COPY_FREE_BYTES_MIN;
 
 /// Creates a file in `directory`, and calls `open` on it before it is unlinked.
-pub(super) fn unlinked_file<T>(
+pub(super) fn unlinked_file<T: Send + 'static>(
     directory: &Path,
     open: impl FnOnce(File, &Path) -> Result<T, BackupError>,
 ) -> Result<BlockingDrop<T>, BackupError> {
