@@ -46,7 +46,8 @@ async fn voters_and_observers_share_clients_scripts_and_flushes() {
         let mut listener = on(&cluster.nodes[there]).await;
         let id = listener.number("CLIENT ID").await;
         listener.ask("SUBSCRIBE __redis__:invalidate").await;
-        other.ask(&format!("READWRITE; GET k; CLIENT TRACKING ON REDIRECT {id}; GET k")).await;
+        // `DBSIZE` waits for a complete copy, whose rows would otherwise be reported as they arrive.
+        other.ask(&format!("READWRITE; DBSIZE; GET k; CLIENT TRACKING ON REDIRECT {id}; GET k")).await;
         asker.ask("FLUSHALL").await;
         assert_eq!(listener.reply().await, ["message", "__redis__:invalidate"], "nil stands for all keys");
         assert_eq!(asker.number("SET k v; WAIT 2 0").await, 2);

@@ -325,7 +325,7 @@ impl Application {
             }
             sleep(TALK_EVERY).await;
         }
-        std::future::pending().await;
+        std::future::pending::<()>().await;
     }
 
     /// From an observer's first message on, all come, in order and behind their writes.

@@ -16,7 +16,6 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::key_locks::KeyLocks;
 use super::peers::Peers;
-use super::remote::follower::OwnRemoteWrites;
 use super::remote::state::RemoteState;
 use crate::api::admission::fair::FairSemaphore;
 use crate::api::admission::load::Load;
@@ -213,7 +212,7 @@ impl Service {
     pub(crate) fn set_peers(&self, peers: Arc<Peers>) {
         self.serve_access_times(&peers);
         self.serve_remote_shards(&peers);
-        self.replicator.subscribe(Arc::new(OwnRemoteWrites(Weak::clone(&self.this))));
+        self.follow_own_remote_writes();
         let _ = self.peers.set(peers);
     }
 

@@ -84,6 +84,10 @@ impl Service {
             || self.follower(shard).is_some_and(|follower| follower.interest.lock().is_followed(key))
     }
 
+    pub(in crate::api) fn follow_own_remote_writes(&self) {
+        self.replicator.subscribe(Arc::new(OwnRemoteWrites(Weak::clone(&self.this))));
+    }
+
     /// Tells of a write of this node at once, so that its client's cache is invalidated with the reply.
     pub(in crate::api) fn on_own_remote_write(&self, shard: &ShardId, key: &Key, upd: Ballot) {
         if let Some(follower) = self.follower(shard).filter(|_| !key.is_internal())
@@ -153,7 +157,7 @@ impl Service {
 }
 
 /// Hears of what this node's own rounds write in remote shards.
-pub(in crate::api) struct OwnRemoteWrites(pub(in crate::api) Weak<Service>);
+struct OwnRemoteWrites(Weak<Service>);
 
 impl Subscriber for OwnRemoteWrites {
     fn on_commit(&self, _: &Frame) {}

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 
 use super::call::{ReplicaCall, without_copy_error};
-use super::messages::{ListedRow, ReplicaQuery};
+use super::messages::{ReplicaQuery, SentRow};
 use crate::api::admission::fair::FairPermit;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::service::Service;
@@ -37,7 +37,7 @@ impl RemoteRows {
     pub(in crate::api) async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
         for _ in 0..FAILOVERS_MAX {
             let Some(call) = &mut self.call else { return Ok(None) };
-            match call.next::<Vec<ListedRow>>().await {
+            match call.next::<Vec<SentRow>>().await {
                 Ok(rows) => {
                     let items: Vec<Item> = rows.into_iter().map(Item::from).collect();
                     self.query.after = items.last().map(|last| last.key.clone());
@@ -97,7 +97,7 @@ impl Service {
     pub(in crate::api) async fn remote_page(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {
         let PageQuery { prefix, after, limit, keys_only, bytes_max } = query;
         let query = ReplicaQuery::Page { prefix, after, keys_only, limit, bytes_max };
-        let (rows, next): (Vec<ListedRow>, _) = self.list_remotely(shard, query).await?;
+        let (rows, next): (Vec<SentRow>, _) = self.list_remotely(shard, query).await?;
         Ok(Page { items: rows.into_iter().map(Item::from).collect(), next })
     }
 

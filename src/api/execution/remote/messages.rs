@@ -39,16 +39,16 @@ pub(super) enum ReplicaQuery {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct ListedRow(Key, Option<Value>, Ballot);
+pub(super) struct SentRow(Key, Option<Value>, Ballot);
 
-impl From<Item> for ListedRow {
+impl From<Item> for SentRow {
     fn from(Item { key, value, upd }: Item) -> Self {
         Self(key, value, upd)
     }
 }
 
-impl From<ListedRow> for Item {
-    fn from(ListedRow(key, value, upd): ListedRow) -> Self {
+impl From<SentRow> for Item {
+    fn from(SentRow(key, value, upd): SentRow) -> Self {
         Self { key, value, upd }
     }
 }

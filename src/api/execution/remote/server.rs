@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use tokio::sync::mpsc::Sender;
 
-use super::messages::{HEARTBEAT, LAST_PART, ListedRow, MORE_PARTS, ReplicaQuery, ReplicaRequest};
+use super::messages::{HEARTBEAT, LAST_PART, MORE_PARTS, ReplicaQuery, ReplicaRequest, SentRow};
 use crate::api::error::ApiError;
 use crate::api::execution::list::PAGE_KEYS_MAX;
 use crate::api::execution::peers::{CallKind, Peers};
@@ -76,11 +76,11 @@ impl Service {
             ReplicaQuery::Page { prefix, after, keys_only, limit, bytes_max } => {
                 let bytes_max = bytes_max.min(self.memory_bounds().list_page);
                 let page = self.page(shard, PageQuery { prefix, after, limit, keys_only, bytes_max }).await?;
-                encode(&(page.items.into_iter().map(ListedRow::from).collect::<Vec<_>>(), page.next))
+                encode(&(page.items.into_iter().map(SentRow::from).collect::<Vec<_>>(), page.next))
             }
             ReplicaQuery::Rows { prefix, after, keys_only } => {
                 self.send_rows(shard, ListQuery { prefix, after, keys_only }, answers).await?;
-                encode(&Vec::<ListedRow>::new())
+                encode(&Vec::<SentRow>::new())
             }
             ReplicaQuery::Scan { only_type, cursor, limit } => {
                 let page = self.scan_keys(shard, only_type, cursor, limit.min(PAGE_KEYS_MAX)).await?;
@@ -126,7 +126,7 @@ impl Service {
         let mut chunk = if let Some(rows) = &mut rows { rows.next().await? } else { None };
         send_parts(answers, encode(&last_event.load(Ordering::SeqCst))).await;
         while let Some((items, rows)) = chunk.zip(rows.as_mut()) {
-            send_parts(answers, encode(&items.into_iter().map(ListedRow::from).collect::<Vec<_>>())).await;
+            send_parts(answers, encode(&items.into_iter().map(SentRow::from).collect::<Vec<_>>())).await;
             chunk = rows.next().await?;
         }
         Ok(())
