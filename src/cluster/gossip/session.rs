@@ -14,7 +14,7 @@ use std::sync::Arc;
 use chitchat::{Chitchat, ChitchatHandle, ChitchatId, NodeState, Version};
 use tokio_util::sync::CancellationToken;
 
-use super::star::{MESH_OBSERVERS_MAX, Star};
+use super::star::Star;
 use super::state::{self, GossipedState};
 use super::{GossipState, OwnState, PEERS_MAX, Peer, PeerDetails};
 use crate::transport::Link;
@@ -68,7 +68,7 @@ impl GossipSession {
         let mut live_nodes = self.handle.chitchat().lock().await.live_nodes_watcher();
         let mut terminated = std::pin::pin!(self.handle.termination_watcher());
         loop {
-            let is_star = self.shared.own_state.lock().observers > MESH_OBSERVERS_MAX;
+            let is_star = self.shared.channel.is_star();
             let cause = tokio::select! {
                 () = stop.cancelled() => break,
                 ended = &mut terminated => {
@@ -96,17 +96,16 @@ impl GossipSession {
         self.shared.channel.set_names(names);
         let voter_addresses_changed = self.dial_voters(&peers, &own_state.voters);
 
-        let star = (own_state.observers > MESH_OBSERVERS_MAX)
-            .then(|| Star { me: self.shared.config.node.clone(), voters: own_state.voters });
+        let star =
+            Star { me: self.shared.config.node.clone(), voters: own_state.voters, observers: own_state.observers };
         self.shared.channel.set_star(star.clone());
         let own_state_changed = cause == ExchangeCause::OwnState;
-        match star {
-            Some(star) => {
-                // Only a voter's new address, or this node's departure, is sent to all peers at once.
-                let is_urgent = voter_addresses_changed || (own_state.is_leaving && own_state_changed);
-                self.gossip_in_star(&star, &peers, cause, is_urgent, &chitchat);
-            }
-            None => self.gossip_in_mesh(&peers, own_state_changed),
+        if self.shared.channel.is_star() {
+            // Only a voter's new address, or this node's departure, is sent to all peers at once.
+            let is_urgent = voter_addresses_changed || (own_state.is_leaving && own_state_changed);
+            self.gossip_in_star(&star, &peers, cause, is_urgent, &chitchat);
+        } else {
+            self.gossip_in_mesh(&peers, own_state_changed);
         }
         drop(chitchat);
         self.publish_peer_list(peers);

@@ -43,7 +43,7 @@ pub(super) struct GossipChannel {
     inbox: tokio::sync::Mutex<mpsc::Receiver<(SocketAddr, Bytes)>>,
     /// The node behind each advertised address. A connection may come from a different address than its node advertises.
     names: Mutex<HashMap<SocketAddr, NodeId>>,
-    /// `None` unless the fleet gossips as a star.
+    /// `None` until the first exchange.
     star: Mutex<Option<Star>>,
     /// What is ignored, by the reason, to log each once.
     logged: Mutex<BTreeSet<(Ignored, String)>>,
@@ -74,8 +74,12 @@ impl GossipChannel {
         *self.names.lock() = names;
     }
 
-    pub(super) fn set_star(&self, star: Option<Star>) {
-        *self.star.lock() = star;
+    pub(super) fn set_star(&self, star: Star) {
+        *self.star.lock() = Some(star);
+    }
+
+    pub(super) fn is_star(&self) -> bool {
+        self.star.lock().as_ref().is_some_and(|star| star.is_needed(|| self.transport.links().len()))
     }
 
     /// Sends a SYN over `link`, about the nodes of `scope`.
@@ -104,8 +108,7 @@ impl GossipChannel {
     /// Sends to an address that chitchat has named, which may be one that a node advertises instead of that of its connection.
     fn send_to_advertised(&self, to: SocketAddr, message: Vec<u8>) {
         // In a star chitchat only answers, and that goes where the question came from.
-        let is_star = self.star.lock().is_some();
-        self.send_to_connection(if is_star { to } else { self.route(to) }, message);
+        self.send_to_connection(if self.is_star() { to } else { self.route(to) }, message);
     }
 
     fn send_to_connection(&self, to: SocketAddr, message: Vec<u8>) {
@@ -167,8 +170,9 @@ impl GossipChannel {
     /// The nodes that an exchange with the peer at this address is about.
     fn scope_for(&self, from: SocketAddr) -> ExchangeScope {
         let star = self.star.lock();
-        let Some(star) = star.as_ref() else { return ExchangeScope::All };
-        match self.transport.links().into_iter().find(|link| link.addr == from) {
+        let links = self.transport.links();
+        let Some(star) = star.as_ref().filter(|star| star.is_needed(|| links.len())) else { return ExchangeScope::All };
+        match links.into_iter().find(|link| link.addr == from) {
             Some(link) => star.scope(&link.node),
             // The peer has disconnected meanwhile.
             None => ExchangeScope::Only(Vec::new()),
@@ -248,7 +252,7 @@ struct GossipSocket {
 impl chitchat::transport::Socket for GossipSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         // In a star chitchat must not choose with whom to gossip, so its own SYNs are dropped. `send_syn` opens the exchanges instead.
-        if !matches!(message, ChitchatMessage::Syn { .. }) || self.channel.star.lock().is_none() {
+        if !matches!(message, ChitchatMessage::Syn { .. }) || !self.channel.is_star() {
             self.channel.send_to_advertised(to, message.serialize_to_vec());
         }
         Ok(())

@@ -17,6 +17,8 @@ const OBSERVER_INTERVALS: usize = 8;
 pub(super) struct Star {
     pub(super) me: NodeId,
     pub(super) voters: BTreeSet<NodeId>,
+    /// Those that are members.
+    pub(super) observers: usize,
 }
 
 /// The nodes that an exchange of gossip is about.
@@ -35,6 +37,12 @@ impl ExchangeScope {
 }
 
 impl Star {
+    /// Whether the fleet is too large for a mesh. Pods that start together connect to a voter, and gossip, before they are members.
+    pub(super) fn is_needed(&self, count_links: impl FnOnce() -> usize) -> bool {
+        self.observers > MESH_OBSERVERS_MAX
+            || (self.voters.contains(&self.me) && count_links() >= self.voters.len() + MESH_OBSERVERS_MAX)
+    }
+
     /// Whether both this node and `peer` are voters.
     pub(super) fn is_among_voters(&self, peer: &NodeId) -> bool {
         self.voters.contains(&self.me) && self.voters.contains(peer)
@@ -55,5 +63,19 @@ impl Star {
         }
         let connected: Vec<_> = self.voters.iter().filter(|voter| is_connected(voter)).collect();
         connected.get((interval / OBSERVER_INTERVALS).checked_rem(connected.len())?).copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Hundreds of pods that started together were each told of all others.
+    #[test]
+    fn pods_count_before_they_are_members() {
+        let voters = ["a", "b", "c"].map(|name| NodeId::parse(name).unwrap());
+        let star = Star { me: voters[0].clone(), voters: voters.into(), observers: 0 };
+        assert!(!star.is_needed(|| 2 + MESH_OBSERVERS_MAX));
+        assert!(star.is_needed(|| 3 + MESH_OBSERVERS_MAX));
     }
 }
