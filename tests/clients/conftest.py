@@ -19,7 +19,6 @@ from relay import Relay
 PATIENCE = 60
 # A build for tests on a busy machine may need more than the default for a key that all nodes write.
 PATIENT = {"OUTRIGGER__TIMEOUTS__PROPOSE": "30s"}
-NO_COPIES = {"OUTRIGGER__STORE__COPY_SIZE_MAX": "0B"}
 TARGET = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", "target")).resolve()
 
 
@@ -106,12 +105,15 @@ def run_cluster(tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
-def observers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def observers(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    if os.environ.get("WITHOUT_COPIES"):
+        yield request.getfixturevalue("cluster")
+        return
     with deployed(tmp_path_factory, PATIENT) as (cluster, _):
         yield cluster
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def without_copies(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with remote(tmp_path_factory, PATIENT) as (cluster, _):
         yield cluster
@@ -129,8 +131,6 @@ def deployed(
     """A cluster whose nodes a, b and c are observers, as in an application's pods. The voters' processes come last."""
     cluster = Cluster(tmp_path_factory.mktemp("o"))
     configure(cluster.home, [*"abc"], relay)
-    if os.environ.get("WITHOUT_COPIES"):
-        variables = variables | NO_COPIES
     return running(cluster, [*"abc", *VOTERS], variables, pod_variables)
 
 
@@ -138,7 +138,7 @@ def remote(
     tmp_path_factory: pytest.TempPathFactory, variables: dict[str, str]
 ) -> contextlib.AbstractContextManager[Started]:
     """The same, with observers that keep no copies."""
-    return deployed(tmp_path_factory, variables | NO_COPIES)
+    return deployed(tmp_path_factory, variables | {"OUTRIGGER__STORE__COPY_SIZE_MAX": "0B"})
 
 
 def serving(
