@@ -112,6 +112,7 @@ impl Service {
         if self.replicator.is_behind() && self.replicator.has_copy(shard) {
             Box::pin(self.ask_majority_while_behind(self.timeout(None), |_| self.catch_up_before_listing(shard)))
                 .await?;
+            self.check_copy_is_kept(shard)?;
         }
         self.open_or_fetch_shard(shard).await
     }

@@ -30,12 +30,17 @@ impl Service {
 
     /// The shard, if anything is stored in it. Never creates it. If this node has no copy of it yet, waits for one.
     pub(in crate::api) async fn open_or_fetch_shard(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
-        let was_remote = self.is_listed_remotely(shard).await?;
+        self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
         let found = self.find_here(shard).await?;
-        if was_remote || self.replicator.is_remote(shard) {
+        self.check_copy_is_kept(shard).map(|()| found)
+    }
+
+    /// For a request that has begun with a copy, and has waited since.
+    pub(super) fn check_copy_is_kept(&self, shard: &ShardId) -> Result<(), ApiError> {
+        if self.replicator.is_remote(shard) {
             return Err(ApiError::Busy(format!("this node has just given up its copy of {shard}; try again")));
         }
-        Ok(found)
+        Ok(())
     }
 
     /// [`Service::find`] for reading many keys: waits, up to a request's timeout, while the copy holds only part of a transaction.
