@@ -55,10 +55,7 @@ fn frames_that_wait_for_space_do_not_keep_a_remote_shards_file() {
     commit(&store, &large("new", 100_000, 2));
     assert!(matches!(store.sync_all(), Err(Error::Rejected(Rejection::DiskFull(_)))));
     // The applier holds the file during each retry.
-    let began = std::time::Instant::now();
-    while !store.discard_file(&shard_a(), || true, |_| false).unwrap() {
-        assert!(began.elapsed().as_secs() < 60, "the file stays");
-    }
+    runtime().block_on(eventually("the file goes", || store.discard_file(&shard_a(), || true, |_| false).unwrap()));
     let shard = store.open(&shard_a()).unwrap();
     shard.wait_applied();
     assert_eq!((value_of(&shard, "old"), value_of(&shard, "new").unwrap().len()), (None, 100_000));
