@@ -241,10 +241,7 @@ def start(program: Path) -> None:
         for process in cluster.processes.values():
             process.wait()
         file, *others = (cluster.home / voter / "data" / SHARD for voter in VOTERS)
-        fill(file)
-        for other in others:
-            shutil.copytree(file.parent, other.parent)
-        os.sync()
+        fill([file, *others])
         cluster.start(VOTERS, first=f"SET {name(0)} right")
         wait("the voters have compared rows", lambda: all(ask(cluster.socket(v), "READWRITE", "SCAN 0") for v in VOTERS))
         cluster.rest()

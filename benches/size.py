@@ -18,6 +18,7 @@ the logs; sessions last a week. Needs Linux, and disk for four copies, 2.3 KB a 
     BINARY  target/release/outrigger
     KEYS    10000000, or what DIRECTORY was last run with. Raise it to load more
     PHASES  all, or some of the above, parted by commas
+    FILL    1 puts the sessions straight into the files of a new DIRECTORY, which saves the hour of loading
 """
 
 import base64
@@ -42,7 +43,7 @@ from threading import Event
 from fleet import VOTERS, Node, free_ports
 from queues import BINARY, Refused, ask, chosen, positive
 from sessions import CONNECTIONS, PIPELINE
-from snapshot import SHARD, is_healthy, name, spread, stop, written_mib
+from snapshot import SHARD, fill, is_healthy, name, spread, stop, written_mib
 from usage import begin, files_mib, memory_mib, p99, say
 
 PHASES = ["load", "count", "restart", "replace", "backup", "restore"]
@@ -190,6 +191,13 @@ class Cluster:
                 )
             self.save()
 
+    def fill(self) -> None:
+        self.start(*VOTERS)
+        stop([self.nodes.pop(voter) for voter in VOTERS])
+        fill([self.home / voter / SHARD for voter in VOTERS], self.keys, lambda number: value(number).encode(), WEEK_SECONDS)
+        self.loaded = self.keys
+        self.save()
+
     def count(self) -> None:
         path = self.nodes["a"].socket
         for command in "DBSIZE", "INFO keyspace", "INFO", "SCAN 0", "SCAN {} COUNT 1000":
@@ -335,6 +343,8 @@ def main() -> None:
     socket.setdefaulttimeout(PATIENCE_SECONDS)
     with ExitStack() as stack:
         cluster = Cluster(begin(stack, __doc__), stack)
+        if os.environ.get("FILL") == "1" and not cluster.loaded:
+            cluster.fill()
         for phase in PHASES if "all" in words else words:
             say(f"{phase}, at {time.strftime('%X')}")
             if phase == "restore":

@@ -58,21 +58,25 @@ def written_mib(pid: int) -> float:
     return int(Path(f"/proc/{pid}/io").read_text().split("write_bytes:")[1].split()[0]) / 2**20
 
 
-def fill(path: Path) -> None:
-    """Sessions that were stored a millisecond apart, as docs/shard-file.md describes them."""
+def fill(
+    files: list[Path], keys: int = KEYS, value: Callable[[int], bytes] = lambda _: os.urandom(256), seconds: int = DAY_SECONDS
+) -> None:
+    """Gives stopped voters sessions that were stored a millisecond apart, as docs/shard-file.md describes them."""
+    path, *others = files
     path.parent.mkdir()
-    began = time.time_ns() - (KEYS << 20) >> 20
+    began = time.time_ns() - (keys << 20) >> 20
     with closing(sqlite3.connect(path)) as file, file:
         file.executescript("""
-            PRAGMA cache_size = -200000;
+            PRAGMA cache_size = -2000000;
             CREATE TABLE kv(key TEXT PRIMARY KEY, value BLOB NOT NULL, upd INTEGER NOT NULL);
             CREATE TABLE outrigger_expiry(key TEXT PRIMARY KEY, upd INTEGER NOT NULL, expires INTEGER NOT NULL);
             CREATE INDEX outrigger_expiry_due ON outrigger_expiry(expires);
         """)
-        file.executemany(
-            "INSERT INTO kv VALUES(?, randomblob(256), ?)", ((name(n), began + n << 20) for n in range(KEYS))
-        )
-        file.execute("INSERT INTO outrigger_expiry SELECT key, upd, upd + ? FROM kv", [DAY_SECONDS * 10**9])
+        file.executemany("INSERT INTO kv VALUES(?, ?, ?)", ((name(n), value(n), began + n << 20) for n in range(keys)))
+        file.execute("INSERT INTO outrigger_expiry SELECT key, upd, upd + ? FROM kv", [seconds * 10**9])
+    for other in others:
+        shutil.copytree(path.parent, other.parent)
+    os.sync()
 
 
 @contextmanager
@@ -131,10 +135,7 @@ def outrigger(home: Path, stack: ExitStack) -> float:
     (home / "key").touch(0o600)
     (home / "key").write_text(secrets.token_hex(32))
     stop(start(home, ports, stack))
-    fill(home / "a" / SHARD)
-    for voter in VOTERS[1:]:
-        shutil.copytree((home / "a" / SHARD).parent, (home / voter / SHARD).parent)
-    os.sync()
+    fill([home / voter / SHARD for voter in VOTERS])
     a, b, c = start(home, ports, stack)
     wait("the voters have compared rows", lambda: all(ask(node.socket, "READWRITE", "SCAN 0") for node in (a, b, c)))
     with timed(a, a_write), timed(b, lambda: ["READWRITE", "SCAN 0"]) as scans:

@@ -124,11 +124,18 @@ impl LocalCopy {
         cursor: u64,
         limit: usize,
         buffer: &TransactionBuffer,
+        budget: &Budget,
     ) -> Result<KeyPage, Stop> {
         let (shard, fetched) = (self.caught_up()?, self.fetched_list((prefix, only_type))?);
         let mut page = match shard {
             Some(shard) => {
-                shard.scan_keys(only_type, cursor, limit).map_err(|error| ApiError::from_store(error, Written::No))?
+                let mut charged = Ok(());
+                let page = shard.scan_keys(only_type, cursor, limit, || {
+                    charged = budget.charge(READ_STEPS);
+                    charged.is_ok()
+                });
+                charged?;
+                page.map_err(|error| ApiError::from_store(error, Written::No))?
             }
             None => fetched.as_ref().map(|keys| KeyPage::by_hash_among(keys, cursor, limit)).unwrap_or_default(),
         };

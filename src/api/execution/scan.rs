@@ -91,7 +91,10 @@ impl Service {
             return self.remote_scan(shard, only_type, cursor, limit).await;
         }
         let Some(open_shard) = self.open_after_catch_up(shard).await? else { return Ok(KeyPage::default()) };
-        self.blocking(Some(&shard.org), move |_| open_shard.scan_keys(only_type, cursor, limit)).await
+        let scan = move |cancel_token: &CancelToken| {
+            open_shard.scan_keys(only_type, cursor, limit, || cancel_token.is_still_wanted())
+        };
+        self.blocking(Some(&shard.org), scan).await
     }
 
     /// A random key of a shard, chosen about uniformly.

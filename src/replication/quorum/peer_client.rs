@@ -233,6 +233,15 @@ impl PeerAnswers {
         Self::decode(&self.next_part().await?)
     }
 
+    /// Like `next`, for a listing of keys.
+    pub(super) async fn next_pairs(&mut self) -> Result<Option<Vec<(Key, Ballot)>>, HelperError> {
+        match self.next().await? {
+            Some(Answer::Pairs(pairs)) => Ok(Some(pairs)),
+            Some(_) => Err(HelperError::UnexpectedAnswer),
+            None => Ok(None),
+        }
+    }
+
     /// Like `next`, for an answer whose parts have a type of their own.
     pub(super) async fn next_of<T: DeserializeOwned>(&mut self) -> Result<Option<T>, HelperError> {
         let part = self.next_part().await?;

@@ -178,7 +178,7 @@ impl Shard {
         let lock_timeout = if self.is_stalled() { Duration::ZERO } else { LOCK_WAIT_MAX };
         let apply = |writer: &mut Writer| match budget.free_space() {
             FreeSpace::Plenty if self.is_loading() => {
-                writer.apply_in_bulk(batch, lookup_cached_row, self.context().memory.compared_versions)
+                writer.apply_in_bulk(batch, self.context().memory.compared_versions)
             }
             FreeSpace::Plenty => writer.apply(batch, lookup_cached_row, must_sync),
             _ => writer.apply_in_small_steps(batch, lookup_cached_row, budget, self.id().is_system()),

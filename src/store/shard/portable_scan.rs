@@ -76,18 +76,20 @@ impl Shard {
         split_cursor(cursor).1 == self.state.file_tag.get()
     }
 
-    /// [`Shard::walk_keys`] of one type, or of all, from a cursor of any node. Blocking.
+    /// [`Shard::walk_keys`] of one type, or of all, from a cursor of any node. Blocking. A page that reads all keys asks
+    /// `may_continue` before each, and fails with a timeout if it may not.
     pub(crate) fn scan_keys(
         &self,
         type_filter: Option<ValueType>,
         cursor: u64,
         limit: usize,
+        may_continue: impl FnMut() -> bool,
     ) -> Result<KeyPage, Error> {
         let (position, tag) = split_cursor(cursor);
         let own_tag = self.state.file_tag.get();
         if cursor != 0 && tag != own_tag {
             let from = if tag == BY_HASH { u32::try_from(position).unwrap_or(0) } else { 0 };
-            return self.page_by_hash(type_filter, from, PAGE_BYTES_SOFT_MAX);
+            return self.page_by_hash(type_filter, from, PAGE_BYTES_SOFT_MAX, may_continue);
         }
         let page = self.walk_keys_of(type_filter, position, limit)?;
         // Zero ends the scan, and carries no tag.
@@ -97,20 +99,31 @@ impl Shard {
         match join_cursor(page.cursor, own_tag) {
             Some(cursor) => Ok(KeyPage { cursor, ..page }),
             // The row number is too large for a cursor, so another program has numbered the rows.
-            None => self.page_by_hash(type_filter, 0, PAGE_BYTES_SOFT_MAX),
+            None => self.page_by_hash(type_filter, 0, PAGE_BYTES_SOFT_MAX, may_continue),
         }
     }
 
     /// The keys with the lowest hashes `from` this one on, up to about `bytes_max`. Reads all keys, and drops those with the highest hash
     /// whenever it holds too many. `next_page_hash`, the lowest hash dropped, is where the next page begins.
-    fn page_by_hash(&self, type_filter: Option<ValueType>, from: u32, bytes_max: usize) -> Result<KeyPage, Error> {
+    fn page_by_hash(
+        &self,
+        type_filter: Option<ValueType>,
+        from: u32,
+        bytes_max: usize,
+        mut may_continue: impl FnMut() -> bool,
+    ) -> Result<KeyPage, Error> {
         let memory_bytes = |key: &Key| KEY_OVERHEAD_BYTES + key.as_str().len();
         let mut by_hash = BTreeMap::<u32, Vec<Key>>::new();
         let mut bytes = 0;
         let mut next_page_hash = None;
         // Values are read only if their type is needed.
         let all_keys = ListQuery { prefix: String::new(), after: None, keys_only: type_filter.is_none() };
+        let mut is_cancelled = false;
         self.walk(&all_keys, |item| {
+            is_cancelled = !may_continue();
+            if is_cancelled {
+                return ControlFlow::Break(());
+            }
             let hash = KeyPage::hash_of(&item.key);
             let is_in_page = hash >= from && next_page_hash.is_none_or(|next_page_hash| hash < next_page_hash);
             let value_type = item.value.map(|value| value.value_type());
@@ -128,6 +141,9 @@ impl Shard {
             }
             ControlFlow::Continue(())
         })?;
+        if is_cancelled {
+            return Err(Error::Timeout);
+        }
         let cursor = next_page_hash.and_then(|hash| join_cursor(hash.into(), BY_HASH)).unwrap_or(0);
         Ok(KeyPage { keys: by_hash.into_values().flatten().collect(), cursor })
     }
@@ -151,18 +167,21 @@ mod tests {
             a.put(&format!("k{n}"), "v").await.unwrap();
             b.put(&format!("k{}", 39 - n), "v").await.unwrap();
         }
-        let first = a.scan_keys(None, 0, 20).unwrap();
+        let first = a.scan_keys(None, 0, 20, || true).unwrap();
         assert!(a.has_issued(first.cursor) && !b.has_issued(first.cursor) && !a.has_issued(0));
         // The same file returns the other 20 keys. The other file begins again and returns all 40, so that 20 are repeated.
         for (file, total) in [(&a, 40), (&b, 60)] {
-            let rest = file.scan_keys(None, first.cursor, 100).unwrap();
+            let rest = file.scan_keys(None, first.cursor, 100, || true).unwrap();
             let all: Vec<_> = first.keys.iter().chain(&rest.keys).collect();
             assert_eq!((BTreeSet::from_iter(&all).len(), all.len(), rest.cursor), (40, total, 0));
         }
+        let mut asked = 0..;
+        assert!(matches!(b.scan_keys(None, first.cursor, 100, || asked.next() < Some(3)), Err(Error::Timeout)));
+        assert_eq!(asked.start, 4, "no key is read after the client has left");
         // In hash order, a scan that alternates between the files returns each key once. 700 bytes hold seven keys, so it takes six pages.
         let (mut seen, mut from, mut pages) = (Vec::new(), 0, 0);
         while pages == 0 || from != 0 {
-            let page = [&a, &b][pages % 2].page_by_hash(None, from, 700).unwrap();
+            let page = [&a, &b][pages % 2].page_by_hash(None, from, 700, || true).unwrap();
             seen.extend(page.keys);
             (from, pages) = (u32::try_from(split_cursor(page.cursor).0).unwrap(), pages + 1);
         }

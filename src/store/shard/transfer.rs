@@ -13,9 +13,6 @@ use crate::store::sqlite::{queries, schema};
 use crate::store::{Error, StoredRow};
 use crate::types::Key;
 
-const KEYS_AFTER: &str =
-    "SELECT key FROM kv WHERE key > ?1 UNION SELECT key FROM tombstone WHERE key > ?1 ORDER BY key";
-
 /// How far a snapshot has come.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotProgress {
@@ -57,23 +54,7 @@ impl Shard {
         if after.is_none() && self.stuck_reason().is_none() {
             self.flush()?;
         }
-        let read = |conn: &rusqlite::Connection| {
-            let mut statement = conn.prepare_cached(KEYS_AFTER)?;
-            let (mut keys, mut rows, mut bytes) = (statement.query([after.map_or("", Key::as_str)])?, Vec::new(), 0);
-            while rows.len() < rows_max
-                && bytes < bytes_max
-                && let Some(found) = keys.next()?
-            {
-                // A row without a valid key cannot be read by any client, so it is not sent either.
-                if let Ok(Ok(key)) = found.get_ref(0)?.as_str().map(Key::parse_stored)
-                    && let Some(row) = queries::row_by_key(conn, &key)?
-                {
-                    bytes += key.as_str().len() + row.op.value_bytes();
-                    rows.push((key, row));
-                }
-            }
-            Ok(rows)
-        };
+        let read = |conn: &_| queries::rows_after(conn, after, rows_max, bytes_max);
         let reader = self.check_fatal(self.file()?.scanner())?;
         self.check_fatal(reader.run(|conn| read(conn).map_err(Error::sqlite("listing", self.path()))))
     }

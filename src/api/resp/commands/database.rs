@@ -195,7 +195,7 @@ fn scan_in_script(cursor: u64, scan: Scan) -> KeySearch {
         let (pattern, limit) = (scan.pattern.as_deref().unwrap_or(b"*"), scan.count.min(PAGE_KEYS_MAX));
         let prefix = prefix_in(copy, workspace.keyspace, pattern)?;
         workspace.budget.charge(LARGE_ITEM_STEPS + limit * ITEM_STEPS)?;
-        let listed = copy.scan_page((prefix, scan.type_filter), cursor, limit, workspace.buffer)?;
+        let listed = copy.scan_page((prefix, scan.type_filter), cursor, limit, workspace.buffer, workspace.budget)?;
         let keys = if scan.is_type_known {
             matching(&listed.keys, &Glob::new(pattern), workspace.budget)?
         } else {

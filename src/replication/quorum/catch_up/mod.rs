@@ -1,6 +1,6 @@
 //! Catching up: fetching rows that this node lacks, such as those missed while a peer was unreachable, or a first copy of a shard.
 //!
-//! - `rows` compares with one peer and fetches the newer rows. `recent` finds them among the recent changes.
+//! - `rows` compares with one peer and fetches the newer rows. `recent` finds them among the recent changes, and `listing` among all keys.
 //! - `on_demand` does that with a majority.
 //! - `snapshot` fills a new copy before it is compared.
 //! - `used_shards` fetches the shards that the application uses, and `unused_shards` drops the copies that are no longer needed.
@@ -15,6 +15,7 @@
 pub(super) mod copy_size;
 pub(super) mod digest_check;
 pub(super) mod inconsistent;
+mod listing;
 pub(super) mod lost;
 pub(super) mod on_demand;
 pub(super) mod recent;

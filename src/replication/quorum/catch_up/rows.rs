@@ -14,10 +14,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrics::Counter;
 use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 
 use super::digest_check::check_suspect_digests;
+use super::listing::DifferingPairs;
 use super::recent::{self, ChangesRequest, LISTED_ROWS_MAX};
 use super::snapshot;
 use crate::clock::Clock as _;
@@ -27,7 +27,7 @@ use crate::replication::quorum::garbage::floors;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::replication::register::{Address, Record};
-use crate::replication::repair::{Comparison, ComparisonStatus, KEYS_PER_REQUEST_MAX, split_into_requests};
+use crate::replication::repair::{Comparison, ComparisonStatus, split_into_requests};
 use crate::replication::wire::{Answer, Request};
 use crate::store::compare::{PAIRS_PER_SCAN_MAX, ScanPosition, Versions};
 use crate::store::digest::{Buckets, Digest};
@@ -121,8 +121,6 @@ pub(in crate::replication::quorum) struct RowFetcher<'a> {
     pub(super) settled_in_epoch: u64,
     /// One receiver for each fetched chunk that is not durable yet.
     installing: VecDeque<oneshot::Receiver<()>>,
-    /// The metric that counts how many of the peer's rows were compared.
-    compared_rows: Counter,
 }
 
 impl<'a> RowFetcher<'a> {
@@ -133,7 +131,6 @@ impl<'a> RowFetcher<'a> {
             fetched_rows: 0,
             settled_in_epoch: 0,
             installing: VecDeque::new(),
-            compared_rows: metrics::counter!(telemetry::COMPARED_ROWS),
         }
     }
 
@@ -217,8 +214,7 @@ impl<'a> RowFetcher<'a> {
     /// Fetches the rows that were chosen again at a higher ballot but kept their version. Digests do not show that difference.
     pub(super) async fn fetch_higher_ballots(&mut self, shard: &ShardId) -> Result<(), HelperError> {
         let mut answers = self.peer.list_higher_ballots(shard).await?;
-        while let Some(answer) = answers.next().await? {
-            let Answer::Pairs(pairs) = answer else { return Err(HelperError::UnexpectedAnswer) };
+        while let Some(pairs) = answers.next_pairs().await? {
             let copy = self.handles.store.get(shard).await?;
             let find_outdated = move || {
                 let mut outdated = Vec::new();
@@ -323,8 +319,12 @@ impl<'a> RowFetcher<'a> {
             return self.fetch_buckets(shard, comparison.buckets(shard, &mine, &theirs), higher_floor).await;
         }
         loop {
-            let Remaining { unexplained, ahead, higher_floor } =
-                self.fetch_recent(shard, false, LISTED_ROWS_MAX).await?;
+            let mut remaining = self.fetch_recent(shard, false, LISTED_ROWS_MAX).await?;
+            // Another fetch has begun meanwhile. Its rows may leave nothing for which all keys would have to be read.
+            if !remaining.unexplained.is_empty() && self.handles.shards_being_fetched.borrow().contains(shard) {
+                remaining = self.fetch_recent(shard, false, LISTED_ROWS_MAX).await?;
+            }
+            let Remaining { unexplained, ahead, higher_floor } = remaining;
             comparison.note_differing(shard, ahead.or(&unexplained));
             self.fetch_buckets(shard, unexplained, higher_floor).await?;
             // Tombstones are compared only once the floors are equal.
@@ -378,7 +378,7 @@ impl<'a> RowFetcher<'a> {
         let _ = tokio::time::timeout(OTHER_FETCH_WAIT, wait_for_fetches(self.handles, Some(shard))).await;
         let _fetching = FetchGuard::begin(&self.handles.shards_being_fetched, shard);
         let copy = self.handles.store.get(shard).await?;
-        let missed = blocking(move || missed_keys(&copy, &Versions::default(), missed)).await?;
+        let missed = blocking(move || missed_keys(&copy, missed)).await?;
         for keys in split_into_requests(missed.keys) {
             self.fetch(shard, keys).await?;
         }
@@ -438,8 +438,7 @@ impl<'a> RowFetcher<'a> {
     async fn peer_versions(&self, shard: &ShardId, buckets: &Buckets) -> Result<Versions, HelperError> {
         let mut versions = Versions::out_of(buckets.clone());
         let mut answers = self.peer.list_versions(shard, buckets).await?;
-        while let Some(answer) = answers.next().await? {
-            let Answer::Pairs(pairs) = answer else { return Err(HelperError::UnexpectedAnswer) };
+        while let Some(pairs) = answers.next_pairs().await? {
             versions.add(&pairs, self.versions_max());
         }
         versions.sort();
@@ -453,33 +452,16 @@ impl<'a> RowFetcher<'a> {
 
     /// Lists the peer's keys and versions in these buckets, and fetches the rows that are newer there.
     async fn fetch_missed(&mut self, copy: &Arc<Shard>, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
-        let mut answers = self.peer.list_versions(shard, &buckets).await?;
-        let (mut versions, mut unread) = (Arc::new(Versions::default()), Some(buckets));
-        let (mut wanted, mut listed, mut lacks_old_version) = (Vec::new(), 0, false);
-        while let Some(answer) = answers.next().await? {
-            let Answer::Pairs(pairs) = answer else { return Err(HelperError::UnexpectedAnswer) };
-            self.compared_rows.increment(pairs.len() as u64);
-            listed += pairs.len();
-            // The few rows of a peer whose copy has yet to begin are not worth a read of all rows here.
-            if let Some(buckets) = unread.take_if(|_| listed > KEYS_PER_REQUEST_MAX) {
-                let (copy, versions_max) = (copy.clone(), self.versions_max());
-                versions = Arc::new(blocking(move || copy.versions(&buckets, versions_max)).await?);
-            }
-            let (copy, versions) = (copy.clone(), versions.clone());
-            let missed = blocking(move || missed_keys(&copy, &versions, pairs)).await?;
-            wanted.extend(missed.keys);
+        let bytes_max = self.handles.store.memory().compared_versions;
+        let mut differing = DifferingPairs::find(&self.peer, copy, &buckets, bytes_max).await?;
+        let mut lacks_old_version = false;
+        while let Some(pairs) = differing.next().await? {
+            let copy = copy.clone();
+            let missed = blocking(move || missed_keys(&copy, pairs)).await?;
             lacks_old_version |= missed.lacks_old_version;
-            // Fetch the full chunks now, to bound memory. The last chunk goes on filling.
-            if wanted.len() > KEYS_PER_REQUEST_MAX {
-                let mut full_chunks = split_into_requests(wanted);
-                wanted = full_chunks.pop().unwrap_or_default();
-                for keys in full_chunks {
-                    self.fetch(shard, keys).await?;
-                }
+            for keys in split_into_requests(missed.keys) {
+                self.fetch(shard, keys).await?;
             }
-        }
-        for keys in split_into_requests(wanted) {
-            self.fetch(shard, keys).await?;
         }
         // A late local write keeps its version, so only its ballot tells it from a row that was deleted and collected here.
         if lacks_old_version { self.fetch_higher_ballots(shard).await } else { Ok(()) }
@@ -543,11 +525,10 @@ struct MissedKeys {
     lacks_old_version: bool,
 }
 
-/// The keys among the peer's `pairs` whose row is newer there. Those that `versions` does not rule out are looked up in the shard, since
-/// another fetch may have brought them.
-fn missed_keys(copy: &Shard, versions: &Versions, pairs: Vec<(Key, Ballot)>) -> Result<MissedKeys, store::Error> {
+/// The keys among the peer's `pairs` whose row is newer there.
+fn missed_keys(copy: &Shard, pairs: Vec<(Key, Ballot)>) -> Result<MissedKeys, store::Error> {
     let mut missed = MissedKeys::default();
-    for (key, theirs) in pairs.into_iter().filter(|(key, theirs)| versions.of(key).flatten() < Some(*theirs)) {
+    for (key, theirs) in pairs {
         let mine = copy.stored(&key)?.map(|row| row.upd);
         if should_fetch(theirs, mine, copy.gc_floor()) {
             missed.keys.push(key);
@@ -564,7 +545,7 @@ fn deleted_since(copy: &Shard, theirs: &Versions, floor: Ballot) -> Result<Vec<K
     while position != ScanPosition::End {
         for (key, _) in copy.next_pairs(&theirs.buckets, &mut position, PAIRS_PER_SCAN_MAX)? {
             // The outer `None` means that the key's bucket is not covered. An inner `None` means that the peer has no row of the key.
-            let Some(theirs) = theirs.of(&key) else { continue };
+            let Some(theirs @ None) = theirs.of(&key) else { continue };
             let live = copy.stored(&key)?.filter(|row| row.op != Op::Del);
             let was_deleted_and_collected = live.is_some_and(|row| was_collected_by_peer(row.ballot, theirs, floor));
             if was_deleted_and_collected {

@@ -99,6 +99,24 @@ async fn a_row_is_found_behind_many_changes_beyond_the_log_and_beside_older_node
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn rows_beyond_the_log_are_found_whether_or_not_all_keys_fit_into_memory() {
+    for compared_versions in [1 << 12, 1 << 25] {
+        let memory = MemoryBounds { feed: 3 << 14, compared_versions, ..MemoryBounds::UNLIMITED };
+        let opts = NodeOptions { memory, ..NodeOptions::default() };
+        let cluster = filled(Cluster::start_unconnected(Network::new(), opts).await.connected().await).await;
+        for node in &cluster.nodes[..2] {
+            node.store.on_commit(&frame("old7", Op::Del, Ballot(2 << 20)));
+            node.store.on_commit(&frame("old8", Op::Put("new".into()), Ballot(2 << 20)));
+        }
+        commit_rows(&cluster.nodes[..2], "missed", 1_500);
+        cluster.nodes[2].replicator.catch_up(&shard()).await.unwrap();
+        let (mine, theirs) = (cluster.nodes[2].open_shard().await, cluster.nodes[0].open_shard().await);
+        assert_eq!(mine.digest().unwrap().summary(), theirs.digest().unwrap().summary());
+        assert_eq!(mine.stats().unwrap().keys, ROWS as u64 + 1_499);
+    }
+}
+
 /// Without gossip only the collection itself can bring the row, and digests of all old rows would never agree.
 #[tokio::test(start_paused = true)]
 async fn a_garbage_collection_exchanges_recent_changes_before_it_raises_the_floor() {

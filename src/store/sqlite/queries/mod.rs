@@ -2,7 +2,7 @@
 //!
 //! | file | what it reads |
 //! | --- | --- |
-//! | `rows` | the row of one key |
+//! | `rows` | whole rows, by their keys |
 //! | `snapshot`, `key_range` | ranges of keys, merged with the committed writes that are still in memory |
 //! | `digests` | checksums and versions, for comparisons with peers |
 //! | `counts` | numbers of keys and bytes |
@@ -30,7 +30,9 @@ pub use self::expiry::Expired;
 pub(crate) use self::expiry::{expired, expired_size, first_expiry_from};
 pub(crate) use self::integrity::{IntegrityCheck, integrity_check};
 pub(crate) use self::key_range::KeyRange;
-pub(crate) use self::rows::{ValueSize, row_by_key, row_by_rowid, row_if_small, rowid_of};
+pub(crate) use self::rows::{
+    ValueSize, row_by_key, row_by_rowid, row_if_small, rowid_of, rows_after, stored_keys_among,
+};
 pub(crate) use self::snapshot::{ScanEnd, ScanFor, Snapshot};
 use crate::collections::paged::ANCHORS_PREFIX;
 use crate::types::{Ballot, Expiry, Key, Value, ValueType};

@@ -1,4 +1,4 @@
-//! Reads the row of one key from a shard file. A *live* row has a value, and is in the table `kv`. A deleted key is in `tombstone`.
+//! Reads whole rows from a shard file. A *live* row has a value, and is in the table `kv`. A deleted key is in `tombstone`.
 
 use rusqlite::{Connection, OptionalExtension};
 
@@ -35,9 +35,65 @@ const ROW_BY_ROWID: &str = "\
         (SELECT type FROM outrigger_type AS t WHERE t.key = ?1 AND t.upd = kv.upd) \
         FROM kv WHERE rowid = ?2 AND key = ?1";
 
+/// The columns of `ROW_BY_KEY` and the key, for all keys after `?1`. Unlike subqueries, joins keep their cursors from row to row.
+const ROWS_AFTER: &str = "\
+    SELECT 1, kv.value, kv.upd, b.ballot, e.expires, t.type, kv.key FROM kv \
+        LEFT JOIN outrigger_ballot AS b ON b.key = kv.key \
+        LEFT JOIN outrigger_expiry AS e ON e.key = kv.key AND e.upd = kv.upd \
+        LEFT JOIN outrigger_type AS t ON t.key = kv.key AND t.upd = kv.upd \
+        WHERE kv.key > ?1 \
+    UNION ALL \
+    SELECT 0, NULL, d.upd, b.ballot, NULL, NULL, d.key FROM tombstone AS d \
+        LEFT JOIN outrigger_ballot AS b ON b.key = d.key \
+        WHERE d.key > ?1 AND NOT EXISTS (SELECT 1 FROM kv WHERE kv.key = d.key) \
+    ORDER BY 7";
+
+const FIRST_KEY_FROM: &str =
+    "SELECT key FROM kv WHERE key >= ?1 UNION ALL SELECT key FROM tombstone WHERE key >= ?1 ORDER BY key LIMIT 1";
+
 /// The stored row of `key`, deletions included.
 pub(crate) fn row_by_key(conn: &Connection, key: &Key) -> rusqlite::Result<Option<StoredRow>> {
     conn.prepare_cached(ROW_BY_KEY)?.query_row([key.as_str()], stored_row).optional()
+}
+
+/// The next rows in key order, deletions included: up to `rows_max`, or until they have `bytes_max`.
+pub(crate) fn rows_after(
+    conn: &Connection,
+    after: Option<&Key>,
+    rows_max: usize,
+    bytes_max: usize,
+) -> rusqlite::Result<Vec<(Key, StoredRow)>> {
+    let mut statement = conn.prepare_cached(ROWS_AFTER)?;
+    let (mut found, mut rows, mut bytes) = (statement.query([after.map_or("", Key::as_str)])?, Vec::new(), 0);
+    while rows.len() < rows_max
+        && bytes < bytes_max
+        && let Some(found) = found.next()?
+    {
+        // No client can read a row without a valid key.
+        if let Ok(Ok(key)) = found.get_ref(6)?.as_str().map(Key::parse_stored) {
+            let row = stored_row(found)?;
+            bytes += key.as_str().len() + row.op.value_bytes();
+            rows.push((key, row));
+        }
+    }
+    Ok(rows)
+}
+
+/// Those of the ascending `keys` that have a row or a tombstone. All keys between two neighbours in the file take one query.
+pub(crate) fn stored_keys_among<'a>(
+    conn: &Connection,
+    keys: impl Iterator<Item = &'a Key>,
+) -> rusqlite::Result<Vec<&'a Key>> {
+    let (mut first_from, mut next_in_file, mut stored) = (conn.prepare_cached(FIRST_KEY_FROM)?, Vec::new(), Vec::new());
+    for key in keys {
+        if next_in_file.as_slice() < key.as_str().as_bytes() {
+            let bytes = |row: &rusqlite::Row<'_>| Ok(row.get_ref(0)?.as_bytes().unwrap_or_default().to_vec());
+            let Some(next) = first_from.query_row([key.as_str()], bytes).optional()? else { break };
+            next_in_file = next;
+        }
+        stored.extend((next_in_file == key.as_str().as_bytes()).then_some(key));
+    }
+    Ok(stored)
 }
 
 /// What [`row_if_small`] found.
@@ -78,4 +134,37 @@ fn stored_row(row: &rusqlite::Row<'_>) -> rusqlite::Result<StoredRow> {
     // The ballot is stored only if it is above the version.
     let raised_ballot: Option<i64> = row.get(3)?;
     Ok(StoredRow { op, upd, ballot: upd.max(Ballot(raised_ballot.unwrap_or(0))) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::OsDisk;
+    use crate::store::sqlite::schema;
+
+    #[test]
+    fn reads_of_many_keys_agree_with_reads_of_each_and_sort_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let (conn, _) = schema::open_writer(&OsDisk, directory.path(), &directory.path().join("o/n.db")).unwrap();
+        conn.execute_batch(
+            "INSERT INTO kv VALUES('g', x'01', 1), ('b', x'02', 2), ('c', x'03', 3), (char(0) || 'x', x'04', 4), (x'61', 5, 5);
+             INSERT INTO tombstone VALUES('c', 1), ('e', 6);
+             INSERT INTO outrigger_ballot VALUES('b', 7), ('e', 8), ('f', 9);
+             INSERT INTO outrigger_expiry VALUES('b', 2, 20), ('c', 2, 30);
+             INSERT INTO outrigger_type VALUES('g', 1, 'hash'), ('b', 1, 'list');",
+        )
+        .unwrap();
+        let keys =
+            ["\0w", "\0x", "a", "b", "c", "d", "dd", "e", "f", "g", "h"].map(|key| Key::parse_stored(key).unwrap());
+        let each: Vec<_> =
+            keys.iter().filter_map(|key| Some((key.clone(), row_by_key(&conn, key).unwrap()?))).collect();
+        assert_eq!(each.len(), 5);
+        assert_eq!(rows_after(&conn, None, 9, 99).unwrap(), each);
+        assert_eq!(rows_after(&conn, Some(&each[1].0), 2, 99).unwrap(), each[2..4]);
+        assert_eq!(rows_after(&conn, None, 9, 1).unwrap(), each[..1]);
+        assert!(stored_keys_among(&conn, keys.iter()).unwrap().into_iter().eq(each.iter().map(|(key, _)| key)));
+        for sql in [ROWS_AFTER, FIRST_KEY_FROM] {
+            assert_eq!(conn.prepare_cached(sql).unwrap().get_status(rusqlite::StatementStatus::Sort), 0);
+        }
+    }
 }

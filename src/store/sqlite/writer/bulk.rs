@@ -21,19 +21,17 @@ impl Writer {
     }
 
     /// As [`Writer::apply`], in one transaction, with a page cache of `cache_bytes`.
-    pub(crate) fn apply_in_bulk(
-        &mut self,
-        batch: &FrameBatch,
-        lookup_cached_row: impl Fn(&Key) -> CacheLookup,
-        cache_bytes: usize,
-    ) -> Result<(), Error> {
+    pub(crate) fn apply_in_bulk(&mut self, batch: &FrameBatch, cache_bytes: usize) -> Result<(), Error> {
         let file_bytes = queries::used_bytes(&self.conn).map_err(Error::sqlite("sizing", &self.path))?;
-        // Nearly all rows are new, so none is looked for.
+        // Nearly all rows are new, so they are not looked for one by one.
         let frames = upserts::in_file_order(&mut self.conn, &batch.frames, false)
             .map_err(Error::sqlite("reading", &self.path))?;
+        let stored = queries::stored_keys_among(&self.conn, frames.iter().map(|frame| frame.key))
+            .map_err(Error::sqlite("reading", &self.path))?;
+        let lookup = |key: &Key| stored.binary_search(&key).map_or(CacheLookup::Absent, |_| CacheLookup::Miss);
         self.set_cache(cache_bytes)?;
         self.wal_bytes_max = (file_bytes / 3).clamp(WAL_BYTES_SOFT_MAX, BULK_WAL_BYTES_MAX);
-        let applied = self.apply_in_one_transaction(batch.number, &frames, lookup_cached_row, false);
+        let applied = self.apply_in_one_transaction(batch.number, &frames, lookup, false);
         self.wal_bytes_max = WAL_BYTES_SOFT_MAX;
         applied.and(self.set_cache(schema::CACHE_BYTES))
     }
