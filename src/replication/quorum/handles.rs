@@ -56,6 +56,8 @@ pub(super) struct Handles {
     pub(super) snapshot_permits: Arc<Semaphore>,
     /// The shard of each fetch in progress. Peers' requests for digests wait for these fetches.
     pub(super) shards_being_fetched: watch::Sender<Vec<ShardId>>,
+    /// The shard of each comparison in progress that cannot wait. Peers' comparisons that can wait are put off meanwhile.
+    pub(super) urgent_comparisons: watch::Sender<Vec<ShardId>>,
     /// The shards whose file failed here.
     pub(super) lost_shards: watch::Sender<BTreeSet<ShardId>>,
     /// The shards whose digests may be wrong, because comparisons keep finding them different.
@@ -94,6 +96,7 @@ impl Handles {
             snapshot_permits: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             fetch_lock: Arc::default(),
             shards_being_fetched: watch::Sender::default(),
+            urgent_comparisons: watch::Sender::default(),
             lost_shards: watch::Sender::default(),
             suspect_digests: Arc::default(),
             reassembly: Arc::default(),

@@ -306,7 +306,8 @@ async fn send_changes(
     permits: &CallPermits,
     request: ChangesRequest,
 ) -> Result<(), HelperError> {
-    if handles.store.loaded_shard(&request.shard).is_some_and(|copy| copy.is_snapshot_under_way()) {
+    let goes_first = request.can_wait && !handles.urgent_comparisons.borrow().is_empty();
+    if goes_first || handles.store.loaded_shard(&request.shard).is_some_and(|copy| copy.is_snapshot_under_way()) {
         return send_part(call, &ChangesAnswer::Loading).await;
     }
     let is_long = request.buckets.is_some();

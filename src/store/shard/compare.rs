@@ -34,6 +34,8 @@ use crate::types::{Ballot, Key};
 const MANY_BUCKETS: usize = BUCKETS / 32;
 /// The most pairs that one scan of a shard returns. Each scan has its own snapshot.
 pub const PAIRS_PER_SCAN_MAX: usize = 32_768;
+/// What one row takes in [`Versions`].
+pub(crate) const VERSION_BYTES: usize = 16;
 /// The mask for the lowest bits of a hash in `Versions`, which hold the key's bucket.
 const BUCKET_BITS: u64 = BUCKETS as u64 - 1;
 
@@ -179,6 +181,14 @@ impl Shard {
         }
         versions.sort();
         Ok(versions)
+    }
+
+    /// About how many rows [`Shard::versions`] would load without a bound. A file that is not counted yet counts as empty.
+    pub(crate) fn estimate_versions(&self, buckets: &Buckets) -> u64 {
+        let in_file =
+            self.context().summaries.counts(self.id()).map_or(0, |counts| counts.keys() + counts.tombstones());
+        let rows = in_file + self.state.overlay.entry_counts().0;
+        if buckets.len() < MANY_BUCKETS { 0 } else { rows * buckets.len() as u64 / BUCKETS as u64 }
     }
 
     /// Up to `limit` keys of these buckets after `after` with their versions, deletions included, in key order.

@@ -38,7 +38,7 @@ impl Shard {
         self.query("counting the deletions of", |conn| {
             let mut count = conn.prepare_cached(
                 "SELECT count(*), CAST(min(coalesce(ballot, upd)) AS INTEGER) \
-                 FROM tombstone LEFT JOIN outrigger_ballot USING (key) WHERE upd > ?1",
+                 FROM tombstone LEFT JOIN outrigger_ballot INDEXED BY sqlite_autoindex_outrigger_ballot_1 USING (key) WHERE upd > ?1",
             )?;
             count.query_row([self.gc_floor().0], |row| {
                 let count: i64 = row.get(0)?;

@@ -74,7 +74,8 @@ impl CandidateReader {
         mut visit: impl FnMut(Option<Candidate>) -> ControlFlow<()>,
     ) -> rusqlite::Result<Option<SqlValue>> {
         let mut statement = conn.prepare_cached(&format!(
-            "SELECT key, upd, octet_length(value), expires, kv.{column} FROM kv LEFT JOIN outrigger_expiry USING (key, upd) \
+            "SELECT key, upd, octet_length(value), expires, kv.{column} FROM kv \
+             LEFT JOIN outrigger_expiry INDEXED BY sqlite_autoindex_outrigger_expiry_1 USING (key, upd) \
              WHERE kv.{column} >= ?1 ORDER BY kv.{column}"
         ))?;
         let mut rows = statement.query([from])?;

@@ -1,9 +1,9 @@
 //! Finds the peer's *pairs* (key and version) that this node may lack, by reading all keys of some buckets on both nodes.
 //!
-//! Each node reads its file in its own order, and neither list need fit into memory. A lookup for each pair would cost a random read. So
-//! both lists are summed up in far more checksums than a digest has, and only the pairs whose checksums differ are looked up.
+//! Each node reads its file in its own order, and a lookup for each pair would cost a random read. So this node keeps its versions in
+//! memory. If they do not fit, both nodes' pairs are summed up in far more checksums than a digest has. The peer then lists its pairs
+//! again, and only those whose checksums differ are looked up.
 
-use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
@@ -11,15 +11,10 @@ use crate::replication::quorum::handles::{HelperError, blocking};
 use crate::replication::quorum::peer_client::{PeerAnswers, PeerClient};
 use crate::replication::repair::KEYS_PER_REQUEST_MAX;
 use crate::store::Shard;
-use crate::store::compare::{PAIRS_PER_SCAN_MAX, ScanPosition};
+use crate::store::compare::{PAIRS_PER_SCAN_MAX, ScanPosition, VERSION_BYTES, Versions};
 use crate::store::digest::Buckets;
 use crate::telemetry;
 use crate::types::{Ballot, Key};
-
-/// What a pair takes in memory beside its key's text, roughly.
-const PAIR_OVERHEAD_BYTES: usize = 64;
-
-type KeyVersions = Vec<(Key, Ballot)>;
 
 /// The peer's checksums less this node's. A key has the same checksum in all its versions. Hashes are seeded anew for each comparison.
 struct ChecksumTable {
@@ -37,9 +32,12 @@ impl ChecksumTable {
     }
 
     fn update(&mut self, pairs: &[(Key, Ballot)], combine: fn(u64, u64) -> u64) {
-        for (key, version) in pairs {
+        let hash = |(key, version): &(Key, Ballot)| {
             let key_hash = self.hasher.hash_one(key.as_str());
-            let (index, pair_hash) = (self.index(key_hash), self.hasher.hash_one((key_hash, version.0)));
+            (self.index(key_hash), self.hasher.hash_one((key_hash, version.0)))
+        };
+        // In a loop of their own, the table's cache misses overlap.
+        for (index, pair_hash) in pairs.iter().map(hash).collect::<Vec<_>>() {
             self.sums.get_mut(index).into_iter().for_each(|sum| *sum = combine(*sum, pair_hash));
         }
     }
@@ -49,75 +47,80 @@ impl ChecksumTable {
     }
 }
 
-/// Yields each key that was newer on the peer when the comparison began, in that version or a later one, and some other keys.
-pub(super) struct DifferingPairs {
-    table: ChecksumTable,
-    /// The peer's list, if it fits into memory ...
-    kept: VecDeque<KeyVersions>,
-    /// ... and otherwise a second one.
-    listed_again: Option<PeerAnswers>,
+/// Rules out pairs without a lookup.
+enum PairFilter {
+    Versions(Versions),
+    Checksums(ChecksumTable),
 }
 
-impl DifferingPairs {
-    /// Takes about `bytes_max` of memory at most.
-    pub(super) async fn find(
-        peer: &PeerClient<'_>,
-        copy: &Arc<Shard>,
-        buckets: &Buckets,
-        bytes_max: usize,
+/// Yields each key that was newer on the peer when the listing began, in that version or a later one, and some other keys.
+pub(super) struct DifferingPairs<'a> {
+    peer: PeerClient<'a>,
+    copy: Arc<Shard>,
+    buckets: Buckets,
+    filter_bytes_max: usize,
+    answers: PeerAnswers,
+    listed: usize,
+    filter: Option<PairFilter>,
+}
+
+impl<'a> DifferingPairs<'a> {
+    pub(super) async fn list(
+        peer: PeerClient<'a>,
+        copy: Arc<Shard>,
+        buckets: Buckets,
+        filter_bytes_max: usize,
     ) -> Result<Self, HelperError> {
-        let mut answers = peer.list_versions(copy.id(), buckets).await?;
-        let (mut kept, mut bytes, mut listed) = (VecDeque::new(), 0, 0);
-        while bytes <= bytes_max / 2
-            && let Some(pairs) = answers.next_pairs().await?
-        {
-            bytes += pairs.iter().map(|(key, _)| PAIR_OVERHEAD_BYTES + key.as_str().len()).sum::<usize>();
-            listed += pairs.len();
-            kept.push_back(pairs);
-        }
-        let (mut table, is_too_long) = (ChecksumTable::of_size(bytes), bytes > bytes_max / 2);
-        for pairs in &kept {
-            table.update(pairs, u64::wrapping_add);
-            tokio::task::yield_now().await;
-        }
-        if is_too_long {
-            kept.clear();
-            while let Some(pairs) = answers.next_pairs().await? {
-                listed += pairs.len();
-                table.update(&pairs, u64::wrapping_add);
-            }
-        }
-        metrics::counter!(telemetry::COMPARED_ROWS).increment(listed as u64);
+        let answers = peer.list_versions(copy.id(), &buckets).await?;
+        Ok(Self { peer, copy, buckets, filter_bytes_max, answers, listed: 0, filter: None })
+    }
+
+    /// Those of the next part of the peer's answer. `None` at the end.
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<(Key, Ballot)>>, HelperError> {
         // The few rows of a peer whose copy has yet to begin are not worth a read of all rows here.
-        let mut position = if listed > KEYS_PER_REQUEST_MAX { ScanPosition::Start } else { ScanPosition::End };
+        if self.listed > KEYS_PER_REQUEST_MAX && self.filter.is_none() {
+            self.filter = Some(self.build_filter().await?);
+        }
+        let Some(mut pairs) = self.next_listed().await? else { return Ok(None) };
+        pairs.retain(|(key, theirs)| match &self.filter {
+            None => true,
+            Some(PairFilter::Versions(mine)) => mine.of(key).flatten() < Some(*theirs),
+            Some(PairFilter::Checksums(table)) => table.may_differ(key),
+        });
+        Ok(Some(pairs))
+    }
+
+    async fn next_listed(&mut self) -> Result<Option<Vec<(Key, Ballot)>>, HelperError> {
+        // Many parts may be waiting, and clients share this thread.
+        tokio::task::yield_now().await;
+        let pairs = self.answers.next_pairs().await?;
+        let count = pairs.as_ref().map_or(0, Vec::len);
+        self.listed += count;
+        metrics::counter!(telemetry::COMPARED_ROWS).increment(count as u64);
+        Ok(pairs)
+    }
+
+    async fn build_filter(&mut self) -> Result<PairFilter, HelperError> {
+        let rows_max = self.filter_bytes_max / VERSION_BYTES;
+        if self.copy.estimate_versions(&self.buckets) <= rows_max as u64 {
+            let (copy, buckets) = (self.copy.clone(), self.buckets.clone());
+            return blocking(move || copy.versions(&buckets, rows_max)).await.map(PairFilter::Versions);
+        }
+        // The pairs so far have been yielded, so the table need not have them.
+        let (mut table, mut position) = (ChecksumTable::of_size(self.filter_bytes_max), ScanPosition::Start);
+        while let Some(pairs) = self.next_listed().await? {
+            table.update(&pairs, u64::wrapping_add);
+        }
         while position != ScanPosition::End {
-            let (copy, buckets) = (copy.clone(), buckets.clone());
+            let (copy, buckets) = (self.copy.clone(), self.buckets.clone());
             let subtract = move || {
                 table.update(&copy.next_pairs(&buckets, &mut position, PAIRS_PER_SCAN_MAX)?, u64::wrapping_sub);
                 Ok((table, position))
             };
             (table, position) = blocking(subtract).await?;
         }
-        let listed_again = if is_too_long { Some(peer.list_versions(copy.id(), buckets).await?) } else { None };
-        Ok(Self { table, kept, listed_again })
-    }
-
-    /// About as many as one request for rows takes. `None` at the end.
-    pub(super) async fn next(&mut self) -> Result<Option<KeyVersions>, HelperError> {
-        let mut differing = Vec::new();
-        while differing.len() < KEYS_PER_REQUEST_MAX {
-            let pairs = match &mut self.listed_again {
-                Some(answers) => answers.next_pairs().await?,
-                None => self.kept.pop_front(),
-            };
-            let Some(pairs) = pairs else {
-                self.listed_again = None;
-                break;
-            };
-            differing.extend(pairs.into_iter().filter(|(key, _)| self.table.may_differ(key)));
-            tokio::task::yield_now().await;
-        }
-        Ok(Some(differing).filter(|differing| !differing.is_empty()))
+        self.answers = self.peer.list_versions(self.copy.id(), &self.buckets).await?;
+        Ok(PairFilter::Checksums(table))
     }
 }
 

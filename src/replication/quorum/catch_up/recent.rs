@@ -35,6 +35,9 @@ pub(in crate::replication::quorum) struct ChangesRequest {
     pub(super) since: Option<Summary>,
     pub(super) depth: usize,
     pub(in crate::replication::quorum) buckets: Option<Buckets>,
+    /// The sender has caught up with a majority, so a peer that is still catching up goes first.
+    #[serde(default)]
+    pub(in crate::replication::quorum) can_wait: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -45,7 +48,7 @@ pub(in crate::replication::quorum) enum ChangesAnswer {
         is_all: bool,
     },
     Changed(#[serde(deserialize_with = "at_most::<_, _, PAIRS_PER_ANSWER_MAX>")] Vec<(Key, SummedRow)>),
-    /// The whole answer of a peer that is loading a snapshot. Half a copy would make both nodes read all their keys.
+    /// The whole answer of a peer that is loading a snapshot, or goes first. What it still lacks would make both nodes read all their keys.
     Loading,
 }
 
@@ -62,7 +65,7 @@ pub(super) struct ComparedChanges {
 /// The peer's part: the answers to a request.
 pub(in crate::replication::quorum) async fn list(
     handles: &Handles,
-    ChangesRequest { shard, settle, since, depth, buckets }: ChangesRequest,
+    ChangesRequest { shard, settle, since, depth, buckets, .. }: ChangesRequest,
 ) -> Result<impl Iterator<Item = ChangesAnswer> + use<>, HelperError> {
     let no_rows = |checksums, is_all| ChangeList { checksums, rows: KeyMap::default(), is_all };
     let ChangeList { checksums, rows, is_all } = match (handles.store.find(&shard).await?, since) {

@@ -27,9 +27,9 @@ use crate::replication::quorum::garbage::floors;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::replication::register::{Address, Record};
-use crate::replication::repair::{Comparison, ComparisonStatus, split_into_requests};
+use crate::replication::repair::{Comparison, ComparisonStatus, KEYS_PER_REQUEST_MAX, split_into_requests};
 use crate::replication::wire::{Answer, Request};
-use crate::store::compare::{PAIRS_PER_SCAN_MAX, ScanPosition, Versions};
+use crate::store::compare::{PAIRS_PER_SCAN_MAX, ScanPosition, VERSION_BYTES, Versions};
 use crate::store::digest::{Buckets, Digest};
 use crate::store::update::Op;
 use crate::store::{self, Shard, should_fetch, was_collected_by_peer};
@@ -44,8 +44,6 @@ const RECHECK_PAUSE: Duration = Duration::from_millis(300);
 const FETCH_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a caught-up node lets a newly connected peer compare first, since that peer's rows are probably the older ones.
 const NEW_PEER_HEAD_START: Duration = Duration::from_millis(300);
-/// What the version of one row takes in memory during a comparison.
-const VERSION_BYTES: usize = 16;
 /// The most local rows that `adopt_floor` removes because the peer has deleted and garbage-collected them. With more, it fails.
 const DELETED_KEYS_MAX: usize = 1 << 20;
 /// Maximum number of fetched chunks that are not durable yet.
@@ -59,7 +57,7 @@ const OTHER_FETCH_WAIT: Duration = Duration::from_millis(250);
 
 /// Compares all shards with `node`, whose slot (its number in the configuration) is `peer`, and fetches the missed rows. Reports to the
 /// driver when this node has caught up, and then whether the peer has missed anything. A node that `is_caught_up` with a quorum starts
-/// after a delay. Retries on failure. The task is aborted when the peer disconnects.
+/// after a delay, and waits while the peer catches up. Retries on failure. The task is aborted when the peer disconnects.
 pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, handles: Handles, is_caught_up: bool) {
     let task = tokio::task::id();
     if is_caught_up {
@@ -72,7 +70,7 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
     loop {
         let permit = if is_observer { handles.observer_comparisons.acquire().await.ok() } else { None };
         let began = handles.clock.monotonic();
-        let mut fetcher = RowFetcher::new(&node, &handles);
+        let mut fetcher = RowFetcher { can_wait: is_caught_up, ..RowFetcher::new(&node, &handles) };
         let compared = fetcher.compare(async |rows| {
             let took = handles.clock.monotonic().saturating_sub(began);
             metrics::histogram!(telemetry::COMPARISON_SECONDS).record(took.as_secs_f64());
@@ -117,6 +115,8 @@ pub(in crate::replication::quorum) struct RowFetcher<'a> {
     peer: PeerClient<'a>,
     handles: &'a Handles,
     fetched_rows: u64,
+    /// See [`ChangesRequest::can_wait`].
+    can_wait: bool,
     /// The epoch in which the peer has settled its votes. An older peer does not tell.
     pub(super) settled_in_epoch: u64,
     /// One receiver for each fetched chunk that is not durable yet.
@@ -129,6 +129,7 @@ impl<'a> RowFetcher<'a> {
             peer: PeerClient::new(node, handles),
             handles,
             fetched_rows: 0,
+            can_wait: false,
             settled_in_epoch: 0,
             installing: VecDeque::new(),
         }
@@ -261,9 +262,6 @@ impl<'a> RowFetcher<'a> {
         let mut first_error = Ok(());
         let mut waiting: VecDeque<_> = shards.into_iter().map(|shard| (shard, false)).collect();
         while let Some((shard, was_put_off)) = waiting.pop_front() {
-            if was_put_off {
-                tokio::time::sleep(RECHECK_PAUSE).await;
-            }
             let compared = if comparison.is_first_pass() {
                 self.load_and_fetch_newer(comparison, &shard).await
             } else {
@@ -272,6 +270,10 @@ impl<'a> RowFetcher<'a> {
             match compared {
                 // A comparison with an observer ends instead, which frees its permit.
                 Err(HelperError::PeerIsLoading) if self.handles.membership.borrow().has_vote(self.peer.node) => {
+                    // By then all other shards have had their first try.
+                    if was_put_off {
+                        tokio::time::sleep(RECHECK_PAUSE).await;
+                    }
                     waiting.push_back((shard, true));
                 }
                 // A problem with one file, on either node, must not keep other shards from catching up.
@@ -318,6 +320,7 @@ impl<'a> RowFetcher<'a> {
             let higher_floor = Some(theirs.floor()).filter(|floor| *floor > mine.floor());
             return self.fetch_buckets(shard, comparison.buckets(shard, &mine, &theirs), higher_floor).await;
         }
+        let _urgent = (!self.can_wait).then(|| FetchGuard::begin(&self.handles.urgent_comparisons, shard));
         loop {
             let mut remaining = self.fetch_recent(shard, false, LISTED_ROWS_MAX).await?;
             // Another fetch has begun meanwhile. Its rows may leave nothing for which all keys would have to be read.
@@ -355,7 +358,14 @@ impl<'a> RowFetcher<'a> {
             let is_first = peer_floor.is_none();
             let since =
                 self.handles.store.loaded_shard(shard).filter(|_| is_first).and_then(|copy| copy.summary_in_memory());
-            let request = ChangesRequest { shard: shard.clone(), settle: settle && is_first, since, depth, buckets };
+            let request = ChangesRequest {
+                shard: shard.clone(),
+                settle: settle && is_first,
+                since,
+                depth,
+                buckets,
+                can_wait: self.can_wait,
+            };
             let compared = recent::compare(&self.peer, self.handles, request).await?;
             if settle && is_first {
                 self.settled_in_epoch = compared.peer_epoch;
@@ -453,15 +463,25 @@ impl<'a> RowFetcher<'a> {
     /// Lists the peer's keys and versions in these buckets, and fetches the rows that are newer there.
     async fn fetch_missed(&mut self, copy: &Arc<Shard>, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
         let bytes_max = self.handles.store.memory().compared_versions;
-        let mut differing = DifferingPairs::find(&self.peer, copy, &buckets, bytes_max).await?;
-        let mut lacks_old_version = false;
+        let peer = PeerClient::new(self.peer.node, self.handles);
+        let mut differing = DifferingPairs::list(peer, copy.clone(), buckets, bytes_max).await?;
+        let (mut wanted, mut lacks_old_version) = (Vec::new(), false);
         while let Some(pairs) = differing.next().await? {
             let copy = copy.clone();
             let missed = blocking(move || missed_keys(&copy, pairs)).await?;
+            wanted.extend(missed.keys);
             lacks_old_version |= missed.lacks_old_version;
-            for keys in split_into_requests(missed.keys) {
-                self.fetch(shard, keys).await?;
+            // Fetch the full chunks now, to bound memory. The last chunk goes on filling.
+            if wanted.len() > KEYS_PER_REQUEST_MAX {
+                let mut full_chunks = split_into_requests(wanted);
+                wanted = full_chunks.pop().unwrap_or_default();
+                for keys in full_chunks {
+                    self.fetch(shard, keys).await?;
+                }
             }
+        }
+        for keys in split_into_requests(wanted) {
+            self.fetch(shard, keys).await?;
         }
         // A late local write keeps its version, so only its ballot tells it from a row that was deleted and collected here.
         if lacks_old_version { self.fetch_higher_ballots(shard).await } else { Ok(()) }
@@ -563,7 +583,7 @@ pub(in crate::replication::quorum) async fn wait_for_fetches(handles: &Handles, 
     let _ = tokio::time::timeout(FETCH_LOCK_TIMEOUT, fetches.wait_for(have_ended)).await;
 }
 
-/// A guard that marks a shard as being fetched.
+/// A guard that keeps a shard in a list of fetches or comparisons.
 struct FetchGuard {
     fetches: watch::Sender<Vec<ShardId>>,
     shard: ShardId,

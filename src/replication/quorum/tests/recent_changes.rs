@@ -101,7 +101,9 @@ async fn a_row_is_found_behind_many_changes_beyond_the_log_and_beside_older_node
 
 #[tokio::test(start_paused = true)]
 async fn rows_beyond_the_log_are_found_whether_or_not_all_keys_fit_into_memory() {
-    for compared_versions in [1 << 12, 1 << 25] {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    for (compared_versions, listings) in [(1 << 17, 2), (1 << 25, 1)] {
         let memory = MemoryBounds { feed: 3 << 14, compared_versions, ..MemoryBounds::UNLIMITED };
         let opts = NodeOptions { memory, ..NodeOptions::default() };
         let cluster = filled(Cluster::start_unconnected(Network::new(), opts).await.connected().await).await;
@@ -109,12 +111,33 @@ async fn rows_beyond_the_log_are_found_whether_or_not_all_keys_fit_into_memory()
             node.store.on_commit(&frame("old7", Op::Del, Ballot(2 << 20)));
             node.store.on_commit(&frame("old8", Op::Put("new".into()), Ballot(2 << 20)));
         }
-        commit_rows(&cluster.nodes[..2], "missed", 1_500);
+        commit_rows(&cluster.nodes[..2], "missed", 3_000);
+        let listed = counted(&recorder, COMPARED_ROWS);
         cluster.nodes[2].replicator.catch_up(&shard()).await.unwrap();
         let (mine, theirs) = (cluster.nodes[2].open_shard().await, cluster.nodes[0].open_shard().await);
         assert_eq!(mine.digest().unwrap().summary(), theirs.digest().unwrap().summary());
-        assert_eq!(mine.stats().unwrap().keys, ROWS as u64 + 1_499);
+        assert_eq!(mine.stats().unwrap().keys, ROWS as u64 + 2_999);
+        assert_eq!((counted(&recorder, COMPARED_ROWS) - listed) / ROWS, listings);
     }
+}
+
+/// Regression: while a returning voter read all keys of one peer, both peers read all of its keys too.
+#[tokio::test(start_paused = true)]
+async fn only_the_node_that_is_behind_lists_all_keys() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let mut cluster = filled(Cluster::start_with_latency_ms(400).await).await;
+    cluster.stop(2).await;
+    commit_rows(&cluster.nodes[..2], "missed", 3_000);
+    for n in 0..2 {
+        cluster.restart(n).await;
+    }
+    futures_util::future::join_all(cluster.nodes[..2].iter().map(Node::wait_ready)).await;
+    let listed = counted(&recorder, COMPARED_ROWS);
+    cluster.start_node(2).await;
+    cluster.all_in_sync().await;
+    assert_eq!(cluster.nodes[2].root(), cluster.nodes[0].root());
+    assert_eq!((counted(&recorder, COMPARED_ROWS) - listed) / ROWS, 1);
 }
 
 /// Without gossip only the collection itself can bring the row, and digests of all old rows would never agree.

@@ -8,11 +8,16 @@ use crate::store::sqlite::schema;
 use crate::types::Ballot;
 
 const ALL_VALUES: &str = "\
-    SELECT key, upd, octet_length(value), expires FROM kv NOT INDEXED LEFT JOIN outrigger_expiry USING (key, upd)";
+    SELECT key, upd, octet_length(value), expires FROM kv NOT INDEXED \
+    LEFT JOIN outrigger_expiry INDEXED BY sqlite_autoindex_outrigger_expiry_1 USING (key, upd)";
 const VALUES_WITHOUT_EXPIRY: &str = "SELECT key, upd, octet_length(value), NULL FROM kv NOT INDEXED";
 const EXPIRIES: &str = "SELECT key, upd, 0, expires FROM outrigger_expiry NOT INDEXED";
+/// The `LIMIT` keeps SQLite from looking each value up twice (<https://www.sqlite.org/optoverview.html#subquery_flattening>).
 const EXPIRED_VALUES: &str = "\
-    SELECT key, upd, octet_length(value), expires FROM outrigger_expiry CROSS JOIN kv USING (key, upd) WHERE expires <= ?1";
+    SELECT * FROM (\
+        SELECT key, upd, (SELECT ifnull(octet_length(value), 0) FROM kv WHERE kv.key = e.key AND kv.upd = e.upd) AS bytes, expires \
+        FROM outrigger_expiry AS e WHERE expires <= ?1 ORDER BY expires LIMIT -1) \
+    WHERE bytes NOT NULL";
 
 /// The counts of the file. It has none saved while it is new, or if the disk had no space for them.
 pub(crate) fn counts(conn: &Connection) -> rusqlite::Result<Counts> {

@@ -74,8 +74,8 @@ pub(crate) fn expired_size(
 /// The earliest expiry at `time` or later.
 pub(crate) fn first_expiry_from(conn: &Connection, time: i64) -> rusqlite::Result<Option<Expiry>> {
     let mut first = conn.prepare_cached(
-        "SELECT e.expires FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd \
-         WHERE e.expires >= ?1 ORDER BY e.expires LIMIT 1",
+        "SELECT e.expires FROM outrigger_expiry AS e WHERE e.upd = (SELECT upd FROM kv WHERE kv.key = e.key) \
+         AND e.expires >= ?1 ORDER BY e.expires LIMIT 1",
     )?;
     first.query_row([time], |row| row.get(0)).optional().map(|first| first.map(Expiry))
 }

@@ -10,6 +10,9 @@
 //! | `integrity` | the structure of pages and indexes |
 //!
 //! This file has the queries about the file as a whole, and the functions that decode columns.
+//!
+//! A row is looked up by a subquery, or by a join that names its index. A plain join would scan a table that another program's `ANALYZE`
+//! once found nearly empty, however large it has become.
 
 mod counts;
 mod digests;
@@ -52,7 +55,9 @@ pub(crate) fn has_internal_keys(conn: &Connection) -> rusqlite::Result<bool> {
 
 /// The file format that a backup of these rows needs if they include streams or internal keys, and otherwise `None`.
 pub(crate) fn required_backup_format(conn: &Connection) -> rusqlite::Result<Option<i64>> {
-    if conn.prepare("SELECT 1 FROM outrigger_type CROSS JOIN kv USING (key, upd) WHERE type = 'stream'")?.exists([])? {
+    let streams =
+        "SELECT 1 FROM outrigger_type AS t WHERE type = 'stream' AND upd = (SELECT upd FROM kv WHERE kv.key = t.key)";
+    if conn.prepare(streams)?.exists([])? {
         return Ok(Some(super::schema::FORMAT_STREAMS));
     }
     Ok(has_internal_keys(conn)?.then_some(super::schema::FORMAT_PAGES))
@@ -127,4 +132,33 @@ fn expires(stored: ValueRef<'_>) -> Option<Expiry> {
 /// Another program may have stored a version that is no number; any write replaces it.
 fn version(stored: ValueRef<'_>) -> Ballot {
     stored.as_i64().map_or(Ballot::ZERO, Ballot)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::OsDisk;
+    use crate::store::sqlite::schema;
+
+    /// Regression: after an `ANALYZE` of a nearly empty file, counts took time with the square of its rows.
+    #[test]
+    fn old_statistics_make_no_query_scan_a_table_for_each_row() {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut conn, _) = schema::open_writer(&OsDisk, directory.path(), &directory.path().join("o/n.db")).unwrap();
+        conn.execute_batch(
+            "INSERT INTO kv VALUES('0', '', 1);
+             INSERT INTO outrigger_expiry VALUES('0', 0, 0);
+             ANALYZE;
+             WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000) INSERT INTO kv SELECT i, '', i + 1 FROM n;
+             INSERT INTO outrigger_expiry SELECT key, upd, upd FROM kv WHERE upd > 1;",
+        )
+        .unwrap();
+        // Interrupts a statement after this many instructions.
+        conn.progress_handler(100_000, Some(|| true)).unwrap();
+        assert_eq!(count_all(&conn).unwrap().keys(), 1_001);
+        assert_eq!(count_expired(&conn, 900).unwrap().keys(), 899);
+        conn.progress_handler(1_000, Some(|| true)).unwrap();
+        assert_eq!(first_expiry_from(&conn, 1_000).unwrap(), Some(Expiry(1_000)));
+        assert_eq!(first_expiry_from(&conn, 0).unwrap(), Some(Expiry(2)));
+    }
 }

@@ -38,13 +38,13 @@ const ROW_BY_ROWID: &str = "\
 /// The columns of `ROW_BY_KEY` and the key, for all keys after `?1`. Unlike subqueries, joins keep their cursors from row to row.
 const ROWS_AFTER: &str = "\
     SELECT 1, kv.value, kv.upd, b.ballot, e.expires, t.type, kv.key FROM kv \
-        LEFT JOIN outrigger_ballot AS b ON b.key = kv.key \
-        LEFT JOIN outrigger_expiry AS e ON e.key = kv.key AND e.upd = kv.upd \
-        LEFT JOIN outrigger_type AS t ON t.key = kv.key AND t.upd = kv.upd \
+        LEFT JOIN outrigger_ballot AS b INDEXED BY sqlite_autoindex_outrigger_ballot_1 ON b.key = kv.key \
+        LEFT JOIN outrigger_expiry AS e INDEXED BY sqlite_autoindex_outrigger_expiry_1 ON e.key = kv.key AND e.upd = kv.upd \
+        LEFT JOIN outrigger_type AS t INDEXED BY sqlite_autoindex_outrigger_type_1 ON t.key = kv.key AND t.upd = kv.upd \
         WHERE kv.key > ?1 \
     UNION ALL \
     SELECT 0, NULL, d.upd, b.ballot, NULL, NULL, d.key FROM tombstone AS d \
-        LEFT JOIN outrigger_ballot AS b ON b.key = d.key \
+        LEFT JOIN outrigger_ballot AS b INDEXED BY sqlite_autoindex_outrigger_ballot_1 ON b.key = d.key \
         WHERE d.key > ?1 AND NOT EXISTS (SELECT 1 FROM kv WHERE kv.key = d.key) \
     ORDER BY 7";
 
@@ -138,19 +138,25 @@ fn stored_row(row: &rusqlite::Row<'_>) -> rusqlite::Result<StoredRow> {
 
 #[cfg(test)]
 mod tests {
+    use rusqlite::StatementStatus::{FullscanStep, Sort};
+
     use super::*;
     use crate::disk::OsDisk;
     use crate::store::sqlite::schema;
 
     #[test]
-    fn reads_of_many_keys_agree_with_reads_of_each_and_sort_nothing() {
+    fn reads_of_many_keys_agree_with_reads_of_each_and_keep_to_the_indexes() {
         let directory = tempfile::tempdir().unwrap();
         let (conn, _) = schema::open_writer(&OsDisk, directory.path(), &directory.path().join("o/n.db")).unwrap();
         conn.execute_batch(
-            "INSERT INTO kv VALUES('g', x'01', 1), ('b', x'02', 2), ('c', x'03', 3), (char(0) || 'x', x'04', 4), (x'61', 5, 5);
+            "INSERT INTO kv VALUES('g', x'01', 1);
+             INSERT INTO outrigger_ballot VALUES('b', 7);
+             INSERT INTO outrigger_expiry VALUES('b', 2, 20);
+             ANALYZE;
+             INSERT INTO kv VALUES('b', x'02', 2), ('c', x'03', 3), (char(0) || 'x', x'04', 4), (x'61', 5, 5);
              INSERT INTO tombstone VALUES('c', 1), ('e', 6);
-             INSERT INTO outrigger_ballot VALUES('b', 7), ('e', 8), ('f', 9);
-             INSERT INTO outrigger_expiry VALUES('b', 2, 20), ('c', 2, 30);
+             INSERT INTO outrigger_ballot VALUES('e', 8), ('f', 9);
+             INSERT INTO outrigger_expiry VALUES('c', 2, 30);
              INSERT INTO outrigger_type VALUES('g', 1, 'hash'), ('b', 1, 'list');",
         )
         .unwrap();
@@ -164,7 +170,8 @@ mod tests {
         assert_eq!(rows_after(&conn, None, 9, 1).unwrap(), each[..1]);
         assert!(stored_keys_among(&conn, keys.iter()).unwrap().into_iter().eq(each.iter().map(|(key, _)| key)));
         for sql in [ROWS_AFTER, FIRST_KEY_FROM] {
-            assert_eq!(conn.prepare_cached(sql).unwrap().get_status(rusqlite::StatementStatus::Sort), 0);
+            let statement = conn.prepare_cached(sql).unwrap();
+            assert_eq!([Sort, FullscanStep].map(|counter| statement.get_status(counter)), [0, 0], "{sql}");
         }
     }
 }
