@@ -3,7 +3,7 @@
 
     cargo build --release && SECONDS_EACH=2 benches/headline.py
 
-Prints it as Markdown, and then the table "Beside a Redis that promises the same" of docs/guide/performance.md.
+Prints it as Markdown, and then the tables of writers beside a Redis that syncs, and of web requests.
 Needs what those benchmarks need, and passes BINARY, ROUNDS and SECONDS_EACH on to them.
 """
 
@@ -56,7 +56,8 @@ def main() -> None:
     for name in "Bull", "BullMQ":
         ours, theirs = (jobs[name.lower(), target] for target in ("three", "redis"))
         print_row(f"jobs of {name}, through all nodes", ours, theirs, "/s", "that Redis, without `WAIT`")
-    web_rows = (line.strip("| ").split(" | ") for line in output_of("web.py").splitlines())
+    web_table = output_of("web.py")
+    web_rows = (line.strip("| ").split(" | ") for line in web_table.splitlines())
     web = {cells[0]: float(cells[2].split()[0]) for cells in web_rows if cells[1] == "a pool"}
     title = "a web request of six reads, in a pod 1 ms from the servers (lower is better)"
     print_row(title, web["plain URL"], web["Redis"], "ms", "`redis-server`")
@@ -65,6 +66,7 @@ def main() -> None:
     for clients in (1, 16, 64):
         row = plain[f"SET, {clients} at a time"]
         print_row(str(clients), row["outrigger"], row["peer"], row["unit"])
+    print("\n" + web_table)
 
 
 if __name__ == "__main__":

@@ -197,6 +197,9 @@ class Cluster:
         fill([self.home / voter / SHARD for voter in VOTERS], self.keys, lambda number: value(number).encode(), WEEK_SECONDS)
         self.loaded = self.keys
         self.save()
+        # Nodes first count the rows of a file that another program has written.
+        self.start(*VOTERS)
+        self.verify()
 
     def count(self) -> None:
         path = self.nodes["a"].socket
@@ -225,6 +228,8 @@ class Cluster:
                 act("c")
             writing.result()
         say(f"  the writes were over {time.monotonic() - began:.1f} s after the start")
+        self.wait("c has caught up", partial(self.has_count, self.nodes["c"]), COPY_SECONDS)
+        say(f"  c answered DBSIZE {time.monotonic() - began:.1f} s after the start")
         for first in self.rewritten[::PIPELINE]:
             is_there = partial(has_values, self.nodes["c"], self.rewritten[first : first + PIPELINE], tag)
             self.wait(f"c has the writes from {first:,} on", is_there, COPY_SECONDS)
@@ -357,7 +362,7 @@ def main() -> None:
             elif phase != "load" and cluster.loaded < cluster.keys:
                 sys.exit(f"{cluster.loaded:,} of {cluster.keys:,} keys are stored: run the phase load or restore first")
             if not cluster.nodes:
-                cluster.start(*VOTERS)
+                cluster.start(*(VOTERS[:2] if phase == "replace" else VOTERS))
             with measured(cluster):
                 getattr(cluster, phase)()
             cluster.verify()
