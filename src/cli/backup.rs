@@ -59,6 +59,8 @@ pub(super) struct Backup {
 
 /// The most copies that are fully received and still being synced and checked.
 const FINISHING_MAX: usize = 16;
+/// A copy is synced after this many bytes. One sync of gigabytes would hold up the journal of a node on the same disk for seconds.
+const UNSYNCED_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// The exit status of a backup that is finished and can be restored, but is incomplete.
 pub(super) const INCOMPLETE: u8 = 3;
@@ -91,6 +93,8 @@ impl From<client::Error> for FetchError {
 struct BackupProgress {
     shards: AtomicU64,
     bytes: AtomicU64,
+    /// The copies that are received and being checked, which takes longer than their transfer.
+    checking: AtomicU64,
 }
 
 impl Backup {
@@ -178,7 +182,12 @@ impl Backup {
         };
         let progress_line = || {
             let (shards, bytes) = (done.shards.load(Ordering::Relaxed), done.bytes.load(Ordering::Relaxed));
-            format!("backup: {shards} of {}, {}", output::count(shard_count as u64, "shard"), output::bytes(bytes))
+            let checking = if done.checking.load(Ordering::Relaxed) > 0 { "; checking what has arrived" } else { "" };
+            format!(
+                "backup: {shards} of {}, {}{checking}",
+                output::count(shard_count as u64, "shard"),
+                output::bytes(bytes)
+            )
         };
         progress::show(progress_line, record_results).await
     }
@@ -277,12 +286,17 @@ async fn fetch(
     let parent = directory.join(shard.org.as_str());
     fs::create_dir_all(&parent).map_err(|error| cannot("make", &parent, error))?;
     let mut out = File::options().write(true).create_new(true).open(&partial_path).map_err(failed)?;
-    let (mut hash, mut bytes) = (Hash::new(), 0);
+    let (mut hash, mut bytes, mut unsynced) = (Hash::new(), 0, 0);
     while let Some(chunk) = copy.next().await? {
         out.write_all(&chunk).map_err(failed)?;
         hash.update(&chunk);
         bytes += chunk.len() as u64;
         done.bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+        unsynced += chunk.len();
+        if unsynced >= UNSYNCED_BYTES_MAX {
+            let sync = tokio::task::spawn_blocking(move || out.sync_data().map(|()| out));
+            (out, unsynced) = (sync.await.map_err(Failure::other)?.map_err(failed)?, 0);
+        }
     }
     drop((copy, permit));
     let checked = tokio::task::spawn_blocking(move || {
@@ -291,7 +305,10 @@ async fn fetch(
         fs::rename(&partial_path, &path).map_err(|error| cannot("write", &path, error))?;
         Ok::<_, FetchError>(keys_and_version)
     });
-    let (keys, last_upd) = checked.await.map_err(Failure::other)??;
+    done.checking.fetch_add(1, Ordering::Relaxed);
+    let checked = checked.await;
+    done.checking.fetch_sub(1, Ordering::Relaxed);
+    let (keys, last_upd) = checked.map_err(Failure::other)??;
     done.shards.fetch_add(1, Ordering::Relaxed);
     let ShardId { org, namespace } = shard;
     Ok(Entry { org, namespace, file, bytes, sha256: hash.finish(), keys, last_upd, flaw })
