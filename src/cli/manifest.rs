@@ -164,7 +164,8 @@ impl Manifest {
     /// Whether a value in one of its files has a row in `table` that meets the `condition`. Types and expiry times are in such side tables,
     /// whose rows count only if their `upd`, the version, is that of the value.
     fn has_rows_in(&self, directory: &Path, table: &str, condition: &str) -> Result<bool, Failure> {
-        let any = format!("SELECT 1 FROM {table} CROSS JOIN kv USING (key, upd) WHERE {condition}");
+        let any =
+            format!("SELECT 1 FROM {table} AS t WHERE {condition} AND upd = (SELECT upd FROM kv WHERE kv.key = t.key)");
         self.has_any(directory, |file| Ok(has_table(file, table)? && file.prepare(&any)?.exists([])?))
     }
 

@@ -56,7 +56,7 @@ pub(super) struct Handles {
     pub(super) snapshot_permits: Arc<Semaphore>,
     /// The shard of each fetch in progress. Peers' requests for digests wait for these fetches.
     pub(super) shards_being_fetched: watch::Sender<Vec<ShardId>>,
-    /// The shard of each comparison in progress that cannot wait. Peers' comparisons that can wait are put off meanwhile.
+    /// The shard of each comparison in progress that cannot wait. Until this node has caught up, they go before peers' that can.
     pub(super) urgent_comparisons: watch::Sender<Vec<ShardId>>,
     /// The shards whose file failed here.
     pub(super) lost_shards: watch::Sender<BTreeSet<ShardId>>,

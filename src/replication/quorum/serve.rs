@@ -306,7 +306,8 @@ async fn send_changes(
     permits: &CallPermits,
     request: ChangesRequest,
 ) -> Result<(), HelperError> {
-    let goes_first = request.can_wait && !handles.urgent_comparisons.borrow().is_empty();
+    let is_caught_up = handles.copies.is_caught_up.load(std::sync::atomic::Ordering::Relaxed);
+    let goes_first = request.can_wait && !is_caught_up && !handles.urgent_comparisons.borrow().is_empty();
     if goes_first || handles.store.loaded_shard(&request.shard).is_some_and(|copy| copy.is_snapshot_under_way()) {
         return send_part(call, &ChangesAnswer::Loading).await;
     }

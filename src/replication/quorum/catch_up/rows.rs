@@ -57,7 +57,7 @@ const OTHER_FETCH_WAIT: Duration = Duration::from_millis(250);
 
 /// Compares all shards with `node`, whose slot (its number in the configuration) is `peer`, and fetches the missed rows. Reports to the
 /// driver when this node has caught up, and then whether the peer has missed anything. A node that `is_caught_up` with a quorum starts
-/// after a delay, and waits while the peer catches up. Retries on failure. The task is aborted when the peer disconnects.
+/// after a delay, and waits while a voter catches up. Retries on failure. The task is aborted when the peer disconnects.
 pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, handles: Handles, is_caught_up: bool) {
     let task = tokio::task::id();
     if is_caught_up {
@@ -70,7 +70,7 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
     loop {
         let permit = if is_observer { handles.observer_comparisons.acquire().await.ok() } else { None };
         let began = handles.clock.monotonic();
-        let mut fetcher = RowFetcher { can_wait: is_caught_up, ..RowFetcher::new(&node, &handles) };
+        let mut fetcher = RowFetcher { can_wait: is_caught_up && !is_observer, ..RowFetcher::new(&node, &handles) };
         let compared = fetcher.compare(async |rows| {
             let took = handles.clock.monotonic().saturating_sub(began);
             metrics::histogram!(telemetry::COMPARISON_SECONDS).record(took.as_secs_f64());

@@ -37,11 +37,13 @@ impl Members {
     /// Starts a comparison with a peer, replacing the one in progress.
     pub(super) fn start_comparison(&mut self, slot: usize, node: NodeId, files: &Files) {
         // A node that is ready starts later, so that a peer that has just connected can catch up first.
-        let starts_later = self.is_serving_and_caught_up(files);
+        let starts_later = self.is_serving_and_caught_up(files) && self.is_caught_up_on_every_shard();
         let Some(peer) = self.peers.get_mut(&slot).filter(|peer| peer.can_be_compared()) else {
             return;
         };
         peer.compare(catch_up(slot, node, self.handles.clone(), starts_later));
+        // It may wait long for the peer, so a repair replaces it.
+        peer.is_fetching &= !starts_later;
     }
 
     /// Whether this node has a quorum and free space, has settled the votes from before its restart, and has caught up.
