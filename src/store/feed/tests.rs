@@ -475,3 +475,14 @@ proptest! {
         run_steps(steps);
     }
 }
+
+/// Regression: a watcher was told of a local write after a later version, which only the replicas had known of.
+#[test]
+fn a_local_write_without_a_copy_reaches_watchers_through_the_replica() {
+    let (mut ring, Frame { shard, key, op, upd, .. }) = (Ring::new(bounds(), 0), put(KEY_A, 5));
+    ring.begin_remote(&shard);
+    ring.watch(&shard, vec![String::new()], None, 1).unwrap();
+    ring.add_key_watch(&shard, &key, 2).unwrap();
+    assert_eq!(ring.push_local_write(&shard, &key, &op, upd), [2]);
+    assert_eq!(ring.push_remote(&shard, super::Event { number: 0, key, op, upd, has_expired: false }), [2, 1]);
+}

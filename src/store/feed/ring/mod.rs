@@ -212,6 +212,10 @@ impl<Notifier: Clone> Ring<Notifier> {
     /// Records a local write, whose version is above the key's previous one. Its later commit is not a change, nor are older
     /// commits of the key.
     pub(super) fn push_local_write(&mut self, shard: &ShardId, key: &Key, op: &Op, upd: Ballot) -> Vec<Notifier> {
+        // Without a copy the previous version is not known. The replica tells of the write if it wins.
+        if self.is_remote(shard) {
+            return self.note_changed_key(shard, key);
+        }
         let latest = self.channels.get(shard).and_then(|channel| channel.latest.get(key));
         let (ballot, expires) = latest.map_or((Ballot::ZERO, None), |latest| (latest.ballot, latest.expires));
         self.add_event(shard, key, op, (ballot, upd), expires)

@@ -65,7 +65,7 @@ impl<Notifier: Clone> Ring<Notifier> {
         self.key_watches.of_key(shard, key).next().is_some()
     }
 
-    /// Adds a replica's event, unless a local write has shown that version or a later one.
+    /// Adds a replica's event, unless an earlier one has shown that version or a later one.
     pub(in crate::store::feed) fn push_remote(&mut self, shard: &ShardId, event: Event) -> Vec<Notifier> {
         let (latest, upd) = (self.channels.get(shard).and_then(|channel| channel.latest.get(&event.key)), event.upd);
         if latest.is_some_and(|latest| latest.upd >= upd) || !self.remote_shards.contains(shard) {
