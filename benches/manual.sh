@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The figures of README.md and docs/guide/performance.md, from one run of one build. Takes about half an hour on a quiet machine.
+# The figures of README.md and docs/guide/performance.md, from one run of one build. Takes about 20 minutes on a quiet machine.
 #
 #   cargo build --release && benches/manual.sh
 #
@@ -22,10 +22,9 @@ run benches/failover.py docs/images/failover.svg
 run benches/reads.py
 run ROWS=hot,xadd,pipelines TARGETS=redis,three SECONDS_EACH=1 benches/queues.py
 run ROWS=limiter DISTURB=kill:each ROUNDS=1 benches/queues.py
-run benches/large.py "$BINARY"
 run benches/messages.py "$BINARY"
 run benches/caches.py
-run benches/sessions.py "$BINARY"
+run OUTRIGGER__NODE__MEMORY_MAX=1GiB benches/sessions.py "$BINARY"
 run RESTORE=1 benches/snapshot.py
 run PODS=20 SECONDS_EACH=8 benches/remote.py "$BINARY" start bystander paced
 run ROUNDS=1 benches/fleet.py

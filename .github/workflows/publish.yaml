@@ -1,4 +1,4 @@
-# When a draft of release.yaml is published: gives its image the final tag. See docs/releases.md.
+# When a draft of release.yaml is published: gives its image the final tag. See CONTRIBUTING.md.
 name: publish
 on:
   release:

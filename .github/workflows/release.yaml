@@ -1,4 +1,4 @@
-# On a tag such as v0.4.0: drafts a release, and pushes its image to this repository's registry as 0.4.0-draft. See docs/releases.md.
+# On a tag such as v0.4.0: drafts a release, and pushes its image to this repository's registry as 0.4.0-draft. See CONTRIBUTING.md.
 name: release
 on:
   push:

@@ -4,31 +4,20 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
-use outrigger::telemetry::{Kind, METRICS, Metric};
+use outrigger::telemetry::{Kind, METRICS};
 
 const BEGIN: &str = "<!-- metrics -->\n";
 const END: &str = "<!-- /metrics -->\n";
 
-/// What a metric counts in, as its name says.
-fn unit(metric: &Metric) -> &'static str {
-    let name = metric.name.trim_end_matches("_total");
-    match name.rsplit('_').next().unwrap_or_default() {
-        "seconds" => "seconds",
-        "bytes" => "bytes",
-        "ready" | "joint" | "votes" | "outdated" | "holder" | "mismatch" => "0 or 1",
-        _ => "number",
-    }
-}
-
 fn table() -> String {
-    let mut table = "| metric | kind | unit | meaning |\n| --- | --- | --- | --- |\n".to_owned();
+    let mut table = "| metric | kind | meaning |\n| --- | --- | --- |\n".to_owned();
     for metric in METRICS {
         let kind = match metric.kind {
             Kind::Counter => "counter",
             Kind::Gauge => "gauge",
             Kind::Histogram => "histogram",
         };
-        writeln!(table, "| `{}` | {kind} | {} | {} |", metric.name, unit(metric), metric.help).unwrap();
+        writeln!(table, "| `{}` | {kind} | {} |", metric.name, metric.help).unwrap();
     }
     table
 }
