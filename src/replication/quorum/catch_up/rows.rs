@@ -125,6 +125,8 @@ pub(in crate::replication::quorum) struct RowFetcher<'a> {
 
 impl<'a> RowFetcher<'a> {
     pub(in crate::replication::quorum) fn new(node: &'a NodeId, handles: &'a Handles) -> Self {
+        // Exports the metric even while no rows differ.
+        metrics::counter!(telemetry::COMPARED_ROWS).increment(0);
         Self {
             peer: PeerClient::new(node, handles),
             handles,
