@@ -4,6 +4,7 @@
 #   cargo build --release && benches/manual.sh
 #
 # Needs what these benchmarks need. One that fails does not keep the others from running. BINARY may be set.
+# Overwrites docs/images/failover.svg.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit
 

@@ -164,13 +164,21 @@ impl MemoryBounds {
     /// One table of leases. A voter has two, for those that it holds and those that it has granted. An observer has one, which takes
     /// over parts of `backup_changes`.
     pub(crate) fn lease_table(&self, is_voter: bool) -> usize {
-        let part = self.limit.map_or(usize::MAX, |bytes| (bytes.max(MEMORY_BYTES_MIN) / PARTS as u64) as usize);
-        if is_voter { share(part / 2, 1, 32) } else { share(part, 3, 32) }
+        if is_voter { share(self.part() / 2, 1, 32) } else { share(self.part(), 3, 32) }
     }
 
     /// The keys and versions of recent changes, for comparisons with peers: half a part.
     pub(crate) const fn change_log(&self) -> usize {
         min(self.feed / 3, 16 * MIB)
+    }
+
+    /// The filters of the shard files' keys: one of the process's parts, less what a small process needs of it.
+    pub(crate) fn key_filters(&self) -> usize {
+        share(self.part().saturating_sub(SMALL_PART_BYTES), 1, 32)
+    }
+
+    fn part(&self) -> usize {
+        self.limit.map_or(usize::MAX, |bytes| (bytes.max(MEMORY_BYTES_MIN) / PARTS as u64) as usize)
     }
 
     /// When the keys of caches were last used: one part, out of `tracking`.

@@ -101,6 +101,11 @@ impl Counts {
         at_least_zero(self.tombstones)
     }
 
+    /// Clients' keys and all tombstones. Pages of large collections are not counted.
+    pub(crate) fn rows(&self) -> u64 {
+        self.keys() + self.tombstones()
+    }
+
     pub(crate) fn tombstone_bytes(&self) -> u64 {
         at_least_zero(self.tombstone_bytes)
     }

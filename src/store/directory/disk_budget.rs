@@ -145,6 +145,16 @@ impl DiskBudget {
         self.free_bytes() >= needed.saturating_add(bytes)
     }
 
+    /// Whether space would still be plenty with `bytes` more in use.
+    pub(crate) fn leaves_plenty(&self, bytes: u64) -> bool {
+        self.leaves_margins(bytes, TIGHT_BELOW_MARGINS)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn set_free_bytes(&self, bytes: u64) {
+        self.free_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     /// Counts values of these sizes towards the copies' recent intake, if all of that `fits`.
     pub(crate) fn admit_to_copy(&self, value_bytes: impl Iterator<Item = usize>, fits: impl Fn(u64) -> bool) -> bool {
         let bytes: u64 = value_bytes.map(|bytes| (bytes as u64 + ROW_DISK_OVERHEAD_BYTES) * COPIES_PER_VALUE).sum();

@@ -4,5 +4,6 @@
 pub(super) mod backlog;
 pub(super) mod cache;
 pub(super) mod change_log;
+pub(super) mod key_filter;
 pub(super) mod overlay;
 pub(super) mod summaries;

@@ -149,7 +149,7 @@ impl Applier {
         }
         let (now, (waiting, added)) = (context.clock.monotonic(), shard.state.overlay.entry_counts());
         let (then, added_then) = std::mem::replace(&mut *shard.state.last_gathering_check.lock(), (now, added));
-        let rows = context.summaries.counts(shard.id()).map_or(0, |counts| counts.keys() + counts.tombstones());
+        let rows = context.summaries.counts(shard.id()).map_or(0, |counts| counts.rows());
         is_worth_gathering(waiting, added - added_then, now.saturating_sub(then), rows)
     }
 

@@ -185,8 +185,7 @@ impl Shard {
 
     /// About how many rows [`Shard::versions`] would load without a bound. A file that is not counted yet counts as empty.
     pub(crate) fn estimate_versions(&self, buckets: &Buckets) -> u64 {
-        let in_file =
-            self.context().summaries.counts(self.id()).map_or(0, |counts| counts.keys() + counts.tombstones());
+        let in_file = self.context().summaries.counts(self.id()).map_or(0, |counts| counts.rows());
         let rows = in_file + self.state.overlay.entry_counts().0;
         if buckets.len() < MANY_BUCKETS { 0 } else { rows * buckets.len() as u64 / BUCKETS as u64 }
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use metrics::Gauge;
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::Semaphore;
 
 use super::open_files::OpenFiles;
 use super::queue::{APPLY_DELAY, ApplyQueue};
@@ -73,6 +74,8 @@ pub(in crate::store) struct StoreContext {
     /// Measures how slow the reads of single rows are.
     pub(in crate::store) read_latency: ReadLatency,
     pub(in crate::store) cache: Arc<RowCache>,
+    /// One permit for each byte that the shards' key filters may take.
+    pub(in crate::store) key_filter_memory: Arc<Semaphore>,
     pub(in crate::store) open_files: OpenFiles,
     /// One value that the store keeps for the layers above it, and never looks at.
     pub(in crate::store) attachment: Attachment,
@@ -90,6 +93,7 @@ impl StoreContext {
             expected_files: ExpectedFiles::new(&config),
             shrinkable: Mutex::default(),
             cache: Arc::new(RowCache::new(config.cache_bytes_max, row_bytes_max)),
+            key_filter_memory: Arc::new(Semaphore::new(memory.key_filters())),
             open_files: OpenFiles::new(config.open_shards_max),
             config,
             feed: Feed::new(Arc::clone(&clock), memory.feed),

@@ -23,8 +23,12 @@ impl Shard {
 
     /// The counts of what clients see now. Blocking.
     pub(crate) fn counts(&self) -> Result<VisibleCounts, Error> {
-        self.check_usable()?;
-        self.check_fatal(self.counts_in_file())?;
+        let context = self.check_usable()?;
+        let in_file = self.check_fatal(self.counts_in_file())?;
+        // A partial copy is not worth a search of all rows for expired ones.
+        if self.lacks_expiry_index() && self.has_unsynced_snapshot() {
+            return Ok(VisibleCounts { current: in_file, expired: Counts::default(), time: context.time() });
+        }
         let (all_keys, cached_row) = (KeyRange::new("", None), self.state.overlay.cache_lookup_for_snapshot());
         self.snapshot(Visibility::Client, &all_keys, usize::MAX, &mut || (), |snapshot| snapshot.counts(cached_row))
     }

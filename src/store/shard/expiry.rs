@@ -48,6 +48,9 @@ impl Shard {
     /// About how many values in the file have expired and are not deleted or replaced yet, up to `limit`, and their bytes. Blocking.
     pub(crate) fn expired_in_file(&self, limit: u64) -> Result<(u64, u64), Error> {
         let time = self.check_usable()?.time();
+        if self.lacks_expiry_index() {
+            return Ok((0, 0));
+        }
         let is_unchanged = |key: &Key| self.state.overlay.get(Visibility::Committed, key).is_none();
         self.query("counting the expired values of", |conn| queries::expired_size(conn, time, limit, is_unchanged))
     }
@@ -67,6 +70,12 @@ impl Shard {
     /// What has expired by `time`, and when to check next. It does not wait for the appliers, which may be busy with other
     /// shards.
     fn expired_at(&self, time: i64, limit: usize) -> Result<(Vec<Expired>, Option<Expiry>), Error> {
+        if !self.has_unsynced_snapshot() {
+            self.restore_expiry_index()?;
+        }
+        if self.lacks_expiry_index() {
+            return Ok((Vec::new(), Some(recheck_time(time))));
+        }
         // Read the overlay first: a frame that leaves it meanwhile is in the file by then.
         let waiting = self.state.overlay.copy_committed_in_steps();
         // Whether the file has an expired row that a waiting frame replaces.

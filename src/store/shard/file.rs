@@ -5,6 +5,7 @@
 //!
 //! The applier writes frames to the file in numbered *batches*. The *digest* is the checksum of the file's keys and versions.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
@@ -12,12 +13,15 @@ use rusqlite::Connection;
 use tokio::sync::Semaphore;
 
 use super::Shard;
+use super::context::RECHECK_NANOS;
 use crate::blocking;
 use crate::store::digest::Sum;
+use crate::store::sqlite::expiry_index;
 use crate::store::sqlite::readers::{PooledReader, Readers};
 use crate::store::sqlite::writer::{LeftoverWal, Writer};
 use crate::store::sqlite::{queries, schema};
 use crate::store::{Error, Rejection};
+use crate::types::Expiry;
 
 /// What happens to the WAL when a file is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,7 +84,12 @@ impl ShardFile {
 
     /// Reports to the garbage collector when the file's first value expires, and whether it has large collections, stored in pages.
     fn schedule_cleanup(shard: &Shard, conn: &Connection) -> rusqlite::Result<()> {
-        if let Some(earliest) = queries::first_expiry_from(conn, i64::MIN)? {
+        let has_index = expiry_index::exists(conn)?;
+        shard.state.lacks_expiry_index.store(!has_index, Ordering::SeqCst);
+        // A missing index is built by its next scan, unless the snapshot has been resumed by then.
+        let soon = || Expiry(shard.context().time().saturating_add(RECHECK_NANOS));
+        let due = if has_index { queries::first_expiry_from(conn, i64::MIN)? } else { Some(soon()) };
+        if let Some(earliest) = due {
             shard.context().expiries.record(shard.id(), earliest);
         }
         if queries::has_paged_collections(conn)? {

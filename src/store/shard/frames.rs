@@ -14,8 +14,10 @@ use super::Shard;
 use super::state::Stuck;
 use crate::blocking;
 use crate::store::Stored;
+use crate::store::counts::Counts;
 use crate::store::directory::disk_budget::FreeSpace;
 use crate::store::feed::Previous;
+use crate::store::memory::key_filter::WrittenFile;
 use crate::store::memory::overlay::FrameBatch;
 use crate::store::sqlite::writer::{FileFault, Writer};
 use crate::store::{Error, Frame};
@@ -177,18 +179,37 @@ impl Shard {
         // If the last try failed too, do not wait for another program's lock again.
         let lock_timeout = if self.is_stalled() { Duration::ZERO } else { LOCK_WAIT_MAX };
         let apply = |writer: &mut Writer| match budget.free_space() {
-            FreeSpace::Plenty if self.is_loading() => {
-                writer.apply_in_bulk(batch, self.context().memory.compared_versions)
-            }
+            FreeSpace::Plenty if self.is_loading() => writer.apply_in_bulk(batch),
             FreeSpace::Plenty => writer.apply(batch, lookup_cached_row, must_sync),
             _ => writer.apply_in_small_steps(batch, lookup_cached_row, budget, self.id().is_system()),
         };
         // SQLite would keep writing to a file that has been unlinked.
         let file_exists = self.context().expected_files.check_exists(self.id(), self.path());
+        let counts_before = writer.counts();
         let written = file_exists.and_then(|()| writer.with_busy_timeout(lock_timeout, apply));
+        self.update_key_filter(&writer, batch, counts_before);
         self.context().schedule_shrink(self.id());
         self.publish_totals(&writer);
         Some(written)
+    }
+
+    fn update_key_filter(&self, writer: &Writer, batch: &FrameBatch, counts_before: Counts) {
+        let overlay = &self.state.overlay;
+        // Each batch of a snapshot begins a new cache generation.
+        let Some(counts) = writer.known_counts().filter(|_| !self.is_loading()) else {
+            return overlay.key_filter.clear();
+        };
+        let [rows, rows_before] = [counts, counts_before].map(|counts| usize::try_from(counts.rows()).unwrap_or(0));
+        let file =
+            WrittenFile { generation: overlay.cache_generation(), rows, new_rows: rows.saturating_sub(rows_before) };
+        let (keys, memory) = (batch.frames.iter().map(|(key, _)| key), &self.context().key_filter_memory);
+        // A damaged page is left to the scrub, or to a read that needs it.
+        if let Err(error) = overlay
+            .key_filter
+            .add_batch(&file, keys, memory, |from, limit, visit| writer.visit_keys(from, limit, visit))
+        {
+            tracing::debug!(shard = %self.id(), %error, "the shard has no key filter for now");
+        }
     }
 
     /// Blocks until everything committed before the call is in the file. Unlike `wait_for_applier`, it also works in a simulation.

@@ -272,6 +272,7 @@ impl Shard {
     ) -> Result<(), Error> {
         let Some(file) = self.take_file(may_close) else { return Ok(()) };
         let closed = self.check_fatal(file.close(mode)).map(|log| *self.state.leftover_wal.lock() = log);
+        self.state.overlay.key_filter.clear();
         self.context().open_files.release();
         closed
     }
@@ -280,6 +281,7 @@ impl Shard {
     pub(in crate::store) fn abandon_file(&self) {
         if let Some(file) = self.take_file(|_| true) {
             file.abandon();
+            self.state.overlay.key_filter.clear();
             self.context().open_files.release();
         }
     }

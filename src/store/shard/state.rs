@@ -51,6 +51,8 @@ pub(in crate::store) struct ShardState {
     pub(in crate::store) overlay: Overlay,
     pub(super) recent: Mutex<RecentChanges>,
     pub(super) transfer: TransferState,
+    /// A snapshot has dropped that index from the file. Changed under the writer, or as the file is opened.
+    pub(super) lacks_expiry_index: AtomicBool,
     /// The GC floor: a missing row counts as deleted at this ballot. It is raised before the rows that it covers leave the file.
     /// Zero if the file has never been opened.
     gc_floor: AtomicI64,
@@ -129,6 +131,7 @@ impl ShardState {
             context,
             recent: Mutex::default(),
             transfer: TransferState::default(),
+            lacks_expiry_index: AtomicBool::new(false),
             unsettled: Mutex::default(),
             unsettled_count: AtomicUsize::new(0),
             inconsistent: WaitableFlag::default(),

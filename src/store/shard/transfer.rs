@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::Shard;
+use crate::store::sqlite::expiry_index::{BUILD_BYTES_PER_ROW, SortPermit};
 use crate::store::sqlite::writer::Writer;
 use crate::store::sqlite::{queries, schema};
 use crate::store::{Error, StoredRow};
@@ -85,6 +86,11 @@ impl Shard {
         self.state.transfer.has_unsynced_rows.load(Ordering::SeqCst)
     }
 
+    /// Whether a search for expired values would read all rows. That is left to the other replicas then.
+    pub(crate) fn lacks_expiry_index(&self) -> bool {
+        self.state.lacks_expiry_index.load(Ordering::SeqCst)
+    }
+
     /// Whether a task is loading a snapshot, taking it over from another, or syncing it.
     pub(crate) fn is_snapshot_under_way(&self) -> bool {
         self.has_unsynced_snapshot() && self.state.transfer.progress.try_lock().is_err()
@@ -99,16 +105,41 @@ impl Shard {
     pub(crate) fn flush_snapshot(&self, last_key: Option<&Key>) -> Result<u64, Error> {
         self.flush()?;
         self.set_snapshot_position(Some(last_key.map_or("", Key::as_str)))?;
+        // The index is put off only while the disk has room to build it, twice over.
+        if self.context().disk_budget.leaves_plenty(2 * self.index_build_bytes()?) {
+            let mut writer = self.file()?.writer()?;
+            self.state.lacks_expiry_index.store(true, Ordering::SeqCst);
+            self.check_fatal(writer.remove_expiry_index())?;
+        } else {
+            self.restore_expiry_index()?;
+        }
         self.used_bytes()
+    }
+
+    /// Builds the index if it is missing and the disk has room. Each scan for expired values tries again. Blocking.
+    pub(super) fn restore_expiry_index(&self) -> Result<(), Error> {
+        if !self.lacks_expiry_index() || !self.context().disk_budget.leaves_margins(self.index_build_bytes()?, 1) {
+            return Ok(());
+        }
+        let (file, permit) = (self.file()?, SortPermit::acquire());
+        let mut writer = file.writer()?;
+        self.check_fatal(writer.build_expiry_index(&permit))?;
+        self.state.lacks_expiry_index.store(false, Ordering::SeqCst);
+        Ok(())
+    }
+
+    fn index_build_bytes(&self) -> Result<u64, Error> {
+        Ok(self.counts_in_file()?.keys() * BUILD_BYTES_PER_ROW)
     }
 
     fn set_snapshot_position(&self, position: Option<&str>) -> Result<(), Error> {
         self.check_fatal(self.with_writer(|writer| writer.set_snapshot_position(position))?)
     }
 
-    /// Makes the rows so far durable, and gives back the WAL's space unless it is being read. Blocking.
+    /// Indexes the rows so far, makes them durable, and gives back the WAL's space unless it is being read. Blocking.
     pub(crate) fn sync_snapshot(&self, is_done: bool) -> Result<(), Error> {
         self.flush()?;
+        self.restore_expiry_index()?;
         self.sync()?;
         if is_done {
             self.set_snapshot_position(None)?;

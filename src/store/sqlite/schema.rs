@@ -46,8 +46,7 @@ const TABLES: [(&str, &str); 6] = [
     // The expiry of a value. An entry whose version differs from the row's is ignored.
     (
         "outrigger_expiry",
-        "CREATE TABLE outrigger_expiry(key TEXT PRIMARY KEY, upd INTEGER NOT NULL, expires INTEGER NOT NULL);
-         CREATE INDEX outrigger_expiry_due ON outrigger_expiry(expires)",
+        "CREATE TABLE outrigger_expiry(key TEXT PRIMARY KEY, upd INTEGER NOT NULL, expires INTEGER NOT NULL)",
     ),
     // The type of a value. Without an entry for the row's version, the value is a string.
     (
@@ -295,6 +294,7 @@ fn create_tables(conn: &mut Connection) -> rusqlite::Result<()> {
     for create in missing_tables(&tx)? {
         tx.execute_batch(create)?;
     }
+    tx.execute_batch(super::expiry_index::CREATE)?;
     tx.execute("INSERT INTO outrigger_meta(key, value) VALUES('format', ?1) ON CONFLICT DO NOTHING", [FORMAT_STRINGS])?;
     tx.execute("INSERT INTO outrigger_meta(key, value) VALUES('epoch', 0) ON CONFLICT DO NOTHING", [])?;
     tx.commit()

@@ -37,23 +37,25 @@ pub(crate) struct FrameWithRowid<'a> {
     pub(crate) rowid: Option<i64>,
 }
 
-/// Sorts frames for writing. Overwrites come first, in rowid order if the table has rowids, so that each page is written only
-/// once. New rows and deletions follow in key order, which is the order of the indexes.
-pub(crate) fn in_file_order<'a>(
-    conn: &mut Connection,
-    frames: &'a [(Key, Arc<PendingFrame>)],
-    has_rowids: bool,
-) -> rusqlite::Result<Vec<FrameWithRowid<'a>>> {
+/// Sorts frames into the order of the indexes.
+pub(crate) fn in_key_order(frames: &[(Key, Arc<PendingFrame>)]) -> Vec<FrameWithRowid<'_>> {
     let mut frames: Vec<_> = frames.iter().map(|(key, pending)| FrameWithRowid { key, pending, rowid: None }).collect();
     frames.sort_unstable_by_key(|frame| frame.key);
-    if has_rowids {
-        let tx = conn.transaction()?;
-        for frame in frames.iter_mut().filter(|frame| frame.pending.op != Op::Del) {
-            frame.rowid = queries::rowid_of(&tx, frame.key)?;
-        }
-        frames.sort_by_key(|frame| frame.rowid.unwrap_or(i64::MAX));
+    frames
+}
+
+/// Moves overwrites to the front, in rowid order, so that each page is written only once. New rows and deletions keep their order.
+pub(crate) fn sort_overwrites_first(
+    conn: &mut Connection,
+    frames: &mut [FrameWithRowid<'_>],
+    is_new: impl Fn(&Key) -> bool,
+) -> rusqlite::Result<()> {
+    let tx = conn.transaction()?;
+    for frame in frames.iter_mut().filter(|frame| frame.pending.op != Op::Del && !is_new(frame.key)) {
+        frame.rowid = queries::rowid_of(&tx, frame.key)?;
     }
-    Ok(frames)
+    frames.sort_by_key(|frame| frame.rowid.unwrap_or(i64::MAX));
+    Ok(())
 }
 
 /// Applies a snapshot of the overlay to a backup copy of the file. The copy's saved digest no longer fits then, and is dropped.

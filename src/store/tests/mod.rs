@@ -12,6 +12,7 @@ mod discarding;
 mod expiry;
 mod external_programs;
 mod figures;
+mod large_files;
 mod lifecycle;
 mod local_writes;
 mod model;

@@ -4,6 +4,7 @@
 //! single moment. Each is chosen, and the comparison that follows fetches what has changed meanwhile (rule 8 of docs/protocol.md).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures_util::future::join;
 use serde::{Deserialize, Serialize};
@@ -19,7 +20,7 @@ use crate::types::{Key, NodeId, ShardId};
 
 /// A smaller shard is fetched by the comparison alone, which saves a sync of its file.
 const SHARD_BYTES_MIN: u64 = 256 * 1024;
-/// The most bytes of a range, which is one transaction. Together with clients' writes it should fit into one batch of the applier.
+/// The most bytes of a range. Together with clients' writes it should fit into one batch of the applier.
 const RANGE_BYTES_MAX: usize = 15 * 1024 * 1024;
 /// The same for its rows.
 const RANGE_ROWS_MAX: usize = 30_720;
@@ -36,6 +37,15 @@ pub(in crate::replication::quorum) struct RangeRequest {
     range_bytes: usize,
     /// A peer whose file is smaller declines, by an answer without parts.
     file_bytes_min: u64,
+    /// A peer that has not caught up since its start, or has not indexed its last snapshot, declines too.
+    #[serde(default)]
+    if_caught_up: bool,
+}
+
+impl RangeRequest {
+    fn empty(shard: &ShardId) -> Self {
+        Self { snapshot_of: shard.clone(), after: None, range_bytes: 0, file_bytes_min: 0, if_caught_up: false }
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -71,9 +81,17 @@ pub(in crate::replication::quorum) async fn read_range<F: Future<Output = Result
     request: RangeRequest,
     send: impl Fn(RangeAnswer) -> F,
 ) -> Result<(), HelperError> {
-    let Some(copy) = handles.store.find(&request.snapshot_of).await? else { return Ok(()) };
+    let shard = &request.snapshot_of;
+    let is_behind = || {
+        !handles.copies.is_caught_up.load(Ordering::Relaxed)
+            || handles.store.loaded_shard(shard).is_some_and(|copy| copy.lacks_expiry_index())
+    };
+    if is_unsynced(handles, shard) || handles.store.is_missing_rows(shard) || request.if_caught_up && is_behind() {
+        return Ok(());
+    }
+    let Some(copy) = handles.store.find(shard).await? else { return Ok(()) };
     let file_bytes = used_bytes(copy.clone()).await?;
-    if file_bytes < request.file_bytes_min || copy.has_unsynced_snapshot() || handles.store.is_missing_rows(copy.id()) {
+    if file_bytes < request.file_bytes_min {
         return Ok(());
     }
     let (mut room, mut after) = (RangeRoom::of(&request), request.after);
@@ -92,6 +110,15 @@ pub(in crate::replication::quorum) async fn read_range<F: Future<Output = Result
 
 async fn used_bytes(copy: Arc<Shard>) -> Result<u64, HelperError> {
     blocking(move || copy.used_bytes()).await
+}
+
+/// Whether the peer says that it is still fetching the shard's rows. One of an earlier release cannot say.
+pub(in crate::replication::quorum) async fn lacks_rows(
+    peer: &PeerClient<'_>,
+    shard: &ShardId,
+) -> Result<bool, HelperError> {
+    let probe = RangeRequest { if_caught_up: true, ..RangeRequest::empty(shard) };
+    Ok(peer.lists_changes() && fetch_range(peer, probe).await?.is_none())
 }
 
 /// The peer if it can send a snapshot. Otherwise a replica that can, so that an observer's rows do not come key by key.
@@ -126,7 +153,7 @@ pub(super) async fn load_if_due(peer: &PeerClient<'_>, handles: &Handles, shard:
     let file_bytes_min = SHARD_BYTES_MIN.max(if position.is_some() { own_bytes / 2 } else { 2 * own_bytes });
     progress.after = position.and_then(|key| Key::parse_stored(&key).ok());
     // An empty range tells the size, so that small shards wait for no permit.
-    let probe = RangeRequest { snapshot_of: shard.clone(), after: None, range_bytes: 0, file_bytes_min };
+    let probe = RangeRequest { file_bytes_min, ..RangeRequest::empty(shard) };
     let Some(range) = fetch_range(peer, probe).await? else { return Ok(0) };
     let _permit = handles.snapshot_permits.acquire().await;
     let (_loading, rows_before) = (copy.begin_loading(), progress.rows);
@@ -150,7 +177,7 @@ async fn load(
         let FetchedRange { chunks, file_bytes, is_last } = range;
         let last_key = chunks.last().and_then(|chunk| chunk.last()).map(|(key, _)| key);
         let after = last_key.or(progress.after.as_ref()).cloned();
-        let request = RangeRequest { snapshot_of: shard.clone(), after: after.clone(), range_bytes, file_bytes_min: 0 };
+        let request = RangeRequest { after: after.clone(), range_bytes, ..RangeRequest::empty(shard) };
         let fetch = async { if is_last { Ok(None) } else { fetch_range(peer, request).await } };
         let write = async {
             let rows: usize = chunks.iter().map(Vec::len).sum();

@@ -23,11 +23,12 @@ use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use metrics::counter;
 
+use super::homes::Homes;
 use super::round_robin::RoundRobin;
 use crate::clock::Clock as _;
 use crate::replication::Decision;
 use crate::replication::quorum::Input;
-use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
+use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::reply::DecisionSender;
 use crate::store::FreeSpace;
 use crate::store::expiry::{Expired, no_op_write};
@@ -37,6 +38,8 @@ use crate::types::{Key, ShardId};
 /// How often this node looks for shards that are due. Clients wait for the events of expiry. It is less than an idle voter's tick, so that
 /// such a node looks at each tick, and wakes for nothing else.
 const CHECK_EVERY: Duration = Duration::from_millis(400);
+/// If another home has left a value for this long, the replicas are asked whether they have the rows.
+const OVERDUE_AFTER: Duration = Duration::from_secs(2);
 /// How many first turns run at once.
 const FIRST_TURNS_MAX: usize = 4;
 /// The most groups that a first turn deletes.
@@ -225,11 +228,11 @@ pub(super) async fn scan_expired(handles: &Handles, shard: &ShardId, limit: usiz
     let Some(first) = expired.first() else { return Ok(ExpiredKeys::default()) };
     let age = Duration::from_nanos(u64::try_from(handles.store.time().saturating_sub(first.expires.0)).unwrap_or(0));
     let has_more = expired.len() >= limit;
-    let (connected_slots, membership) = (connected(handles).await, handles.handshake.membership());
-    expired.retain(|value| {
-        let home = membership.home(shard, &value.key, |member| connected_slots.contains(&member.slot_index()));
-        home.is_some_and(|home| home.node == handles.handshake.node())
-    });
+    let mut homes = Homes::of(handles, shard).await;
+    if age >= OVERDUE_AFTER && !homes.is_own(&first.key) {
+        homes.exclude_incomplete(handles).await;
+    }
+    expired.retain(|value| homes.is_own(&value.key));
     let bytes = expired.iter().map(|value| value.bytes).sum();
     Ok(ExpiredKeys { groups: split_into_groups(expired).into(), bytes, age, has_more })
 }

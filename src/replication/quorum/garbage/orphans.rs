@@ -18,12 +18,14 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 use metrics::counter;
 
+use super::homes::Homes;
 use super::pacing::{DeletedRows, credit_remote_deletions};
 use super::sweep_plan::{SweepOutcome, SweepPlan};
 use crate::clock::Clock as _;
 use crate::collections::paged::{Generation, ROOT_PAGES, children_of, generation_of};
 use crate::replication::quorum::Input;
-use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
+use crate::replication::quorum::catch_up::snapshot;
+use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::reply::DecisionSender;
 use crate::replication::{Decision, Proposal};
 use crate::store::transaction::{Transaction, TransactionOutcome};
@@ -101,24 +103,26 @@ async fn sweep_shard(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome,
     if !handles.store.exists(shard) {
         return without_scan(None);
     }
+    // A snapshot brings the anchors before their owners, so all would look orphaned.
+    if snapshot::is_unsynced(handles, shard) {
+        return without_scan(Some(RECHECK_AFTER));
+    }
     let membership = handles.handshake.membership();
     // Only a replica can be a home, and so sweep. Any other node only throttles its writers.
     if !handles.own_slot().is_some_and(|me| membership.is_replica(shard, me)) {
         return throttle_writers(handles, shard).await;
     }
     let Some(copy) = handles.store.find(shard).await? else { return without_scan(None) };
-    let (connected_slots, me, began) = (connected(handles).await, handles.handshake.node(), handles.clock.monotonic());
-    let is_home = {
-        let shard = shard.clone();
-        move |key: &Key| {
-            membership
-                .home(&shard, key, |member| connected_slots.contains(&member.slot_index()))
-                .is_some_and(|home| home.node == me)
-        }
+    let (mut homes, began) = (Homes::of(handles, shard).await, handles.clock.monotonic());
+    let find = |homes: Homes| {
+        let copy = Arc::clone(&copy);
+        blocking(move || copy.find_orphans(ANCHORS_MAX, |key| homes.is_own(key)))
     };
-    let shared_copy = Arc::clone(&copy);
-    let (orphans, other_homes_have_orphans) = blocking(move || shared_copy.find_orphans(ANCHORS_MAX, is_home)).await?;
+    let (mut orphans, mut other_homes_have_orphans) = find(homes.clone()).await?;
     let scan_took = handles.clock.monotonic().saturating_sub(began);
+    if other_homes_have_orphans && homes.exclude_incomplete(handles).await {
+        (orphans, other_homes_have_orphans) = find(homes).await?;
+    }
     let throttle = (orphans.len() >= BACKLOG_MIN).then(|| handles.store.throttles().begin(shard));
     let has_backlog = throttle.is_some();
     let sweeps = run_sweeps(handles, &copy, throttle.as_ref(), orphans);

@@ -52,6 +52,17 @@ async fn an_abandoned_upload_is_deleted_with_its_pages() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn pages_are_deleted_while_their_home_loads_a_snapshot() {
+    let cluster = Cluster::start().await;
+    let copy = cluster.nodes[2].open_shard().await;
+    let _loading = (copy.lock_snapshot().await, copy.begin_loading());
+    let without_head = |n| paged_list_rows(Generation(n), &key(&format!("k{n}")), None).into_iter().skip(1);
+    let rows: Vec<_> = (1..=12).flat_map(without_head).collect();
+    commit(&cluster, Ballot(1), puts(&rows));
+    wait_until("all are deleted", async || count_live_rows(&cluster.nodes[0], &rows).await == 0).await;
+}
+
 /// A reader may ask a shard to keep the old contents of pages that are replaced or deleted while it reads. One reader may do so for any
 /// number of collections.
 ///

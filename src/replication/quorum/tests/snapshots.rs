@@ -50,6 +50,7 @@ async fn assert_has_rows(node: &Node, changed: &[&str]) {
     }
     assert!(!node.open_shard().await.has_unsynced_snapshot() && node.replicator.snapshot_notes().is_empty());
     assert_eq!(node.open_shard().await.snapshot_position().unwrap(), None);
+    assert!(!node.open_shard().await.lacks_expiry_index());
 }
 
 #[tokio::test(start_paused = true)]
@@ -162,4 +163,23 @@ async fn a_long_snapshot_holds_up_no_other_comparison() {
     assert!(cluster.nodes[0].stored("new").await.is_none());
     drop(loading);
     cluster.nodes[0].wait_for_value("new", "v").await;
+}
+
+/// Regression: a third of the expired keys were left to a replica that did not have them yet, until all writers were throttled.
+#[tokio::test(start_paused = true)]
+async fn values_expire_while_their_home_loads_a_snapshot() {
+    let cluster = filled_cluster().await;
+    let copy = cluster.nodes[2].open_shard().await;
+    let _loading = (copy.lock_snapshot().await, copy.begin_loading());
+    let loader = Arc::clone(&copy);
+    crate::blocking::run(move || loader.flush_snapshot(None)).await.unwrap().unwrap();
+    assert!(copy.lacks_expiry_index());
+    let (node, names) = (&cluster.nodes[0], (0..30).map(|n| format!("brief {n}")));
+    for name in names.clone() {
+        node.update_ok(&name, Update::put(Value::from("v").expiring(Some(Expiry(node.store.time() + 300_000_000)))))
+            .await;
+    }
+    for name in names {
+        wait_until(&name, async || node.stored(&name).await.is_some_and(|row| row.op == Op::Del)).await;
+    }
 }

@@ -13,9 +13,15 @@ use crate::store::memory::cache::{CacheGeneration, CacheLookup};
 use crate::types::Key;
 
 impl Overlay {
-    /// Looks up the key in the cache. The result is never older than `file_version`. Does not need the overlay's lock.
+    /// Looks up the key in the cache and the key filter. The result is never older than `file_version`. Does not need the overlay's lock.
     pub(crate) fn cached_row(&self, file_version: FileVersion, key: &Key) -> CacheLookup {
-        if file_version.is_empty { CacheLookup::Absent } else { self.cache.get(file_version.cache_generation, key) }
+        if file_version.is_empty {
+            return CacheLookup::Absent;
+        }
+        match self.cache.get(file_version.cache_generation, key) {
+            CacheLookup::Miss if self.key_filter.excludes(file_version.cache_generation, key) => CacheLookup::Absent,
+            found => found,
+        }
     }
 
     /// Returns a function that looks up cached rows, for the applier that is about to write `batch`. The applier must hold the file's write

@@ -27,6 +27,7 @@ use tokio::sync::Notify;
 
 use super::backlog::{ApplyBacklog, UrgentApply};
 use super::cache::{CacheGeneration, RowCache};
+use super::key_filter::KeyFilter;
 use crate::store::Frame;
 use crate::store::StoredRow;
 use crate::store::digest::Sum;
@@ -217,6 +218,7 @@ pub(crate) struct Overlay {
     /// The totals of all overlays of the store.
     backlog: Arc<ApplyBacklog>,
     cache: Arc<RowCache>,
+    pub(crate) key_filter: KeyFilter,
 }
 
 fn memory_bytes(key: &Key, op: &Op) -> u64 {
@@ -227,7 +229,14 @@ impl Overlay {
     /// An empty overlay. `is_file_empty` is true only if the shard is known to have no rows on disk.
     pub(crate) fn new(backlog: Arc<ApplyBacklog>, cache: Arc<RowCache>, is_file_empty: bool) -> Self {
         let state = Mutex::new(OverlayState::new(cache.new_generation(), is_file_empty));
-        Self { state, progress: Condvar::new(), progress_async: Notify::new(), backlog, cache }
+        Self {
+            state,
+            progress: Condvar::new(),
+            progress_async: Notify::new(),
+            backlog,
+            cache,
+            key_filter: KeyFilter::default(),
+        }
     }
 
     /// Atomically inserts frames that were committed together, and skips those that are not newer than their key's entry.

@@ -1,5 +1,6 @@
 //! Reads whole rows from a shard file. A *live* row has a value, and is in the table `kv`. A deleted key is in `tombstone`.
 
+use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, OptionalExtension};
 
 use super::{decode_value_type, expires, value, version};
@@ -48,8 +49,10 @@ const ROWS_AFTER: &str = "\
         WHERE d.key > ?1 AND NOT EXISTS (SELECT 1 FROM kv WHERE kv.key = d.key) \
     ORDER BY 7";
 
-const FIRST_KEY_FROM: &str =
-    "SELECT key FROM kv WHERE key >= ?1 UNION ALL SELECT key FROM tombstone WHERE key >= ?1 ORDER BY key LIMIT 1";
+/// Another program may have stored blobs as keys. They sort after all text.
+const KEYS_FROM: &str = "\
+    SELECT key FROM kv WHERE key >= ?1 AND key < x'' \
+    UNION ALL SELECT key FROM tombstone WHERE key >= ?1 AND key < x'' ORDER BY key";
 
 /// The stored row of `key`, deletions included.
 pub(crate) fn row_by_key(conn: &Connection, key: &Key) -> rusqlite::Result<Option<StoredRow>> {
@@ -79,16 +82,35 @@ pub(crate) fn rows_after(
     Ok(rows)
 }
 
+/// Visits up to `limit` keys of rows and tombstones in order, beginning at `from`, and returns the next. Only the indexes are read.
+pub(crate) fn visit_keys(
+    conn: &Connection,
+    from: &[u8],
+    limit: usize,
+    visit: &mut dyn FnMut(&[u8]),
+) -> rusqlite::Result<Option<Vec<u8>>> {
+    let mut statement = conn.prepare_cached(KEYS_FROM)?;
+    let (mut rows, mut visited) = (statement.query([ToSqlOutput::Borrowed(ValueRef::Text(from))])?, 0);
+    while let Some(row) = rows.next()? {
+        let key = row.get_ref(0)?.as_bytes()?;
+        if visited == limit {
+            return Ok(Some(key.to_vec()));
+        }
+        visit(key);
+        visited += 1;
+    }
+    Ok(None)
+}
+
 /// Those of the ascending `keys` that have a row or a tombstone. All keys between two neighbours in the file take one query.
 pub(crate) fn stored_keys_among<'a>(
     conn: &Connection,
     keys: impl Iterator<Item = &'a Key>,
 ) -> rusqlite::Result<Vec<&'a Key>> {
-    let (mut first_from, mut next_in_file, mut stored) = (conn.prepare_cached(FIRST_KEY_FROM)?, Vec::new(), Vec::new());
+    let (mut next_in_file, mut stored) = (Vec::new(), Vec::new());
     for key in keys {
         if next_in_file.as_slice() < key.as_str().as_bytes() {
-            let bytes = |row: &rusqlite::Row<'_>| Ok(row.get_ref(0)?.as_bytes().unwrap_or_default().to_vec());
-            let Some(next) = first_from.query_row([key.as_str()], bytes).optional()? else { break };
+            let Some(next) = visit_keys(conn, key.as_str().as_bytes(), 0, &mut |_| ())? else { break };
             next_in_file = next;
         }
         stored.extend((next_in_file == key.as_str().as_bytes()).then_some(key));
@@ -169,7 +191,7 @@ mod tests {
         assert_eq!(rows_after(&conn, Some(&each[1].0), 2, 99).unwrap(), each[2..4]);
         assert_eq!(rows_after(&conn, None, 9, 1).unwrap(), each[..1]);
         assert!(stored_keys_among(&conn, keys.iter()).unwrap().into_iter().eq(each.iter().map(|(key, _)| key)));
-        for sql in [ROWS_AFTER, FIRST_KEY_FROM] {
+        for sql in [ROWS_AFTER, KEYS_FROM] {
             let statement = conn.prepare_cached(sql).unwrap();
             assert_eq!([Sort, FullscanStep].map(|counter| statement.get_status(counter)), [0, 0], "{sql}");
         }

@@ -1,18 +1,14 @@
-//! Writes the rows of a peer's snapshot, which come in key order.
-//!
-//! Their pages are written once. But each transaction and each checkpoint rewrites most of an index that has another order, such as that
-//! of the expiry times. So both are large here.
+//! Writes the rows of a peer's snapshot, which come in key order, so that their pages are written once.
 
-use super::Writer;
-use super::wal::WAL_BYTES_SOFT_MAX;
+use std::time::Duration;
+
+use super::{FileFault, Writer};
 use crate::store::error::Error;
 use crate::store::memory::cache::CacheLookup;
 use crate::store::memory::overlay::FrameBatch;
+use crate::store::sqlite::expiry_index::{self, SortPermit};
 use crate::store::sqlite::{queries, schema, upserts};
 use crate::types::Key;
-
-/// The WAL is checkpointed at a third of the file's size, or at this many bytes.
-const BULK_WAL_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 impl Writer {
     pub(crate) fn set_snapshot_position(&mut self, position: Option<&str>) -> Result<(), Error> {
@@ -20,19 +16,25 @@ impl Writer {
         schema::set_snapshot_position(&self.conn, position).map_err(Error::sqlite("writing", &self.path))
     }
 
-    /// As [`Writer::apply`], in one transaction, with a page cache of `cache_bytes`.
-    pub(crate) fn apply_in_bulk(&mut self, batch: &FrameBatch, cache_bytes: usize) -> Result<(), Error> {
-        let file_bytes = queries::used_bytes(&self.conn).map_err(Error::sqlite("sizing", &self.path))?;
-        // Nearly all rows are new, so they are not looked for one by one.
-        let frames = upserts::in_file_order(&mut self.conn, &batch.frames, false)
-            .map_err(Error::sqlite("reading", &self.path))?;
-        let stored = queries::stored_keys_among(&self.conn, frames.iter().map(|frame| frame.key))
-            .map_err(Error::sqlite("reading", &self.path))?;
+    pub(crate) fn remove_expiry_index(&mut self) -> Result<(), Error> {
+        self.is_unsynced = true;
+        expiry_index::remove(&self.conn).map_err(Error::sqlite("writing", &self.path))
+    }
+
+    pub(crate) fn build_expiry_index(&mut self, permit: &SortPermit) -> Result<(), Error> {
+        self.is_unsynced = true;
+        match expiry_index::build(&self.conn, &*self.disk, &self.path, permit) {
+            Err(error) if FileFault::of(&*self.disk, &error) == FileFault::Fatal => Err(error),
+            // Give back the WAL's space, also if the disk has turned out to be full.
+            built => self.with_busy_timeout(Duration::ZERO, Self::checkpoint_truncate).and(built),
+        }
+    }
+
+    /// As [`Writer::apply`]. Nearly all rows are new, so they are not looked for one by one.
+    pub(crate) fn apply_in_bulk(&mut self, batch: &FrameBatch) -> Result<(), Error> {
+        let keys = upserts::in_key_order(&batch.frames).into_iter().map(|frame| frame.key);
+        let stored = queries::stored_keys_among(&self.conn, keys).map_err(Error::sqlite("reading", &self.path))?;
         let lookup = |key: &Key| stored.binary_search(&key).map_or(CacheLookup::Absent, |_| CacheLookup::Miss);
-        self.set_cache(cache_bytes)?;
-        self.wal_bytes_max = (file_bytes / 3).clamp(WAL_BYTES_SOFT_MAX, BULK_WAL_BYTES_MAX);
-        let applied = self.apply_in_one_transaction(batch.number, &frames, lookup, false);
-        self.wal_bytes_max = WAL_BYTES_SOFT_MAX;
-        applied.and(self.set_cache(schema::CACHE_BYTES))
+        self.apply(batch, lookup, false)
     }
 }

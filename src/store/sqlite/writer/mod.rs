@@ -9,7 +9,7 @@
 //! | `gc` | raises the GC floor, and removes tombstones |
 //! | `repair` | repairs rows after a scrub |
 //! | `low_space` | writes in small steps on a nearly full disk, and shrinks the file |
-//! | `bulk` | writes a peer's snapshot in large steps |
+//! | `bulk` | writes a peer's snapshot |
 //! | `fault` | classifies errors |
 
 mod bulk;
@@ -70,8 +70,6 @@ pub(crate) struct Writer {
     is_directory_synced: bool,
     /// Roughly how many bytes were written to the WAL since the last checkpoint.
     wal_bytes: u64,
-    /// How many of them make a batch end with a checkpoint.
-    wal_bytes_max: u64,
     gc_floor: Ballot,
     /// The number of the last batch in the file.
     batch: u64,
@@ -98,7 +96,6 @@ impl Writer {
             is_unsynced: !meta.is_synced,
             is_directory_synced: false,
             wal_bytes: meta.wal_bytes,
-            wal_bytes_max: wal::WAL_BYTES_SOFT_MAX,
             gc_floor: meta.gc_floor,
             batch: meta.last_batch_number,
             is_digest_saved: meta.is_digest_saved,
@@ -117,7 +114,7 @@ impl Writer {
         lookup_cached_row: impl Fn(&Key) -> CacheLookup,
         must_sync: bool,
     ) -> Result<(), Error> {
-        let mut frames = self.in_file_order(batch).map_err(Error::sqlite("reading", &self.path))?;
+        let mut frames = self.in_file_order(batch, &lookup_cached_row).map_err(Error::sqlite("reading", &self.path))?;
         // Without a journal, nothing would complete a partly applied batch after a crash, so use one transaction.
         if must_sync {
             return self.apply_in_one_transaction(batch.number, &frames, &lookup_cached_row, must_sync);
@@ -225,9 +222,27 @@ impl Writer {
     }
 
     /// The batch's frames, sorted for writing: overwrites first, by rowid, and then new rows and deletions, by key.
-    fn in_file_order<'a>(&mut self, batch: &'a FrameBatch) -> rusqlite::Result<Vec<FrameWithRowid<'a>>> {
-        let has_rowids = batch.frames.len() > 1 && self.has_rowids()?;
-        upserts::in_file_order(&mut self.conn, &batch.frames, has_rowids)
+    fn in_file_order<'a>(
+        &mut self,
+        batch: &'a FrameBatch,
+        lookup_cached_row: impl Fn(&Key) -> CacheLookup,
+    ) -> rusqlite::Result<Vec<FrameWithRowid<'a>>> {
+        let mut frames = upserts::in_key_order(&batch.frames);
+        if frames.len() > 1 && self.has_rowids()? {
+            let is_new = |key: &Key| matches!(lookup_cached_row(key), CacheLookup::Absent);
+            upserts::sort_overwrites_first(&mut self.conn, &mut frames, is_new)?;
+        }
+        Ok(frames)
+    }
+
+    /// See [`queries::visit_keys`].
+    pub(crate) fn visit_keys(
+        &self,
+        from: &[u8],
+        limit: usize,
+        visit: &mut dyn FnMut(&[u8]),
+    ) -> Result<Option<Vec<u8>>, Error> {
+        queries::visit_keys(&self.conn, from, limit, visit).map_err(Error::sqlite("listing", &self.path))
     }
 
     fn has_rowids(&mut self) -> rusqlite::Result<bool> {

@@ -47,11 +47,11 @@ impl Writer {
         let value_bytes: usize = frames.iter().map(|frame| frame.pending.op.value_bytes()).sum();
         let writes = u64::try_from(frames.len() + 1).unwrap_or(u64::MAX / WAL_BYTES_PER_ROW);
         self.wal_bytes += writes * WAL_BYTES_PER_ROW + u64::try_from(value_bytes).unwrap_or(0);
-        if self.wal_bytes > self.wal_bytes_max {
+        if self.wal_bytes > WAL_BYTES_SOFT_MAX {
             // The estimate counts a page per row, but many rows may share one. Measure the real size.
             self.wal_bytes = self.uncopied_wal_bytes().unwrap_or(self.wal_bytes);
         }
-        if self.wal_bytes > self.wal_bytes_max {
+        if self.wal_bytes > WAL_BYTES_SOFT_MAX {
             self.checkpoint_passive()?;
         }
         Ok(())
