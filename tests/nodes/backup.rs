@@ -375,7 +375,7 @@ async fn a_backup_that_breaks_off_is_none() {
     // A file size limit is a full disk to the writing process.
     let full = cluster.dir.path().join("full");
     let limited = format!(
-        "ulimit -f 20480; trap '' XFSZ; exec {} backup {} --socket {}",
+        "unset ${{!OUTRIGGER_*}}; ulimit -f 20480; trap '' XFSZ; exec {} backup {} --socket {}",
         env!("CARGO_BIN_EXE_outrigger"),
         full.display(),
         cluster.nodes[0].socket().display()
