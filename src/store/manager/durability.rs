@@ -13,25 +13,53 @@ use std::sync::atomic::Ordering;
 use super::Store;
 use crate::blocking;
 use crate::store::Error;
+use crate::store::FreeSpace;
 use crate::store::directory::files;
 use crate::store::shard::{CloseMode, Shard};
 use crate::store::sqlite::writer::LeftoverWal;
 use crate::types::ShardId;
 
+/// The journal's compaction does not hurry a shard with more waiting frames than this. Writing them early would take an extra pass over
+/// the file's indexes.
+const HURRIED_FRAMES_MAX: u64 = 16_384;
+/// It waits until this many times the bytes that may gather have arrived, which bounds the journal. One pass takes about two.
+const AWAITED_BACKLOGS_MAX: u64 = 3;
+
 impl Store {
     /// Blocks until every frame committed before the call is in its shard file, and synced. After that a journal may
     /// drop them. After an error it must not: the disk is full, or a shard was poisoned by a failed write or sync.
     pub fn sync_all(&self) -> Result<(), Error> {
-        self.sync_all_but(&BTreeSet::new())
+        self.sync_up_to(self.context.backlog.arrived.load(Ordering::SeqCst), &BTreeSet::new())
     }
 
     /// Like [`Store::sync_all`], but does not wait for the frames of the shards that the journal has `carried` over
-    /// into its new segment.
+    /// into its new segment, and leaves shards with many frames their usual pace.
     pub(crate) fn sync_all_but(&self, carried: &BTreeSet<ShardId>) -> Result<(), Error> {
         self.context.check_open()?;
+        let backlog = &self.context.backlog;
+        let (last_frame, arrived_bytes) =
+            (backlog.arrived.load(Ordering::SeqCst), || backlog.arrived_bytes.load(Ordering::Relaxed));
+        let arrived_bytes_max = arrived_bytes() + AWAITED_BACKLOGS_MAX * backlog.gathered_bytes_max();
+        let has_many =
+            |shard: &&Shard| !carried.contains(shard.id()) && shard.state.overlay.entry_counts().0 > HURRIED_FRAMES_MAX;
         self.apply_inline();
-        // Frames are numbered as they arrive. Wait until all up to the current number are in their files.
-        let last_frame = self.context.backlog.arrived.load(Ordering::SeqCst);
+        for shard in self.loaded_shards().iter().filter(has_many) {
+            let check_can_wait = || {
+                let has_room = arrived_bytes() < arrived_bytes_max && self.free_space() == FreeSpace::Plenty;
+                (has_room && !self.context.is_closed() && shard.check_can_apply_frames().is_ok())
+                    .then_some(())
+                    .ok_or(())
+            };
+            // Whatever is left is hurried below.
+            let _ = shard.state.overlay.wait_without_urging(last_frame, check_can_wait);
+        }
+        self.sync_up_to(last_frame, carried)
+    }
+
+    /// Frames are numbered as they arrive. Waits until all up to this number are in their files, and syncs those.
+    fn sync_up_to(&self, last_frame: u64, carried: &BTreeSet<ShardId>) -> Result<(), Error> {
+        self.context.check_open()?;
+        self.apply_inline();
         // A shard whose file is being replaced gets its rows from other replicas, so its frames do not matter.
         let must_wait_for =
             |shard: &&Shard| !shard.state.is_being_replaced.load(Ordering::Acquire) && !carried.contains(shard.id());

@@ -20,6 +20,8 @@ pub(crate) struct ApplyBacklog {
     gathered_bytes_max: Option<u64>,
     /// Frames that ever arrived; the number of the latest.
     pub(crate) arrived: AtomicU64,
+    /// The bytes of those that entered an overlay.
+    pub(crate) arrived_bytes: AtomicU64,
     /// Frames waiting for their file.
     pub(crate) frames: AtomicU64,
     /// Their size in memory, in bytes.
@@ -50,6 +52,7 @@ impl ApplyBacklog {
 
     /// Counts new frames, and wakes the appliers if that makes a total reach its threshold.
     pub(super) fn add(&self, frames: u64, bytes: u64) {
+        self.arrived_bytes.fetch_add(bytes, Ordering::Relaxed);
         let reaches = |max, count: &AtomicU64, more| {
             let before = count.fetch_add(more, Ordering::Relaxed);
             before < max && before + more >= max

@@ -1,4 +1,4 @@
-//! What only large files have: a filter of their keys, and a snapshot without the index of expiry times.
+//! What only large files have: a filter of their keys, a snapshot without the index of expiry times, and many waiting frames.
 
 use super::*;
 use crate::memory::MemoryBounds;
@@ -106,4 +106,25 @@ fn the_index_of_expiry_times_is_back_after_a_snapshot_and_after_a_crash_in_it() 
         assert_eq!((shard.expired(99).unwrap().len(), shard.check_integrity().unwrap()), (20, None));
         assert!(has_index(&shard));
     }
+}
+
+/// The clock stands still, so only a caller's hurry gets frames applied.
+#[test]
+fn the_journals_compaction_hurries_many_frames_only_once_the_journal_has_grown() {
+    let (_dir, _clock, store) = store_with_manual_clock();
+    let shard = store.open(&shard_a()).unwrap();
+    shard.state.context.is_journalled.store(true, std::sync::atomic::Ordering::Release);
+    (0..20_000).for_each(|n| commit(&store, &put(shard.id(), &name(n), "v", 1)));
+    let (backlog, value) = (&shard.state.context.backlog, Value::from(vec![0; 1 << 12]));
+    std::thread::scope(|threads| {
+        let compaction = threads.spawn(|| store.sync_all_but(&std::collections::BTreeSet::new()));
+        let mut writes = 0;
+        while !backlog.is_urgent() && !compaction.is_finished() {
+            writes += 1;
+            commit(&store, &frame(shard.id(), "hot", Op::Put(value.clone()), writes, writes));
+        }
+        assert!(writes > 32_000, "{writes}");
+        compaction.join().unwrap().unwrap();
+    });
+    assert!(shard.counts_in_file().unwrap().keys() >= 20_000);
 }

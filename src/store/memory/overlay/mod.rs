@@ -576,10 +576,19 @@ impl Overlay {
         seq: u64,
         check_can_continue: impl Fn() -> Result<(), E>,
     ) -> Result<(), E> {
-        /// The longest time between two calls of `check_can_continue`.
-        const RECHECK_PAUSE: Duration = Duration::from_secs(1);
         // While this guard lives, the appliers write without their usual delay.
         let _waiting = UrgentApply::new(&self.backlog);
+        self.wait_without_urging(seq, check_can_continue)
+    }
+
+    /// The same, while the appliers keep their usual pace.
+    pub(crate) fn wait_without_urging<E>(
+        &self,
+        seq: u64,
+        check_can_continue: impl Fn() -> Result<(), E>,
+    ) -> Result<(), E> {
+        /// The longest time between two calls of `check_can_continue`.
+        const RECHECK_PAUSE: Duration = Duration::from_secs(1);
         let mut state = self.state.lock();
         while state.oldest_unapplied() <= seq {
             check_can_continue()?;
