@@ -166,7 +166,12 @@ impl StoreContext {
     pub(in crate::store) fn may_hold_expired(&self, shard: &ShardId) -> bool {
         let earliest = self.expiries.earliest_by_shard.lock().get(shard).copied();
         // While values that have already expired await deletion, the entry is the time of their next scan. So look that far ahead.
-        earliest.is_some_and(|earliest| earliest.is_past(self.time().saturating_add(RECHECK_NANOS)))
+        earliest.is_some_and(|earliest| earliest.is_past(self.time_of_recheck()))
+    }
+
+    /// When a shard that is scanned for expired values now is scanned again.
+    pub(super) fn time_of_recheck(&self) -> i64 {
+        self.time().saturating_add(RECHECK_NANOS)
     }
 
     pub(in crate::store) fn written_bytes_of(&self, org: &Org) -> Option<&AtomicU64> {

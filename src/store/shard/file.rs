@@ -13,7 +13,6 @@ use rusqlite::Connection;
 use tokio::sync::Semaphore;
 
 use super::Shard;
-use super::context::RECHECK_NANOS;
 use crate::blocking;
 use crate::store::digest::Sum;
 use crate::store::sqlite::expiry_index;
@@ -87,7 +86,7 @@ impl ShardFile {
         let has_index = expiry_index::exists(conn)?;
         shard.state.lacks_expiry_index.store(!has_index, Ordering::SeqCst);
         // A missing index is built by its next scan, unless the snapshot has been resumed by then.
-        let soon = || Expiry(shard.context().time().saturating_add(RECHECK_NANOS));
+        let soon = || Expiry(shard.context().time_of_recheck());
         let due = if has_index { queries::first_expiry_from(conn, i64::MIN)? } else { Some(soon()) };
         if let Some(earliest) = due {
             shard.context().expiries.record(shard.id(), earliest);
