@@ -13,7 +13,7 @@ from conftest import CHART, ROOT, merged, render
 from test_chart import CASES, case, check, is_upgrade
 
 # The tag that users have given each release's image: the version that its program prints.
-TAGS = {"a84aa74": "0.1.0", "2a3430ef": "0.1.0", "486adcdb": "0.2.0"}
+TAGS = {"a84aa74": "0.1.0", "2a3430ef": "0.1.0", "486adcdb": "0.2.0", "441ff3f6": "0.4.0"}
 of_releases = pytest.mark.parametrize(
     "release", [ROOT / "tests/released" / commit for commit in TAGS], ids=lambda path: path.name
 )

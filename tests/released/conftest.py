@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from node import Member, Node, cluster
+from node import Member, Node, at_once, cluster
 
 
 @pytest.fixture
@@ -28,15 +28,23 @@ def node() -> Iterator[Node]:
 
 
 @pytest.fixture
-def nodes(node: Node) -> Iterator[list[Member]]:
-    """Three voters and an observer. None runs yet."""
-    made = cluster(node, observers="x")
+def all_nodes(node: Node) -> Iterator[list[Member]]:
+    """Three voters and two observers. None runs yet."""
+    made = cluster(node, observers="xy")
     yield made
+    # Observers need the voters to deregister.
+    at_once(Member.stop, made[3:])
+    at_once(Member.stop, made[:3])
     for member in reversed(made):
-        member.stop()
         # pytest shows it where a test has failed.
         if member.log.exists():
             print(f"The log of {member.directory.name} ends:", *member.log.read_text().splitlines()[-40:], sep="\n")
+
+
+@pytest.fixture
+def nodes(all_nodes: list[Member]) -> list[Member]:
+    """The voters and the first observer."""
+    return all_nodes[:4]
 
 
 @pytest.fixture
@@ -47,3 +55,8 @@ def members(nodes: list[Member]) -> list[Member]:
 @pytest.fixture
 def observer(nodes: list[Member]) -> Member:
     return nodes[3]
+
+
+@pytest.fixture
+def second_observer(all_nodes: list[Member]) -> Member:
+    return all_nodes[4]

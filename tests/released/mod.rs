@@ -17,6 +17,11 @@ mod client_486adcdb;
 #[rustfmt::skip]
 #[path = "486adcdb/items.rs"]
 mod items_486adcdb;
+#[path = "441ff3f6/client.rs"]
+mod client_441ff3f6;
+#[rustfmt::skip]
+#[path = "441ff3f6/items.rs"]
+mod items_441ff3f6;
 mod signatures;
 #[path = "a84aa74/store.rs"]
 mod store;

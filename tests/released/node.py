@@ -1,5 +1,6 @@
 """One node of some build, in a directory of its own, alone or as a member of a cluster."""
 
+import concurrent.futures
 import contextlib
 import json
 import os
@@ -16,7 +17,9 @@ from typing import Any
 from ports import free_port
 
 HERE = Path(__file__).resolve().parent
-RELEASES = [HERE / "a84aa74", HERE / "2a3430ef", HERE / "486adcdb"]
+RELEASES = [HERE / "a84aa74", HERE / "2a3430ef", HERE / "486adcdb", HERE / "441ff3f6"]
+# The recorded observer copies acme/shop, and uses acme/large without a copy.
+RECORDED_COPY_SIZE_MAX = "256KiB"
 PATIENCE_SECONDS = 120
 PATIENT = {"OUTRIGGER__TIMEOUTS__PROPOSE": "60s"}
 ON_LOOPBACK = ("--listen=127.0.0.1:0", "--admin=127.0.0.1:0")
@@ -98,19 +101,23 @@ class Node:
         shards = [(shard["org"], shard["namespace"]) for shard in self.objects("shards")]
         return {f"{org}/{ns}": self.objects("list", "--org", org, "--ns", ns) for org, ns in shards}
 
-    def contents(self) -> dict[str, dict[str, Any]]:
-        """By shard and key: the type, and the string in base64 or all elements. Only a list keeps its order."""
-        found: dict[str, dict[str, Any]] = {}
-        for shard, rows in self.rows().items():
-            org, namespace = shard.split("/")
-            for row in rows:
-                kind, value = row.get("type", "string"), row.get("value")
-                if kind != "string":
-                    value = json.loads(self.run("get", "--org", org, "--ns", namespace, row["key"]))
-                    if kind != "list" and isinstance(value, list):
-                        value.sort(key=json.dumps)
-                found.setdefault(shard, {})[row["key"]] = [kind, value]
+    def contents_of(self, shard: str) -> dict[str, Any]:
+        """By key: the type, and the string in base64 or all elements. Only a list keeps its order."""
+        org, namespace = shard.split("/")
+        found = {}
+        for row in self.objects("list", "--org", org, "--ns", namespace):
+            kind, value = row.get("type", "string"), row.get("value")
+            if kind != "string":
+                value = json.loads(self.run("get", "--org", org, "--ns", namespace, row["key"]))
+                if kind != "list" and isinstance(value, list):
+                    value.sort(key=json.dumps)
+            found[row["key"]] = [kind, value]
         return found
+
+    def contents(self) -> dict[str, dict[str, Any]]:
+        """Those of each shard that it has a copy of, and that is not empty."""
+        shards = [f"{shard['org']}/{shard['namespace']}" for shard in self.objects("shards")]
+        return {shard: found for shard in shards if (found := self.contents_of(shard))}
 
     def gauge(self, name: str) -> float:
         """0 until the node tells it."""
@@ -155,6 +162,17 @@ class Member(Node):
 
     process: subprocess.Popen[bytes] | None = None
 
+    def limit_copies(self, size: str) -> None:
+        """From its next start on. Programs before 0.4.0 refuse this."""
+        with (self.directory / "outrigger.toml").open("a") as configuration:
+            configuration.write(f"store = {{ copy_size_max = '{size}' }}\n")
+
+    def is_remote(self, shard: str) -> bool:
+        """Whether it uses the shard without a copy, and has no file of it."""
+        notes = json.loads(self.run("status", "--json")).get("notes", [])
+        has_file = (self.directory / f"outrigger-data/{shard}.db").exists()
+        return not has_file and any("without a copy" in note and shard in note for note in notes)
+
     def start(self, program: str) -> None:
         self.stop()
         self.program = program
@@ -167,9 +185,19 @@ class Member(Node):
             self.process.terminate()
             self.process.wait(PATIENCE_SECONDS)
 
+    def kill(self) -> None:
+        if self.process:
+            self.process.kill()
+            self.process.wait()
+
     def sees_all(self) -> bool:
         status = json.loads(self.attempt("status", "--json").stdout or "{}")
         return bool(status) and not status["unready"] and not status["degraded"]
+
+
+def at_once(action: Callable[[Member], object], members: list[Member]) -> None:
+    with concurrent.futures.ThreadPoolExecutor(len(members)) as threads:
+        list(threads.map(action, members))
 
 
 def cluster(node: Node, observers: str = "") -> list[Member]:

@@ -1,6 +1,5 @@
 """Has a released program write the files that later builds are tried on: record.py release|voters|redis PROGRAM FOLDER"""
 
-import concurrent.futures
 import contextlib
 import json
 import lzma
@@ -17,11 +16,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import BinaryIO
 
-from node import PATIENCE_SECONDS, Node, cluster, until
+from node import PATIENCE_SECONDS, RECORDED_COPY_SIZE_MAX, Member, Node, at_once, cluster, until
 
 Command = Sequence[str | bytes | float]
 
 PAY = ("--org=acme", "--ns=pay")
+REMOTE = ("--org=acme", "--ns=large")
 # So many elements take 30 KiB. A collection lies in pages from 16 KiB on.
 LARGE = 150
 NINETY_YEARS_SECONDS = 90 * 365 * 86_400
@@ -215,9 +215,22 @@ def release(node: Node, folder: Path) -> None:
     write(folder / "flags.json", {**node.flags()})
 
 
+def outgrow_copy(observer: Member, voter: Member) -> None:
+    """The observer copies acme/large, gives that up when the shard grows, and then writes more to it."""
+    send(observer, "acme/large", ["SET", "copied", "once"], ["SET", "late", "is replaced"])
+    until(lambda: "acme/large" in observer.rows())
+    send(voter, "acme/large", *(("SET", f"ballast/{n}", name(n) * 250) for n in range(10)))
+    until(lambda: observer.run("get", *REMOTE, "copied") and observer.is_remote("acme/large"))
+    send(observer, "acme/large", *added("remote", range(5)), ["SET", "remote/string", "without a copy"])
+
+
 def voters(node: Node, folder: Path) -> None:
-    """Three voters that were killed after forwarding commands on hot keys, so that they hold receipts."""
-    members = cluster(node)
+    """Three voters that were killed after forwarding commands on hot keys, so that they hold receipts, and their observer.
+
+    It has a copy of one shard and none of another, for which it holds a local write that no voter has seen.
+    """
+    *members, observer = cluster(node, observers="x")
+    observer.limit_copies(RECORDED_COPY_SIZE_MAX)
 
     def contend(member: Node) -> None:
         by = member.directory.name
@@ -226,25 +239,29 @@ def voters(node: Node, folder: Path) -> None:
             send(member, "acme/shop", *once)
 
     def have_forwarded() -> bool:
-        with concurrent.futures.ThreadPoolExecutor(len(members)) as threads:
-            list(threads.map(contend, members))
+        at_once(contend, members)
         return sum(member.forwarded() > 0 for member in members) >= 2
 
     try:
-        for member in members:
+        for member in (*members, observer):
             member.start(node.program)
-        until(lambda: all(member.sees_all() for member in members))
+        until(lambda: all(member.sees_all() for member in (*members, observer)))
+        outgrow_copy(observer, members[0])
         send(members[0], "acme/shop", ["XGROUP", "CREATE", "events", "billing", 0, "MKSTREAM"])
         until(have_forwarded)
         until(lambda: all(one.contents() == members[0].contents() and one.receipts() >= 2 for one in members))
+        send(observer, "acme/shop", ["HLEN", "counts"])
+        until(lambda: observer.contents() == {"acme/shop": members[0].contents()["acme/shop"]})
         write(members[0].directory / "outrigger-contents.json", {**members[0].contents()})
         members[0].run("backup", "outrigger-backup")
-    finally:
         for member in members:
-            if member.process:
-                member.process.kill()
-                member.process.wait()
-    for member in members:
+            member.kill()
+        observer.run("put", *REMOTE, "late", "from the outbox", "--consistency=local")
+        assert observer.is_remote("acme/large")
+    finally:
+        for member in (*members, observer):
+            member.kill()
+    for member in (*members, observer):
         blank_spares(member)
     pack(node, "?/outrigger-*", folder / "voters.tar.xz")
 

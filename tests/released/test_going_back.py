@@ -56,7 +56,7 @@ def test_a_directory_of_the_first_release_gets_the_mark(node: Node) -> None:
 
 
 @pytest.mark.parametrize("flags", [[], ["--ttl=1h"]])
-@pytest.mark.parametrize("commit", ["486adcdb", "2a3430ef", "a84aa74", "ec689ab"])
+@pytest.mark.parametrize("commit", ["441ff3f6", "486adcdb", "2a3430ef", "a84aa74", "ec689ab"])
 def test_earlier_builds_read_all_or_refuse(
     node: Node, built: Callable[[str], str], commit: str, flags: list[str]
 ) -> None:
@@ -86,7 +86,7 @@ def test_the_probe_that_earlier_builds_take_still_tries_the_socket(node: Node) -
             node.admin("/livez?socket")
 
 
-@pytest.mark.parametrize("commit", ["486adcdb", "2a3430ef", "a84aa74"])
+@pytest.mark.parametrize("commit", ["441ff3f6", "486adcdb", "2a3430ef", "a84aa74"])
 def test_counts_are_right_after_an_earlier_build_has_written(node: Node, built: Callable[[str], str], commit: str) -> None:
     earlier = Node(built(commit), node.directory)
     for number, writer in enumerate([node, earlier, node, earlier, node], start=1):

@@ -8,16 +8,20 @@ import re
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import redis
-from node import PATIENCE_SECONDS, RELEASES, Member, Node, until
+from node import PATIENCE_SECONDS, RECORDED_COPY_SIZE_MAX, RELEASES, Member, Node, until
 
 KEY = "--key-file=backup.key"
 SHOP = ("--org=acme", "--ns=shop")
+REMOTE = ("--org=acme", "--ns=large")
+
+# A release, its node, and the contents that are due.
+WentOn = tuple[Path, Node, dict[str, dict[str, Any]]]
 
 
 def of_releases(having: str = "") -> pytest.MarkDecorator:
@@ -150,8 +154,24 @@ def test_the_data_directory_of_a_killed_node_opens_whole(node: Node, release: Pa
         assert int(node.run("put", "greeting", "new")) > max(int(row["upd"]) for row in rows(release)["_/default"])
 
 
+def assert_observer_goes_on(observer: Member, voter: Member, due: dict[str, dict[str, Any]]) -> None:
+    """It was killed with a copy of acme/shop, none of acme/large, and a local write to that in its outbox."""
+    observer.limit_copies(RECORDED_COPY_SIZE_MAX)
+    observer.start(observer.program)
+    until(observer.sees_all)
+    until(lambda: voter.run("get", *REMOTE, "late", "--consistency=quorum") == "from the outbox")
+    late = {"late": ["string", base64.b64encode(b"from the outbox").decode()]}
+    assert observer.contents_of("acme/large") == due["acme/large"] | late
+    assert observer.contents_of("acme/shop") == due["acme/shop"]
+    for writer, reader in ((voter, observer), (observer, voter)):
+        writer.run("put", *REMOTE, "copied", writer.directory.name)
+        assert reader.run("get", *REMOTE, "copied", "--consistency=fresh") == writer.directory.name
+
+
 @of_releases(having="voters.tar.xz")
-def test_killed_voters_with_receipts_go_on(node: Node, members: list[Member], release: Path) -> None:
+def test_killed_voters_with_receipts_and_their_observer_go_on(
+    node: Node, members: list[Member], observer: Member, release: Path
+) -> None:
     node.unpack(release / "voters.tar.xz")
     due = json.loads((node.directory / "a/outrigger-contents.json").read_text())
     for member in members:
@@ -160,6 +180,9 @@ def test_killed_voters_with_receipts_go_on(node: Node, members: list[Member], re
     until(lambda: all(member.sees_all() for member in members))
     for member in members:
         assert member.contents() == due and shop(member).dbsize() == len(due["acme/shop"])
+    has_observer = (observer.directory / "outrigger-data").exists()
+    if has_observer:
+        assert_observer_goes_on(observer, members[0], due)
     # They expired ten minutes after the recording.
     until(lambda: not any(member.receipts() for member in members))
     members[0].run("scrub")
@@ -169,6 +192,11 @@ def test_killed_voters_with_receipts_go_on(node: Node, members: list[Member], re
     with node.serving():
         node.run("restore", "a/outrigger-backup", "--yes")
         assert node.contents() == due
+    if has_observer:
+        # The journal brings back rows of the copy that was given up. They are not served, and their file goes within seconds.
+        until(lambda: observer.is_remote("acme/large"))
+        assert observer.contents().keys() == {"acme/shop"}
+        assert observer.contents_of("acme/large") == members[0].contents_of("acme/large")
 
 
 @of_releases()
@@ -197,22 +225,26 @@ def test_a_new_node_fills_itself_from_the_repository(node: Node, release: Path) 
         assert_has_all(node, release)
 
 
-def go_on(node: Node, release: Path) -> dict[str, dict[str, Any]]:
-    """The release's node under this build: a backup, and changes after it. Gives the contents that are due then."""
-    node.unpack(release / "data.tar.xz")
-    node.unpack(release / "repository.tar.xz")
-    with node.serving(node.configure(release)):
-        node.await_backup()
-        due = change_collections(node, release)
-        assert node.contents() == due
-        node.await_shipping()
-        node.run("backup", "backup")
-    return due
+@pytest.fixture(
+    scope="module", params=[one for one in RELEASES if (one / "repository.tar.xz").exists()], ids=lambda r: r.name
+)
+def went_on(request: pytest.FixtureRequest) -> Iterator[WentOn]:
+    """The release's node under this build: a backup, and changes after it. Two tests share it, and only read its repository."""
+    with tempfile.TemporaryDirectory() as directory:
+        release, node = request.param, Node(os.environ["OUTRIGGER"], Path(directory))
+        node.unpack(release / "data.tar.xz")
+        node.unpack(release / "repository.tar.xz")
+        with node.serving(node.configure(release)):
+            node.await_backup()
+            due = change_collections(node, release)
+            assert node.contents() == due
+            node.await_shipping()
+            node.run("backup", "backup")
+        yield release, node, due
 
 
-@of_releases(having="repository.tar.xz")
-def test_backups_go_on_in_the_repository(node: Node, release: Path) -> None:
-    due = go_on(node, release)
+def test_backups_go_on_in_the_repository(went_on: WentOn) -> None:
+    release, node, due = went_on
     (history,) = (node.directory / "repository/backups").iterdir()
     assert len(list(history.iterdir())) > 1
     assert restored(node, node.program) == due
@@ -220,10 +252,9 @@ def test_backups_go_on_in_the_repository(node: Node, release: Path) -> None:
     assert restored(node, node.program, f"--at={early['at']}") == early["contents"]
 
 
-@of_releases(having="repository.tar.xz")
-def test_the_release_reads_what_this_build_has_added(node: Node, release: Path, built: Callable[[str], str]) -> None:
+def test_the_release_reads_what_this_build_has_added(went_on: WentOn, built: Callable[[str], str]) -> None:
+    release, node, due = went_on
     earlier = Node(built(release.name), node.directory)
-    due = go_on(node, release)
     assert restored(node, earlier.program) == due
     with earlier.serving():
         assert earlier.contents() == due

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import pytest
 import redis
-from node import PATIENCE_SECONDS, Member, Node, until
+from node import PATIENCE_SECONDS, Member, Node, at_once, until
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
@@ -220,16 +220,28 @@ def judge(source: redis.Redis, clerks: list[Clerk]) -> None:
             assert len(own) <= len(got) + len(clerk.unknown["deliver"]), "deliver: doubled"
 
 
-@pytest.mark.parametrize("commit", ["2a3430ef", "486adcdb"])
+@pytest.mark.parametrize("commit", ["2a3430ef", "486adcdb", "441ff3f6"])
 def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
-    node: Node, members: list[Member], observer: Member, built: Callable[[str], str], commit: str
+    node: Node,
+    members: list[Member],
+    observer: Member,
+    second_observer: Member,
+    built: Callable[[str], str],
+    commit: str,
 ) -> None:
     earlier, voter = built(commit), members[0]
     # Streams, forwarded batches and observers that leave by themselves came with 0.3.0.
     is_recent = commit != "2a3430ef"
+    # Observers without a copy came with 0.4.0.
+    without_copy = [] if commit in ("2a3430ef", "486adcdb") else [second_observer]
+    for member in without_copy:
+        member.limit_copies("0B")
+    steps = [[member] for member in members]
     if is_recent:
-        # It goes first both ways, so an observer of each build meets voters of the other.
-        members = [observer, *members]
+        # They go first both ways, so observers of each build meet voters of the other.
+        steps.insert(0, [observer, *without_copy])
+    members = [member for step in steps for member in step]
+    with_copy = [member for member in members if member not in without_copy]
 
     def await_forwarding(before: dict[Member, float]) -> None:
         """Until all nodes but the shard's home have had more commands run there."""
@@ -246,8 +258,15 @@ def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
 
     def copies_agree() -> bool:
         """In rows and their versions, and in all elements."""
-        first, *others = [(member.rows(), marks(own_copy(member), "*")) for member in members]
+        first, *others = [(member.rows(), marks(own_copy(member), "*")) for member in with_copy]
         return all(other == first for other in others)
+
+    def judge_through(member: Member) -> None:
+        # Without a copy, local reads are fresh ones.
+        if member in with_copy:
+            judge(own_copy(member), clerks)
+        judge(client(member), clerks)
+        assert "a batch was dropped" not in member.log.read_text()
 
     for member in members:
         member.start(earlier)
@@ -262,16 +281,19 @@ def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
         clerks = [Clerk(one.directory.name, one, TURN_WITHOUT_STREAMS, TAKES) for one in members]
     with under_load(clerks, turns=1 if is_recent else 3) as goes_on:
         goes_on()
-        for program, member in itertools.product((node.program, earlier), members):
-            member.stop()
-            assert member.process.returncode == 0, member.log.read_text()
-            member.start(program)
+        for program, step in itertools.product((node.program, earlier), steps):
+            at_once(Member.stop, step)
+            for member in step:
+                assert member.process.returncode == 0, member.log.read_text()
+                member.start(program)
             until(is_whole)
             until(all_know_versions)
             before = {one: one.forwarded() for one in members}
             goes_on()
+            if without_copy:
+                assert second_observer.is_remote("acme/shop") and not observer.is_remote("acme/shop")
             # After the last step only the earlier build runs, and its forwarding is not under test.
-            if is_recent and (program, member) != (earlier, members[-1]):
+            if is_recent and (program, step) != (earlier, steps[-1]):
                 await_forwarding(before)
 
     for clerk in clerks:
@@ -279,10 +301,7 @@ def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
         print(f"through {clerk.name}: {acknowledged} acknowledged, {unknown} unknown")
     until(copies_agree)
     judge(client(voter, "acme/shop~quorum"), clerks)
-    for member in members:
-        judge(own_copy(member), clerks)
-        judge(client(member), clerks)
-        assert "a batch was dropped" not in member.log.read_text()
+    at_once(judge_through, members)
 
 
 @pytest.mark.parametrize(
