@@ -2,8 +2,8 @@
 //!
 //! A cursor is the number of a row in the shard's file, SQLite's `rowid`. A row keeps its number for as long as it exists, across
 //! changes of its value and restarts, and a new row gets a number above all others. The walk goes downward. So a client gets every key
-//! that existed from the start of the walk to its end, and the walk ends however fast others write. A key that was added or deleted
-//! meanwhile may be returned, and a key may be returned twice. Redis promises the same.
+//! that existed from the start of the walk to its end, and the walk ends however fast others write. It gets no key that was deleted
+//! before the start. One that was added or deleted meanwhile may be returned, and a key may be returned twice. Redis promises the same.
 //!
 //! A key that is still only in memory has no number yet, and will get one above the walk's position. So those keys are returned first.
 //!
@@ -107,10 +107,9 @@ impl Shard {
         match overlay.get(Visibility::Client, key) {
             // The file and the overlay agree.
             Some(frame) if matches_in_file && filter.matches(&frame.op) => Ok(true),
-            None if matches_in_file => Ok(true),
             // The file has not changed since the query, so no frame of the key has moved there in between.
-            None if overlay.file_version() == version_before_query => Ok(false),
-            // The overlay's frame may be older than the file's row, or a frame that extended the expiry may just have been applied.
+            None if overlay.file_version() == version_before_query => Ok(matches_in_file),
+            // The overlay's frame may be older than the file's row, or a deletion or a later expiry may just have been applied.
             _ => Ok(self.row(Visibility::Client, key)?.is_some_and(|row| filter.matches(&row.op))),
         }
     }
@@ -264,6 +263,18 @@ mod tests {
         // Cursors that a client made up: the first stands for the highest row number, the second for the most negative one.
         assert_eq!(shard.walk_keys(u64::MAX - 1, 10).unwrap().keys.len(), 1, "above all rows that there are");
         assert_eq!(shard.walk_keys(u64::MAX, 10).unwrap(), KeyPage::default(), "below all of them");
+    }
+
+    /// Regression: a walk returned a deleted key whose tombstone left the overlay between the query and the look at the overlay.
+    #[tokio::test]
+    async fn a_key_whose_deletion_reaches_the_file_after_the_query_is_left_out() {
+        let (_dir, _store, shard) = opened();
+        let (key, filter) = (Key::parse("k").unwrap(), LiveKeyFilter { only: None, time: 0 });
+        shard.put("k", "v").await.unwrap();
+        let version_before_query = shard.state.overlay.file_version();
+        shard.del("k").await.unwrap();
+        shard.flush().unwrap();
+        assert!(!shard.matches_now(&key, filter, true, version_before_query).unwrap());
     }
 
     /// A walk that went upwards would never end if others wrote new keys faster than it read.
