@@ -37,6 +37,7 @@ impl Acceptor {
     /// Learns that the journal is durable up to a position. The ceilings that were appended up to there now count.
     pub fn on_durable(&mut self, durable: Durable) {
         self.durable = self.durable.max(durable.lsn());
+        self.unsynced_bundle_entries.retain(|_, (lsn, _)| *lsn > durable.lsn());
         while let Some((ceiling, _)) = self.ceilings_appended.pop_front_if(|(_, lsn)| *lsn <= durable.lsn()) {
             self.ceiling = ceiling;
         }

@@ -38,7 +38,7 @@ use serde::{Deserialize, Serialize};
 use super::bundles::{Bundle, BundleMessage, Bundles};
 use super::message::{Address, Message};
 use super::record::{LocalWrite, Record};
-use super::rules::{self, BrokenRule};
+use super::rules::{self, BrokenRule, UnsyncedBundleEntries};
 use super::sealed::{Lsn, Sealed};
 use crate::clock::Now;
 use crate::store::{Stored, StoredRow};
@@ -175,6 +175,7 @@ pub struct Acceptor {
     pub(super) refused_upto_by_shard: HashMap<ShardId, Ballot>,
     /// The unsettled bundles and their write intents.
     pub(super) bundles: Bundles,
+    pub(super) unsynced_bundle_entries: UnsyncedBundleEntries,
     pub(super) lineages: Lineages,
     /// How many of `keys` have a pending record.
     pending_record_count: usize,
@@ -210,6 +211,7 @@ impl Acceptor {
             keys: KeyMap::default(),
             refused_upto_by_shard: restored.refused,
             bundles: Bundles::restored(restored.bundles),
+            unsynced_bundle_entries: HashMap::new(),
             lineages,
             pending_record_count: restored.pending.len(),
             pending_bytes: restored.pending.iter().map(|(_, record)| record.op.value_bytes()).sum(),
@@ -274,11 +276,7 @@ impl Acceptor {
 
     /// Like [`Acceptor::check_outgoing`], for a message about several keys.
     pub fn check_outgoing_bundle(&self, message: &BundleMessage) -> Result<(), BrokenRule> {
-        let (ballot, ceiling) = (message.ballot(), self.ceiling);
-        if message.must_be_under_ceiling() && ballot > ceiling {
-            return Err(BrokenRule::AboveCeiling { ballot, ceiling });
-        }
-        Ok(())
+        rules::check_outgoing_bundle(message, self.ceiling, &self.unsynced_bundle_entries)
     }
 
     /// Frees the memory that a burst of writes took, some time after the burst. Called by the driver's timer for housekeeping.

@@ -16,7 +16,7 @@ use super::{Bundle, BundleBody, address};
 use crate::clock::Now;
 use crate::replication::register::acceptor::{Acceptor, Entry};
 use crate::replication::register::message::{Address, Refusal};
-use crate::replication::register::rules::BrokenRule;
+use crate::replication::register::rules::{BrokenRule, BundleEntry};
 use crate::replication::register::sealed::{Lsn, Sealed};
 use crate::store::Stored;
 use crate::types::{Ballot, Key, ShardId};
@@ -173,6 +173,7 @@ impl Acceptor {
             return Ok(refuse(ballot, Refusal::Outbid, blocking.highest()));
         }
         let lsn = self.journal_bundle(now, &bundle, existing.and_then(|existing| existing.chosen_lsn))?;
+        self.await_sync(&bundle, BundleEntry::Vote, lsn);
         Ok(Sealed::new(lsn, BundleBody::Accepted(ballot)))
     }
 
@@ -188,14 +189,25 @@ impl Acceptor {
         let existing = self.bundles.by_id.get(&(shard.clone(), id)).filter(|existing| existing.bundle.ballot == ballot);
         let mut answer_lsn = existing.map_or(Lsn(0), |existing| existing.lsn);
         let chosen_lsn = existing.and_then(|existing| existing.chosen_lsn);
+        // If the bundle has been settled here, it is journalled once more, and earlier answers do not depend on that.
+        let is_first_note = chosen_lsn.is_none() && blocking.accepted < ballot;
         if existing.is_none() {
             answer_lsn = self.journal_bundle(now, bundle, None)?;
         }
         let chosen_lsn = chosen_lsn.unwrap_or_else(|| self.append(Entry::Noted(shard.clone(), id)));
+        if is_first_note {
+            self.await_sync(bundle, BundleEntry::Note, chosen_lsn);
+        }
         if let Some(unsettled) = self.bundles.by_id.get_mut(&(shard, id)) {
             unsettled.chosen_lsn = Some(chosen_lsn);
         }
         Ok(Sealed::new(answer_lsn.max(chosen_lsn), BundleBody::Noted(ballot)))
+    }
+
+    /// Until the journal is durable up to `lsn`, a message that reports this entry breaks a rule.
+    fn await_sync(&mut self, bundle: &Bundle, entry: BundleEntry, lsn: Lsn) {
+        let key = bundle.keys().next().cloned();
+        self.unsynced_bundle_entries.extend(key.map(|key| ((bundle.ballot, entry), (lsn, key))));
     }
 
     /// Journals the bundle, promises its ballot and leaves its write intents. Returns its journal position. `chosen_lsn` is the

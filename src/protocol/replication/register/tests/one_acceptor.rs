@@ -91,6 +91,42 @@ fn no_message_is_sent_that_a_crash_would_take_back() {
     assert_eq!(acceptor.check_outgoing(&message(sealed.open(durable).unwrap())), Ok(()));
 }
 
+/// Regression: a vote for a bundle was checked only against the ceiling.
+#[test]
+fn no_message_about_a_bundle_is_sent_that_a_crash_would_take_back() {
+    let (mut acceptor, _) = new_node();
+    let (Address { shard, key }, stored) = (address(), [Stored::default()]);
+    let bundle = Bundle { shard: shard.clone(), id: FIRST, ballot: SECOND, records: vec![(key, record(SECOND))] };
+    let is_stopped = |acceptor: &Acceptor, body: &BundleBody| match acceptor
+        .check_outgoing_bundle(&BundleMessage { shard: shard.clone(), body: body.clone() })
+    {
+        Err(broken) => broken == BrokenRule::NotDurable { address: address(), ballot: SECOND },
+        Ok(()) => false,
+    };
+    let promise = |is_chosen| BundleBody::Promised {
+        ballot: THIRD,
+        votes: vec![Vote::Absent(Ballot::ZERO)],
+        bundles: vec![(bundle.clone(), is_chosen)],
+    };
+    let answers = [BundleBody::Accepted(SECOND), promise(false), BundleBody::Noted(SECOND), promise(true)];
+    let stopped = |acceptor: &Acceptor| answers.each_ref().map(|body| is_stopped(acceptor, body));
+    let _ = acceptor.seal(THIRD, NOW, ());
+    sync(&mut acceptor);
+
+    let _ = acceptor.on_accept_all(NOW, bundle.clone(), &stored).unwrap();
+    assert_eq!(stopped(&acceptor)[..2], [true, true]);
+    sync(&mut acceptor);
+    let _ = acceptor.on_learn(NOW, &bundle, &stored).unwrap();
+    assert_eq!(stopped(&acceptor), [false, false, true, true]);
+    sync(&mut acceptor);
+    assert_eq!(stopped(&acceptor), [false; 4]);
+
+    // A Learn that comes after the bundle is settled journals it once more. Earlier answers are still true.
+    let _ = acceptor.settle(NOW, bundle.clone(), &stored);
+    let _ = acceptor.on_learn(NOW, &bundle, &stored).unwrap();
+    assert_eq!(stopped(&acceptor), [false; 4]);
+}
+
 /// Regression: of two ceilings appended in a row only the second was remembered, so the first did not count once it was
 /// durable. The node's self-check then took its own valid promises for broken ones.
 #[test]
