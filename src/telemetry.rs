@@ -95,6 +95,8 @@ metrics_table! {
     TOMBSTONE_AGE, Gauge, "outrigger_tombstone_age_seconds", "Age of the oldest tombstone's ballot on this node, which may be half of tombstone_grace older than the deletion; 0 if there is none.";
     TOMBSTONES_DROPPED, Counter, "outrigger_tombstones_dropped_total", "Tombstones that this node has garbage-collected.";
     COLLECTIONS, Counter, "outrigger_tombstone_collections_total", "Attempts by this node to garbage-collect a shard's old tombstones on all replicas, by outcome: done, waiting (a replica is unreachable), different (a replica is not in sync yet), failed.";
+    FAILING_COLLECTIONS, Gauge, "outrigger_failing_tombstone_collections", "Shards whose last three collections by this node have failed. The label shard names each, if admin.org_metrics_max allows names.";
+    OLD_ROWS_REPAIRED, Counter, "outrigger_old_rows_repaired_total", "Rows below the GC floor in which this node's copy differed from a majority of the replicas, by action: removed, restored.";
     EXPIRED, Counter, "outrigger_expired_values_total", "Expired values whose deletion this node initiated.";
     EVICTED, Counter, "outrigger_evicted_keys_total", "Keys that this node evicted to free space in a cache.";
     SWEPT_PAGES, Counter, "outrigger_swept_pages_total", "Pages of deleted, replaced or trimmed collections whose deletion this node initiated.";

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::cluster::status::Vitals;
 use crate::store::StoredTotals;
 use crate::telemetry::{self, Kind, METRICS};
-use crate::types::Org;
+use crate::types::{Org, ShardId};
 
 #[derive(Debug, Default)]
 pub(super) struct Samples {
@@ -35,9 +35,11 @@ impl Samples {
     }
 
     /// In Prometheus' text format.
-    pub(super) fn metrics(&self) -> String {
+    pub(super) fn metrics(&self, failing_collections: &[ShardId]) -> String {
+        let (named, unnamed) = failing_collections.split_at(failing_collections.len().min(self.orgs_max));
+        let failing = named.iter().map(|shard| format!("{{shard=\"{shard}\"}} 1"));
         let total = |figure: fn(&StoredTotals) -> u64| self.stored.map(|totals| format!(" {}", figure(&totals)));
-        // No character of an org's name needs an escape.
+        // No character of an org's or a namespace's name needs an escape.
         let by_org = |figure: fn(&StoredTotals) -> u64| {
             self.largest_orgs.iter().map(move |(org, totals)| format!("{{org=\"{org}\"}} {}", figure(totals)))
         };
@@ -45,6 +47,7 @@ impl Samples {
             family(telemetry::CPU_SECONDS, self.cpu.map(|cpu| format!(" {:.2}", cpu.as_secs_f64()))),
             family(telemetry::STORED_KEYS, total(|totals| totals.keys)),
             family(telemetry::STORED_BYTES, total(|totals| totals.bytes)),
+            family(telemetry::FAILING_COLLECTIONS, failing.chain([format!(" {}", unnamed.len())])),
             family(telemetry::ORG_KEYS, by_org(|totals| totals.keys)),
             family(telemetry::ORG_BYTES, by_org(|totals| totals.bytes)),
         ]
@@ -61,4 +64,20 @@ fn family(name: &str, samples: impl IntoIterator<Item = String>) -> String {
     let Some(metric) = METRICS.iter().find(|metric| metric.name == name && !lines.is_empty()) else { return lines };
     let kind = if metric.kind == Kind::Counter { "counter" } else { "gauge" };
     format!("# HELP {name} {}\n# TYPE {name} {kind}\n{lines}\n", metric.help)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shards_whose_collection_fails_are_named_only_if_names_are_allowed() {
+        let shards = ["a", "b"].map(|namespace| ShardId::parse("acme", namespace).unwrap());
+        let samples = |orgs_max| -> Vec<String> {
+            let text = Samples { orgs_max, ..Samples::default() }.metrics(&shards);
+            text.lines().filter_map(|line| line.strip_prefix(telemetry::FAILING_COLLECTIONS)).map(Into::into).collect()
+        };
+        assert_eq!(samples(0), [" 2"]);
+        assert_eq!(samples(1), ["{shard=\"acme/a\"} 1", " 1"]);
+    }
 }

@@ -375,7 +375,7 @@ impl StatusSource for NodeView {
     }
 
     fn measured_metrics(&self) -> String {
-        self.samples.lock().metrics()
+        self.samples.lock().metrics(&self.replicator.failing_collections())
     }
 
     fn has_quorum(&self) -> bool {

@@ -8,7 +8,8 @@
 //!   quorum      the driver of register and journal: the replicator of a cluster
 //!   local       the replicator of a node without peers
 //!   wire        the messages between drivers
-//!   repair      PURE: which rows to fetch from a peer
+//!   repair      PURE: when to compare rows with a peer, and which shards
+//!   catch_up    PURE: what a copy of a shard may take, from whom and when
 //!   patch       PURE: messages as differences to values that their receiver has
 //!   outbox      PURE: local writes that have yet to be proposed to a quorum
 //!   forwarding  PURE: commands that another node runs, exactly once
@@ -26,10 +27,10 @@ pub mod quorum;
 pub(crate) mod writes;
 
 pub use local::LocalReplicator;
-pub(crate) use outrigger_protocol::replication::forwarding;
 pub use outrigger_protocol::replication::{
     Decision, Proposal, Replicator, collection, outbox, register, repair, scrub, tombstone_gc, wire,
 };
+pub(crate) use outrigger_protocol::replication::{catch_up, forwarding};
 pub use quorum::QuorumReplicator;
 
 // A repair's request for rows must fit into one request of the transport, with a wide margin.

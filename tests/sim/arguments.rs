@@ -5,13 +5,24 @@ use std::ops::Range;
 use crate::children::{CHILD, Until};
 
 /// What `cargo test` does.
-const SHORT: Tier =
-    Tier { seeds: 6, seeds_twice: 1, checks: &[Check::Determinism, Check::Seeds, Check::Refounding, Check::OldKeys] };
+const SHORT: Tier = Tier {
+    seeds: 6,
+    seeds_twice: 1,
+    checks: &[Check::Determinism, Check::Seeds, Check::Refounding, Check::Absences, Check::OldKeys],
+};
 /// What `--ignored` and `--include-ignored` do.
 const LONG: Tier = Tier {
     seeds: 40,
     seeds_twice: 6,
-    checks: &[Check::Determinism, Check::Bugs, Check::Seeds, Check::Refounding, Check::OldKeys, Check::Fleet],
+    checks: &[
+        Check::Determinism,
+        Check::Bugs,
+        Check::Seeds,
+        Check::Refounding,
+        Check::Absences,
+        Check::OldKeys,
+        Check::Fleet,
+    ],
 };
 /// The harness's flags that mean nothing here, and those of them that take a value.
 const FLAGS: &[&str] = &["--nocapture", "--no-capture", "--show-output", "--report-time", "-q", "--quiet"];
@@ -24,6 +35,7 @@ pub(crate) enum Check {
     Bugs,
     /// This and the following run in this very process, so they come last.
     Refounding,
+    Absences,
     OldKeys,
     Fleet,
 }
@@ -35,6 +47,7 @@ impl Check {
             Self::Determinism => "determinism",
             Self::Bugs => "bugs",
             Self::Refounding => "refounding",
+            Self::Absences => "absences",
             Self::OldKeys => "old-keys",
             Self::Fleet => "fleet",
         }

@@ -7,6 +7,7 @@
 //! cargo test --test sim -- seeds --seeds 5000 --from 1000    # --until-failure: no further than the first that fails
 //! OBSERVERS=500 cargo test --test sim -- fleet         # a Deployment of that size, with rollouts
 //! cargo test --test sim -- refounding --seeds 100      # all voters lose their disks under running observers
+//! cargo test --test sim -- absences --seeds 100        # old copies return to new disks, lost files and slow voters
 //! SEED=7 cargo test --test sim                         # one world, with its story
 //! BUG=local-reads SEED=7 cargo test --test sim         # one with something wrong in it (bugs.rs)
 //! ```
@@ -19,6 +20,7 @@
     reason = "what a test's helpers cannot do is a failure of the test"
 )]
 
+mod absences;
 mod ahead;
 mod arguments;
 mod bank;
@@ -49,6 +51,7 @@ mod old_keys;
 #[path = "../common/one_redis.rs"]
 mod one_redis;
 mod pipelines;
+mod pods;
 mod prices;
 mod program;
 #[path = "../common/queues.rs"]
@@ -122,6 +125,7 @@ fn check_one(check: Check, arguments: &Arguments, known: &mut Vec<Report>) -> bo
         Check::Determinism => determinism(arguments, known),
         Check::Bugs => every_bug_is_found(),
         Check::Refounding => arguments.seeds(check).all(refounding::holds),
+        Check::Absences => absences::hold(arguments.seeds(check)),
         Check::OldKeys => old_keys::holds(arguments.from),
         Check::Fleet => fleet::holds(arguments.from),
     });

@@ -1,6 +1,6 @@
 //! The network between the hosts: seeded delays, losses, doubles, and directions that are cut.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,6 +30,8 @@ struct Inner {
     random: StdRng,
     /// Directions that nothing passes.
     cuts: BTreeSet<(NodeId, NodeId)>,
+    /// Directions in which everything takes this much longer.
+    lags: BTreeMap<(NodeId, NodeId), Duration>,
     /// The nodes that run a later version of the program.
     later: BTreeSet<NodeId>,
     /// The range of delays of this world.
@@ -46,13 +48,22 @@ impl SeededWeather {
         let rough = random.random_bool(0.5);
         let (loss, twice) =
             if rough { (random.random_range(0.0..0.05), random.random_range(0.0..0.15)) } else { (0.0, 0.0) };
-        let (cuts, later) = (BTreeSet::new(), BTreeSet::new());
-        Self { inner: Mutex::new(Inner { random, cuts, later, delay_ms_max, loss, twice }) }
+        let (cuts, lags, later) = Default::default();
+        Self { inner: Mutex::new(Inner { random, cuts, lags, later, delay_ms_max, loss, twice }) }
     }
 
     /// From now on nothing passes from `from` to `to`; what passes the other way is up to the other direction.
     pub(crate) fn cut(&self, from: &NodeId, to: &NodeId) {
         self.inner.lock().cuts.insert((from.clone(), to.clone()));
+    }
+
+    /// From now on everything passes between the two in both directions, and takes this much longer.
+    pub(crate) fn link(&self, one: &NodeId, other: &NodeId, lag: Duration) {
+        let mut inner = self.inner.lock();
+        for direction in [(one.clone(), other.clone()), (other.clone(), one.clone())] {
+            inner.cuts.remove(&direction);
+            inner.lags.insert(direction, lag);
+        }
     }
 
     /// From now on what `node` says is said by a later version of the program, or by this one.
@@ -67,7 +78,9 @@ impl SeededWeather {
 
     /// All directions are whole again.
     pub(crate) fn mend(&self) {
-        self.inner.lock().cuts.clear();
+        let mut inner = self.inner.lock();
+        inner.cuts.clear();
+        inner.lags.clear();
     }
 
     /// From now on delays are those within a data centre.
@@ -83,9 +96,10 @@ impl SeededWeather {
 }
 
 impl Inner {
-    fn delay(&mut self) -> Duration {
+    fn delay(&mut self, from: &NodeId, to: &NodeId) -> Duration {
+        let lag = self.lags.get(&(from.clone(), to.clone())).copied().unwrap_or_default();
         let slow = if self.random.random_ratio(1, SLOW_ONE_IN) { SLOWER } else { 1 };
-        Duration::from_millis(self.random.random_range(0..=self.delay_ms_max) * slow)
+        lag + Duration::from_millis(self.random.random_range(0..=self.delay_ms_max) * slow)
     }
 
     fn loses(&mut self, from: &NodeId, to: &NodeId) -> bool {
@@ -103,14 +117,14 @@ impl NetworkModel for SeededWeather {
         let twice = inner.twice;
         if inner.random.random_bool(twice) {
             sometimes!("a message came twice");
-            return MessageOutcome::Twice(inner.delay(), inner.delay());
+            return MessageOutcome::Twice(inner.delay(from, to), inner.delay(from, to));
         }
-        MessageOutcome::Arrives(inner.delay())
+        MessageOutcome::Arrives(inner.delay(from, to))
     }
 
     fn packet(&self, from: &NodeId, to: &NodeId) -> Option<Duration> {
         let mut inner = self.inner.lock();
-        (!inner.loses(from, to)).then(|| inner.delay())
+        (!inner.loses(from, to)).then(|| inner.delay(from, to))
     }
 
     fn said(&self, by: &NodeId, words: TrafficKind, bytes: Bytes) -> Bytes {

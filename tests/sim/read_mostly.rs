@@ -153,14 +153,13 @@ fn befall(world: &mut World, episode: Episode) {
     match episode {
         Episode::OnlyWrites | Episode::HolderCutOff => {}
         Episode::HolderPaused => world.machines[holder].host.stop(),
-        Episode::HolderRestarted => {
-            restart(world, holder);
-            without_majority.push(holder);
-        }
+        Episode::HolderRestarted => restart(world, holder),
         Episode::VotersRestarted => {
             let restarted = &voters[..world.random.random_range(1..=voters.len())];
             restarted.iter().for_each(|voter| restart(world, *voter));
-            without_majority.extend(if 2 * restarted.len() > voters.len() { &places } else { restarted });
+            if 2 * restarted.len() > voters.len() {
+                without_majority.extend(&places);
+            }
         }
         Episode::VoterReplaced => {
             let change =

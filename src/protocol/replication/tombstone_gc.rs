@@ -152,6 +152,33 @@ impl Schedule {
     }
 }
 
+/// The shards whose last collections have failed, each with how many in a row.
+#[derive(Debug, Default)]
+pub struct Failures(BTreeMap<ShardId, u32>);
+
+impl Failures {
+    /// One or two may fail because a replica restarts or is busy.
+    const IN_A_ROW_MIN: u32 = 3;
+
+    /// Counts a failure. Returns true if the shard begins to count as failing with it.
+    pub fn add(&mut self, shard: &ShardId) -> bool {
+        let in_a_row = self.0.entry(shard.clone()).or_default();
+        *in_a_row = in_a_row.saturating_add(1);
+        *in_a_row == Self::IN_A_ROW_MIN
+    }
+
+    /// Forgets the failures of all other shards.
+    pub fn retain(&mut self, is_kept: impl Fn(&ShardId) -> bool) {
+        self.0.retain(|shard, _| is_kept(shard));
+    }
+
+    /// The shards whose collections keep failing.
+    #[must_use]
+    pub fn failing(&self) -> Vec<ShardId> {
+        self.0.iter().filter(|(_, in_a_row)| **in_a_row >= Self::IN_A_ROW_MIN).map(|(shard, _)| shard.clone()).collect()
+    }
+}
+
 /// The odd number just below `ballot`. Rounds have only even ballots, and a GC floor must not be the ballot of any round.
 ///
 /// The reason: a record that is built on a collected key lists the floor in its lineage. A proposer that is retrying, and finds its own
@@ -195,6 +222,16 @@ mod tests {
 
     fn shard(name: &str) -> ShardId {
         ShardId::parse("acme", name).unwrap()
+    }
+
+    #[test]
+    fn a_shard_is_failing_from_its_third_failure_in_a_row() {
+        let (mut failures, a) = (Failures::default(), shard("a"));
+        assert_eq!([(); 4].map(|()| failures.add(&a)), [false, false, true, false]);
+        failures.add(&shard("b"));
+        assert_eq!(failures.failing(), [shard("a")]);
+        failures.retain(|shard| *shard != a);
+        assert!(!failures.add(&a) && failures.failing().is_empty());
     }
 
     fn at(seconds: u64) -> Now {

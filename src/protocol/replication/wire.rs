@@ -107,8 +107,7 @@ pub enum Request {
     // Repair. Each of the first four requests narrows down what the previous answer showed to differ.
     /// Asks for the peer's shards, each with a checksum. Answered by [`Answer::Shards`].
     Shards,
-    /// Asks for the digest of this shard: a checksum for each bucket of keys. Answered by one [`Answer::Digest`], once the peer is not
-    /// fetching rows itself, or after a timeout.
+    /// Asks for the digest of this shard: a checksum for each bucket of keys. Answered by one [`Answer::Digest`].
     Digest(ShardId),
     /// Asks for the pairs of key and version in these buckets. Answered by [`Answer::Pairs`], in any order. A key may appear again with
     /// another version.

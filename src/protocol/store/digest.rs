@@ -290,7 +290,7 @@ pub struct NoSuchBucket(u16);
 const WORD_BITS: usize = u64::BITS as usize;
 
 /// A set of buckets.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(try_from = "Vec<u16>", into = "Vec<u16>")]
 pub struct Buckets([u64; BUCKETS / WORD_BITS]);
 
@@ -322,13 +322,19 @@ impl Buckets {
     /// The intersection.
     #[must_use]
     pub fn and(&self, others: &Self) -> Self {
-        self.iter().filter(|bucket| others.contains(*bucket)).collect()
+        self.combined(others, |one, other| one & other)
     }
 
     /// The union.
     #[must_use]
     pub fn or(&self, others: &Self) -> Self {
-        self.iter().chain(others.iter()).collect()
+        self.combined(others, |one, other| one | other)
+    }
+
+    fn combined(&self, others: &Self, combine: fn(u64, u64) -> u64) -> Self {
+        let mut words = self.0;
+        words.iter_mut().zip(others.0).for_each(|(word, other)| *word = combine(*word, other));
+        Self(words)
     }
 
     /// The complement.

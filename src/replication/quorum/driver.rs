@@ -171,6 +171,7 @@ impl Driver {
         let status = self.core.status();
         // Update the lag first: clients are admitted once the status says so, and their reads must know by then if the node is behind.
         self.lag.update(&status, self.core.has_to_compare());
+        self.core.publish_readiness(self.lag.is_connecting());
         self.status_tx.send_replace(status);
     }
 

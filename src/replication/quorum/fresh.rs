@@ -46,6 +46,8 @@ pub(super) struct FreshReadState {
     membership: watch::Receiver<Membership>,
     /// The slots of the silent voters, if a shard may lack its majority without them.
     silent: Mutex<Option<BTreeSet<usize>>>,
+    /// The node cannot ask a majority yet, but nothing says that none is in reach. Reads then wait or are refused, and do not fall back.
+    is_about_to_ask: AtomicBool,
     /// A read has fallen back since `silent` was set.
     has_fallen_back: AtomicBool,
     refusals: Mutex<BTreeMap<ShardId, RefusedPeriod>>,
@@ -60,7 +62,12 @@ impl FreshReadState {
     ) -> Self {
         let (holder, (silent, has_fallen_back, refusals)) =
             (Mutex::new(LeaseHolder::new(id, None, 0)), Default::default());
-        Self { id, holder, clock, inputs, membership, silent, has_fallen_back, refusals }
+        let is_about_to_ask = AtomicBool::new(true);
+        Self { id, holder, clock, inputs, membership, silent, is_about_to_ask, has_fallen_back, refusals }
+    }
+
+    pub(super) fn set_about_to_ask(&self, is_about_to_ask: bool) {
+        self.is_about_to_ask.store(is_about_to_ask, Ordering::Release);
     }
 
     pub(super) fn set_silent(&self, silent: Option<BTreeSet<usize>>) {
@@ -78,6 +85,9 @@ impl FreshReadState {
     }
 
     fn lacks_majority(&self, shard: &ShardId) -> bool {
+        if self.is_about_to_ask.load(Ordering::Acquire) {
+            return false;
+        }
         let silent = self.silent.lock().clone();
         silent.is_some_and(|silent| !self.membership.borrow().quorums_on(shard).is_met(|slot| !silent.contains(&slot)))
     }
@@ -110,6 +120,9 @@ impl FreshReads for FreshReadState {
     }
 
     fn on_refused(&self, shard: &ShardId) -> bool {
+        if self.is_about_to_ask.load(Ordering::Acquire) {
+            return false;
+        }
         let (now, mut by_shard) = (self.clock.monotonic(), self.refusals.lock());
         if by_shard.get(shard).is_none_or(|refusals| refusals.is_over(now)) {
             by_shard.retain(|_, refusals| !refusals.is_over(now));

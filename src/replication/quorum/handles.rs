@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -13,11 +14,14 @@ use super::fresh::FreshReadState;
 use super::handshake::NodeHandshake;
 use super::idle::IdleTimer;
 use super::input::Input;
+use super::turns::Turns;
 use crate::clock::{Clock, SteadyClock};
 use crate::cluster::membership::Membership;
 use crate::cluster::status::ChangeStatus;
+use crate::replication::catch_up::Unfinished;
 use crate::replication::register::HolderId;
 use crate::replication::scrub::Suspects;
+use crate::replication::tombstone_gc::Failures;
 use crate::replication::wire::Malformed;
 use crate::store::{self, Store, Subscriber};
 use crate::transport::{CallError, Transport};
@@ -49,15 +53,14 @@ pub(super) struct Handles {
     pub(super) caught_up_with: Arc<Mutex<CaughtUpWith>>,
     /// The status of the change of voters that this node drives.
     pub(super) change_status: watch::Sender<Option<ChangeStatus>>,
-    /// Held by the comparison that fetches rows, so that comparisons with different peers do not fetch the same rows.
-    pub(super) fetch_lock: Arc<tokio::sync::Mutex<()>>,
+    /// The queue of each shard's fetches.
+    pub(super) turns: Arc<Turns>,
+    /// This node has not caught up with a majority of the peers that are connected now.
+    pub(super) is_catching_up: Arc<AtomicBool>,
     /// Limits how many comparisons with observers run at once.
     pub(super) observer_comparisons: Arc<Semaphore>,
     pub(super) snapshot_permits: Arc<Semaphore>,
-    /// The shard of each fetch in progress. Peers' requests for digests wait for these fetches.
-    pub(super) shards_being_fetched: watch::Sender<Vec<ShardId>>,
-    /// The shard of each comparison in progress that cannot wait. Until this node has caught up, they go before peers' that can.
-    pub(super) urgent_comparisons: watch::Sender<Vec<ShardId>>,
+    pub(super) gc_failures: Arc<Mutex<Failures>>,
     /// The shards whose file failed here.
     pub(super) lost_shards: watch::Sender<BTreeSet<ShardId>>,
     /// The shards whose digests may be wrong, because comparisons keep finding them different.
@@ -94,9 +97,9 @@ impl Handles {
             change_status: watch::Sender::default(),
             observer_comparisons: Arc::new(Semaphore::new(OBSERVER_COMPARISONS_MAX)),
             snapshot_permits: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
-            fetch_lock: Arc::default(),
-            shards_being_fetched: watch::Sender::default(),
-            urgent_comparisons: watch::Sender::default(),
+            turns: Arc::default(),
+            is_catching_up: Arc::new(AtomicBool::new(true)),
+            gc_failures: Arc::default(),
             lost_shards: watch::Sender::default(),
             suspect_digests: Arc::default(),
             reassembly: Arc::default(),
@@ -132,11 +135,6 @@ impl Handles {
         while self.store.apply_backlog() > store::BUFFERED_FRAMES_MAX || self.store.is_falling_behind() {
             tokio::time::sleep(APPLY_BACKLOG_POLL).await;
         }
-    }
-
-    /// A clone with its own fetch lock, so that a fetch that a reader waits for does not queue behind full comparisons.
-    pub(super) fn with_own_fetch_lock(&self) -> Self {
-        Self { fetch_lock: Arc::default(), ..self.clone() }
     }
 
     /// This node's own slot, if it has one.
@@ -231,9 +229,11 @@ pub(super) enum HelperError {
     /// Catching up would have to remove more rows than it can keep track of.
     #[error("too many rows were deleted while this node was behind; start it with an empty data directory")]
     TooFarBehind,
-    /// Only a read of all rows can tell how two replicas differ.
-    #[error("recent changes do not explain how the replicas differ")]
-    Unexplained,
+    #[error(transparent)]
+    Unfinished(#[from] Unfinished),
+    /// A fetch has lost its shard's turn, and begins again.
+    #[error("another fetch of the shard goes first")]
+    GaveWay,
     #[error("this node has given up its copy of the shard")]
     CopyGivenUp,
     #[error("the peer is still copying the shard")]

@@ -120,9 +120,10 @@ pub(super) enum RepairProgress {
 pub(super) enum GcRequest {
     /// Lists the shard's replicas. `None` if one is unreachable, or if another node should run the collection.
     GetReplicas { shard: ShardId, reply: oneshot::Sender<Option<Replicas>> },
-    /// Refuses all ballots up to `floor`, and replies once that is durable and no vote up to there is undecided. If an epoch
-    /// is given, it must be the current one.
-    RefuseOldBallots { shard: ShardId, floor: Ballot, epoch: Option<u64>, done: oneshot::Sender<()> },
+    /// In this epoch: refuses all ballots up to `floor`, and replies once that is durable and no vote up to there is undecided.
+    RefuseOldBallots { shard: ShardId, floor: Ballot, epoch: u64, done: oneshot::Sender<()> },
+    /// Refuses all ballots up to a peer's `floor`, drops the undecided votes among them, and replies once both are durable.
+    DropOldVotes { shard: ShardId, floor: Ballot, done: oneshot::Sender<()> },
     /// Replies only if all ballots up to the floor are already refused and settled.
     Confirm { shard: ShardId, floor: Ballot, epoch: u64, done: oneshot::Sender<()> },
     /// Lists the shards for which the driver still keeps a refusal.

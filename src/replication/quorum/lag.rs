@@ -87,6 +87,11 @@ impl Lag {
         )
     }
 
+    /// Whether the node has only just started, and has met no majority yet.
+    pub(super) fn is_connecting(&self) -> bool {
+        self.connecting_until.is_some()
+    }
+
     /// Decides whether the node is behind, and publishes that. `has_to_compare` says that a reachable voter may have rows that this node
     /// lacks, and that the two have not compared their rows yet.
     pub(super) fn update(&mut self, status: &QuorumStatus, has_to_compare: bool) {

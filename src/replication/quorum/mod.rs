@@ -21,9 +21,10 @@
 //!   clock_offset   saves the offset of the cluster's time from the date
 //!   scrub          reads all rows to find outside changes to the files
 //!   catch_up       fetches missed rows and first copies of shards from peers
-//!   peer_client    makes calls to a peer
+//!   peer_client    makes calls to a peer; `replicas` says which ones decide about a differing row
 //!   core           the driver's state: rounds, journal, each peer's queue
-//!   handles        shared state; beside it `input`, `copies`, `handshake`, `chunked`, `config`, `status`, `lag`, `fresh`, `idle` and `traced`
+//!   handles        shared state; beside it `input`, `copies`, `handshake`, `chunked`, `config`, `status`, `lag`, `fresh`, `idle`,
+//!                  `traced` and `turns`
 //! ```
 //!
 //! There is deliberately no leader, and no decision depends on gossip or on which nodes happen to be alive.
@@ -44,6 +45,7 @@ mod idle;
 mod input;
 mod lag;
 mod peer_client;
+mod replicas;
 mod reply;
 mod scrub;
 mod serve;
@@ -52,6 +54,7 @@ mod status;
 #[cfg(test)]
 pub(crate) mod tests;
 mod traced;
+mod turns;
 mod voters;
 
 use std::collections::BTreeSet;
@@ -60,6 +63,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::catch_up::{on_demand, used_shards};
@@ -83,6 +87,7 @@ use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{ChangeStatus, ScrubStatus};
 use crate::replication::register::{CheckOutcome, Contended, FreshReads, OnChosen, ReadVersion};
+use crate::replication::tombstone_gc::Failures;
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::digest::Root;
 use crate::store::transaction::{Transaction, TransactionOutcome};
@@ -127,6 +132,7 @@ pub struct QuorumReplicator {
     scrub_status: watch::Sender<ScrubStatus>,
     altered_files: Arc<scrub::AlteredFileCount>,
     early_gc_requests: Arc<collect::EarlyRequests>,
+    gc_failures: Arc<Mutex<Failures>>,
     /// The timer with which an idle node does its periodic work rarely.
     pub(crate) idle: IdleTimer,
 }
@@ -245,6 +251,11 @@ impl QuorumReplicator {
     /// From now on, while this node is a voter, it copies the shards that it uses whatever their size.
     pub(crate) fn keep_copies_for_backups(&self) {
         self.copies.has_backups.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// The shards whose tombstones this node keeps failing to garbage-collect.
+    pub(crate) fn failing_collections(&self) -> Vec<ShardId> {
+        self.gc_failures.lock().failing()
     }
 
     /// The progress of each snapshot that this node is loading.

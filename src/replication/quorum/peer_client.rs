@@ -6,6 +6,7 @@
 //! does, so that other files need not know those names.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use metrics::Counter;
@@ -15,6 +16,7 @@ use tokio::sync::mpsc;
 
 use super::copies::FollowMode;
 use super::handles::{CaughtUpWith, FINGERPRINTS_MAX, Handles, HelperError, SHARDS_MAX};
+use super::turns::Turn;
 use crate::cluster::hello::VERSION_WITH_RECENT_CHANGES;
 use crate::cluster::membership::Membership;
 use crate::replication::register::Record;
@@ -31,11 +33,18 @@ pub(super) struct PeerClient<'a> {
     handles: &'a Handles,
     /// The metric that counts the bytes of the peer's answers.
     bytes: Counter,
+    /// The turn of the fetch that makes the requests. A request fails if the peer stalls while another fetch waits for that turn.
+    pub(super) turn: Option<Arc<Turn>>,
 }
 
 impl<'a> PeerClient<'a> {
     pub(super) fn new(node: &'a NodeId, handles: &'a Handles) -> Self {
-        Self { node, handles, bytes: metrics::counter!(telemetry::COMPARED_BYTES) }
+        Self { node, handles, bytes: metrics::counter!(telemetry::COMPARED_BYTES), turn: None }
+    }
+
+    /// A client of another peer, within the same turn.
+    pub(super) fn of_other(&self, node: &'a NodeId) -> Self {
+        Self { turn: self.turn.clone(), ..Self::new(node, self.handles) }
     }
 
     /// Whether the peer answers a `RepairRequest`.
@@ -211,8 +220,18 @@ impl<'a> PeerClient<'a> {
 
     /// Sends a request: a `wire::Request`, or one of those that were added after protocol version 1, which have types of their own.
     pub(super) async fn ask(&self, request: &impl Serialize) -> Result<PeerAnswers, HelperError> {
-        let parts = self.handles.transport.call(self.node, wire::encode(request)?).await?;
-        Ok(PeerAnswers { parts, bytes: self.bytes.clone() })
+        let call = self.handles.transport.call(self.node, wire::encode(request)?);
+        let parts = unless_stalled(self.turn.as_deref(), call).await??;
+        Ok(PeerAnswers { parts, bytes: self.bytes.clone(), turn: self.turn.clone() })
+    }
+}
+
+async fn unless_stalled<T>(turn: Option<&Turn>, waiting: impl Future<Output = T>) -> Result<T, HelperError> {
+    let Some(turn) = turn else { return Ok(waiting.await) };
+    tokio::select! {
+        biased;
+        result = waiting => Ok(result),
+        () = turn.stalled() => Err(HelperError::GaveWay),
     }
 }
 
@@ -220,6 +239,7 @@ impl<'a> PeerClient<'a> {
 pub(super) struct PeerAnswers {
     parts: mpsc::Receiver<Result<Bytes, CallError>>,
     bytes: Counter,
+    turn: Option<Arc<Turn>>,
 }
 
 impl PeerAnswers {
@@ -252,7 +272,8 @@ impl PeerAnswers {
     }
 
     async fn next_part(&mut self) -> Result<Bytes, HelperError> {
-        let part = self.parts.recv().await.ok_or(HelperError::UnexpectedAnswer)??;
+        let part =
+            unless_stalled(self.turn.as_deref(), self.parts.recv()).await?.ok_or(HelperError::UnexpectedAnswer)??;
         self.bytes.increment(part.len() as u64);
         Ok(part)
     }

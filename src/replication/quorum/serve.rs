@@ -10,6 +10,9 @@
 //! - garbage-collecting tombstones;
 //! - delivering a large Paxos message in several calls, its *chunks* (`receive_chunk`);
 //! - *scrubbing*, a background check that the replicas' rows have the same values.
+//!
+//! No request that a fetch makes waits for a fetch on this node, and no call holds a permit while it fetches. So two nodes never wait for
+//! each other.
 
 use std::sync::Arc;
 
@@ -17,9 +20,10 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use super::Input;
 use super::catch_up::copy_size::CopySizeRequest;
+use super::catch_up::fetch::fetch;
 use super::catch_up::on_demand::settle;
 use super::catch_up::recent::{self, ChangesAnswer, ChangesRequest, RepairRequest};
-use super::catch_up::rows::{RowFetcher, own_digest, wait_for_fetches};
+use super::catch_up::rows::own_digest;
 use super::catch_up::{on_demand, roots, snapshot};
 use super::chunked::MessageChunk;
 use super::copies::FollowMode;
@@ -33,12 +37,13 @@ use super::voters::registrar::{self, MemberRequest, Registrar};
 use super::voters::scan::settle_old_epoch_votes;
 use crate::cluster::membership::Membership;
 use crate::cluster::observers::MemberChange;
+use crate::replication::catch_up::Purpose;
 use crate::replication::repair::KEYS_PER_REQUEST_MAX;
 use crate::replication::wire::{
     self, Answer, PAIRS_PER_ANSWER_MAX, ROWS_BYTES_PER_ANSWER, ROWS_PER_ANSWER_MAX, Request, SHARDS_PER_ANSWER_MAX,
 };
 use crate::store::compare::{PAIRS_PER_SCAN_MAX, ScanPosition};
-use crate::store::digest::{Buckets, Fingerprint, Root};
+use crate::store::digest::{BUCKETS, Buckets, Fingerprint, Root};
 use crate::store::{self, Shard, Store};
 use crate::transport::{Call, CallError};
 use crate::types::{Ballot, Key, NodeId, ShardId, Value};
@@ -88,13 +93,17 @@ pub(super) async fn serve(mut calls: mpsc::Receiver<Call>, handles: Handles, reg
     }
 }
 
-/// Waits for a permit, unless the caller hangs up first.
-async fn permit<'a>(call: &Call, pool: &'a Semaphore) -> Result<SemaphorePermit<'a>, HelperError> {
+/// Waits for `work`, unless the caller hangs up first.
+async fn while_called<T>(call: &Call, work: impl Future<Output = Result<T, HelperError>>) -> Result<T, HelperError> {
     tokio::select! {
         biased;
-        permit = pool.acquire() => permit.map_err(|_| HelperError::Stopping),
+        result = work => result,
         () = call.answers.closed() => Err(HelperError::RequestDropped),
     }
+}
+
+async fn permit<'a>(call: &Call, pool: &'a Semaphore) -> Result<SemaphorePermit<'a>, HelperError> {
+    while_called(call, async { pool.acquire().await.map_err(|_| HelperError::Stopping) }).await
 }
 
 /// Sends all parts of a call's answer except the final `Done` or `Failed`.
@@ -110,8 +119,8 @@ async fn answer(
         Err(malformed) => return answer_newer_request(call, handles, permits, registrar, malformed).await,
     };
     let _permit = match request {
-        // The registrar has a bound of its own.
-        Request::Register(_) => None,
+        // The registrar has a bound of its own, and a fetch waits for its shard's turn.
+        Request::Register(_) | Request::Level(_) => None,
         // The two requests that list a shard's keys.
         Request::Pairs(..) | Request::Raised(_) => Some(permit(call, &permits.listings).await?),
         _ => Some(permit(call, &permits.others).await?),
@@ -119,7 +128,7 @@ async fn answer(
     match request {
         // Comparing and fetching rows (`catch_up/`).
         Request::Shards => send_shard_summaries(call, handles).await,
-        Request::Digest(shard) => send_digest(call, handles, &shard).await,
+        Request::Digest(shard) => send_part(call, &Answer::Digest(own_digest(handles, &shard).await?)).await,
         Request::Pairs(shard, buckets) => send_versions(call, store, &shard, buckets).await,
         Request::Raised(shard) => send_raised_ballots(call, store, &shard).await,
         Request::Rows(shard, keys) => send_rows(call, handles, &shard, keys).await,
@@ -235,9 +244,10 @@ async fn answer_newer_request(
     match wire::decode(&call.request) {
         Ok(RepairRequest::Changes(request)) => return send_changes(call, handles, permits, request).await,
         Ok(RepairRequest::CatchUp(gc_round)) => {
-            let _permit = permit(call, &permits.listings).await?;
             floors::check_refused_and_settled(handles, &gc_round).await?;
-            return RowFetcher::new(&call.node, handles).catch_up_by_changes(&gc_round.shard).await;
+            return while_called(call, fetch(handles, &call.node, &gc_round.shard, Purpose::Collection))
+                .await
+                .map(drop);
         }
         Err(_) => {}
     }
@@ -285,44 +295,26 @@ async fn receive_chunk(call: &Call, handles: &Handles, chunk: MessageChunk) -> R
 /// Waits until this node's driver knows the peer and all records chosen so far are visible. Later records are announced
 /// to the peer, so none is missed by both the comparison and the announcements.
 async fn wait_until_peer_known(call: &Call, handles: &Handles) -> Result<(), HelperError> {
-    tokio::select! {
-        known = handles.ask(|done| Input::AwaitPeer { peer: call.node.clone(), done }) => known?.ok_or(HelperError::Stopping),
-        // The peer may never come back, and a waiting call holds a permit.
-        () = call.answers.closed() => Err(HelperError::RequestDropped),
-    }
+    // The peer may never come back, and a waiting call holds a permit.
+    let known = while_called(call, handles.ask(|done| Input::AwaitPeer { peer: call.node.clone(), done })).await?;
+    known.ok_or(HelperError::Stopping)
 }
 
-/// Sends the shard's digest after the fetches in progress have ended, because the rows that they replace would be
-/// listed and compared for nothing. This cannot deadlock: none of the requests that a fetch makes waits for a fetch.
-async fn send_digest(call: &Call, handles: &Handles, shard: &ShardId) -> Result<(), HelperError> {
-    wait_for_fetches(handles, None).await;
-    send_part(call, &Answer::Digest(own_digest(handles, shard).await?)).await
-}
-
-/// Sends the shard's checksums and recent changes. A list with a digest waits as in `send_digest`.
+/// Sends the shard's checksums and recent changes.
 async fn send_changes(
     call: &Call,
     handles: &Handles,
     permits: &CallPermits,
     request: ChangesRequest,
 ) -> Result<(), HelperError> {
-    let is_caught_up = handles.copies.is_caught_up.load(std::sync::atomic::Ordering::Relaxed);
-    let goes_first = request.can_wait && !is_caught_up && !handles.urgent_comparisons.borrow().is_empty();
-    if goes_first || handles.store.loaded_shard(&request.shard).is_some_and(|copy| copy.is_snapshot_under_way()) {
+    if handles.store.loaded_shard(&request.shard).is_some_and(|copy| copy.is_snapshot_under_way()) {
         return send_part(call, &ChangesAnswer::Loading).await;
     }
     let is_long = request.buckets.is_some();
-    if is_long {
-        wait_for_fetches(handles, Some(&request.shard)).await;
-    }
     let _permit = permit(call, if is_long { &permits.long_lists } else { &permits.short_lists }).await?;
     if request.settle {
-        tokio::select! {
-            biased;
-            settled = settle(handles, request.shard.clone()) => settled?,
-            // The caller hangs up once a majority has answered.
-            () = call.answers.closed() => return Err(HelperError::RequestDropped),
-        }
+        // The caller hangs up once a majority has answered.
+        while_called(call, settle(handles, request.shard.clone())).await?;
     }
     for part in recent::list(handles, request).await? {
         send_part(call, &part).await?;
@@ -333,10 +325,11 @@ async fn send_changes(
 /// Sends the key and version (a *pair*) of every row in these buckets of the shard's digest, tombstones included.
 async fn send_versions(call: &Call, store: &Store, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
     let Some(copy) = store.find(shard).await? else { return Ok(()) };
-    let mut position = ScanPosition::Start;
+    // However few the buckets, a part follows after about as many scanned keys. So a long scan does not look like a stall.
+    let (mut position, limit) = (ScanPosition::Start, PAIRS_PER_SCAN_MAX * buckets.len().max(1) / BUCKETS);
     while position != ScanPosition::End {
         let (shard, buckets) = (copy.clone(), buckets.clone());
-        let list = move || Ok((shard.next_pairs(&buckets, &mut position, PAIRS_PER_SCAN_MAX)?, position));
+        let list = move || Ok((shard.next_pairs(&buckets, &mut position, limit)?, position));
         let (pairs, next) = blocking(list).await?;
         position = next;
         for part in pairs.chunks(PAIRS_PER_ANSWER_MAX) {

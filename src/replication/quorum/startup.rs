@@ -182,6 +182,7 @@ impl QuorumReplicator {
             scrub_status: scrub_status_tx.clone(),
             altered_files: Arc::default(),
             early_gc_requests: Arc::default(),
+            gc_failures: handles.gc_failures.clone(),
             idle: handles.idle.clone(),
         });
         (

@@ -2,7 +2,8 @@
 //! and the node would vote as if it had never accepted anything (rule 13 in `docs/protocol.md`).
 //!
 //! Each entry is an empty file, `.outrigger/shards/<org>/<namespace>.db.kept`. It is created before the journal drops anything of the
-//! shard, unless the disk is full: then it is created by a later sync. It is removed before the shard's file is discarded.
+//! shard, and before a snapshot's rows count, which were never in the journal. If the disk is full, a later sync creates it. It is removed
+//! before the shard's file is discarded.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -65,10 +66,11 @@ impl ExpectedFiles {
         }
     }
 
-    /// Makes durable what was added.
-    pub(crate) fn sync(&self) -> Result<(), Error> {
+    /// Makes durable what was added, for the shards whose files are durable.
+    pub(crate) fn sync(&self, is_file_durable: impl Fn(&ShardId) -> bool) -> Result<(), Error> {
         let _writing = self.writing.lock();
-        let is_new = |(shard, is_written): (&ShardId, &bool)| (!is_written).then(|| shard.clone());
+        let is_new =
+            |(shard, is_written): (&ShardId, &bool)| (!is_written && is_file_durable(shard)).then(|| shard.clone());
         let new: Vec<_> = self.shards.lock().iter().flatten().filter_map(is_new).collect();
         for of_org in new.chunk_by(|one, other| one.org == other.org) {
             let Some(first) = of_org.first() else { continue };

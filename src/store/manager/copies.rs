@@ -13,8 +13,6 @@
 //!
 //! A frame that is committed meanwhile waits in memory as usual. The applier waits for the lock, and then creates a new, empty file.
 
-use std::sync::atomic::Ordering;
-
 use super::Store;
 use crate::store::Error;
 use crate::store::directory::files;
@@ -95,7 +93,7 @@ impl Store {
         // Take the shard off the list of expected files first, or the removed file would count as lost.
         self.context.expected_files.remove(shard.id()).inspect_err(poison_if_fatal)?;
         // From here on the rows may be gone. So a concurrent commit must not trust what it read from them, nor a read the row cache.
-        shard.state.discard_count.fetch_add(1, Ordering::SeqCst);
+        shard.renew_file_id();
         shard.state.overlay.invalidate_cached_rows();
         files::remove(&*self.context.config.disk, shard.path()).inspect_err(poison_if_fatal)?;
         shard.file_gone();

@@ -86,8 +86,9 @@ impl Store {
             .iter()
             .filter(|shard| !may_skip(shard))
             .try_for_each(|shard| self.sync_file(shard, &mut synced_wals));
-        let synced =
-            synced.and_then(|()| self.sync_directories(&synced_wals)).and_then(|()| self.context.expected_files.sync());
+        let synced = synced
+            .and_then(|()| self.sync_directories(&synced_wals))
+            .and_then(|()| self.context.expected_files.sync(|_| true));
         if synced.is_err() {
             // The directory entries of these WALs may not be durable, so the next call has to sync them again.
             synced_wals.iter().for_each(mark_wal_unsynced);

@@ -105,7 +105,7 @@ impl Store {
     /// Drops all that memory knows of a file that was set aside.
     fn forget_old_file(&self, shard: &Shard) {
         let id = shard.id();
-        shard.state.discard_count.fetch_add(1, Ordering::SeqCst);
+        shard.renew_file_id();
         shard.file_gone();
         self.context.summaries.forget(id);
         self.context.expiries.forget(id);

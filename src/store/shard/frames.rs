@@ -58,8 +58,8 @@ impl Shard {
             return;
         }
         // Watchers need each key's previous version. Those versions are invalid if the file is discarded before the insert below, which a
-        // change of `discard_count` shows.
-        let discards_before = state.discard_count.load(Ordering::SeqCst);
+        // change of its id shows.
+        let file_before = self.file_id();
         let previous = self.previous_versions(frames);
         // A large collection is stored in pages. A read of one that is in progress still needs the pages that these frames replace.
         self.count_deletions(frames);
@@ -67,7 +67,7 @@ impl Shard {
         // The overlay calls `notify_watchers` under its lock, so that reads and watchers see the frames in the same order.
         let mut record_event = context.feed.recorder();
         let notify_watchers = move |index, frame: &Frame| {
-            let is_same_file = state.discard_count.load(Ordering::SeqCst) == discards_before;
+            let is_same_file = self.file_id() == file_before;
             record_event(frame, if is_same_file { previous_version_of(&previous, index) } else { Previous::Unknown });
         };
         let has_inserted = self.log_changes(frames, || state.overlay.insert(frames, notify_watchers));
@@ -213,7 +213,7 @@ impl Shard {
     }
 
     /// Blocks until everything committed before the call is in the file. Unlike `wait_for_applier`, it also works in a simulation.
-    pub(in crate::store) fn flush(&self) -> Result<(), Error> {
+    pub(crate) fn flush(&self) -> Result<(), Error> {
         self.apply_inline()?;
         self.wait_for_applier()
     }

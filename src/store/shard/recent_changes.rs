@@ -3,6 +3,8 @@
 //! Each commit enters the store's change log with what it adds to the shard's checksum. The last digest that was taken, plus those
 //! additions, is the shard's summary at any moment, without a read of the file or a wait for its writer.
 
+use outrigger_protocol::replication::catch_up::OldRows;
+
 use super::Shard;
 use crate::store::digest::{Buckets, Sum, Summary};
 use crate::store::memory::cache::CacheGeneration;
@@ -32,9 +34,15 @@ pub(super) struct RecentChanges {
     pub(super) position: CommitPosition,
     /// The summary at an earlier position. The cache generation changes if rows change other than by a commit.
     pub(super) base: Option<(Summary, CommitPosition, CacheGeneration)>,
+    pub(super) old_rows: OldRows,
 }
 
 impl RecentChanges {
+    /// Whether these frames may enter. Only a bundle's are committed together, and they share their ballot.
+    fn admit(&mut self, frames: &[Frame]) -> bool {
+        frames.first().is_none_or(|frame| self.old_rows.admit(frame.ballot))
+    }
+
     /// Unlinks the changes so far, because they no longer tell what the rows are.
     pub(super) fn forget(&mut self) {
         (self.position.newest, self.base) = (0, None);
@@ -56,8 +64,9 @@ pub(crate) struct ChangeList {
 }
 
 impl Shard {
-    /// Runs `insert`, which puts the frames into the overlay, and logs them.
-    pub(super) fn log_changes<T>(&self, frames: &[Frame], insert: impl FnOnce() -> T) -> T {
+    /// Logs the frames and runs `insert`, which puts them into the overlay, unless a GC floor that is being adopted covers them. Returns
+    /// whether any was inserted.
+    pub(super) fn log_changes(&self, frames: &[Frame], insert: impl FnOnce() -> bool) -> bool {
         let (context, state) = (self.context(), &self.state);
         let generation = state.overlay.cache_generation();
         let mut recent = state.recent.lock();
@@ -65,7 +74,7 @@ impl Shard {
         if context.has_no_journal() || self.is_loading() {
             recent.forget();
             recent.position.unknown += 1;
-            return insert();
+            return recent.admit(frames) && insert();
         }
         // The driver has just read these rows, so they are seldom in the file alone.
         let may_read_file = recent.summary(generation).is_some() && !context.read_latency.is_slow();
@@ -77,6 +86,9 @@ impl Shard {
         };
         let changes: Vec<_> = frames.iter().filter_map(|frame| change_by(frame, stored(&frame.key))).collect();
         let mut recent = state.recent.lock();
+        if !recent.admit(frames) {
+            return false;
+        }
         let are_rows_unchanged = recent.position == position && state.overlay.cache_generation() == generation;
         let position = &mut recent.position;
         for mut change in changes {

@@ -39,6 +39,7 @@ use crate::store::sqlite::writer::{FileFault, LeftoverWal};
 use crate::store::{Error, Rejection};
 use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Key, ShardId};
+use outrigger_protocol::replication::catch_up::FileId;
 
 /// How many times a reader tries to find the copy consistent, and how long each try waits.
 const CONSISTENT_TRIES_MAX: usize = 20;
@@ -73,8 +74,8 @@ pub(in crate::store) struct ShardState {
     pub(super) last_ttl_commit: Mutex<Option<Duration>>,
     /// Only its reference count matters. The open file holds a reference, and so does each closed one that is still being read.
     pub(in crate::store) file_users: Arc<()>,
-    /// How many times the file was discarded or replaced.
-    pub(in crate::store) discard_count: AtomicU64,
+    /// See [`Shard::file_id`].
+    file_id: AtomicU64,
     /// New frames are dropped: the file has failed, and its rows are fetched from other replicas once there is a new
     /// one.
     pub(in crate::store) is_being_replaced: AtomicBool,
@@ -139,7 +140,7 @@ impl ShardState {
             file_tag: FileTag::new(),
             last_ttl_commit: Mutex::default(),
             file_users: Arc::default(),
-            discard_count: AtomicU64::new(0),
+            file_id: AtomicU64::new(rand::random()),
             leftover_wal: Mutex::default(),
             open_close_lock: Mutex::default(),
             is_queued: AtomicBool::new(false),
@@ -206,11 +207,27 @@ impl Shard {
         self.state.gc_floor.fetch_max(floor.0, Ordering::SeqCst);
     }
 
+    /// Sets the GC floor that readers see to that of the file, even if that is lower.
+    pub(super) fn reset_gc_floor(&self, floor: Ballot) {
+        self.state.gc_floor.store(floor.0, Ordering::SeqCst);
+    }
+
     /// Adopts the GC floor of a file that has just been opened, and notes whether the file is empty.
     pub(super) fn file_opened(&self, gc_floor: Ballot, is_empty: bool) {
-        self.state.gc_floor.store(gc_floor.0, Ordering::SeqCst);
+        self.reset_gc_floor(gc_floor);
         self.state.overlay.file_opened(is_empty);
         self.state.recent.lock().base = None;
+    }
+
+    /// A random number that changes when the file is discarded or replaced, and when the shard is loaded anew.
+    pub(crate) fn file_id(&self) -> FileId {
+        FileId(self.state.file_id.load(Ordering::SeqCst))
+    }
+
+    /// Call this before the file's rows go.
+    pub(in crate::store) fn renew_file_id(&self) {
+        self.state.file_id.fetch_add(1, Ordering::SeqCst);
+        self.state.recent.lock().old_rows.on_file_gone();
     }
 
     /// Resets the state after the file was discarded, so that the next file starts fresh.

@@ -10,6 +10,8 @@
 //! - Digests and counts ignore a tombstone whose *version* is at or below the floor. Replicas agree on versions, but not always on ballots.
 //! - A tombstone is removed only once its *ballot* is at or below the floor. Until then it refuses late writes that the floor would let in.
 
+use outrigger_protocol::replication::catch_up::OldRowsMark;
+
 use super::Shard;
 use crate::store::Error;
 use crate::store::Tombstones;
@@ -72,11 +74,46 @@ impl Shard {
     /// `missed_deletions` are keys that are live here, but that the other replicas have deleted and collected. Their rows are removed too,
     /// unless they are above the floor. Apart from those, the caller must know that this shard has every change up to the floor.
     pub fn raise_floor(&self, floor: Ballot, missed_deletions: &[Key]) -> Result<u64, Error> {
+        let dropped =
+            self.write_floor(missed_deletions, |writer| self.publish_and_store_floor(writer, floor, missed_deletions))?;
+        Ok(dropped.unwrap_or(0))
+    }
+
+    /// Call this before the comparison with a peer whose GC floor is to be adopted.
+    pub(crate) fn mark_old_rows(&self, floor: Ballot) -> OldRowsMark {
+        self.state.recent.lock().old_rows.mark(floor)
+    }
+
+    /// [`Shard::raise_floor`] to a peer's floor. Returns `None` and changes nothing if a row up to the floor has been committed since the
+    /// `mark`, or the floor is that high already. Blocking.
+    pub(crate) fn adopt_floor(
+        &self,
+        floor: Ballot,
+        missed_deletions: &[Key],
+        mark: OldRowsMark,
+    ) -> Result<Option<u64>, Error> {
+        self.write_floor(missed_deletions, |writer| {
+            if !self.state.recent.lock().old_rows.begin_adoption(floor, mark) {
+                return Ok(None);
+            }
+            let first_chunk = self.publish_and_store_floor(writer, floor, missed_deletions);
+            // After a failure the deleted rows are still here, and only a higher floor on a peer has them looked for again.
+            self.reset_gc_floor(writer.gc_floor());
+            self.state.recent.lock().old_rows.end_adoption();
+            first_chunk
+        })
+    }
+
+    /// Runs `store_floor`, whose transaction stores the floor, removes the `missed_deletions` rows and drops the first tombstones. Then
+    /// drops the others, and returns the number of all.
+    fn write_floor(
+        &self,
+        missed_deletions: &[Key],
+        store_floor: impl FnOnce(&mut Writer) -> Result<Option<Dropped>, Error>,
+    ) -> Result<Option<u64>, Error> {
         let context = self.check_usable()?;
         self.flush()?;
-        // The first transaction stores the floor, removes the `missed_deletions` rows and drops the first tombstones.
-        let first_chunk = self.with_writer(|writer| self.publish_and_store_floor(writer, floor, missed_deletions))?;
-        let Some(mut dropped) = self.check_fatal(first_chunk)? else { return Ok(0) };
+        let Some(mut dropped) = self.check_fatal(self.with_writer(store_floor)?)? else { return Ok(None) };
         // Those rows vanished without an event, so the shard's watchers have to start over.
         if !missed_deletions.is_empty() {
             context.feed.reset_watchers(self.id());
@@ -95,11 +132,11 @@ impl Shard {
         context.schedule_shrink(self.id());
         let shrunk = self.with_writer(Writer::shrink_if_empty)?;
         self.check_fatal(shrunk)?;
-        Ok(dropped_count)
+        Ok(Some(dropped_count))
     }
 
     /// Returns `None` if the floor is already that high. The floor is published before any row is removed, so a reader that
-    /// misses a row sees the new floor. That holds even if writing the file then fails.
+    /// misses a row sees the new floor.
     fn publish_and_store_floor(
         &self,
         writer: &mut Writer,

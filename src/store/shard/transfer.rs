@@ -5,6 +5,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use outrigger_protocol::replication::catch_up::FileId;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::Shard;
@@ -21,8 +22,8 @@ pub(crate) struct SnapshotProgress {
     pub(crate) after: Option<Key>,
     pub(crate) rows: u64,
     pub(crate) is_done: bool,
-    /// The shard's `discard_count`, as progress ends with its file.
-    file: u64,
+    /// Progress ends with its file.
+    file: Option<FileId>,
 }
 
 #[derive(Debug, Default)]
@@ -63,11 +64,17 @@ impl Shard {
     /// Waits until no other task loads a snapshot into this shard.
     pub(crate) async fn lock_snapshot(&self) -> MutexGuard<'_, SnapshotProgress> {
         let mut progress = self.state.transfer.progress.lock().await;
-        let file = self.state.discard_count.load(Ordering::SeqCst);
+        let file = Some(self.file_id());
         if progress.file != file {
             *progress = SnapshotProgress { file, ..SnapshotProgress::default() };
         }
         progress
+    }
+
+    /// Whether this file has got a whole snapshot, and no task is busy with it.
+    pub(crate) fn is_snapshot_done(&self) -> bool {
+        let progress = self.state.transfer.progress.try_lock();
+        progress.is_ok_and(|progress| progress.is_done && progress.file == Some(self.file_id()))
     }
 
     /// Call it under `lock_snapshot`, before the first row.
@@ -141,6 +148,7 @@ impl Shard {
         self.flush()?;
         self.restore_expiry_index()?;
         self.sync()?;
+        self.context().expected_files.sync(|shard| shard == self.id())?;
         if is_done {
             self.set_snapshot_position(None)?;
         }

@@ -15,8 +15,8 @@
 //! differ, so further passes, a moment apart, recheck the buckets that have differed every time. What remains at the end is what the
 //! peer has missed, and the peer will fetch that.
 //!
-//! `Comparison` tracks the passes of one comparison, and `doubt.rs` decides when to begin one. Both are pure: `quorum/catch_up/rows.rs`
-//! sends the requests and installs the rows.
+//! `Comparison` tracks the passes of one comparison, and `doubt.rs` decides when to begin one. Both are pure: `catch_up/` has the steps
+//! for one shard, and `quorum/catch_up/comparison.rs` sends the requests.
 
 mod doubt;
 

@@ -16,7 +16,7 @@ use super::update::Op;
 use crate::types::{Ballot, Key, KeyMap};
 
 /// What checksums cover of a row, beside its key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SummedRow {
     /// Its version.
     #[serde(rename = "u")]

@@ -11,10 +11,11 @@
 use std::collections::BTreeSet;
 
 use super::on_demand;
-use super::rows::{RowFetcher, wait_for_fetches};
+use super::rows::RowFetcher;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::RepairProgress;
+use crate::replication::quorum::peer_client::PeerClient;
 use crate::replication::register::{Bundle, Restored};
 use crate::store::Store;
 use crate::types::ShardId;
@@ -23,8 +24,6 @@ use crate::types::ShardId;
 pub(in crate::replication::quorum) async fn repair(shard: ShardId, handles: Handles) {
     // The send fails only during shutdown.
     let report = async |step| drop(handles.inputs.send(Input::RepairProgress(shard.clone(), step)).await);
-    // Wait for the fetches in progress. Their rows would open new gaps, and require yet another fetch.
-    wait_for_fetches(&handles, Some(&shard)).await;
     // The fetch below begins with another input to the driver, whose inbox is in order. So the driver sees this report first.
     report(RepairProgress::Begins).await;
     if !handles.shard_holders().is_held_here(&shard) {
@@ -32,8 +31,7 @@ pub(in crate::replication::quorum) async fn repair(shard: ShardId, handles: Hand
         let has_file = handles.store.exists(&shard);
         return report(if has_file { RepairProgress::Failed } else { RepairProgress::Done }).await;
     }
-    // With a lock of its own, the fetch does not queue behind full comparisons.
-    let peers = match on_demand::fetch_shard(&shard, &handles.with_own_fetch_lock()).await {
+    let peers = match on_demand::fetch_shard(&shard, &handles).await {
         Ok(peers) => peers,
         Err(why) => {
             tracing::debug!(%shard, %why, "an inconsistent copy is repaired later");
@@ -46,7 +44,8 @@ pub(in crate::replication::quorum) async fn repair(shard: ShardId, handles: Hand
     };
     // A transaction raises the ballot of a row that it only reads, but keeps its version. The fetch above compares versions, and so
     // misses such rows. Fetch them too, or each would open another gap at its next write.
-    if let Err(error) = RowFetcher::new(peer, &handles).fetch_higher_ballots(&shard).await {
+    if let Err(error) = RowFetcher::new(&PeerClient::new(peer, &handles), &handles, &shard).fetch_higher_ballots().await
+    {
         tracing::debug!(%shard, %peer, %error, "ballots were not compared");
     }
 }

@@ -55,7 +55,7 @@ enum PairFilter {
 
 /// Yields each key that was newer on the peer when the listing began, in that version or a later one, and some other keys.
 pub(super) struct DifferingPairs<'a> {
-    peer: PeerClient<'a>,
+    peer: &'a PeerClient<'a>,
     copy: Arc<Shard>,
     buckets: Buckets,
     filter_bytes_max: usize,
@@ -66,7 +66,7 @@ pub(super) struct DifferingPairs<'a> {
 
 impl<'a> DifferingPairs<'a> {
     pub(super) async fn list(
-        peer: PeerClient<'a>,
+        peer: &'a PeerClient<'a>,
         copy: Arc<Shard>,
         buckets: Buckets,
         filter_bytes_max: usize,

@@ -10,7 +10,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::rows::RowFetcher;
+use super::fetch::fetch_once_loaded;
+use crate::replication::catch_up::Purpose;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::{AvailableVoters, RecoveryRequest};
@@ -88,9 +89,5 @@ async fn fetch(peer: &crate::types::NodeId, shard: &ShardId, handles: &Handles) 
     if handles.check_not_given_up(shard).is_err() {
         return Ok(());
     }
-    let mut fetcher = RowFetcher::new(peer, handles);
-    fetcher.catch_up_shard(shard).await?;
-    // A record that was chosen again keeps its version, so the comparison above misses its higher ballot. Fetch those ballots too, because
-    // they outrank the votes in between.
-    fetcher.fetch_higher_ballots(shard).await
+    fetch_once_loaded(handles, peer, shard, Purpose::Restore).await.map(drop)
 }

@@ -1,8 +1,8 @@
 //! Catching up: fetching rows that this node lacks, such as those missed while a peer was unreachable, or a first copy of a shard.
 //!
-//! - `rows` compares with one peer and fetches the newer rows. `recent` finds them among the recent changes, and `listing` among all keys.
-//! - `on_demand` does that with a majority.
-//! - `snapshot` fills a new copy before it is compared.
+//! - `fetch` brings one shard up to one peer's copy, in the steps that `protocol/replication/catch_up/` decides on. Those steps are in
+//!   `snapshot` for a new copy, `recent` for recent changes, `rows` and `listing` for all keys, and `disputes` for rows below the GC floor.
+//! - `comparison` does that for all shards that differ from one peer's, and `on_demand` for one shard with a majority.
 //! - `used_shards` fetches the shards that the application uses, and `unused_shards` drops the copies that are no longer needed.
 //! - `copy_size` decides which of the used shards are too large to be copied.
 //! - `lost` refetches shards whose file failed.
@@ -12,8 +12,11 @@
 //!
 //! `../serve.rs` answers their requests on the peer.
 
+pub(super) mod comparison;
 pub(super) mod copy_size;
 pub(super) mod digest_check;
+mod disputes;
+pub(super) mod fetch;
 pub(super) mod inconsistent;
 mod listing;
 pub(super) mod lost;

@@ -5,7 +5,7 @@
 //! or for a later record that builds on it. `fetch_shard` therefore does two things at once:
 //!
 //! 1. This node settles its own undecided votes on the shard.
-//! 2. It has each other member of a majority do the same, and then fetches that member's newer rows (`RowFetcher::catch_up_shard`).
+//! 2. It has each other member of a majority do the same, and then fetches that member's newer rows (`fetch.rs`).
 //!
 //! `list_shards` and `fetch_gained_shards` ask a majority too, about all shards at once.
 
@@ -18,8 +18,10 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use futures_util::{FutureExt, TryFutureExt};
 use tokio::sync::{mpsc, oneshot};
 
-use super::rows::RowFetcher;
+use super::comparison::fetch_all;
+use super::fetch::fetch_once_loaded;
 use crate::cluster::membership::Membership;
+use crate::replication::catch_up::Purpose;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError};
 use crate::replication::quorum::input::AvailableVoters;
@@ -122,8 +124,6 @@ async fn execute(request: CatchUpRequest, mut replies: Vec<CatchUpReply<()>>, ha
     match request {
         CatchUpRequest::Rows(shard, reply) => {
             replies.push(reply);
-            // A client waits for this fetch, so it must not queue behind comparisons of all shards.
-            let handles = &handles.with_own_fetch_lock();
             let result = tokio::select! {
                 biased;
                 // Stop if all callers have gone.
@@ -142,9 +142,8 @@ pub(super) async fn fetch_shard(shard: &ShardId, handles: &Handles) -> Result<Ve
     let fetch = |peer: NodeId| {
         let (handles, shard) = (handles.clone(), shard.clone());
         let fetch = async move {
-            let mut fetcher = RowFetcher::new(&peer, &handles);
-            fetcher.catch_up_shard(&shard).await?;
-            Ok((peer.clone(), fetcher.settled_in_epoch))
+            let fetched = fetch_once_loaded(&handles, &peer, &shard, Purpose::Read).await?;
+            Ok((peer, fetched.settled_in_epoch))
         };
         fetch.boxed()
     };
@@ -176,7 +175,7 @@ pub(in crate::replication::quorum) async fn fetch_gained_shards(
     let fetch = |peer: NodeId| {
         let (handles, next) = (handles.clone(), next.clone());
         let is_gained = move |shard: &ShardId| me.is_some_and(|me| next.gains(me, shard));
-        async move { RowFetcher::new(&peer, &handles).fetch_all(is_gained).await }.boxed()
+        async move { fetch_all(&handles, &peer, is_gained).await }.boxed()
     };
     ask_majority(handles, None, fetch).await.map(drop)
 }

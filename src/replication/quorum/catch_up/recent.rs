@@ -1,19 +1,21 @@
 //! One exchange of a comparison by recent changes (rule 22 of docs/protocol.md): its request, its answer, and both nodes' parts.
 
+use std::sync::atomic::Ordering;
+
 use serde::{Deserialize, Serialize};
 
+use super::rows::own_digest;
 use crate::messagepack::at_most;
+use crate::replication::catch_up::{CopyMark, FileId, LISTED_ROWS_MAX};
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
-use crate::replication::quorum::peer_client::PeerClient;
-use crate::replication::wire::{GcRound, PAIRS_PER_ANSWER_MAX};
+use crate::replication::quorum::peer_client::{PeerAnswers, PeerClient};
+use crate::replication::wire::{GcRound, PAIRS_PER_ANSWER_MAX, Request};
 use crate::store::ChangeList;
 use crate::store::digest::{Buckets, Digest, Summary};
 use crate::store::recent::{Checksums, Difference, SummedRow};
 use crate::telemetry;
 use crate::types::{Ballot, Key, KeyMap, ShardId};
 
-/// The most rows in one list. No node's change log holds as many.
-pub(super) const LISTED_ROWS_MAX: usize = 1 << 18;
 /// This node goes back this many times as far as the peer, because it takes further commits while the list travels.
 const OWN_DEPTH_FACTOR: usize = 8;
 
@@ -35,40 +37,52 @@ pub(in crate::replication::quorum) struct ChangesRequest {
     pub(super) since: Option<Summary>,
     pub(super) depth: usize,
     pub(in crate::replication::quorum) buckets: Option<Buckets>,
-    /// The sender has caught up with a majority, so a peer that is still catching up goes first.
-    #[serde(default)]
-    pub(in crate::replication::quorum) can_wait: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::replication::quorum) enum ChangesAnswer {
-    Head {
-        epoch: u64,
-        checksums: Checksums,
-        is_all: bool,
-    },
+    Head(ChangesHead),
     Changed(#[serde(deserialize_with = "at_most::<_, _, PAIRS_PER_ANSWER_MAX>")] Vec<(Key, SummedRow)>),
-    /// The whole answer of a peer that is loading a snapshot, or goes first. What it still lacks would make both nodes read all their keys.
+    /// The whole answer of a peer that is loading a snapshot. What it still lacks would make both nodes read all their keys.
     Loading,
 }
 
-/// What one exchange has shown.
-#[derive(Debug, Default)]
-pub(super) struct ComparedChanges {
-    pub(super) difference: Difference,
-    pub(super) peer_floor: Ballot,
-    pub(super) peer_epoch: u64,
+/// The peer's copy at the moment of its list.
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::replication::quorum) struct ChangesHead {
+    pub(in crate::replication::quorum) epoch: u64,
+    pub(in crate::replication::quorum) checksums: Checksums,
     /// The peer has listed all changes that it knows of.
-    pub(super) is_all: bool,
+    pub(in crate::replication::quorum) is_all: bool,
+    /// The peer has not caught up with a majority yet. Releases before 0.5.0 skip this field and the next, and send neither.
+    #[serde(default)]
+    pub(in crate::replication::quorum) is_behind: bool,
+    #[serde(default)]
+    pub(in crate::replication::quorum) file: Option<FileId>,
+}
+
+impl ChangesHead {
+    /// For a peer that has sent its digest alone.
+    pub(in crate::replication::quorum) fn of_digest(digest: Digest) -> Self {
+        Self { epoch: 0, checksums: Checksums::ByBucket(digest), is_all: true, is_behind: false, file: None }
+    }
+
+    pub(super) fn mark(&self) -> CopyMark {
+        CopyMark { file: self.file, floor: self.checksums.summary().floor }
+    }
 }
 
 /// The peer's part: the answers to a request.
 pub(in crate::replication::quorum) async fn list(
     handles: &Handles,
-    ChangesRequest { shard, settle, since, depth, buckets, .. }: ChangesRequest,
+    ChangesRequest { shard, settle, since, depth, buckets }: ChangesRequest,
 ) -> Result<impl Iterator<Item = ChangesAnswer> + use<>, HelperError> {
     let no_rows = |checksums, is_all| ChangeList { checksums, rows: KeyMap::default(), is_all };
-    let ChangeList { checksums, rows, is_all } = match (handles.store.find(&shard).await?, since) {
+    // Read first: if the flag is clear, the list shows the rows with which this node has caught up.
+    let is_behind = handles.is_catching_up.load(Ordering::Relaxed);
+    let copy = handles.store.find(&shard).await?;
+    let file = copy.as_ref().map(|copy| copy.file_id());
+    let ChangeList { checksums, rows, is_all } = match (copy, since) {
         (None, _) => no_rows(Checksums::ByBucket(Digest::new(Ballot::ZERO)), true),
         (Some(copy), Some(same)) if copy.summary_in_memory() == since => no_rows(Checksums::Total(same), false),
         (Some(copy), _) => blocking(move || copy.list_changes(since, depth, buckets.as_ref())).await?,
@@ -77,23 +91,30 @@ pub(in crate::replication::quorum) async fn list(
     if settle && handles.store.is_missing_rows(&shard) {
         return Err(HelperError::RequestDropped);
     }
-    let head = ChangesAnswer::Head { epoch: handles.membership.borrow().epoch(), checksums, is_all };
+    let head = ChangesAnswer::Head(ChangesHead {
+        epoch: handles.membership.borrow().epoch(),
+        checksums,
+        is_all,
+        is_behind,
+        file,
+    });
     let mut rows = rows.into_iter();
     let parts = std::iter::repeat_with(move || rows.by_ref().take(PAIRS_PER_ANSWER_MAX).collect::<Vec<_>>());
     Ok(std::iter::once(head).chain(parts.take_while(|part| !part.is_empty()).map(ChangesAnswer::Changed)))
 }
 
-/// This node's part: asks the peer for its list, and compares that with the local copy.
+/// This node's part: asks the peer for its list, and compares that with the local copy. An older peer sends its digest instead.
 pub(super) async fn compare(
     peer: &PeerClient<'_>,
     handles: &Handles,
     request: ChangesRequest,
-) -> Result<ComparedChanges, HelperError> {
-    let mut answers = peer.ask(&RepairRequest::Changes(request.clone())).await?;
-    let (epoch, checksums, is_all) = match answers.next_of().await? {
-        Some(ChangesAnswer::Head { epoch, checksums, is_all }) => (epoch, checksums, is_all),
-        Some(ChangesAnswer::Loading) => return Err(HelperError::PeerIsLoading),
-        _ => return Err(HelperError::UnexpectedAnswer),
+) -> Result<(ChangesHead, Difference), HelperError> {
+    let (head, answers) = ask(peer, &request).await?;
+    let (ChangesRequest { shard, since, depth, buckets, .. }, theirs) = (request, head.checksums.summary());
+    let Some(mut answers) = answers else {
+        let Checksums::ByBucket(digest) = &head.checksums else { return Err(HelperError::UnexpectedAnswer) };
+        let unexplained = own_digest(handles, &shard).await?.differing(digest);
+        return Ok((head, Difference { unexplained, ..Difference::default() }));
     };
     let mut rows = KeyMap::default();
     while let Some(answer) = answers.next_of().await? {
@@ -103,16 +124,36 @@ pub(super) async fn compare(
         }
     }
     metrics::counter!(telemetry::COMPARED_ROWS).increment(rows.len() as u64);
-    let (ChangesRequest { shard, since, depth, buckets, .. }, theirs) = (request, checksums.summary());
     // Merely asking for a shard that no node stores must not create it.
-    let difference = if since == Some(theirs) || (theirs == Summary::default() && !handles.store.exists(&shard)) {
-        Difference::default()
-    } else {
-        let (copy, within) = (handles.store.get(&shard).await?, buckets.unwrap_or_else(Buckets::all));
-        blocking(move || {
-            copy.compare_changes(ChangeList { checksums, rows, is_all }, &within, depth * OWN_DEPTH_FACTOR)
-        })
-        .await?
-    };
-    Ok(ComparedChanges { difference, peer_floor: theirs.floor, peer_epoch: epoch, is_all })
+    if since == Some(theirs) || (theirs == Summary::default() && !handles.store.exists(&shard)) {
+        return Ok((head, Difference::default()));
+    }
+    let (copy, within) = (handles.store.get(&shard).await?, buckets.unwrap_or_else(Buckets::all));
+    let list = ChangeList { checksums: head.checksums.clone(), rows, is_all: head.is_all };
+    Ok((head, blocking(move || copy.compare_changes(list, &within, depth * OWN_DEPTH_FACTOR)).await?))
+}
+
+/// Which file the peer has of the shard, and its GC floor.
+pub(super) async fn copy_mark(peer: &PeerClient<'_>, shard: &ShardId) -> Result<CopyMark, HelperError> {
+    let no_changes = ChangesRequest { shard: shard.clone(), settle: false, since: None, depth: 0, buckets: None };
+    Ok(ask(peer, &no_changes).await?.0.mark())
+}
+
+/// Returns the first part of the answer, and the others unless the peer is too old to list changes.
+async fn ask(
+    peer: &PeerClient<'_>,
+    request: &ChangesRequest,
+) -> Result<(ChangesHead, Option<PeerAnswers>), HelperError> {
+    if !peer.lists_changes() {
+        if request.settle {
+            peer.send_acked(&Request::Settle(request.shard.clone())).await?;
+        }
+        return Ok((ChangesHead::of_digest(peer.ask_digest(&Request::Digest(request.shard.clone())).await?), None));
+    }
+    let mut answers = peer.ask(&RepairRequest::Changes(request.clone())).await?;
+    match answers.next_of().await? {
+        Some(ChangesAnswer::Head(head)) => Ok((head, Some(answers))),
+        Some(ChangesAnswer::Loading) => Err(HelperError::PeerIsLoading),
+        _ => Err(HelperError::UnexpectedAnswer),
+    }
 }

@@ -132,33 +132,52 @@ async fn source(peer: &PeerClient<'_>, handles: &Handles, shard: &ShardId) -> Re
     Ok(nodes.find(|node| PeerClient::new(node, handles).lists_changes()))
 }
 
-/// Waits for a snapshot that is being loaded. Then, if the local copy serves no reads yet, loads the rest of an unfinished one, or a whole
-/// one if the copy has less than half of the source's size. Returns the number of its rows.
-pub(super) async fn load_if_due(peer: &PeerClient<'_>, handles: &Handles, shard: &ShardId) -> Result<u64, HelperError> {
-    let holders = handles.shard_holders();
-    if shard.is_system() || !(holders.is_new_here(shard) || handles.store.is_missing_rows(shard)) {
-        return Ok(0);
-    }
-    let copy = handles.store.shard(shard);
-    let mut progress = copy.lock_snapshot().await;
-    if progress.is_done {
-        return Ok(0);
-    }
-    let Some(source) = source(peer, handles, shard).await? else { return Ok(0) };
-    let peer = &PeerClient::new(&source, handles);
+/// A snapshot that is worth loading.
+struct Offer {
+    source: NodeId,
+    /// The last key of an unfinished one.
+    after: Option<Key>,
+    /// An empty range, which tells the size.
+    first: FetchedRange,
+}
+
+/// Asks for the rest of an unfinished snapshot, or for a whole one if the copy has less than half of the source's size.
+async fn ask_for_offer(
+    peer: &PeerClient<'_>,
+    handles: &Handles,
+    shard: &ShardId,
+) -> Result<Option<Offer>, HelperError> {
+    let Some(source) = source(peer, handles, shard).await? else { return Ok(None) };
     let (position, own_bytes) = match handles.store.find(shard).await? {
         Some(open) => blocking(move || Ok((open.snapshot_position()?, open.used_bytes()?))).await?,
         None => (None, 0),
     };
     let file_bytes_min = SHARD_BYTES_MIN.max(if position.is_some() { own_bytes / 2 } else { 2 * own_bytes });
-    progress.after = position.and_then(|key| Key::parse_stored(&key).ok());
-    // An empty range tells the size, so that small shards wait for no permit.
     let probe = RangeRequest { file_bytes_min, ..RangeRequest::empty(shard) };
-    let Some(range) = fetch_range(peer, probe).await? else { return Ok(0) };
+    let first = fetch_range(&peer.of_other(&source), probe).await?;
+    Ok(first.map(|first| Offer { source, after: position.and_then(|key| Key::parse_stored(&key).ok()), first }))
+}
+
+/// Whether a snapshot is being loaded into this copy, or should be. Small shards thus wait for no turn and no permit.
+pub(super) async fn is_due(peer: &PeerClient<'_>, handles: &Handles, copy: &Shard) -> Result<bool, HelperError> {
+    if copy.is_snapshot_done() {
+        return Ok(false);
+    }
+    Ok(copy.is_snapshot_under_way() || ask_for_offer(peer, handles, copy.id()).await?.is_some())
+}
+
+/// Loads the snapshot, unless another fetch has done so meanwhile. Returns the number of its rows.
+pub(super) async fn load_if_due(peer: &PeerClient<'_>, handles: &Handles, copy: &Shard) -> Result<u64, HelperError> {
+    let (shard, mut progress) = (copy.id(), copy.lock_snapshot().await);
+    if progress.is_done {
+        return Ok(0);
+    }
+    let Some(Offer { source, after, first }) = ask_for_offer(peer, handles, shard).await? else { return Ok(0) };
+    progress.after = after;
     let _permit = handles.snapshot_permits.acquire().await;
     let (_loading, rows_before) = (copy.begin_loading(), progress.rows);
-    tracing::info!(%shard, peer = %peer.node, bytes = range.file_bytes, rows_before, "loading a snapshot");
-    load(peer, handles, shard, &mut progress, range).await?;
+    tracing::info!(%shard, peer = %source, bytes = first.file_bytes, rows_before, "loading a snapshot");
+    load(&peer.of_other(&source), handles, shard, &mut progress, first).await?;
     Ok(progress.rows - rows_before)
 }
 

@@ -302,8 +302,7 @@ async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejecti
     let _held = handles.store.find(shard).await.map_err(|error| no_copy(error.to_string()))?;
     let is_caught_up = is_only_replica || (replicates && handles.copies.is_caught_up.load(Ordering::Relaxed));
     if !is_caught_up {
-        // A reader waits for this fetch, so it must not queue behind comparisons of all shards.
-        on_demand::fetch_shard(shard, &handles.with_own_fetch_lock()).await.map_err(|why| explain(shard, why))?;
+        on_demand::fetch_shard(shard, handles).await.map_err(|why| explain(shard, why))?;
     }
     let (store, id, disk) = (handles.store.clone(), shard.clone(), handles.handshake.disk_id());
     blocking(move || store.mark_complete(&id, disk)).await.map_err(|error| no_copy(error.to_string()))

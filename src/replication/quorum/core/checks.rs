@@ -44,6 +44,10 @@ impl Core {
     /// Sends the checks of the reads that have come, and answers the reads that have ended.
     pub(super) fn pump_checks(&mut self, now: Now) {
         let Self { checker, files, rounds, members, requests, .. } = self;
+        // The peers have dropped the checks that this node sent before it learned that it is no member.
+        if members.me().is_none() && checker.waiting_reads() > 0 {
+            members.reachable().into_iter().for_each(|slot| checker.on_replica_lost(now.monotonic, slot));
+        }
         checker.flush(now.monotonic, |shard| {
             let replica_set = rounds.replica_set(shard);
             // A node that would reject the read's round asks no replica. The round then tells the client why.

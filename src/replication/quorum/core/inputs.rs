@@ -83,10 +83,10 @@ impl Core {
                 members.on_comparison_ended(peer, comparison_id, same);
             }
             // The root digests of all rows, this node's and those that gossip has brought.
-            Input::GossipedRoots { mine, theirs } => members.check_gossiped_digests(now, mine, &theirs, files),
+            Input::GossipedRoots { mine, theirs } => members.check_gossiped_digests(now, mine, &theirs),
             // The root digests of the shards that both this node and the peer hold.
             Input::CommonRoots { peer, mine, theirs } => {
-                members.check_peer_digest(now, &peer, Some(mine), Some(theirs), files);
+                members.check_peer_digest(now, &peer, Some(mine), Some(theirs));
             }
             Input::AddLineages { shard, rows, reply } => drop(reply.send(rounds.with_lineages(&shard, rows, files))),
             Input::RepairProgress(shard, progress) => {
@@ -196,18 +196,20 @@ impl Core {
                 drop(reply.send(members.replicas_for_gc(&shard, rounds).filter(|_| !requests.is_leaving())));
             }
             // A collection in this epoch asks whether this replica agrees to the floor.
-            GcRequest::RefuseOldBallots { shard, floor, epoch: Some(epoch), done } => {
+            GcRequest::RefuseOldBallots { shard, floor, epoch, done } => {
                 // A local write up to the floor would lose to a deletion that no replica remembers.
                 let is_outbox_clear = requests.outbox().oldest().is_none_or(|oldest| oldest > floor);
                 let has_all_records = !rounds.acceptor().has_lost(&shard);
-                if epoch == members.epoch() && is_outbox_clear && has_all_records && !files.is_journal_dead() {
-                    rounds.refuse_upto(now, &shard, floor, done);
+                let agrees = epoch == members.epoch() && is_outbox_clear && has_all_records && !files.is_journal_dead();
+                if agrees && rounds.refuse_upto(now, &shard, floor) {
+                    rounds.notify_when_settled_upto(&shard, floor, done);
                 }
             }
             // This node adopts a floor that a peer has already, so there is nothing to agree on.
-            GcRequest::RefuseOldBallots { shard, floor, epoch: None, done } => {
-                if !files.is_journal_dead() {
-                    rounds.refuse_upto(now, &shard, floor, done);
+            GcRequest::DropOldVotes { shard, floor, done } => {
+                if !files.is_journal_dead() && rounds.refuse_upto(now, &shard, floor) {
+                    rounds.drop_votes_upto(&shard, floor, files);
+                    rounds.notify_when_durable(done);
                 }
             }
             GcRequest::Confirm { shard, floor, epoch, done } => {

@@ -229,6 +229,12 @@ impl Core {
         self.members.has_to_compare()
     }
 
+    /// Tells the helpers and the readers what follows from the node's readiness. `is_connecting` if it has only just started.
+    pub(super) fn publish_readiness(&self, is_connecting: bool) {
+        self.members.publish_whether_catching_up();
+        self.handles.fresh.set_about_to_ask(is_connecting || self.members.is_about_to_ask(&self.files));
+    }
+
     pub(super) fn status(&self) -> QuorumStatus {
         let Self { files, rounds, members, requests, .. } = self;
         let now = self.handles.clock.now();
@@ -328,7 +334,7 @@ impl Core {
         rounds.repair_inconsistent(now, reachable, handles);
         // Chosen records were dropped for lack of space, and now there is space: get them by comparing rows with every peer.
         if rounds.can_store_records(files) && files.take_refetch_due() {
-            members.restart_comparisons(files);
+            members.restart_comparisons();
         }
         members.compare_if_commits_missed(now);
     }

@@ -28,8 +28,9 @@ use tokio::sync::Notify;
 
 use super::floors;
 use crate::clock::{Clock as _, nanos};
+use crate::replication::catch_up::Purpose;
+use crate::replication::quorum::catch_up::fetch::fetch;
 use crate::replication::quorum::catch_up::recent::RepairRequest;
-use crate::replication::quorum::catch_up::rows::RowFetcher;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::Replicas;
 use crate::replication::quorum::peer_client::PeerClient;
@@ -54,8 +55,9 @@ const COLLECT_WITHIN: Duration = Duration::from_secs(120);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Collected {
     Done,
-    /// Nothing was dropped for now: the attempt timed out, or a replica already has a GC floor at least as high.
+    /// A replica already has a GC floor at least as high.
     Waiting,
+    TimedOut,
     /// A replica does not have all rows yet.
     Different,
 }
@@ -147,6 +149,7 @@ impl Collector {
         // The schedule forgets all other shards, and returns those whose tombstones have changed since they were last counted.
         let to_recount = self.schedule.retain_and_list_uncounted(&with_tombstones);
         self.oldest.retain(|shard, _| with_tombstones.contains_key(shard));
+        self.handles.gc_failures.lock().retain(|shard| with_tombstones.contains_key(shard));
         for shard in to_recount {
             let oldest = self.oldest.remove(&shard).flatten();
             let tombstone_checksum = with_tombstones.get(&shard).map_or(0, |summary| summary.sum.dead);
@@ -171,23 +174,32 @@ impl Collector {
 
 /// Collects one shard up to this GC floor if that is this node's job, and records the outcome in the metrics and the log.
 async fn collect_shard(handles: &Handles, shard: &ShardId, floor: Ballot) {
+    let forget_failures = || handles.gc_failures.lock().retain(|other| other != shard);
     let collected = match floors::peers_if_coordinator(handles, shard).await {
         Ok(Some(Replicas { peers, epoch })) => {
             let gc_round = GcRound { shard: shard.clone(), floor, epoch };
             let ended = tokio::time::timeout(COLLECT_WITHIN, run_steps(handles, &gc_round, &peers)).await;
-            ended.unwrap_or(Ok(Collected::Waiting))
+            ended.unwrap_or(Ok(Collected::TimedOut))
         }
         // Another node is the shard's home, a replica is unreachable, the voters are changing, or this node has stopped voting.
-        Ok(None) => return,
+        Ok(None) => return forget_failures(),
         Err(error) => Err(error),
     };
     let outcome = match &collected {
         Ok(Collected::Done) => "done",
-        Ok(Collected::Waiting) => "waiting",
+        Ok(Collected::Waiting | Collected::TimedOut) => "waiting",
         Ok(Collected::Different) => "different",
         Err(_) => "failed",
     };
     metrics::counter!(telemetry::COLLECTIONS, "outcome" => outcome).increment(1);
+    if matches!(collected, Ok(Collected::Done | Collected::Waiting)) {
+        forget_failures();
+    } else if handles.gc_failures.lock().add(shard) {
+        tracing::warn!(
+            %shard, last = ?collected,
+            "the tombstones of this shard keep failing to be collected; see docs/alerts.md on OutriggerCollectionFailing"
+        );
+    }
     match collected {
         Ok(outcome) => tracing::debug!(%shard, %floor, ?outcome, "old tombstones were checked"),
         Err(error) => tracing::debug!(%shard, %floor, %error, "old deletions are remembered for longer"),
@@ -222,7 +234,7 @@ async fn run_steps(handles: &Handles, gc_round: &GcRound, peers: &[NodeId]) -> R
 /// Gives every replica each row that any of them has, or a newer one, without a read of the whole shard.
 async fn exchange_changes(handles: &Handles, gc_round: &GcRound, peers: &[PeerClient<'_>]) -> Result<(), HelperError> {
     for peer in peers {
-        RowFetcher::new(peer.node, handles).catch_up_by_changes(&gc_round.shard).await?;
+        fetch(handles, peer.node, &gc_round.shard, Purpose::Collection).await?;
     }
     let request = RepairRequest::CatchUp(gc_round.clone());
     try_join_all(peers.iter().map(|peer| peer.send_acked(&request))).await.map(drop)

@@ -10,13 +10,11 @@
 //! No step ever has to be undone. A refusal does no harm if the floor is never raised, and a floor is raised only on a replica that had all
 //! rows, whatever happens to the others. Every request may be repeated.
 
-use std::sync::Arc;
-
+use crate::replication::catch_up::OldRowsMark;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::{GcRequest, Replicas};
 use crate::replication::wire::{GcRound, Refused};
-use crate::store::Shard;
 use crate::store::digest::Digest;
 use crate::telemetry;
 use crate::types::{Ballot, Key, ShardId, StorageId};
@@ -31,15 +29,11 @@ pub(in crate::replication::quorum) async fn refuse_old_ballots(
     if handles.store.loaded_shard(shard).is_some_and(|copy| copy.is_snapshot_under_way()) {
         return Err(HelperError::FloorNotPromised);
     }
-    refuse_upto(handles, shard, *floor, Some(*epoch)).await?;
+    let request =
+        |done| Input::Gc(GcRequest::RefuseOldBallots { shard: shard.clone(), floor: *floor, epoch: *epoch, done });
+    handles.wait_settled(request, HelperError::FloorNotPromised).await?;
     let floor = handles.store.find(shard).await?.map_or(Ballot::ZERO, |copy| copy.gc_floor());
     Ok(Refused { floor, storage_id: handles.handshake.disk_id() })
-}
-
-/// Has the driver make the refusal durable and settle the open votes. If an `epoch` is given, it must be the current one.
-async fn refuse_upto(handles: &Handles, shard: &ShardId, floor: Ballot, epoch: Option<u64>) -> Result<(), HelperError> {
-    let request = |done| Input::Gc(GcRequest::RefuseOldBallots { shard: shard.clone(), floor, epoch, done });
-    handles.wait_settled(request, HelperError::FloorNotPromised).await
 }
 
 /// Step 2: the digest of the local rows with versions up to the new floor.
@@ -76,25 +70,43 @@ pub(in crate::replication::quorum) async fn raise_gc_floor(
     let copy = handles.store.get(&gc_round.shard).await?;
     if copy.gc_floor() < gc_round.floor {
         check_refused_and_settled(handles, gc_round).await?;
-        write_floor(handles, copy, gc_round.floor, Vec::new()).await?;
+        let floor = gc_round.floor;
+        let dropped = blocking(move || copy.raise_floor(floor, &[])).await?;
+        metrics::counter!(telemetry::TOMBSTONES_DROPPED).increment(dropped);
+        report_floor(handles, gc_round.shard.clone(), floor).await?;
     }
     Ok(())
 }
 
-/// Adopts a peer's floor. The caller has fetched all of the peer's rows up to that floor. `deleted_keys` are the keys that still have a
-/// value here, but that the peer no longer has.
+/// Before a peer's floor is adopted: durably refuses all ballots up to it, and drops the open votes among them.
+pub(in crate::replication::quorum) async fn drop_votes(
+    handles: &Handles,
+    shard: &ShardId,
+    floor: Ballot,
+) -> Result<(), HelperError> {
+    let request = |done| Input::Gc(GcRequest::DropOldVotes { shard: shard.clone(), floor, done });
+    handles.ask(request).await?.ok_or(HelperError::FloorNotPromised)
+}
+
+/// Adopts a peer's floor, and removes the rows that the peer has `deleted`. Returns false if a row up to the floor has entered since the
+/// `mark`, so that the copies have to be compared again.
 pub(in crate::replication::quorum) async fn adopt(
     handles: &Handles,
-    copy: Arc<Shard>,
+    shard: &ShardId,
     floor: Ballot,
-    deleted_keys: Vec<Key>,
-) -> Result<(), HelperError> {
-    let shard = copy.id().clone();
-    refuse_upto(handles, &shard, floor, None).await?;
-    let rows = deleted_keys.len();
-    write_floor(handles, copy, floor, deleted_keys).await?;
-    tracing::info!(%shard, %floor, rows, "a peer's floor was adopted: older tombstones are garbage-collected");
-    Ok(())
+    deleted: Vec<Key>,
+    mark: OldRowsMark,
+) -> Result<bool, HelperError> {
+    let (copy, rows) = (handles.store.get(shard).await?, deleted.len());
+    let (dropped, own_floor) =
+        blocking(move || Ok((copy.adopt_floor(floor, &deleted, mark)?, copy.gc_floor()))).await?;
+    if let Some(dropped) = dropped {
+        metrics::counter!(telemetry::TOMBSTONES_DROPPED).increment(dropped);
+        tracing::info!(%shard, %floor, rows, "a peer's floor was adopted: older tombstones are garbage-collected");
+    }
+    report_floor(handles, shard.clone(), own_floor).await?;
+    // Another fetch may have got there first.
+    Ok(own_floor >= floor)
 }
 
 /// Fails unless this node, in this epoch, refuses all ballots up to the floor and has no undecided vote among them.
@@ -104,19 +116,6 @@ pub(in crate::replication::quorum) async fn check_refused_and_settled(
 ) -> Result<(), HelperError> {
     let request = |done| Input::Gc(GcRequest::Confirm { shard: shard.clone(), floor: *floor, epoch: *epoch, done });
     handles.ask(request).await?.ok_or(HelperError::FloorNotPromised)
-}
-
-/// Writes the floor into the shard's file, which drops the tombstones up to it and the `deleted_keys`, and then notifies the driver.
-async fn write_floor(
-    handles: &Handles,
-    copy: Arc<Shard>,
-    floor: Ballot,
-    deleted_keys: Vec<Key>,
-) -> Result<(), HelperError> {
-    let shard = copy.id().clone();
-    let dropped = blocking(move || copy.raise_floor(floor, &deleted_keys)).await?;
-    metrics::counter!(telemetry::TOMBSTONES_DROPPED).increment(dropped);
-    report_floor(handles, shard, floor).await
 }
 
 /// After a restart, drops the journal's refusals that a GC floor already covers.

@@ -20,17 +20,16 @@ use std::time::Duration;
 use metrics::{Counter, counter, gauge};
 use tokio::sync::{mpsc, watch};
 
-use super::Input;
+use super::catch_up::comparison::fetch_all;
 use super::catch_up::digest_check::{LOG_GROWTH_BYTES_MAX, repair_digest};
-use super::catch_up::rows::RowFetcher;
 use super::config::ScrubConfig;
 use super::handles::{Handles, HelperError, blocking};
+use super::replicas::OtherReplicas;
 use crate::clock::Clock as _;
-use crate::cluster::membership::majority;
 use crate::cluster::status::ScrubStatus;
 use crate::store::{IntegrityCheck, ROW_OVERHEAD_BYTES, Shard};
 use crate::telemetry;
-use crate::types::{Ballot, Key, NodeId, ShardId};
+use crate::types::{Ballot, Key, ShardId};
 
 /// Maximum number of rows in one compared chunk.
 pub(super) const CHUNK_ROWS_MAX: usize = 1024;
@@ -383,7 +382,10 @@ impl Scrubber {
         let (damage, paced_bytes) = self.check_integrity(&copy, &mut findings).await?;
         if let Some(damage) = damage {
             counter!(telemetry::SCRUB_FOUND, "kind" => "damage").increment(1);
-            if self.other_replicas(shard).await.is_ok_and(|other_replicas| other_replicas.can_do_without_this_node()) {
+            if OtherReplicas::of(&self.handles, shard)
+                .await
+                .is_ok_and(|other_replicas| other_replicas.can_do_without_this_node())
+            {
                 // This marks the file as failed, and `catch_up/lost.rs` then restores the shard.
                 self.handles.store.poison_as_damaged(shard, damage);
                 self.altered_files.increment();
@@ -400,10 +402,10 @@ impl Scrubber {
         }
         drop(copy);
         self.limit_rate(bytes.saturating_sub(paced_bytes)).await;
-        let other_replicas = self.other_replicas(shard).await?;
+        let other_replicas = OtherReplicas::of(&self.handles, shard).await?;
         if digest_was_wrong {
             for peer in &other_replicas.peers {
-                RowFetcher::new(peer, &self.handles).fetch_all(|other| other == shard).await?;
+                fetch_all(&self.handles, peer, |other| other == shard).await?;
             }
         }
         // Step 3: compare the values with the other replicas, and repair them.
@@ -436,18 +438,6 @@ impl Scrubber {
         Ok((damage, paced_bytes))
     }
 
-    async fn other_replicas(&self, shard: &ShardId) -> Result<OtherReplicas, HelperError> {
-        let voters = self.handles.ask(|reply| Input::GetVoters { reply }).await?.ok_or(HelperError::Stopping)?;
-        if voters.membership.is_joint() {
-            return Err(HelperError::MembershipChange("a change of voters is under way".to_owned()));
-        }
-        let replicas = voters.membership.new_replicas(shard);
-        let is_replica_here = self.handles.own_slot().is_some_and(|me| replicas.contains(&me));
-        let peers =
-            voters.peers.into_iter().filter(|(slot, _)| replicas.contains(slot)).map(|(_, node)| node).collect();
-        Ok(OtherReplicas { peers, replicas: replicas.len(), is_replica_here })
-    }
-
     /// Reports the findings of one chunk. The log names the shard, but never keys.
     fn report_findings(&self, shard: &ShardId, repaired: u64, unclear: u64) {
         if repaired > 0 {
@@ -477,22 +467,5 @@ impl Scrubber {
             tokio::time::sleep(step).await;
             remaining -= step;
         }
-    }
-}
-
-/// The replicas with which a shard is compared.
-struct OtherReplicas {
-    /// The other replicas that are reachable.
-    peers: Vec<NodeId>,
-    /// How many replicas the shard has, reachable or not.
-    replicas: usize,
-    /// This node is one of the replicas.
-    is_replica_here: bool,
-}
-
-impl OtherReplicas {
-    /// Whether all other replicas are reachable and form a majority, so that this node can discard its file.
-    fn can_do_without_this_node(&self) -> bool {
-        self.is_replica_here && self.peers.len() + 1 == self.replicas && self.peers.len() >= majority(self.replicas)
     }
 }

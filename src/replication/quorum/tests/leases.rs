@@ -196,3 +196,22 @@ async fn older_nodes_grant_no_lease_but_answer_probes() {
         assert!(timeout(100 * MS, reader.replicator.fresh.majority_lost(&shard())).await.is_err());
     }
 }
+
+/// Regression: a restarted observer read from its copy beside a majority, because it had no slot yet.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_still_joining_does_not_fall_back_beside_a_majority() {
+    let (mut cluster, shard) = (Cluster::start().await, shard());
+    // The voters cannot agree on a slot, but they are in reach.
+    (0..2).for_each(|n| cluster.isolate(n));
+    let joining = cluster.join("d", &NAMES).await;
+    let fresh = &cluster.nodes[joining].replicator.fresh;
+    let refusals = async {
+        while !fresh.on_refused(&shard) {
+            sleep(10 * MS).await;
+        }
+    };
+    let falls_back = futures_util::future::select(Box::pin(refusals), fresh.majority_lost(&shard));
+    assert!(timeout(10_000 * MS, falls_back).await.is_err());
+    ["a", "b"].iter().for_each(|voter| cluster.cut("d", voter));
+    assert!(timeout(1_000 * MS, fresh.majority_lost(&shard)).await.is_ok());
+}

@@ -195,3 +195,23 @@ async fn a_file_that_goes_away_with_its_directory_is_not_lost() {
     assert_eq!(node.replicator.lost_shards_warning(), None);
     assert_eq!(node.update_ok("k", Update::read()).await.after.unwrap().value, Value::from("v"));
 }
+
+/// Regression: the restore waited for an old vote to be settled, and that vote for the file.
+#[tokio::test(start_paused = true)]
+async fn a_file_is_restored_although_the_journal_has_a_vote_below_the_peers_floor() {
+    let mut cluster = Cluster::start().await;
+    let kept = cluster.put_everywhere("kept", "v").await;
+    for node in &cluster.nodes {
+        node.open_shard().await.raise_floor(kept.upd.overwritten(), &[]).unwrap();
+    }
+    let lose_file = |dir: &Path| {
+        let vote = Entry::Accepted(address_of("deleted"), record(Ballot(1 << 20), "v"));
+        journal_at(dir).append(&[vote], Lsn(1)).unwrap();
+        std::fs::remove_file(dir.join("acme/orders.db")).unwrap();
+    };
+    cluster.restart_after(1, lose_file).await;
+    let node = &cluster.nodes[1];
+    node.wait_ready().await;
+    wait_until("the file is restored", async || node.store.shards_missing_rows().is_empty()).await;
+    assert_eq!((node.read_local("kept").await, node.read_local("deleted").await), (Some(kept), None));
+}

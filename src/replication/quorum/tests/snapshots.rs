@@ -183,3 +183,18 @@ async fn values_expire_while_their_home_loads_a_snapshot() {
         wait_until(&name, async || node.stored(&name).await.is_some_and(|row| row.op == Op::Del)).await;
     }
 }
+
+/// Regression: the journal never had a snapshot's rows, yet a file that was deleted soon afterwards counted as one that never existed.
+#[tokio::test(start_paused = true)]
+async fn a_file_that_is_lost_just_after_its_snapshot_is_missed() {
+    let (mut cluster, killed) = (filled_cluster().await, tempfile::tempdir().unwrap());
+    cluster.wipe(2).await;
+    cluster.nodes[2].wait_for_epoch(3).await;
+    cluster.nodes[2].wait_ready().await;
+    copy_files(cluster.dirs[2].path(), killed.path());
+    cluster.stop(2).await;
+    std::fs::remove_dir_all(killed.path().join("acme")).unwrap();
+    cluster.dirs[2] = killed;
+    cluster.start_node(2).await;
+    assert_eq!(cluster.nodes[2].store.shards_missing_rows(), [shard()]);
+}

@@ -202,3 +202,47 @@ async fn a_version_below_the_gc_floor_is_fetched_if_it_was_chosen_above() {
     cluster.restart(2).await;
     cluster.nodes[2].wait_for_value("k", "late").await;
 }
+
+/// Regression: rows that had come back under an adopted floor stayed, and the shard's tombstones were never collected again.
+#[tokio::test(start_paused = true)]
+async fn copies_that_differ_below_equal_floors_follow_the_majority() {
+    let mut cluster = Cluster::start().await;
+    let observer = cluster.join("d", &NAMES).await;
+    cluster.nodes[observer].wait_ready().await;
+    cluster.put_everywhere("kept", "v").await;
+    let floor = floor_above(&cluster.nodes[0], "kept").await;
+    // The first voter and the observer have a deleted row, and the second voter lacks a live one.
+    for (n, node) in cluster.nodes.iter().enumerate() {
+        let rows = [("deleted", n == 0 || n == observer), ("live", n != 1)];
+        for (name, _) in rows.into_iter().filter(|(_, is_here)| *is_here) {
+            node.store.on_commit(&frame(name, Op::Put("v".into()), Ballot(1 << 20)));
+        }
+        node.open_shard().await.raise_floor(floor, &[]).unwrap();
+    }
+    for node in &cluster.nodes {
+        wait_until("it has the majority's rows", async || {
+            cluster.exchange_digests();
+            node.stored("deleted").await.is_none() && node.stored("live").await.is_some()
+        })
+        .await;
+    }
+    cluster.wait_for_value_everywhere("kept", "v").await;
+    cluster.roots_agree().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shard_is_reported_for_as_long_as_its_collections_fail() {
+    let cluster = Cluster::start_unconnected(Network::new(), NodeOptions { grace: SHORT, ..NodeOptions::default() });
+    let cluster = cluster.await.connected().await;
+    cluster.put_everywhere("k", "v").await;
+    let failing = || cluster.nodes.iter().flat_map(|node| node.replicator.failing_collections()).collect::<Vec<_>>();
+    // A replica refuses a collection while it loads a snapshot.
+    let copy = cluster.nodes[1].open_shard().await;
+    let loading = (copy.lock_snapshot().await, copy.begin_loading());
+    cluster.nodes[0].update_ok("k", Update::del()).await;
+    wait_until("one node names the shard", async || failing() == [shard()]).await;
+    copy.mark_snapshot_synced();
+    drop(loading);
+    wait_until("none does", async || failing().is_empty()).await;
+    cluster.nodes[0].wait_collected("k").await;
+}

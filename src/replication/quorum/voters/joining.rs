@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::register::{REGISTER_TIMEOUT, install_without_vote, unavailable};
 use super::registrar::{self, Registrar};
@@ -16,9 +17,9 @@ use super::scan::ASK_TIMEOUT;
 use crate::cluster::change::ChangeError;
 use crate::cluster::founding::Founding;
 use crate::cluster::hello::Refusal;
-use crate::cluster::membership::Membership;
+use crate::cluster::membership::{Membership, majority};
 use crate::cluster::observers::MemberChange;
-use crate::replication::quorum::catch_up::rows::RowFetcher;
+use crate::replication::quorum::catch_up::comparison::fetch_all;
 use crate::replication::quorum::handles::Handles;
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::types::{NodeId, ShardId, StorageId};
@@ -42,8 +43,7 @@ pub(super) async fn found_cluster(handles: &Handles, membership: &Membership) {
         _ => connected_voters(handles, membership).into_iter().filter(|peer| membership.has_vote(peer)).collect(),
     };
     let fetches = voters.into_iter().map(async |peer| {
-        let mut fetcher = RowFetcher::new(&peer, handles);
-        let error = match tokio::time::timeout(ASK_TIMEOUT, fetcher.fetch_all(ShardId::is_system)).await {
+        let error = match tokio::time::timeout(ASK_TIMEOUT, fetch_all(handles, &peer, ShardId::is_system)).await {
             Ok(Ok(())) => return true,
             Ok(Err(error)) => error.to_string(),
             Err(timed_out) => timed_out.to_string(),
@@ -71,21 +71,23 @@ fn connected_voters(handles: &Handles, membership: &Membership) -> Vec<NodeId> {
     if voters.is_empty() { links.into_iter().collect() } else { voters }
 }
 
-/// Asks one voter after the other for a slot.
+/// Asks the voters for a slot.
 pub(super) async fn request_slot(handles: &Handles, membership: &Membership) {
     let disk = handles.handshake.disk_id();
-    for peer in connected_voters(handles, membership) {
+    let ask = async |peer: NodeId| {
         let why = match tokio::time::timeout(REGISTER_TIMEOUT, PeerClient::new(&peer, handles).request_slot(disk)).await
         {
-            Ok(Ok(())) => {
-                handles.handshake.set_why_no_slot(None);
-                return tracing::info!(%peer, "registered as a member");
-            }
+            Ok(Ok(())) => return Some(peer),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "it took too long".to_owned(),
         };
         tracing::debug!(%peer, why, "registering as a member");
         handles.handshake.set_why_no_slot(Some(format!("{peer} was asked: {why}")));
+        None
+    };
+    if let Some(peer) = registrar::ask_any_voter(membership, || connected_voters(handles, membership), ask).await {
+        handles.handshake.set_why_no_slot(None);
+        tracing::info!(%peer, "registered as a member");
     }
 }
 
@@ -101,7 +103,8 @@ pub(in crate::replication::quorum) async fn grant_slot(
 }
 
 /// Fails if another voter is connected to a second process named `node`, whose disk has precedence over `disk`. Otherwise the two
-/// processes would keep replacing each other. A voter that does not answer counts as knowing no such process.
+/// processes would keep replacing each other. A majority is asked, because two processes cannot each have one to themselves. A voter
+/// that does not answer counts as knowing no such process.
 async fn refuse_duplicate(handles: &Handles, node: &NodeId, disk: StorageId) -> Result<(), ChangeError> {
     let membership = handles.membership.borrow().clone();
     // The other disk has precedence if it is the registered one, if none is registered, or if its id is lower. The ids break the tie
@@ -116,7 +119,10 @@ async fn refuse_duplicate(handles: &Handles, node: &NodeId, disk: StorageId) -> 
             tokio::time::timeout(DUPLICATE_CHECK_TIMEOUT, PeerClient::new(&voter, handles).disk_of(node)).await;
         (voter, answer.ok().and_then(Result::ok).flatten())
     });
-    for (voter, connected_disk) in join_all(requests).await {
+    let others_needed =
+        majority(membership.voter_names().len()) - usize::from(membership.has_vote(&handles.handshake.node()));
+    let mut answers = requests.collect::<FuturesUnordered<_>>().take(others_needed);
+    while let Some((voter, connected_disk)) = answers.next().await {
         if connected_disk.is_some_and(has_precedence) {
             // Reuse the text with which that voter's handshake would refuse a second node of this name.
             let duplicate_name = Refusal::Twin { node: node.clone(), us: voter };

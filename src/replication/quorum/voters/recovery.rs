@@ -27,7 +27,7 @@ use crate::cluster::membership::{Member, Membership};
 use crate::cluster::recovery::format_names;
 use crate::cluster::status::RECOVER;
 use crate::replication::quorum::Input;
-use crate::replication::quorum::catch_up::rows::RowFetcher;
+use crate::replication::quorum::catch_up::comparison::fetch_all;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
 use crate::replication::quorum::input::{AvailableVoters, RecoveryRequest};
 use crate::replication::quorum::peer_client::PeerClient;
@@ -209,7 +209,7 @@ impl Recovery<'_> {
         handles.copies.wait_for_drops().await;
         for peer in &self.survivors(voters) {
             self.report(format!("fetching what {peer} has"));
-            if let Err(error) = RowFetcher::new(peer, handles).fetch_all(|shard| !shard.is_system()).await {
+            if let Err(error) = fetch_all(handles, peer, |shard| !shard.is_system()).await {
                 self.record_loss(format!("Not all that {peer} has could be fetched ({error}): restore its backup"));
             }
         }
@@ -331,10 +331,7 @@ impl Recovery<'_> {
             return Ok(());
         }
         for peer in &self.survivors(voters) {
-            RowFetcher::new(peer, self.handles)
-                .fetch_all(|shard| lost_shards.contains(shard))
-                .await
-                .map_err(unavailable)?;
+            fetch_all(self.handles, peer, |shard| lost_shards.contains(shard)).await.map_err(unavailable)?;
         }
         let accepted = self
             .handles

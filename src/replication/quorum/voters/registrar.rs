@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
@@ -30,6 +31,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(10);
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after a write, per member. The cost of a write grows with the length of the list.
 const PAUSE_PER_MEMBER: Duration = Duration::from_micros(500);
+/// How long a voter has for a request, beyond that pause, before the next is asked too. Voters that write at once get in each other's way.
+const ASK_NEXT_AFTER: Duration = Duration::from_millis(200);
 
 pub(in crate::replication::quorum) type Registrar = mpsc::Sender<QueuedChange>;
 type QueuedChange = (MemberChange, oneshot::Sender<Result<(), ChangeError>>);
@@ -41,6 +44,27 @@ pub(in crate::replication::quorum) enum MemberRequest {
     Leave(StorageId),
     /// Answered by the slots of the connected members.
     Present,
+}
+
+/// Asks one of the `voters` after the other, until `ask` yields something. A slow voter's request stays open while the next is asked.
+pub(super) async fn ask_any_voter<T, F: Future<Output = Option<T>>>(
+    membership: &Membership,
+    voters: impl Fn() -> Vec<NodeId>,
+    ask: impl Fn(NodeId) -> F,
+) -> Option<T> {
+    let ask_next_after = ASK_NEXT_AFTER + pause_after_write(membership);
+    let (mut asked, mut pending) = (BTreeSet::new(), FuturesUnordered::new());
+    loop {
+        pending.extend(voters().into_iter().find(|voter| asked.insert(voter.clone())).map(&ask));
+        match tokio::time::timeout(ask_next_after, pending.next()).await {
+            Ok(Some(None)) | Err(_) => {}
+            Ok(ended) => return ended.flatten(),
+        }
+    }
+}
+
+fn pause_after_write(membership: &Membership) -> Duration {
+    PAUSE_PER_MEMBER.mul_f64(membership.members().len() as f64)
 }
 
 /// Queues the change for `serve`, and waits until it is written.
@@ -72,7 +96,7 @@ pub(in crate::replication::quorum) async fn serve(mut requests: mpsc::Receiver<Q
             // A node that has gone needs no answer.
             let _ = reply.send(written.clone().and_then(|written| check(change, &written)));
         }
-        tokio::time::sleep(PAUSE_PER_MEMBER.mul_f64(known.members().len() as f64)).await;
+        tokio::time::sleep(pause_after_write(&known)).await;
     }
 }
 
@@ -139,12 +163,10 @@ pub(in crate::replication::quorum) async fn leave(mut shutdown: mpsc::Receiver<o
         return;
     }
     let request = MemberRequest::Leave(handles.handshake.disk_id());
-    // Try the voters in turn.
-    for voter in membership.voter_names() {
-        if let Ok(Ok(())) =
-            tokio::time::timeout(ASK_TIMEOUT, PeerClient::new(&voter, &handles).send_acked(&request)).await
-        {
-            return tracing::info!("this observer has left the list of members");
-        }
+    let ask = async |voter: NodeId| {
+        tokio::time::timeout(ASK_TIMEOUT, PeerClient::new(&voter, &handles).send_acked(&request)).await.ok()?.ok()
+    };
+    if ask_any_voter(&membership, || membership.voter_names(), ask).await.is_some() {
+        tracing::info!("this observer has left the list of members");
     }
 }

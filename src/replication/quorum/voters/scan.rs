@@ -21,7 +21,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use crate::cluster::membership::{Member, Membership};
 use crate::replication::quorum::Input;
-use crate::replication::quorum::catch_up::rows::RowFetcher;
+use crate::replication::quorum::catch_up::comparison::fetch_from_old_voter;
 use crate::replication::quorum::handles::{CaughtUpWith, Handles, HelperError};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::types::{Ballot, ShardId};
@@ -105,8 +105,7 @@ async fn compare_with_peer(
             && membership.old_replicas(shard).contains(&old_slot)
             && membership.new_replicas(shard).contains(&me)
     };
-    let ceiling =
-        RowFetcher::new(&old.node, handles).fetch_from_old_voter(membership.epoch(), old_slot, moves_here).await?;
+    let ceiling = fetch_from_old_voter(handles, &old.node, membership.epoch(), old_slot, moves_here).await?;
     raise_promise_floor(handles, ceiling).await
 }
 

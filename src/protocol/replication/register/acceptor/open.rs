@@ -17,10 +17,19 @@ impl Acceptor {
     /// The new replicas know what became of those votes. If one were still here when this node becomes a replica again, it might outrank
     /// what was chosen meanwhile.
     pub fn drop_votes_of_former_shards(&mut self, is_replica_of: impl Fn(&ShardId) -> bool) -> Vec<(Address, Ballot)> {
-        let is_obsolete = |address: &Address, pending: &PendingVote| !pending.chosen && !is_replica_of(&address.shard);
-        let mut dropped = self.drop_bundles(&is_replica_of);
+        self.drop_votes(|shard, _| !is_replica_of(shard))
+    }
+
+    /// Drops the open votes up to a GC floor that this node adopts (rule 24 of docs/protocol.md), and returns their keys and ballots.
+    pub fn drop_votes_upto(&mut self, shard: &ShardId, floor: Ballot) -> Vec<(Address, Ballot)> {
+        self.drop_votes(|voted_in, ballot| voted_in == shard && ballot <= floor)
+    }
+
+    fn drop_votes(&mut self, is_obsolete: impl Fn(&ShardId, Ballot) -> bool) -> Vec<(Address, Ballot)> {
+        let mut dropped = self.drop_bundles(&is_obsolete);
         for (address, state) in &mut self.keys {
-            let Some(pending) = state.pending.take_if(|pending| is_obsolete(address, pending)) else { continue };
+            let is_dropped = |vote: &mut PendingVote| !vote.chosen && is_obsolete(&address.shard, vote.record.ballot);
+            let Some(pending) = state.pending.take_if(is_dropped) else { continue };
             self.pending_record_count -= 1;
             self.pending_bytes = self.pending_bytes.saturating_sub(pending.record.op.value_bytes());
             dropped.push((address.clone(), pending.record.ballot));

@@ -107,12 +107,13 @@ impl Acceptor {
         self.bundles.remove_intent_up_to(address, ballot);
     }
 
-    /// Drops all unsettled bundles of the shards that this node no longer replicates. Returns their keys and ballots.
+    /// Drops the unsettled bundles that are obsolete by their shard and ballot. Returns their keys and ballots.
     pub(in crate::replication::register) fn drop_bundles(
         &mut self,
-        is_replica_of: impl Fn(&ShardId) -> bool,
+        is_obsolete: impl Fn(&ShardId, Ballot) -> bool,
     ) -> Vec<(Address, Ballot)> {
-        let obsolete: Vec<_> = self.bundles.by_id.keys().filter(|(shard, _)| !is_replica_of(shard)).cloned().collect();
+        let obsolete = self.bundles.by_id.iter().filter(|((shard, _), vote)| is_obsolete(shard, vote.bundle.ballot));
+        let obsolete: Vec<_> = obsolete.map(|(shard_and_id, _)| shard_and_id.clone()).collect();
         let mut dropped = Vec::new();
         for (shard, id) in obsolete {
             let Some(UnsettledBundle { bundle, .. }) = self.bundles.remove(&shard, id) else { continue };

@@ -1,4 +1,4 @@
-//! Starts comparisons of rows with each peer, and tracks their results. A *comparison* is a background task (`catch_up/rows.rs`) that
+//! Starts comparisons of rows with each peer, and tracks their results. A *comparison* is a background task (`catch_up/comparison.rs`) that
 //! fetches the rows that are newer on the peer. Peers are given by their slots, and `files` is the journal and the shard files.
 //!
 //! - This node has *caught up* with a peer once it has fetched all that the peer had (`CaughtUp::Yes`). A change of voters may then give it
@@ -10,8 +10,9 @@
 //! - `is_caught_up_on_every_shard`: may local reads rely on this node's rows?
 //! - `why_not_caught_up`: may the node report that it is ready?
 //! - `has_to_compare`: can further comparisons still bring rows that it needs?
-//! - `is_serving_and_caught_up`: is the node so well off that a new comparison may start later?
+//! - `publish_whether_catching_up`: do its comparisons go before those of peers that have caught up?
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::task::Id;
@@ -21,7 +22,7 @@ use super::{Files, Members};
 use crate::clock::Now;
 use crate::cluster::hello::VERSION_WITH_VOTER_REPAIR;
 use crate::cluster::membership::Member;
-use crate::replication::quorum::catch_up::rows::catch_up;
+use crate::replication::quorum::catch_up::comparison::catch_up;
 use crate::replication::register::{Body, BundleBody, BundleMessage, Message};
 use crate::replication::repair::RootVerdict;
 use crate::replication::wire::Batch;
@@ -35,36 +36,27 @@ const REPAIR_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
 impl Members {
     /// Starts a comparison with a peer, replacing the one in progress.
-    pub(super) fn start_comparison(&mut self, slot: usize, node: NodeId, files: &Files) {
-        // A node that is ready starts later, so that a peer that has just connected can catch up first.
-        let starts_later = self.is_serving_and_caught_up(files) && self.is_caught_up_on_every_shard();
-        let Some(peer) = self.peers.get_mut(&slot).filter(|peer| peer.can_be_compared()) else {
-            return;
-        };
-        peer.compare(catch_up(slot, node, self.handles.clone(), starts_later));
-        // It may wait long for the peer, so a repair replaces it.
-        peer.is_fetching &= !starts_later;
+    pub(super) fn start_comparison(&mut self, slot: usize) {
+        if let Some(peer) = self.peers.get_mut(&slot).filter(|peer| peer.can_be_compared()) {
+            peer.compare(catch_up(slot, peer.node.clone(), self.handles.clone()));
+        }
     }
 
-    /// Whether this node has a quorum and free space, has settled the votes from before its restart, and has caught up.
-    fn is_serving_and_caught_up(&self, files: &Files) -> bool {
-        let has_quorum = self.fenced.is_none() && self.why_not_joined().is_none() && self.why_no_quorum().is_none();
-        has_quorum
-            && !files.refuses_client_values()
-            && files.unsettled_keys() == 0
-            && self.why_not_caught_up().is_none()
+    /// Tells the comparisons, this node's and its peers', whether this node has yet to catch up with a majority.
+    pub(crate) fn publish_whether_catching_up(&self) {
+        let is_caught_up = self.why_not_caught_up().is_none() && self.is_caught_up_on_every_shard();
+        self.handles.is_catching_up.store(!is_caught_up, Ordering::Relaxed);
     }
 
     /// Compares rows with every peer again, because this node may have missed some while connected.
-    pub(crate) fn restart_comparisons(&mut self, files: &Files) {
-        // Reset all peers first. Otherwise this node would still count as ready, and the first comparisons would start late.
-        let mut to_compare = Vec::new();
-        for (slot, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.can_be_compared()) {
-            peer.reset_comparison();
-            to_compare.push((*slot, peer.node.clone()));
-        }
-        for (slot, node) in to_compare {
-            self.start_comparison(slot, node, files);
+    pub(crate) fn restart_comparisons(&mut self) {
+        self.peers.values_mut().filter(|peer| peer.can_be_compared()).for_each(PeerState::reset_comparison);
+        self.start_all_comparisons();
+    }
+
+    pub(super) fn start_all_comparisons(&mut self) {
+        for slot in self.peers.keys().copied().collect::<Vec<_>>() {
+            self.start_comparison(slot);
         }
     }
 
@@ -124,7 +116,7 @@ impl Members {
             let is_due = peer.repair_due.is_some_and(|due| due <= now.monotonic);
             if is_due && peer.can_be_compared() && !(peer.is_fetching && peer.is_comparing()) {
                 peer.repaired_at = Some(now.monotonic);
-                peer.compare(catch_up(*slot, peer.node.clone(), self.handles.clone(), false));
+                peer.compare(catch_up(*slot, peer.node.clone(), self.handles.clone()));
             }
         }
     }
@@ -229,13 +221,7 @@ impl Members {
 
     /// Checks this node's root digest against those that gossip has brought, for the peers that hold all shards as this node does. A digest
     /// is `None` if it is unknown.
-    pub(crate) fn check_gossiped_digests(
-        &mut self,
-        now: Now,
-        mine: Option<Root>,
-        theirs: &[(NodeId, Option<Root>)],
-        files: &Files,
-    ) {
+    pub(crate) fn check_gossiped_digests(&mut self, now: Now, mine: Option<Root>, theirs: &[(NodeId, Option<Root>)]) {
         // The peers that hold every shard, if this node does too.
         let peers_with_all_shards: Vec<NodeId> = {
             let shard_holders = self.handles.shard_holders();
@@ -246,20 +232,13 @@ impl Members {
         };
         for node in peers_with_all_shards {
             let theirs = theirs.iter().find(|(peer, _)| *peer == node).and_then(|(_, root)| *root);
-            self.check_peer_digest(now, &node, mine, theirs, files);
+            self.check_peer_digest(now, &node, mine, theirs);
         }
     }
 
     /// Checks the two root digests of the shards that both this node and the peer hold, and starts a comparison if
     /// needed.
-    pub(crate) fn check_peer_digest(
-        &mut self,
-        now: Now,
-        node: &NodeId,
-        mine: Option<Root>,
-        theirs: Option<Root>,
-        files: &Files,
-    ) {
+    pub(crate) fn check_peer_digest(&mut self, now: Now, node: &NodeId, mine: Option<Root>, theirs: Option<Root>) {
         let Some(slot) = self.slot_of(node) else { return };
         let Some(peer) = self.peers.get_mut(&slot) else { return };
         if peer.is_comparing() || peer.caught_up == CaughtUp::No {
@@ -278,7 +257,7 @@ impl Members {
                 peer.is_in_sync = true;
             }
             RootVerdict::Unsure => {}
-            RootVerdict::Compare => self.start_comparison(slot, node.clone(), files),
+            RootVerdict::Compare => self.start_comparison(slot),
         }
     }
 }

@@ -233,10 +233,10 @@ impl Members {
         };
         self.handles.membership.send_replace(self.membership().clone());
         if let Some(gained) = gained {
-            self.compare_after_gain(gained, files);
+            self.compare_after_gain(gained);
         } else if self.me.is_some() && self.me != former_slot {
             // Commits are announced only to members, so a node that has just become one may have missed some.
-            self.restart_comparisons(files);
+            self.restart_comparisons();
         }
         // A lone node has no peer to compare with.
         self.check_caught_up(files);
@@ -269,16 +269,11 @@ impl Members {
     }
 
     /// Fetches the rows of the gained shards by comparing with the peers, who announce only future commits.
-    fn compare_after_gain(&mut self, gained: GainedShards, files: &Files) {
+    fn compare_after_gain(&mut self, gained: GainedShards) {
         match gained {
-            GainedShards::AsNewVoter => self.restart_comparisons(files),
+            GainedShards::AsNewVoter => self.restart_comparisons(),
             // The earlier results are kept, because they still hold for the shards that this node had.
-            GainedShards::AsExistingVoter => {
-                let peers: Vec<_> = self.peers.iter().map(|(slot, peer)| (*slot, peer.node.clone())).collect();
-                for (slot, node) in peers {
-                    self.start_comparison(slot, node, files);
-                }
-            }
+            GainedShards::AsExistingVoter => self.start_all_comparisons(),
         }
     }
 

@@ -144,7 +144,7 @@ impl Members {
         };
         tracing::debug!(peer = %node, "peer found");
         if peer.link != LinkState::LostPromises {
-            self.start_comparison(slot, node.clone(), files);
+            self.start_comparison(slot);
         }
         self.correct_wall_time(now, rounds);
         self.update_time(rounds);

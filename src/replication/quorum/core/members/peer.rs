@@ -49,7 +49,7 @@ pub(super) struct PeerState {
 
     /// The task that compares rows with the peer, or that did so last.
     pub(super) comparison: Option<AbortHandle>,
-    /// That task has yet to end its first pass, which fetches the rows. False from the start for one that can wait.
+    /// That task has yet to end its first pass, which fetches the rows.
     pub(super) is_fetching: bool,
     /// If the peer may have commits that this node has missed: when to compare rows for that, at the earliest.
     pub(super) repair_due: Option<Duration>,

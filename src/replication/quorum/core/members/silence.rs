@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::Members;
+use super::peer::LinkState;
+use super::{Files, Members};
 use crate::clock::Now;
 use crate::cluster::membership::Member;
 use crate::replication::register::{Address, Body, Message};
@@ -67,6 +68,25 @@ impl Members {
     /// Whether any input may change what [`Self::update_silence`] has published.
     pub(crate) fn may_change_silence(&self) -> bool {
         self.lacks_majority || self.awaits_voters()
+    }
+
+    /// Whether a majority is connected, but this node cannot ask it yet: it has no slot, or is still saving what it knows of their disks.
+    pub(crate) fn is_about_to_ask(&self, files: &Files) -> bool {
+        let is_coming = |voter: &Member| match self.me {
+            None => self.connected.contains_key(&voter.node),
+            Some(_) => {
+                self.peers.get(&voter.slot_index()).is_some_and(|peer| matches!(peer.link, LinkState::AwaitingSave(_)))
+            }
+        };
+        let coming: BTreeSet<usize> =
+            self.membership().voters().filter(|voter| is_coming(voter)).map(Member::slot_index).collect();
+        // Neither a slot nor a save would reach a disk that has failed or is full.
+        if coming.is_empty() || self.fenced.is_some() || files.disk_full_error().is_some() {
+            return false;
+        }
+        let (quorums, reachable) = (self.membership().quorums(), self.reachable());
+        let can_ask = self.me.is_some() && quorums.is_met(|slot| reachable.contains(&slot));
+        !can_ask && quorums.is_met(|slot| reachable.contains(&slot) || coming.contains(&slot))
     }
 
     pub(crate) fn update_silence(&mut self, now: Now) {

@@ -115,6 +115,16 @@ impl Rounds {
         let Some(me) = me else { return };
         let is_kept = |shard: &ShardId| membership.is_replica(shard, me);
         let dropped = self.acceptor.drop_votes_of_former_shards(is_kept);
+        self.on_votes_dropped(dropped, files);
+    }
+
+    /// Drops this node's votes up to a GC floor that it adopts.
+    pub(crate) fn drop_votes_upto(&mut self, shard: &ShardId, floor: Ballot, files: &mut Files) {
+        let dropped = self.acceptor.drop_votes_upto(shard, floor);
+        self.on_votes_dropped(dropped, files);
+    }
+
+    fn on_votes_dropped(&mut self, dropped: Vec<(Address, Ballot)>, files: &mut Files) {
         for (address, ballot) in dropped {
             self.mark_pre_joint_vote_settled(&address, ballot);
             self.mark_settled(&address, ballot, files);

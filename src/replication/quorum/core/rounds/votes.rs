@@ -178,13 +178,10 @@ impl Rounds {
         (!is_from_wrong_clock).then(|| self.acceptor.raise_floor(ceiling, now, Effect::Notify(done)))
     }
 
-    /// Refuses all ballots of the shard up to `floor`. Signals `done` once that is durable and no vote up to there is
-    /// undecided.
-    pub(crate) fn refuse_upto(&mut self, now: Now, shard: &ShardId, floor: Ballot, done: oneshot::Sender<()>) {
+    /// Refuses all ballots of the shard up to `floor`. Returns false if it cannot.
+    pub(crate) fn refuse_upto(&mut self, now: Now, shard: &ShardId, floor: Ballot) -> bool {
         // A floor in the future would lock out every proposer until then.
-        if self.acceptor.is_past(floor, now) && self.acceptor.refuse_upto(shard, floor) {
-            self.notify_when_settled_upto(shard, floor, done);
-        }
+        self.acceptor.is_past(floor, now) && self.acceptor.refuse_upto(shard, floor)
     }
 
     /// The shard's file has this GC floor now.

@@ -75,25 +75,59 @@ async fn a_gc_floor_is_raised_only_after_older_ballots_are_refused_and_settled()
     assert!(b.call(refuse_up_to(above_local_write, 1)).await.is_err(), "no floor may pass a pending local write");
 }
 
-/// Regression: a node adopted a peer's floor while its own votes below that floor were undecided, so a missing row did not yet mean
-/// "deleted".
+/// Regression: adopting a floor waited for the votes below it, which a node without the shard's file never settles.
 #[tokio::test(start_paused = true)]
-async fn a_floor_is_adopted_once_the_votes_below_it_are_settled() {
-    let [undecided, newer] = [(1, "open"), (3, "newer")].map(|(n, value)| record(old_ballot(n), value));
+async fn adopting_a_floor_drops_the_votes_up_to_it() {
+    let [below, above] = [(1, "below"), (3, "above")].map(|(n, value)| record(old_ballot(n), value));
     let floor = gc_floor(old_ballot(2).0);
-    let real = RealNode::start(epoch_one(), vec![Entry::Accepted(address_of("k"), undecided.clone())]).await;
-    // b's GC floor is above the node's undecided vote. The node fetches b's newer row, but adopts the floor only after that vote is
-    // committed.
-    let script = PeerScript { floor, rows: vec![(key("newer"), newer)], ..PeerScript::default() };
-    let b = ScriptedPeer::join_as(&real, B, script).await;
-    wait_until("the newer row is fetched", async || real.node.stored("newer").await.is_some()).await;
-    for _ in 0..20 {
-        b.let_node_run().await;
-    }
+    let votes = vec![Entry::Accepted(address_of("k"), below.clone()), Entry::Accepted(address_of("l"), above.clone())];
+    let real = RealNode::start(epoch_one(), votes).await;
+    let b = ScriptedPeer::join_as(&real, B, PeerScript { floor, ..PeerScript::default() }).await;
+    let copy = real.node.open_shard().await;
+    wait_until("the floor is adopted", async || copy.gc_floor() == floor).await;
+    real.node.wait_for_status("one vote is left", |status| (status.pending, status.unsettled) == (1, 1)).await;
+    // `b` has no row of "k", so the key was deleted, whatever became of the vote.
+    b.send(address_of("k"), Body::Commit { ballot: below.ballot });
+    b.send(address_of("l"), Body::Commit { ballot: above.ballot });
+    real.node.wait_ready().await;
+    assert!(real.node.stored("k").await.is_none() && real.node.stored("l").await.is_some());
+}
+
+/// Regression: a deleted row that arrived after the comparison with a peer stayed for good under that peer's floor.
+#[tokio::test(start_paused = true)]
+async fn a_deleted_row_that_arrives_while_a_floor_is_adopted_is_removed() {
+    let (floor, stale) = (gc_floor(old_ballot(2).0), Entry::Chosen(address_of("stale"), record(old_ballot(1), "v")));
+    let real = RealNode::start(epoch_one(), vec![stale]).await;
+    let b = ScriptedPeer::join_as(&real, B, PeerScript { floor, is_slow: true, ..PeerScript::default() }).await;
+    // The first listing looks for newer rows, and the second for deleted ones.
+    b.behavior.pauses_after_second_listing.store(true, Ordering::SeqCst);
+    b.behavior.is_slow.store(false, Ordering::SeqCst);
+    let listings = || b.behavior.count_requests(|request| matches!(request, Request::Pairs(..)));
+    wait_until("the deleted rows are listed", async || listings() == 2).await;
+    b.let_node_run().await;
     let copy = real.node.open_shard().await;
     assert_eq!(copy.gc_floor(), Ballot::ZERO);
-    b.send(address_of("k"), Body::Commit { ballot: undecided.ballot });
+    real.node.store.on_commit(&frame("late", Op::Put("v".into()), old_ballot(1)));
+    b.behavior.pauses_after_second_listing.store(false, Ordering::SeqCst);
     wait_until("the floor is adopted", async || copy.gc_floor() == floor).await;
+    assert_eq!((real.node.stored("stale").await, real.node.stored("late").await), (None, None));
+}
+
+/// Regression: a peer that had lost its file listed no keys, so all rows up to its former floor were removed as deleted.
+#[tokio::test(start_paused = true)]
+async fn no_row_is_removed_for_a_peer_that_loses_its_file_during_the_comparison() {
+    let (kept, floor) = (record(old_ballot(1), "v"), gc_floor(old_ballot(2).0));
+    let rows = vec![Entry::Chosen(address_of("kept"), kept.clone())];
+    let real = RealNode::start(epoch_one(), rows).await;
+    // Another key in the bucket of "kept" makes that bucket differ.
+    let other = (0..).map(|n| format!("k{n}")).find(|name| bucket_of(name) == bucket_of("kept")).unwrap();
+    let rows = vec![(key("kept"), kept.clone()), (key(&other), kept)];
+    let b = ScriptedPeer::join_as(&real, B, PeerScript { floor, rows, is_slow: true, ..PeerScript::default() }).await;
+    b.behavior.loses_file_at_listing.store(true, Ordering::SeqCst);
+    b.behavior.is_slow.store(false, Ordering::SeqCst);
+    real.node.wait_ready().await;
+    assert!(real.node.stored("kept").await.is_some());
+    assert_eq!(real.node.open_shard().await.gc_floor(), Ballot::ZERO, "it lacks a row from below that floor");
 }
 
 /// Regression: a deletion that one replica had not heard of was garbage-collected by the others, and brought back by that one.

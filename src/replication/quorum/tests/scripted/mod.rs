@@ -12,6 +12,7 @@
 mod gc_floors;
 mod inconsistent;
 mod majorities;
+mod turns;
 mod visibility;
 mod voter_changes;
 mod votes;
@@ -28,13 +29,12 @@ use super::*;
 use crate::cluster::change::VoterChange;
 use crate::cluster::hello::{Hello, Versions};
 use crate::cluster::memory::{LastSeenDisk, PeerDiskRecords};
-use crate::replication::quorum::catch_up::recent::{ChangesAnswer, ChangesRequest, RepairRequest};
+use crate::replication::quorum::catch_up::recent::{ChangesAnswer, ChangesHead, ChangesRequest, RepairRequest};
 use crate::replication::quorum::catch_up::snapshot::RangeRequest;
 use crate::replication::quorum::voters::installed::configuration_address;
 use crate::replication::register::{Body, Message};
 use crate::replication::wire::{Answer, Refused, Request};
 use crate::store::digest::{Digest, Sum, bucket_of};
-use crate::store::recent::Checksums;
 use crate::types::{Slot, StorageId};
 
 /// The indexes, and slots, of the scripted peers. The real node has index 0. A node's disk id is its index plus one.
@@ -170,6 +170,12 @@ struct PeerBehavior {
     fails_calls: AtomicBool,
     /// It delays its answers until this is cleared.
     is_slow: AtomicBool,
+    /// Once it has listed its keys twice, it delays its answers until this is cleared.
+    pauses_after_second_listing: AtomicBool,
+    /// It never answers a request for its keys.
+    stalls_listings: AtomicBool,
+    /// It loses its file when it is asked for its keys, and has no rows from then on.
+    loses_file_at_listing: AtomicBool,
 }
 
 impl PeerBehavior {
@@ -178,11 +184,16 @@ impl PeerBehavior {
         if wire::decode::<RangeRequest>(&call.request).is_ok() {
             return drop(call.answers.send(wire::encode(&Answer::Done).unwrap()).await);
         }
+        let is_listing = |request: &Request| matches!(request, Request::Pairs(..));
+        let asks_for_keys = wire::decode(&call.request).is_ok_and(|request| is_listing(&request));
+        let has_lost_file =
+            self.loses_file_at_listing.load(Ordering::SeqCst) && (asks_for_keys || self.count_requests(is_listing) > 0);
+        let script = if has_lost_file { Arc::default() } else { script };
         let (request, answer) = match wire::decode(&call.request) {
             // A scripted peer remembers no changes, so it answers with its digest alone.
             Ok(RepairRequest::Changes(ChangesRequest { shard: asked, settle, .. })) => {
                 let digest = if asked == shard() { script.digest() } else { Digest::new(Ballot::ZERO) };
-                let head = ChangesAnswer::Head { epoch: 0, checksums: Checksums::ByBucket(digest), is_all: true };
+                let head = ChangesAnswer::Head(ChangesHead::of_digest(digest));
                 (if settle { Request::Settle(asked) } else { Request::Digest(asked) }, Some(wire::encode(&head)))
             }
             Ok(_) => return,
@@ -193,7 +204,13 @@ impl PeerBehavior {
             }
         };
         self.requests.lock().push(request);
-        while self.is_slow.load(Ordering::SeqCst) {
+        if asks_for_keys && self.stalls_listings.load(Ordering::SeqCst) {
+            return call.answers.closed().await;
+        }
+        let may_pause = !asks_for_keys && self.count_requests(is_listing) >= 2;
+        while self.is_slow.load(Ordering::SeqCst)
+            || (may_pause && self.pauses_after_second_listing.load(Ordering::SeqCst))
+        {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         let fails_calls = self.fails_calls.load(Ordering::SeqCst);

@@ -1,0 +1,20 @@
+//! Catching up: what a copy of a shard may take, from whom and when (rule 24 of docs/protocol.md).
+//!
+//! | file | decides |
+//! | --- | --- |
+//! | `fetch.rs` | the steps by which a copy gets what one peer has: a snapshot, newer rows, and the peer's GC floor |
+//! | `old_rows.rs` | which rows a floor removes, and whether a comparison still holds when the floor is written |
+//! | `queue.rs` | which of a shard's fetches may do long work now |
+//! | `model/` | checks all three together, in every order of events |
+//!
+//! Safety rests on the first two. The queue only keeps fetches from doing the same work twice. `quorum/catch_up/fetch.rs` carries out the steps.
+
+mod fetch;
+#[cfg(test)]
+mod model;
+mod old_rows;
+mod queue;
+
+pub use fetch::{Compared, CopyMark, Fetch, FetchEnd, FileId, LISTED_ROWS_MAX, Purpose, Situation, Step, Unfinished};
+pub use old_rows::{OldRows, OldRowsMark, is_deleted_below};
+pub use queue::{Priority, Ticket, TurnQueue};
