@@ -42,8 +42,8 @@ use crate::replication::repair::KEYS_PER_REQUEST_MAX;
 use crate::replication::wire::{
     self, Answer, PAIRS_PER_ANSWER_MAX, ROWS_BYTES_PER_ANSWER, ROWS_PER_ANSWER_MAX, Request, SHARDS_PER_ANSWER_MAX,
 };
-use crate::store::compare::{PAIRS_PER_SCAN_MAX, ScanPosition};
-use crate::store::digest::{BUCKETS, Buckets, Fingerprint, Root};
+use crate::store::compare::{ScanPosition, pairs_per_scan};
+use crate::store::digest::{Buckets, Fingerprint, Root};
 use crate::store::{self, Shard, Store};
 use crate::transport::{Call, CallError};
 use crate::types::{Ballot, Key, NodeId, ShardId, Value};
@@ -144,7 +144,7 @@ async fn answer(
             joining::grant_slot(handles, registrar, &call.node, disk).await.map_err(change_failed)
         }
         Request::DiskOf(node) => send_connected_disk(call, handles, &node).await,
-        Request::Level(next_membership) => fetch_assigned_shards(handles, &next_membership).await,
+        Request::Level(next_membership) => while_called(call, fetch_assigned_shards(handles, &next_membership)).await,
         Request::Inherited { epoch, slot } => settle_and_send_ceiling(call, handles, epoch, slot).await,
         Request::Scanned => send_comparison_progress(call, handles).await,
 
@@ -325,8 +325,8 @@ async fn send_changes(
 /// Sends the key and version (a *pair*) of every row in these buckets of the shard's digest, tombstones included.
 async fn send_versions(call: &Call, store: &Store, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
     let Some(copy) = store.find(shard).await? else { return Ok(()) };
-    // However few the buckets, a part follows after about as many scanned keys. So a long scan does not look like a stall.
-    let (mut position, limit) = (ScanPosition::Start, PAIRS_PER_SCAN_MAX * buckets.len().max(1) / BUCKETS);
+    // A part follows after about as many scanned keys, however few of them are in the buckets. So a long scan does not look like a stall.
+    let (mut position, limit) = (ScanPosition::Start, pairs_per_scan(&buckets));
     while position != ScanPosition::End {
         let (shard, buckets) = (copy.clone(), buckets.clone());
         let list = move || Ok((shard.next_pairs(&buckets, &mut position, limit)?, position));

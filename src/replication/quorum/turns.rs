@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::replication::catch_up::{Priority, Ticket, TurnQueue};
+use crate::replication::catch_up::{Priority, Ticket, TurnQueue, Work};
 use crate::types::{KeyMap, ShardId};
 
 /// The queues of all shards. An empty one is removed.
@@ -17,9 +17,9 @@ pub(super) struct Turns {
 }
 
 impl Turns {
-    /// Waits for the shard's turn. Also returns whether another fetch had it.
-    pub(super) async fn take(self: &Arc<Self>, shard: &ShardId, priority: Priority) -> (Turn, bool) {
-        let ticket = Ticket(self.tickets.fetch_add(1, Ordering::Relaxed));
+    /// Waits for the shard's turn for this work. Also returns whether another fetch had it.
+    pub(super) async fn take(self: &Arc<Self>, shard: &ShardId, work: Work, priority: Priority) -> (Turn, bool) {
+        let ticket = Ticket { number: self.tickets.fetch_add(1, Ordering::Relaxed), work };
         let (queue, has_to_wait) = {
             let mut queues = self.queues.lock();
             let queue = queues.entry(shard.clone()).or_default();
@@ -49,16 +49,17 @@ impl Turn {
 
     /// Ends once a more urgent fetch is to have the turn.
     pub(super) async fn preempted(&self) {
-        self.wait_for(TurnQueue::is_preempted).await;
+        self.wait_for(|queue| queue.is_preempted(self.ticket.work)).await;
     }
 
     /// Runs beside a wait for the peer. Ends once another fetch has waited behind that for too long.
     pub(super) async fn stalled(&self) {
+        let work = self.ticket.work;
         loop {
-            self.wait_for(|queue| queue.patience().is_some()).await;
-            let patience = self.queue.borrow().patience();
+            self.wait_for(|queue| queue.patience(work).is_some()).await;
+            let patience = self.queue.borrow().patience(work);
             tokio::time::sleep(patience.unwrap_or_default()).await;
-            if patience.is_some() && self.queue.borrow().patience().is_some() {
+            if patience.is_some() && self.queue.borrow().patience(work).is_some() {
                 tracing::info!(shard = %self.shard, "a fetch gives way to another, because its peer has stalled");
                 return self.queue.send_modify(TurnQueue::on_stalled);
             }

@@ -39,6 +39,11 @@ pub(crate) const VERSION_BYTES: usize = 16;
 /// The mask for the lowest bits of a hash in `Versions`, which hold the key's bucket.
 const BUCKET_BITS: u64 = BUCKETS as u64 - 1;
 
+/// The `limit` with which [`Shard::next_pairs`] reads about [`PAIRS_PER_SCAN_MAX`] rows. With few buckets it counts only the matching ones.
+pub(crate) fn pairs_per_scan(buckets: &Buckets) -> usize {
+    if buckets.len() < MANY_BUCKETS { PAIRS_PER_SCAN_MAX * buckets.len().max(1) / BUCKETS } else { PAIRS_PER_SCAN_MAX }
+}
+
 /// How many times building a digest is tried if writes fail meanwhile.
 const BUILDS_MAX: usize = 3;
 

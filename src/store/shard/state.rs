@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use outrigger_protocol::replication::catch_up::FileId;
 use parking_lot::Mutex;
 
 use super::Shard;
@@ -39,7 +40,6 @@ use crate::store::sqlite::writer::{FileFault, LeftoverWal};
 use crate::store::{Error, Rejection};
 use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Key, ShardId};
-use outrigger_protocol::replication::catch_up::FileId;
 
 /// How many times a reader tries to find the copy consistent, and how long each try waits.
 const CONSISTENT_TRIES_MAX: usize = 20;

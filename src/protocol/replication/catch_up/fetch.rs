@@ -18,7 +18,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::old_rows::OldRowsMark;
-use super::queue::Priority;
+use super::queue::{Priority, Work};
 use crate::store::digest::Buckets;
 use crate::store::recent::Difference;
 use crate::types::{Ballot, Key};
@@ -116,8 +116,8 @@ pub struct Compared {
 /// What the caller does next.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Step {
-    /// Wait for the shard's turn, and keep it to the end. Then call [`Fetch::on_turn`].
-    AwaitTurn,
+    /// Give up any earlier turn, wait for the shard's turn for this work, and keep that. Then call [`Fetch::on_turn`].
+    AwaitTurn(Work),
     /// Find out whether a snapshot would save work. Then call [`Fetch::on_snapshot_probed`].
     ProbeSnapshot,
     /// Load it, or its rest. Then call [`Fetch::on_snapshot_loaded`].
@@ -209,6 +209,8 @@ struct Pass {
     peer_floor: Option<Ballot>,
     /// The pass relies on what an answer did not contain.
     needs_confirmation: bool,
+    /// The peer has yet to catch up, so the pass ends with the rows that its last answer has named.
+    leaves_peer_alone: bool,
     /// The keys that a listing has found.
     listed: Option<Vec<Key>>,
 }
@@ -216,7 +218,16 @@ struct Pass {
 impl Pass {
     fn new(goal: Goal) -> Self {
         let unexplained = Buckets::all();
-        Self { goal, depth: 0, is_all: false, unexplained, peer_floor: None, needs_confirmation: false, listed: None }
+        Self {
+            goal,
+            depth: 0,
+            is_all: false,
+            unexplained,
+            peer_floor: None,
+            needs_confirmation: false,
+            leaves_peer_alone: false,
+            listed: None,
+        }
     }
 }
 
@@ -225,7 +236,8 @@ impl Pass {
 pub struct Fetch {
     purpose: Purpose,
     situation: Situation,
-    has_turn: bool,
+    /// The turn that it has or waits for.
+    turn: Option<Work>,
     /// The step that waits for the turn.
     deferred: Option<Step>,
     /// The peer's copy at its last answer.
@@ -242,7 +254,7 @@ impl Fetch {
         let mut fetch = Self {
             purpose,
             situation,
-            has_turn: false,
+            turn: None,
             deferred: None,
             peer: None,
             own_floor: Ballot::ZERO,
@@ -261,10 +273,10 @@ impl Fetch {
 
     /// If the fetch `has_waited`, others have changed the copy, and the pass begins again.
     pub fn on_turn(&mut self, has_waited: bool) -> Step {
-        self.has_turn = true;
-        match self.deferred.take() {
-            Some(step) if !has_waited || step == Step::LoadSnapshot => step,
-            _ => self.begin_pass(self.pass.goal),
+        match (self.deferred.take(), self.pass.goal) {
+            (Some(step), _) if !has_waited || step == Step::LoadSnapshot => step,
+            (_, Goal::Adoption(floor, _)) => Step::MarkOldRows(floor),
+            (_, goal) => self.begin_pass(goal),
         }
     }
 
@@ -286,9 +298,8 @@ impl Fetch {
             return Step::End(Err(Unfinished::FileReplaced));
         }
         // Only a node that has caught up waits, and only for one that has not. So no two wait for each other.
-        if self.purpose == Purpose::Routine && is_peer_behind && !(ahead.is_empty() && unexplained.is_empty()) {
-            return Step::End(Err(Unfinished::PeerIsBehind));
-        }
+        self.pass.leaves_peer_alone =
+            self.purpose == Purpose::Routine && is_peer_behind && !(ahead.is_empty() && unexplained.is_empty());
         // If the peer has raised its floor since, this answer leaves out tombstones that the earlier one counted.
         self.pass.needs_confirmation |= *self.pass.peer_floor.get_or_insert(peer.floor) != peer.floor;
         (self.pass.unexplained, self.pass.is_all) = (unexplained, is_all);
@@ -349,7 +360,9 @@ impl Fetch {
         if peer.floor > own.floor {
             return self.begin_pass(Goal::NewerRows);
         }
-        let may_be_disputed = self.purpose == Purpose::Routine && peer.floor == own.floor && own.floor > Ballot::ZERO;
+        // Against a peer that lists no changes, any write would make the audit list all keys again.
+        let may_audit = self.purpose == Purpose::Routine && self.situation.peer_lists_changes;
+        let may_be_disputed = may_audit && peer.floor == own.floor && own.floor > Ballot::ZERO;
         match self.pass.listed.take().filter(|_| may_be_disputed) {
             Some(old_keys) => {
                 self.end.disputed = old_keys;
@@ -397,11 +410,13 @@ impl Fetch {
     }
 
     fn in_turn(&mut self, step: Step) -> Step {
-        if self.has_turn {
+        let work =
+            if matches!(step, Step::ListNewer(_) | Step::ListDeleted { .. }) { Work::Listing } else { Work::Rows };
+        if self.turn >= Some(work) {
             return step;
         }
-        self.deferred = Some(step);
-        Step::AwaitTurn
+        (self.turn, self.deferred) = (Some(work), Some(step));
+        Step::AwaitTurn(work)
     }
 
     fn begin_pass(&mut self, goal: Goal) -> Step {
@@ -414,6 +429,9 @@ impl Fetch {
 
     /// The next list of changes, or what follows the last.
     fn narrow_down(&mut self) -> Step {
+        if self.pass.leaves_peer_alone {
+            return Step::End(Err(Unfinished::PeerIsBehind));
+        }
         let Pass { goal, depth: last_depth, is_all, ref unexplained, .. } = self.pass;
         let buckets = unexplained.clone();
         // If the peer knows no earlier changes, the last depth may still find that this node has some which the peer lacks.

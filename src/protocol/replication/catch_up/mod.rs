@@ -17,4 +17,4 @@ mod queue;
 
 pub use fetch::{Compared, CopyMark, Fetch, FetchEnd, FileId, LISTED_ROWS_MAX, Purpose, Situation, Step, Unfinished};
 pub use old_rows::{OldRows, OldRowsMark, is_deleted_below};
-pub use queue::{Priority, Ticket, TurnQueue};
+pub use queue::{Priority, Ticket, TurnQueue, Work};

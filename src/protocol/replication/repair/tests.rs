@@ -4,7 +4,7 @@
 //! pass fetches the peer's newer rows. Writes in flight make buckets differ too, so a bucket counts as different only if it differs in
 //! every pass.
 //!
-//! `Node::run_pass` plays the part of `quorum/catch_up/rows.rs`, and counts the bytes that its requests and answers would take.
+//! `Node::run_pass` plays the part of `quorum/catch_up/comparison.rs`, and counts the bytes that its requests and answers would take.
 
 use proptest::prelude::*;
 

@@ -182,7 +182,7 @@ impl<'a, P: Fn() -> Purpose> Comparer<'a, P> {
                     error @ (HelperError::Store(_)
                     | HelperError::Peer(_)
                     | HelperError::RowsNotStored
-                    | HelperError::Unfinished(Unfinished::FileReplaced)
+                    | HelperError::Unfinished(Unfinished::FileReplaced | Unfinished::PeerIsBehind)
                     | HelperError::PeerIsLoading),
                 ) => first_error = first_error.and(Err(error)),
                 compared => compared?,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::recent::{self, ChangesRequest};
 use super::rows::RowFetcher;
 use super::{disputes, snapshot};
-use crate::replication::catch_up::{Compared, CopyMark, Fetch, FetchEnd, Purpose, Situation, Step};
+use crate::replication::catch_up::{Compared, CopyMark, Fetch, FetchEnd, Priority, Purpose, Situation, Step};
 use crate::replication::quorum::garbage::floors;
 use crate::replication::quorum::handles::{Handles, HelperError};
 use crate::replication::quorum::peer_client::PeerClient;
@@ -34,13 +34,14 @@ pub(in crate::replication::quorum) async fn fetch(
     shard: &ShardId,
     purpose: Purpose,
 ) -> Result<Fetched, HelperError> {
-    let mut fetched = Fetched::default();
+    let (mut fetched, mut priority) = (Fetched::default(), purpose.priority());
     let FetchEnd { differing, disputed } = loop {
         let (peer, copy) = (PeerClient::new(peer, handles), handles.store.shard(shard));
-        match Box::pin(Steps { handles, peer, copy, purpose, fetched: &mut fetched }.run()).await {
+        match Box::pin(Steps { handles, peer, copy, purpose, priority, fetched: &mut fetched }.run()).await {
             Err(HelperError::GaveWay) => tracing::debug!(%shard, ?purpose, "a fetch gives way to another"),
             ended => break ended?,
         }
+        priority = priority.after_giving_way();
     };
     if !disputed.is_empty() {
         disputes::follow_majority(handles, shard, disputed).await?;
@@ -71,6 +72,7 @@ struct Steps<'a> {
     /// This handle opens no file. It keeps the shard's state in memory, and so its file's id.
     copy: Shard,
     purpose: Purpose,
+    priority: Priority,
     fetched: &'a mut Fetched,
 }
 
@@ -78,8 +80,10 @@ impl Steps<'_> {
     async fn run(mut self) -> Result<FetchEnd, HelperError> {
         let (mut fetch, mut step) = Fetch::begin(self.purpose, self.situation());
         loop {
-            if let Step::End(end) = step {
-                return Ok(end?);
+            match step {
+                Step::End(end) => return Ok(end?),
+                Step::AwaitTurn(_) => self.peer.turn = None,
+                _ => {}
             }
             step = match self.peer.turn.clone() {
                 None => self.take(&mut fetch, step).await?,
@@ -107,8 +111,8 @@ impl Steps<'_> {
         let (handles, peer, shard) = (self.handles, &self.peer, self.copy.id());
         let mut rows = RowFetcher::new(peer, handles, shard);
         let next = match step {
-            Step::AwaitTurn => {
-                let (turn, has_waited) = handles.turns.take(shard, self.purpose.priority()).await;
+            Step::AwaitTurn(work) => {
+                let (turn, has_waited) = handles.turns.take(shard, work, self.priority).await;
                 self.peer.turn = Some(Arc::new(turn));
                 return Ok(fetch.on_turn(has_waited));
             }

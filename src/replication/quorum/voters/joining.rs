@@ -117,11 +117,11 @@ async fn refuse_duplicate(handles: &Handles, node: &NodeId, disk: StorageId) -> 
     let requests = voters.map(async |voter| {
         let answer =
             tokio::time::timeout(DUPLICATE_CHECK_TIMEOUT, PeerClient::new(&voter, handles).disk_of(node)).await;
-        (voter, answer.ok().and_then(Result::ok).flatten())
+        Some((voter, answer.ok()?.ok()?))
     });
     let others_needed =
         majority(membership.voter_names().len()) - usize::from(membership.has_vote(&handles.handshake.node()));
-    let mut answers = requests.collect::<FuturesUnordered<_>>().take(others_needed);
+    let mut answers = requests.collect::<FuturesUnordered<_>>().filter_map(std::future::ready).take(others_needed);
     while let Some((voter, connected_disk)) = answers.next().await {
         if connected_disk.is_some_and(has_precedence) {
             // Reuse the text with which that voter's handshake would refuse a second node of this name.

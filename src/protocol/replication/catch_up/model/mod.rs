@@ -78,7 +78,6 @@ fn small() -> Vec<Scenario> {
 
 fn medium() -> Vec<Scenario> {
     vec![
-        peer_loses_file(),
         Scenario { new_disks: &[VOTER], ..scenario("two nodes catch up with each other", &[VOTER, OBSERVER]) },
         Scenario { changes_voters: true, ..scenario("the old copy gets a vote", &[2, OBSERVER]) },
         Scenario {
@@ -92,6 +91,7 @@ fn medium() -> Vec<Scenario> {
 
 fn large() -> Vec<Scenario> {
     vec![
+        peer_loses_file(),
         Scenario { name: "three fetches at once on a new disk", fetches_max: 3, old_messages: 0, ..new_disk() },
         Scenario {
             start: Start::DeletionMissed,

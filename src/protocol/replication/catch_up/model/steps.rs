@@ -1,6 +1,6 @@
 //! Carries out the steps of a fetch in the model, as `quorum/catch_up/fetch.rs` does in a node.
 
-use super::super::{Compared, Fetch, FetchEnd, FileId, Purpose, Situation, Step, Ticket, is_deleted_below};
+use super::super::{Compared, Fetch, FetchEnd, FileId, Priority, Purpose, Situation, Step, Ticket, is_deleted_below};
 use super::copy::{DELETED, KEPT, Need, Rows, index, key, stored};
 use super::world::{Fault, Scenario, World};
 use crate::replication::scrub::{ReplicaReport, Verdict, judge};
@@ -19,7 +19,9 @@ pub(super) struct Running {
     pub(super) purpose: Purpose,
     fetch: Fetch,
     step: Step,
-    is_queued: bool,
+    pub(super) priority: Priority,
+    /// Its place in the queue.
+    pub(super) ticket: Option<Ticket>,
     /// The peer's copy at each answer that the step has had so far.
     answers: Vec<Rows>,
     /// The same at its first comparison, if it was a voter with all its rows.
@@ -58,7 +60,7 @@ impl World {
         scenario: &Scenario,
         slot: usize,
         (node, peer): (usize, usize),
-        purpose: Purpose,
+        (purpose, priority): (Purpose, Priority),
     ) -> Result<(), String> {
         let situation = Situation {
             file: FileId(self.nodes[node].rows.file),
@@ -67,8 +69,8 @@ impl World {
             peer_lists_changes: true,
         };
         let (fetch, step) = Fetch::begin(purpose, situation);
-        let (answers, expected, compared) = Default::default();
-        self.go_on(slot, Running { node, peer, purpose, fetch, step, is_queued: false, answers, expected, compared })
+        let (ticket, answers, expected, compared) = Default::default();
+        self.go_on(slot, Running { node, peer, purpose, fetch, step, priority, ticket, answers, expected, compared })
     }
 
     /// Gets one answer of the peer, or takes one step. Changes nothing if the fetch has to wait.
@@ -115,11 +117,14 @@ impl World {
             keys.iter().for_each(|index| from.by_key[*index].into_iter().for_each(|row| node.install(*index, row)));
         };
         Some(match running.step.clone() {
-            Step::AwaitTurn if fault == Some(Fault::ObserversFillNewDisks) && !peer.is_voter => fetch.on_turn(false),
-            Step::AwaitTurn => {
-                let (ticket, has_waited) = (Ticket(slot as u64), std::mem::replace(&mut running.is_queued, true));
+            Step::AwaitTurn(_) if fault == Some(Fault::ObserversFillNewDisks) && !peer.is_voter => fetch.on_turn(false),
+            Step::AwaitTurn(work) => {
+                let ticket = Ticket { number: slot as u64, work };
+                let earlier = running.ticket.replace(ticket);
+                let has_waited = earlier == Some(ticket);
                 if !has_waited {
-                    node.queue.join(ticket, running.purpose.priority());
+                    earlier.into_iter().for_each(|earlier| node.queue.leave(earlier));
+                    node.queue.join(ticket, running.priority);
                 }
                 node.queue.has_turn(ticket).then(|| fetch.on_turn(has_waited))?
             }

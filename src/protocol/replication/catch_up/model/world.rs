@@ -1,6 +1,6 @@
 //! The model's states, and the events between them apart from the steps of fetches.
 
-use super::super::{Purpose, Ticket};
+use super::super::Purpose;
 use super::copy::{DELETED, FLOOR, KEPT, Need, Node, TOMBSTONE, VALUE};
 use super::steps::Running;
 use crate::types::Ballot;
@@ -197,15 +197,15 @@ impl World {
         match event {
             Event::Begin { node, peer, purpose } => {
                 let slot = self.fetches.iter().position(Option::is_none).unwrap();
-                return self.begin(scenario, slot, (node, peer), purpose);
+                return self.begin(scenario, slot, (node, peer), (purpose, purpose.priority()));
             }
             Event::Proceed { slot, log_reaches } => return self.proceed(scenario, slot, log_reaches),
             Event::GiveWay(slot) => {
-                let Running { node, peer, purpose, .. } = *self.fetches[slot].as_ref().unwrap();
+                let Running { node, peer, purpose, priority, ticket, .. } = *self.fetches[slot].as_ref().unwrap();
                 let queue = &self.nodes[node].queue;
-                if queue.is_preempted() && queue.has_turn(Ticket(slot as u64)) {
+                if ticket.is_some_and(|ticket| queue.has_turn(ticket) && queue.is_preempted(ticket.work)) {
                     self.end(slot);
-                    return self.begin(scenario, slot, (node, peer), purpose);
+                    return self.begin(scenario, slot, (node, peer), (purpose, priority.after_giving_way()));
                 }
             }
             Event::Abandon(slot) => self.end(slot),
@@ -260,7 +260,7 @@ impl World {
 
     pub(super) fn end(&mut self, slot: usize) {
         let running = self.fetches[slot].take().unwrap();
-        self.nodes[running.node].queue.leave(Ticket(slot as u64));
+        running.ticket.into_iter().for_each(|ticket| self.nodes[running.node].queue.leave(ticket));
     }
 
     fn end_fetches_of(&mut self, node: usize) {
