@@ -27,6 +27,7 @@ run benches/messages.py "$BINARY"
 run benches/caches.py
 run OUTRIGGER__NODE__MEMORY_MAX=1GiB benches/sessions.py "$BINARY"
 run RESTORE=1 benches/snapshot.py
+run benches/restart.py
 run PODS=20 SECONDS_EACH=8 benches/remote.py "$BINARY" start bystander paced
 run ROUNDS=1 benches/fleet.py
 exit "$status"

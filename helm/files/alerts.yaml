@@ -249,6 +249,14 @@ groups:
           summary: '{{ $value }} rows of node {{ $labels.pod }} differ from other replicas without a majority for one value'
           description: Files were changed by another program or a disk, and nobody can tell which value was written.
           runbook: docs/alerts.md#outriggerrowsunclear
+      - alert: OutriggerCollectionFailing
+        expr: outrigger_failing_tombstone_collections{job="@JOB@"} > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: 'Node {{ $labels.pod }} cannot collect the tombstones of {{ with $labels.shard }}shard {{ . }}{{ else }}{{ $value }} shards{{ end }}'
+          description: The replicas do not come to agree on old rows, so tombstones pile up. The node's log names the shards.
+          runbook: docs/alerts.md#outriggercollectionfailing
       - alert: OutriggerFilesChanged
         expr: increase(outrigger_scrub_found_total{job="@JOB@", kind=~"digest|row"}[1h]) > 0
         labels: { severity: warning }

@@ -263,6 +263,14 @@ cases:
     fires: 12m
     labels: { severity: critical, job: J, pod: p-0 }
     summary: 2 rows of node p-0 differ from other replicas without a majority for one value
+  - alert: OutriggerCollectionFailing
+    series:
+      - { series: 'outrigger_failing_tombstone_collections{job="J", pod="p-0", shard="acme/orders"}', values: '_x10 1x60' }
+      - { series: 'outrigger_failing_tombstone_collections{job="J", pod="p-0"}', values: '0x70' }
+    quiet: 24m
+    fires: 27m
+    labels: { severity: warning, job: J, pod: p-0, shard: acme/orders }
+    summary: Node p-0 cannot collect the tombstones of shard acme/orders
   - alert: OutriggerFilesChanged
     series: [{ series: 'outrigger_scrub_found_total{job="J", pod="p-0", kind="row"}', values: '0x10 1x60' }]
     quiet: 10m

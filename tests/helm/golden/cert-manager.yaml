@@ -8,8 +8,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -28,8 +28,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-founding
   namespace: prod
@@ -41,8 +41,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -88,8 +88,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -108,8 +108,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-nodes
   namespace: prod
@@ -140,8 +140,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-nodes
   namespace: prod
@@ -164,8 +164,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-peers
   namespace: prod
@@ -194,8 +194,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -208,8 +208,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-observer
   namespace: prod
@@ -221,8 +221,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -255,7 +255,7 @@ spec:
         env:
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.4.0
+        image: outrigger:0.5.0
         imagePullPolicy: IfNotPresent
         name: application
         securityContext:
@@ -297,7 +297,7 @@ spec:
               fieldPath: status.podIP
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.4.0
+        image: outrigger:0.5.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -455,7 +455,7 @@ spec:
     env:
     - name: OUTRIGGER_SOCKET
       value: /run/outrigger/outrigger.sock
-    image: outrigger:0.4.0
+    image: outrigger:0.5.0
     imagePullPolicy: IfNotPresent
     name: check
     resources:
@@ -506,7 +506,7 @@ spec:
       value: /run/outrigger/outrigger.sock
     - name: OUTRIGGER__ACCESS__RULES
       value: '[]'
-    image: outrigger:0.4.0
+    image: outrigger:0.5.0
     imagePullPolicy: IfNotPresent
     livenessProbe:
       failureThreshold: 6

@@ -8,8 +8,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -28,8 +28,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-founding
   namespace: prod
@@ -41,8 +41,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -88,8 +88,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -108,8 +108,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-nodes
   namespace: prod
@@ -140,8 +140,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-nodes
   namespace: prod
@@ -169,8 +169,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-key
   namespace: prod
@@ -183,8 +183,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-peers
   namespace: prod
@@ -213,8 +213,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -227,8 +227,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-observer
   namespace: prod
@@ -240,8 +240,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -274,7 +274,7 @@ spec:
         env:
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.4.0
+        image: outrigger:0.5.0
         imagePullPolicy: IfNotPresent
         name: application
         securityContext:
@@ -316,7 +316,7 @@ spec:
               fieldPath: status.podIP
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.4.0
+        image: outrigger:0.5.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -464,7 +464,7 @@ spec:
     env:
     - name: OUTRIGGER_SOCKET
       value: /run/outrigger/outrigger.sock
-    image: outrigger:0.4.0
+    image: outrigger:0.5.0
     imagePullPolicy: IfNotPresent
     name: check
     resources:
@@ -515,7 +515,7 @@ spec:
       value: /run/outrigger/outrigger.sock
     - name: OUTRIGGER__ACCESS__RULES
       value: '[]'
-    image: outrigger:0.4.0
+    image: outrigger:0.5.0
     imagePullPolicy: IfNotPresent
     livenessProbe:
       failureThreshold: 6

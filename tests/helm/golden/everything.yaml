@@ -8,8 +8,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -23,9 +23,9 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
     grafana_dashboard: '1'
-    helm.sh/chart: outrigger-0.4.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: shop
   name: shop-dashboard
   namespace: prod
@@ -44,8 +44,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: shop
   name: shop-founding
   namespace: prod
@@ -57,8 +57,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -115,8 +115,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -135,8 +135,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: shop
     release: prometheus
   name: shop
@@ -159,8 +159,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: shop
     release: prometheus
   name: shop-observers
@@ -181,8 +181,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -457,6 +457,15 @@ spec:
       expr: outrigger_scrub_unclear_rows{job="prod/shop"} > 0
       labels:
         severity: critical
+    - alert: OutriggerCollectionFailing
+      annotations:
+        description: The replicas do not come to agree on old rows, so tombstones pile up. The node's log names the shards.
+        runbook: docs/alerts.md#outriggercollectionfailing
+        summary: Node {{ $labels.pod }} cannot collect the tombstones of {{ with $labels.shard }}shard {{ . }}{{ else }}{{ $value }} shards{{ end }}
+      expr: outrigger_failing_tombstone_collections{job="prod/shop"} > 0
+      for: 15m
+      labels:
+        severity: warning
     - alert: OutriggerFilesChanged
       annotations:
         description: Another program writes to them, or the disk fails. What a majority of the replicas has was put back.
@@ -491,8 +500,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: shop
   name: shop-nodes
   namespace: prod
@@ -525,8 +534,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: shop
   name: shop-nodes
   namespace: prod
@@ -554,8 +563,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: shop
   name: shop-key
   namespace: prod
@@ -568,8 +577,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: shop
   name: shop-peers
   namespace: prod
@@ -600,8 +609,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -614,8 +623,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: shop
   name: shop-observer
   namespace: prod
@@ -627,8 +636,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: shop
   name: shop
   namespace: prod

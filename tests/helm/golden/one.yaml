@@ -8,8 +8,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -26,8 +26,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-founding
   namespace: prod
@@ -42,8 +42,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-key
   namespace: prod
@@ -56,8 +56,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-peers
   namespace: prod
@@ -85,8 +85,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -119,7 +119,7 @@ spec:
         env:
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.4.0
+        image: outrigger:0.5.0
         imagePullPolicy: IfNotPresent
         name: application
         securityContext:
@@ -161,7 +161,7 @@ spec:
           value: /run/outrigger/outrigger.sock
         - name: OUTRIGGER_EMPTY_DIR_LIMIT
           value: 1GiB
-        image: outrigger:0.4.0
+        image: outrigger:0.5.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -284,7 +284,7 @@ spec:
     env:
     - name: OUTRIGGER_SOCKET
       value: /run/outrigger/outrigger.sock
-    image: outrigger:0.4.0
+    image: outrigger:0.5.0
     imagePullPolicy: IfNotPresent
     name: check
     resources:
@@ -335,7 +335,7 @@ spec:
       value: /run/outrigger/outrigger.sock
     - name: OUTRIGGER__ACCESS__RULES
       value: '[]'
-    image: outrigger:0.4.0
+    image: outrigger:0.5.0
     imagePullPolicy: IfNotPresent
     livenessProbe:
       failureThreshold: 6

@@ -8,8 +8,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -28,8 +28,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-founding
   namespace: prod
@@ -41,8 +41,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -88,8 +88,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -112,8 +112,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-scale-down
   namespace: prod
@@ -129,8 +129,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-scale-down
   namespace: prod
@@ -164,8 +164,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-scale-down
   namespace: prod
@@ -188,8 +188,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-scale-down
   namespace: prod
@@ -255,8 +255,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-key
   namespace: prod
@@ -269,8 +269,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-peers
   namespace: prod
@@ -299,8 +299,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -313,8 +313,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-observer
   namespace: prod
@@ -326,8 +326,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.4.0
-    helm.sh/chart: outrigger-0.4.0
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -360,7 +360,7 @@ spec:
         env:
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.4.0
+        image: outrigger:0.5.0
         imagePullPolicy: IfNotPresent
         name: application
         securityContext:
@@ -400,7 +400,7 @@ spec:
               fieldPath: status.podIP
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.4.0
+        image: outrigger:0.5.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -467,7 +467,7 @@ spec:
               fieldPath: metadata.name
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.4.0
+        image: outrigger:0.5.0
         imagePullPolicy: IfNotPresent
         name: outrigger-join
         resources:
@@ -553,7 +553,7 @@ spec:
   - args:
     - health
     - --admin=app-outrigger-0.app-outrigger-peers:9464
-    image: outrigger:0.4.0
+    image: outrigger:0.5.0
     imagePullPolicy: IfNotPresent
     name: node-0
     resources:
@@ -571,7 +571,7 @@ spec:
   - args:
     - health
     - --admin=app-outrigger-1.app-outrigger-peers:9464
-    image: outrigger:0.4.0
+    image: outrigger:0.5.0
     imagePullPolicy: IfNotPresent
     name: node-1
     resources:
@@ -589,7 +589,7 @@ spec:
   - args:
     - health
     - --admin=app-outrigger-2.app-outrigger-peers:9464
-    image: outrigger:0.4.0
+    image: outrigger:0.5.0
     imagePullPolicy: IfNotPresent
     name: node-2
     resources:

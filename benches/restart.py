@@ -1,0 +1,104 @@
+#!/usr/bin/env python3
+"""How a voter of a large shard catches up after it was away for five seconds, while the other two take 1,000 writes a second.
+
+    cargo build --release && benches/restart.py
+
+The voters take turns, and are stopped by SIGTERM and SIGKILL alternately. Each round counts, on all nodes, the listings of all keys and
+the comparisons that failed or stalled. Ends with status 1 unless both are zero in every round, or if the voter lacks a write once it is
+ready. Needs Linux. These may be set:
+
+    BINARY  target/release/outrigger
+    KEYS    1000000
+    ROUNDS  20
+"""
+
+import os
+import secrets
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from statistics import median
+from threading import Event
+
+from fleet import VOTERS, Node, free_ports
+from queues import ask, positive
+from snapshot import SHARD, a_write, fill, is_healthy, start, stop, wait
+
+ROUNDS = positive("ROUNDS", 20)
+AWAY_SECONDS, AROUND_SECONDS = 5, 2
+RATE, BATCH = 1_000, 25
+LOG = "info,outrigger::replication::quorum::catch_up=debug"
+LISTING, SETBACKS = "all keys are read", ("comparing rows failed", "its peer has stalled")
+
+
+@contextmanager
+def writing(nodes: list[Node]) -> Iterator[None]:
+    """Writes through these nodes while the block runs. A batch that is late does not delay the next."""
+    is_over = Event()
+
+    def pace(pool: ThreadPoolExecutor) -> None:
+        began, sent = time.monotonic(), []
+        while not is_over.wait(began + len(sent) * BATCH / RATE - time.monotonic()):
+            commands = [command for _ in range(BATCH) for command in a_write()]
+            sent.append(pool.submit(ask, nodes[len(sent) % len(nodes)].socket, *commands))
+        for batch in sent:
+            batch.result()
+
+    with ThreadPoolExecutor(32) as pool:
+        pacing = pool.submit(pace, pool)
+        try:
+            yield
+        finally:
+            is_over.set()
+        pacing.result()
+
+
+def logged(home: Path, *phrases: str) -> int:
+    return sum((home / f"{voter}.log").read_text().count(phrase) for voter in VOTERS for phrase in phrases)
+
+
+def main() -> None:
+    os.environ["OUTRIGGER_LOG"] = LOG
+    with ExitStack() as stack:
+        home, ports = Path(stack.enter_context(tempfile.TemporaryDirectory())), free_ports(len(VOTERS))
+        (home / "key").touch(0o600)
+        (home / "key").write_text(secrets.token_hex(32))
+        stop(start(home, ports, stack))
+        fill([home / voter / SHARD for voter in VOTERS])
+        nodes = start(home, ports, stack)
+        wait("the voters have compared rows", lambda: all(ask(node.socket, "SCAN 0") for node in nodes))
+        seconds, clean = [], 0
+        for turn in range(ROUNDS):
+            place, stopped_by = turn % len(VOTERS), [signal.SIGTERM, signal.SIGKILL][turn % 2]
+            others = nodes[:place] + nodes[place + 1 :]
+            before = logged(home, LISTING), logged(home, *SETBACKS)
+            with writing(others):
+                time.sleep(AROUND_SECONDS)
+                nodes[place].process.send_signal(stopped_by)
+                nodes[place].process.wait()
+                ask(others[0].socket, f"SET missed {turn}")
+                time.sleep(AWAY_SECONDS)
+                began = time.monotonic()
+                node = nodes[place] = Node(VOTERS[place], ports[place], ports, home, stack)
+                wait("the voter is ready", lambda node=node: is_healthy(node))
+                seconds.append(time.monotonic() - began)
+                if ask(node.socket, "READONLY", "GET missed")[1] != str(turn):
+                    sys.exit("the voter is ready, but lacks a write")
+                time.sleep(AROUND_SECONDS)
+            listings, setbacks = logged(home, LISTING) - before[0], logged(home, *SETBACKS) - before[1]
+            clean += listings + setbacks == 0
+            print(
+                f"{stopped_by.name}: ready after {seconds[-1]:.1f} s, {listings} listings, {setbacks} failed or stalled",
+                flush=True,
+            )
+    print(f"{clean} of {ROUNDS} without either; ready after {median(seconds):.1f} s, at most {max(seconds):.1f} s")
+    sys.exit(clean < ROUNDS)
+
+
+if __name__ == "__main__":
+    main()
