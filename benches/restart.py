@@ -13,21 +13,24 @@ ready. Needs Linux. These may be set:
 """
 
 import os
+import re
 import secrets
 import signal
 import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from statistics import median
 from threading import Event
+from urllib.request import urlopen
 
 from fleet import VOTERS, Node, free_ports
 from queues import ask, positive
-from snapshot import SHARD, a_write, fill, is_healthy, start, stop, wait
+from snapshot import SHARD, a_write, fill, start, stop, wait
 
 ROUNDS = positive("ROUNDS", 20)
 AWAY_SECONDS, AROUND_SECONDS = 5, 2
@@ -42,7 +45,8 @@ def writing(nodes: list[Node]) -> Iterator[None]:
     is_over = Event()
 
     def pace(pool: ThreadPoolExecutor) -> None:
-        began, sent = time.monotonic(), []
+        began = time.monotonic()
+        sent: list[Future[object]] = []
         while not is_over.wait(began + len(sent) * BATCH / RATE - time.monotonic()):
             commands = [command for _ in range(BATCH) for command in a_write()]
             sent.append(pool.submit(ask, nodes[len(sent) % len(nodes)].socket, *commands))
@@ -56,6 +60,12 @@ def writing(nodes: list[Node]) -> Iterator[None]:
         finally:
             is_over.set()
         pacing.result()
+
+
+def is_ready(log: Path) -> bool:
+    """Asks the readiness probe, on the admin port that the node has logged last."""
+    with urlopen(f"http://{re.findall(r' admin=([0-9.:]+)', log.read_text())[-1]}/readyz"):
+        return True
 
 
 def logged(home: Path, *phrases: str) -> int:
@@ -85,7 +95,7 @@ def main() -> None:
                 time.sleep(AWAY_SECONDS)
                 began = time.monotonic()
                 node = nodes[place] = Node(VOTERS[place], ports[place], ports, home, stack)
-                wait("the voter is ready", lambda node=node: is_healthy(node))
+                wait("the voter is ready", partial(is_ready, home / f"{VOTERS[place]}.log"))
                 seconds.append(time.monotonic() - began)
                 if ask(node.socket, "READONLY", "GET missed")[1] != str(turn):
                     sys.exit("the voter is ready, but lacks a write")

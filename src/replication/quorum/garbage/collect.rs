@@ -195,8 +195,13 @@ async fn collect_shard(handles: &Handles, shard: &ShardId, floor: Ballot) {
     if matches!(collected, Ok(Collected::Done | Collected::Waiting)) {
         forget_failures();
     } else if handles.gc_failures.lock().add(shard) {
+        let why = match &collected {
+            Err(error) => error.to_string(),
+            Ok(Collected::TimedOut) => format!("it took more than {COLLECT_WITHIN:?}"),
+            Ok(_) => "the replicas' old rows differ".to_owned(),
+        };
         tracing::warn!(
-            %shard, last = ?collected,
+            %shard, why,
             "the tombstones of this shard keep failing to be collected; see docs/alerts.md on OutriggerCollectionFailing"
         );
     }
