@@ -86,21 +86,22 @@ def main() -> None:
         for turn in range(ROUNDS):
             place, stopped_by = turn % len(VOTERS), [signal.SIGTERM, signal.SIGKILL][turn % 2]
             others = nodes[:place] + nodes[place + 1 :]
-            before = logged(home, LISTING), logged(home, *SETBACKS)
+            listings_before = logged(home, LISTING)
             with writing(others):
                 time.sleep(AROUND_SECONDS)
                 nodes[place].process.send_signal(stopped_by)
                 nodes[place].process.wait()
                 ask(others[0].socket, f"SET missed {turn}")
                 time.sleep(AWAY_SECONDS)
-                began = time.monotonic()
+                # A comparison with the voter may have failed when it stopped.
+                began, setbacks_before = time.monotonic(), logged(home, *SETBACKS)
                 node = nodes[place] = Node(VOTERS[place], ports[place], ports, home, stack)
                 wait("the voter is ready", partial(is_ready, home / f"{VOTERS[place]}.log"))
                 seconds.append(time.monotonic() - began)
                 if ask(node.socket, "READONLY", "GET missed")[1] != str(turn):
                     sys.exit("the voter is ready, but lacks a write")
                 time.sleep(AROUND_SECONDS)
-            listings, setbacks = logged(home, LISTING) - before[0], logged(home, *SETBACKS) - before[1]
+            listings, setbacks = logged(home, LISTING) - listings_before, logged(home, *SETBACKS) - setbacks_before
             clean += listings + setbacks == 0
             print(
                 f"{stopped_by.name}: ready after {seconds[-1]:.1f} s, {listings} listings, {setbacks} failed or stalled",

@@ -44,6 +44,8 @@ pub(crate) fn pairs_per_scan(buckets: &Buckets) -> usize {
     if buckets.len() < MANY_BUCKETS { PAIRS_PER_SCAN_MAX * buckets.len().max(1) / BUCKETS } else { PAIRS_PER_SCAN_MAX }
 }
 
+/// With more frames in the overlay, the first digest of a file waits until they are applied.
+const FIRST_DIGEST_FRAMES_MAX: u64 = 4_096;
 /// How many times building a digest is tried if writes fail meanwhile.
 const BUILDS_MAX: usize = 3;
 
@@ -238,6 +240,11 @@ impl Shard {
 
     pub(super) fn digest_and_position(&self) -> Result<(Digest, CommitPosition), Error> {
         self.check_usable()?;
+        // After a start the overlay holds all that the journal has replayed. Each digest would read those keys' rows from the file, under
+        // the lock that the applier needs to get rid of them. If they cannot be applied now, the digest still covers them.
+        if self.state.recent.lock().base.is_none() && self.state.overlay.entry_counts().0 > FIRST_DIGEST_FRAMES_MAX {
+            let _ = self.flush();
+        }
         for _ in 0..BUILDS_MAX {
             if let Some(digest) = self.maintained_digest()? {
                 return Ok(digest);
