@@ -50,8 +50,8 @@ def writing(nodes: list[Node]) -> Iterator[None]:
         while not is_over.wait(began + len(sent) * BATCH / RATE - time.monotonic()):
             commands = [command for _ in range(BATCH) for command in a_write()]
             sent.append(pool.submit(ask, nodes[len(sent) % len(nodes)].socket, *commands))
-        for batch in sent:
-            batch.result()
+        if errors := [error for batch in sent if (error := batch.exception())]:
+            print(f"{len(errors)} of {len(sent)} batches of writes failed, the first with: {errors[0]}", flush=True)
 
     with ThreadPoolExecutor(32) as pool:
         pacing = pool.submit(pace, pool)
