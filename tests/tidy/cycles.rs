@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Source, is_word, source, sources};
 
 /// Folders of tests alone.
-const TESTS: &[&str] = &["src/protocol/replication/register/model/"];
+const TESTS: &[&str] = &["src/protocol/replication/register/model/", "src/protocol/replication/catch_up/model/"];
 
 /// One name that a `use` brings in.
 struct Import<'a> {

@@ -2,6 +2,7 @@
 
 pub mod digest;
 mod frame;
+pub mod old_rows;
 mod op;
 pub mod recent;
 mod rejection;

@@ -37,7 +37,7 @@ use super::voters::registrar::{self, MemberRequest, Registrar};
 use super::voters::scan::settle_old_epoch_votes;
 use crate::cluster::membership::Membership;
 use crate::cluster::observers::MemberChange;
-use crate::replication::catch_up::Purpose;
+use crate::replication::catch_up::FetchPurpose;
 use crate::replication::repair::KEYS_PER_REQUEST_MAX;
 use crate::replication::wire::{
     self, Answer, PAIRS_PER_ANSWER_MAX, ROWS_BYTES_PER_ANSWER, ROWS_PER_ANSWER_MAX, Request, SHARDS_PER_ANSWER_MAX,
@@ -245,7 +245,7 @@ async fn answer_newer_request(
         Ok(RepairRequest::Changes(request)) => return send_changes(call, handles, permits, request).await,
         Ok(RepairRequest::CatchUp(gc_round)) => {
             floors::check_refused_and_settled(handles, &gc_round).await?;
-            return while_called(call, fetch(handles, &call.node, &gc_round.shard, Purpose::Collection))
+            return while_called(call, fetch(handles, &call.node, &gc_round.shard, FetchPurpose::Collection))
                 .await
                 .map(drop);
         }

@@ -3,7 +3,7 @@
 //! Each commit enters the store's change log with what it adds to the shard's checksum. The last digest that was taken, plus those
 //! additions, is the shard's summary at any moment, without a read of the file or a wait for its writer.
 
-use outrigger_protocol::replication::catch_up::OldRows;
+use outrigger_protocol::store::old_rows::OldRows;
 
 use super::Shard;
 use crate::store::digest::{Buckets, Sum, Summary};

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use outrigger_protocol::replication::catch_up::FileId;
+use outrigger_protocol::store::old_rows::ShardFileId;
 use parking_lot::Mutex;
 
 use super::Shard;
@@ -220,8 +220,8 @@ impl Shard {
     }
 
     /// A random number that changes when the file is discarded or replaced, and when the shard is loaded anew.
-    pub(crate) fn file_id(&self) -> FileId {
-        FileId(self.state.file_id.load(Ordering::SeqCst))
+    pub(crate) fn file_id(&self) -> ShardFileId {
+        ShardFileId(self.state.file_id.load(Ordering::SeqCst))
     }
 
     /// Call this before the file's rows go.

@@ -10,7 +10,7 @@
 //! - Digests and counts ignore a tombstone whose *version* is at or below the floor. Replicas agree on versions, but not always on ballots.
 //! - A tombstone is removed only once its *ballot* is at or below the floor. Until then it refuses late writes that the floor would let in.
 
-use outrigger_protocol::replication::catch_up::OldRowsMark;
+use outrigger_protocol::store::old_rows::OldRowsMark;
 
 use super::Shard;
 use crate::store::Error;

@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use outrigger_protocol::replication::catch_up::FileId;
+use outrigger_protocol::store::old_rows::ShardFileId;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::Shard;
@@ -23,7 +23,7 @@ pub(crate) struct SnapshotProgress {
     pub(crate) rows: u64,
     pub(crate) is_done: bool,
     /// Progress ends with its file.
-    file: Option<FileId>,
+    file: Option<ShardFileId>,
 }
 
 #[derive(Debug, Default)]

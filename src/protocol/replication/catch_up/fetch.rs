@@ -12,14 +12,12 @@
 //! unexplained. Checksums speak for themselves, but an answer that *lacks* something does not: the peer may have collected a tombstone
 //! meanwhile, or lost its file. So the peer is asked again before a listing or a missing row counts.
 //!
-//! The caller carries out each [`Step`], and passes its result to the method that the step names. That returns the next step. A fetch may
+//! The caller carries out each [`FetchStep`], and passes its result to the method that the step names. That returns the next step. A fetch may
 //! be abandoned after any step.
 
-use serde::{Deserialize, Serialize};
-
-use super::old_rows::OldRowsMark;
 use super::queue::{Priority, Work};
 use crate::store::digest::Buckets;
+use crate::store::old_rows::{OldRowsMark, ShardFileId};
 use crate::store::recent::Difference;
 use crate::types::{Ballot, Key};
 
@@ -32,7 +30,7 @@ const DEPTHS: [usize; 5] = [256, SHALLOW_DEPTH_MAX, 2 * SHALLOW_DEPTH_MAX, 32_76
 
 /// Why a node fetches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Purpose {
+pub enum FetchPurpose {
     /// A list, a backup or a first copy needs every acknowledged write.
     Read,
     /// A garbage collection gives each replica the others' rows, if recent changes suffice for that.
@@ -47,7 +45,7 @@ pub enum Purpose {
     Routine,
 }
 
-impl Purpose {
+impl FetchPurpose {
     /// A collection counts as a client, because the writers of a full cache wait for it.
     #[must_use]
     pub fn priority(self) -> Priority {
@@ -64,15 +62,11 @@ impl Purpose {
     }
 }
 
-/// Tells a copy's file from any that takes its place, also on another disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct FileId(pub u64);
-
 /// Which file a copy was, and how far its tombstones were collected, when it was looked at.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct CopyMark {
     /// `None` if a peer has no file, or is of a release before 0.5.0.
-    pub file: Option<FileId>,
+    pub file: Option<ShardFileId>,
     /// Its GC floor.
     pub floor: Ballot,
 }
@@ -89,7 +83,7 @@ impl CopyMark {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Situation {
     /// This node's file of the shard.
-    pub file: FileId,
+    pub file: ShardFileId,
     /// This node's copy is new or being restored, and may lack most rows.
     pub is_filling: bool,
     /// The peer replicates the shard.
@@ -98,7 +92,7 @@ pub struct Situation {
     pub peer_lists_changes: bool,
 }
 
-/// The result of [`Step::Compare`].
+/// The result of [`FetchStep::Compare`].
 #[derive(Debug)]
 pub struct Compared {
     /// How the copies differ.
@@ -115,14 +109,14 @@ pub struct Compared {
 
 /// What the caller does next.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Step {
-    /// Give up any earlier turn, wait for the shard's turn for this work, and keep that. Then call [`Fetch::on_turn`].
+pub enum FetchStep {
+    /// Give up any earlier turn, wait for the shard's turn for this work, and keep that. Then call [`ShardFetch::on_turn`].
     AwaitTurn(Work),
-    /// Find out whether a snapshot would save work. Then call [`Fetch::on_snapshot_probed`].
+    /// Find out whether a snapshot would save work. Then call [`ShardFetch::on_snapshot_probed`].
     ProbeSnapshot,
-    /// Load it, or its rest. Then call [`Fetch::on_snapshot_loaded`].
+    /// Load it, or its rest. Then call [`ShardFetch::on_snapshot_loaded`].
     LoadSnapshot,
-    /// Compare by the peer's last changes. Then call [`Fetch::on_compared`].
+    /// Compare by the peer's last changes. Then call [`ShardFetch::on_compared`].
     Compare {
         /// How many changes the peer lists at most.
         depth: usize,
@@ -131,34 +125,34 @@ pub enum Step {
         /// The peer first waits until its open votes on the shard are decided.
         settle: bool,
     },
-    /// Durably fetch those of these keys that are not here in these versions by now. Then call [`Fetch::on_rows_fetched`].
+    /// Durably fetch those of these keys that are not here in these versions by now. Then call [`ShardFetch::on_rows_fetched`].
     FetchRows(Vec<(Key, Ballot)>),
-    /// List the peer's keys in these buckets, and durably fetch the newer rows. Then call [`Fetch::on_newer_listed`].
+    /// List the peer's keys in these buckets, and durably fetch the newer rows. Then call [`ShardFetch::on_newer_listed`].
     ListNewer(Buckets),
-    /// Make the rows of any snapshot durable. Then call [`Fetch::on_synced`].
+    /// Make the rows of any snapshot durable. Then call [`ShardFetch::on_synced`].
     SyncSnapshot,
-    /// Durably fetch the rows that were chosen again at a higher ballot. Then call [`Fetch::on_ballots_fetched`].
+    /// Durably fetch the rows that were chosen again at a higher ballot. Then call [`ShardFetch::on_ballots_fetched`].
     FetchRaisedBallots,
-    /// Ask for the peer's [`CopyMark`]. Then call [`Fetch::on_confirmed`].
+    /// Ask for the peer's [`CopyMark`]. Then call [`ShardFetch::on_confirmed`].
     Confirm,
-    /// Call [`OldRows::mark`](super::OldRows::mark) for this floor, and then [`Fetch::on_marked`].
+    /// Call [`OldRows::mark`](super::OldRows::mark) for this floor, and then [`ShardFetch::on_marked`].
     MarkOldRows(Ballot),
-    /// Find the local rows for which [`is_deleted_below`](super::is_deleted_below) holds. Then call [`Fetch::on_deleted_listed`].
+    /// Find the local rows for which [`is_deleted_below`](super::is_deleted_below) holds. Then call [`ShardFetch::on_deleted_listed`].
     ListDeleted {
         /// Where they may be.
         buckets: Buckets,
         /// The peer's GC floor.
         floor: Ballot,
     },
-    /// Durably refuse all ballots up to this floor, and drop the open votes among them. Then call [`Fetch::on_votes_dropped`].
+    /// Durably refuse all ballots up to this floor, and drop the open votes among them. Then call [`ShardFetch::on_votes_dropped`].
     DropVotes(Ballot),
-    /// Write the floor and remove these rows at once, unless an old row has entered since the mark. Then call [`Fetch::on_adopted`].
+    /// Write the floor and remove these rows at once, unless an old row has entered since the mark. Then call [`ShardFetch::on_adopted`].
     AdoptFloor {
         /// The peer's GC floor.
         floor: Ballot,
         /// The keys that the peer has deleted.
         deleted: Vec<Key>,
-        /// From [`Step::MarkOldRows`].
+        /// From [`FetchStep::MarkOldRows`].
         mark: OldRowsMark,
     },
     /// The fetch is over.
@@ -233,13 +227,13 @@ impl Pass {
 
 /// The state of one fetch.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Fetch {
-    purpose: Purpose,
+pub struct ShardFetch {
+    purpose: FetchPurpose,
     situation: Situation,
     /// The turn that it has or waits for.
     turn: Option<Work>,
     /// The step that waits for the turn.
-    deferred: Option<Step>,
+    deferred: Option<FetchStep>,
     /// The peer's copy at its last answer.
     peer: Option<CopyMark>,
     own_floor: Ballot,
@@ -247,10 +241,10 @@ pub struct Fetch {
     end: FetchEnd,
 }
 
-impl Fetch {
+impl ShardFetch {
     /// A new fetch, and its first step.
     #[must_use]
-    pub fn begin(purpose: Purpose, situation: Situation) -> (Self, Step) {
+    pub fn begin(purpose: FetchPurpose, situation: Situation) -> (Self, FetchStep) {
         let mut fetch = Self {
             purpose,
             situation,
@@ -264,42 +258,42 @@ impl Fetch {
         let step = match purpose {
             _ if !situation.is_filling => fetch.narrow_down(),
             // A copy without a floor takes any deleted row of an outdated one, and would have to list all keys to get rid of it.
-            Purpose::CatchUp | Purpose::Routine if !situation.is_peer_replica => fetch.finish(),
-            Purpose::Collection => fetch.narrow_down(),
-            _ => Step::ProbeSnapshot,
+            FetchPurpose::CatchUp | FetchPurpose::Routine if !situation.is_peer_replica => fetch.finish(),
+            FetchPurpose::Collection => fetch.narrow_down(),
+            _ => FetchStep::ProbeSnapshot,
         };
         (fetch, step)
     }
 
     /// If the fetch `has_waited`, others have changed the copy, and the pass begins again.
-    pub fn on_turn(&mut self, has_waited: bool) -> Step {
+    pub fn on_turn(&mut self, has_waited: bool) -> FetchStep {
         match (self.deferred.take(), self.pass.goal) {
-            (Some(step), _) if !has_waited || step == Step::LoadSnapshot => step,
-            (_, Goal::Adoption(floor, _)) => Step::MarkOldRows(floor),
+            (Some(step), _) if !has_waited || step == FetchStep::LoadSnapshot => step,
+            (_, Goal::Adoption(floor, _)) => FetchStep::MarkOldRows(floor),
             (_, goal) => self.begin_pass(goal),
         }
     }
 
     /// `is_due` if a snapshot would save work.
-    pub fn on_snapshot_probed(&mut self, is_due: bool) -> Step {
-        if is_due { self.in_turn(Step::LoadSnapshot) } else { self.narrow_down() }
+    pub fn on_snapshot_probed(&mut self, is_due: bool) -> FetchStep {
+        if is_due { self.in_turn(FetchStep::LoadSnapshot) } else { self.narrow_down() }
     }
 
     /// The snapshot's rows are of no single moment, and it may have broken off. The comparison makes up for both.
-    pub fn on_snapshot_loaded(&mut self) -> Step {
+    pub fn on_snapshot_loaded(&mut self) -> FetchStep {
         self.narrow_down()
     }
 
-    /// Takes the result of [`Step::Compare`].
-    pub fn on_compared(&mut self, compared: Compared) -> Step {
+    /// Takes the result of [`FetchStep::Compare`].
+    pub fn on_compared(&mut self, compared: Compared) -> FetchStep {
         let Compared { difference: Difference { missed, ahead, unexplained }, is_all, is_peer_behind, peer, own } =
             compared;
         if !self.note_copies(peer, own) {
-            return Step::End(Err(Unfinished::FileReplaced));
+            return FetchStep::End(Err(Unfinished::FileReplaced));
         }
         // Only a node that has caught up waits, and only for one that has not. So no two wait for each other.
         self.pass.leaves_peer_alone =
-            self.purpose == Purpose::Routine && is_peer_behind && !(ahead.is_empty() && unexplained.is_empty());
+            self.purpose == FetchPurpose::Routine && is_peer_behind && !(ahead.is_empty() && unexplained.is_empty());
         // If the peer has raised its floor since, this answer leaves out tombstones that the earlier one counted.
         self.pass.needs_confirmation |= *self.pass.peer_floor.get_or_insert(peer.floor) != peer.floor;
         (self.pass.unexplained, self.pass.is_all) = (unexplained, is_all);
@@ -310,58 +304,58 @@ impl Fetch {
         if missed.is_empty() {
             self.narrow_down()
         } else if self.purpose.priority() == Priority::Client && self.pass.depth <= SHALLOW_DEPTH_MAX {
-            Step::FetchRows(missed)
+            FetchStep::FetchRows(missed)
         } else {
-            self.in_turn(Step::FetchRows(missed))
+            self.in_turn(FetchStep::FetchRows(missed))
         }
     }
 
     /// `have_all_come` unless the peer had no row of a key that it was asked for.
-    pub fn on_rows_fetched(&mut self, have_all_come: bool) -> Step {
+    pub fn on_rows_fetched(&mut self, have_all_come: bool) -> FetchStep {
         self.pass.needs_confirmation |= !have_all_come;
         self.narrow_down()
     }
 
     /// `old_keys` have no row here, and a version up to this copy's GC floor on the peer.
-    pub fn on_newer_listed(&mut self, old_keys: Vec<Key>) -> Step {
+    pub fn on_newer_listed(&mut self, old_keys: Vec<Key>) -> FetchStep {
         (self.pass.listed, self.pass.needs_confirmation) = (Some(old_keys), true);
-        Step::SyncSnapshot
+        FetchStep::SyncSnapshot
     }
 
     /// The copy now durably has the peer's newer rows, unless its file is no longer the one that they went into.
-    pub fn on_synced(&mut self, own_file: FileId) -> Step {
+    pub fn on_synced(&mut self, own_file: ShardFileId) -> FetchStep {
         if own_file != self.situation.file {
-            return Step::End(Err(Unfinished::FileReplaced));
+            return FetchStep::End(Err(Unfinished::FileReplaced));
         }
         match self.pass.peer_floor.filter(|floor| *floor > self.own_floor) {
-            Some(_) if self.purpose == Purpose::Collection => Step::End(Err(Unfinished::Unexplained)),
-            Some(floor) => Step::MarkOldRows(floor),
+            Some(_) if self.purpose == FetchPurpose::Collection => FetchStep::End(Err(Unfinished::Unexplained)),
+            Some(floor) => FetchStep::MarkOldRows(floor),
             // Checksums cover only versions, but a row that was chosen again outranks the votes in between (rule 13).
-            None if self.purpose == Purpose::Restore => Step::FetchRaisedBallots,
-            None if self.pass.needs_confirmation => Step::Confirm,
+            None if self.purpose == FetchPurpose::Restore => FetchStep::FetchRaisedBallots,
+            None if self.pass.needs_confirmation => FetchStep::Confirm,
             None => self.finish(),
         }
     }
 
-    /// Takes the end of [`Step::FetchRaisedBallots`].
-    pub fn on_ballots_fetched(&mut self) -> Step {
-        Step::Confirm
+    /// Takes the end of [`FetchStep::FetchRaisedBallots`].
+    pub fn on_ballots_fetched(&mut self) -> FetchStep {
+        FetchStep::Confirm
     }
 
     /// Takes both copies as they are after the peer's last answer.
-    pub fn on_confirmed(&mut self, peer: CopyMark, own: CopyMark) -> Step {
+    pub fn on_confirmed(&mut self, peer: CopyMark, own: CopyMark) -> FetchStep {
         if !self.note_copies(peer, own) {
-            return Step::End(Err(Unfinished::FileReplaced));
+            return FetchStep::End(Err(Unfinished::FileReplaced));
         }
         if let Goal::Adoption(floor, _) = self.pass.goal {
-            return Step::DropVotes(floor);
+            return FetchStep::DropVotes(floor);
         }
         // The peer has collected tombstones meanwhile, perhaps before this pass got to them.
         if peer.floor > own.floor {
             return self.begin_pass(Goal::NewerRows);
         }
         // Against a peer that lists no changes, any write would make the audit list all keys again.
-        let may_audit = self.purpose == Purpose::Routine && self.situation.peer_lists_changes;
+        let may_audit = self.purpose == FetchPurpose::Routine && self.situation.peer_lists_changes;
         let may_be_disputed = may_audit && peer.floor == own.floor && own.floor > Ballot::ZERO;
         match self.pass.listed.take().filter(|_| may_be_disputed) {
             Some(old_keys) => {
@@ -372,32 +366,32 @@ impl Fetch {
         }
     }
 
-    /// Takes the result of [`Step::MarkOldRows`].
-    pub fn on_marked(&mut self, floor: Ballot, mark: OldRowsMark) -> Step {
+    /// Takes the result of [`FetchStep::MarkOldRows`].
+    pub fn on_marked(&mut self, floor: Ballot, mark: OldRowsMark) -> FetchStep {
         self.begin_pass(Goal::Adoption(floor, mark))
     }
 
-    /// Takes the result of [`Step::ListDeleted`].
-    pub fn on_deleted_listed(&mut self, keys: Vec<Key>) -> Step {
+    /// Takes the result of [`FetchStep::ListDeleted`].
+    pub fn on_deleted_listed(&mut self, keys: Vec<Key>) -> FetchStep {
         if let Goal::Audit(_) = self.pass.goal {
             self.end.disputed.extend(keys);
             return self.finish();
         }
         self.pass.listed = Some(keys);
-        Step::Confirm
+        FetchStep::Confirm
     }
 
     /// No vote up to the floor has to be waited for. Every replica had settled those when the floor was set, so a record that was chosen
     /// is among the rows that have been fetched, or was overwritten. No other can still be chosen.
-    pub fn on_votes_dropped(&mut self) -> Step {
+    pub fn on_votes_dropped(&mut self) -> FetchStep {
         let Goal::Adoption(floor, mark) = self.pass.goal else { return self.begin_pass(Goal::NewerRows) };
-        Step::AdoptFloor { floor, deleted: self.pass.listed.take().unwrap_or_default(), mark }
+        FetchStep::AdoptFloor { floor, deleted: self.pass.listed.take().unwrap_or_default(), mark }
     }
 
     /// Tombstones are compared only between equal floors, so another pass follows an adoption.
-    pub fn on_adopted(&mut self, is_adopted: bool) -> Step {
+    pub fn on_adopted(&mut self, is_adopted: bool) -> FetchStep {
         match self.pass.goal {
-            Goal::Adoption(floor, _) if !is_adopted => Step::MarkOldRows(floor),
+            Goal::Adoption(floor, _) if !is_adopted => FetchStep::MarkOldRows(floor),
             _ => self.begin_pass(Goal::NewerRows),
         }
     }
@@ -409,17 +403,20 @@ impl Fetch {
         is_same_peer && own.file == Some(self.situation.file)
     }
 
-    fn in_turn(&mut self, step: Step) -> Step {
-        let work =
-            if matches!(step, Step::ListNewer(_) | Step::ListDeleted { .. }) { Work::Listing } else { Work::Rows };
+    fn in_turn(&mut self, step: FetchStep) -> FetchStep {
+        let work = if matches!(step, FetchStep::ListNewer(_) | FetchStep::ListDeleted { .. }) {
+            Work::Listing
+        } else {
+            Work::Rows
+        };
         if self.turn >= Some(work) {
             return step;
         }
         (self.turn, self.deferred) = (Some(work), Some(step));
-        Step::AwaitTurn(work)
+        FetchStep::AwaitTurn(work)
     }
 
-    fn begin_pass(&mut self, goal: Goal) -> Step {
+    fn begin_pass(&mut self, goal: Goal) -> FetchStep {
         if goal == Goal::NewerRows {
             self.end.differing = Buckets::default();
         }
@@ -428,9 +425,9 @@ impl Fetch {
     }
 
     /// The next list of changes, or what follows the last.
-    fn narrow_down(&mut self) -> Step {
+    fn narrow_down(&mut self) -> FetchStep {
         if self.pass.leaves_peer_alone {
-            return Step::End(Err(Unfinished::PeerIsBehind));
+            return FetchStep::End(Err(Unfinished::PeerIsBehind));
         }
         let Pass { goal, depth: last_depth, is_all, ref unexplained, .. } = self.pass;
         let buckets = unexplained.clone();
@@ -441,24 +438,24 @@ impl Fetch {
             self.pass.depth = depth;
             let settle = self.purpose.needs_open_votes() && self.peer.is_none();
             if depth <= SHALLOW_DEPTH_MAX {
-                return Step::Compare { depth, buckets: None, settle };
+                return FetchStep::Compare { depth, buckets: None, settle };
             }
-            return self.in_turn(Step::Compare { depth, buckets: Some(buckets), settle });
+            return self.in_turn(FetchStep::Compare { depth, buckets: Some(buckets), settle });
         }
         match goal {
-            Goal::NewerRows if buckets.is_empty() => Step::SyncSnapshot,
-            Goal::NewerRows if self.purpose == Purpose::Collection => Step::End(Err(Unfinished::Unexplained)),
+            Goal::NewerRows if buckets.is_empty() => FetchStep::SyncSnapshot,
+            Goal::NewerRows if self.purpose == FetchPurpose::Collection => FetchStep::End(Err(Unfinished::Unexplained)),
             Goal::NewerRows => {
                 self.end.differing = self.end.differing.or(&buckets);
-                self.in_turn(Step::ListNewer(buckets))
+                self.in_turn(FetchStep::ListNewer(buckets))
             }
-            Goal::Adoption(floor, _) if buckets.is_empty() => Step::DropVotes(floor),
+            Goal::Adoption(floor, _) if buckets.is_empty() => FetchStep::DropVotes(floor),
             Goal::Audit(_) if buckets.is_empty() => self.finish(),
-            Goal::Adoption(floor, _) | Goal::Audit(floor) => self.in_turn(Step::ListDeleted { buckets, floor }),
+            Goal::Adoption(floor, _) | Goal::Audit(floor) => self.in_turn(FetchStep::ListDeleted { buckets, floor }),
         }
     }
 
-    fn finish(&mut self) -> Step {
-        Step::End(Ok(std::mem::take(&mut self.end)))
+    fn finish(&mut self) -> FetchStep {
+        FetchStep::End(Ok(std::mem::take(&mut self.end)))
     }
 }

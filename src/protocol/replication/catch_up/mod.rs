@@ -3,7 +3,7 @@
 //! | file | decides |
 //! | --- | --- |
 //! | `fetch.rs` | the steps by which a copy gets what one peer has: a snapshot, newer rows, and the peer's GC floor |
-//! | `old_rows.rs` | which rows a floor removes, and whether a comparison still holds when the floor is written |
+//! | `store/old_rows.rs` | which rows a floor removes, and whether a comparison still holds when the floor is written |
 //! | `queue.rs` | which of a shard's fetches may do long work now |
 //! | `model/` | checks all three together, in every order of events |
 //!
@@ -12,9 +12,10 @@
 mod fetch;
 #[cfg(test)]
 mod model;
-mod old_rows;
 mod queue;
 
-pub use fetch::{Compared, CopyMark, Fetch, FetchEnd, FileId, LISTED_ROWS_MAX, Purpose, Situation, Step, Unfinished};
-pub use old_rows::{OldRows, OldRowsMark, is_deleted_below};
+pub use crate::store::old_rows::{OldRows, OldRowsMark, ShardFileId, is_deleted_below};
+pub use fetch::{
+    Compared, CopyMark, FetchEnd, FetchPurpose, FetchStep, LISTED_ROWS_MAX, ShardFetch, Situation, Unfinished,
+};
 pub use queue::{Priority, Ticket, TurnQueue, Work};

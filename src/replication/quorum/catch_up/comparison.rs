@@ -13,7 +13,7 @@ use super::fetch::{LOADING_PAUSE, fetch};
 use super::rows::{RowFetcher, own_digest};
 use super::snapshot;
 use crate::clock::Clock as _;
-use crate::replication::catch_up::{Purpose, Unfinished};
+use crate::replication::catch_up::{FetchPurpose, Unfinished};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::copies::FollowMode;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
@@ -41,8 +41,8 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
         let permit = if is_observer { handles.observer_comparisons.acquire().await.ok() } else { None };
         let began = handles.clock.monotonic();
         let purpose = || match !is_observer && handles.is_catching_up.load(Ordering::Relaxed) {
-            true => Purpose::CatchUp,
-            false => Purpose::Routine,
+            true => FetchPurpose::CatchUp,
+            false => FetchPurpose::Routine,
         };
         let compared = Comparer::new(&node, &handles, purpose).compare(async |rows| {
             let took = handles.clock.monotonic().saturating_sub(began);
@@ -77,7 +77,7 @@ pub(in crate::replication::quorum) async fn fetch_all(
     peer: &NodeId,
     is_selected: impl Fn(&ShardId) -> bool,
 ) -> Result<(), HelperError> {
-    let mut comparer = Comparer::new(peer, handles, || Purpose::Transfer);
+    let mut comparer = Comparer::new(peer, handles, || FetchPurpose::Transfer);
     let shards = comparer.differing_shards(is_selected).await?;
     comparer.run_pass(shards).await.map(drop)
 }
@@ -115,7 +115,7 @@ struct Comparer<'a, P> {
     fetched_rows: u64,
 }
 
-impl<'a, P: Fn() -> Purpose> Comparer<'a, P> {
+impl<'a, P: Fn() -> FetchPurpose> Comparer<'a, P> {
     fn new(node: &'a NodeId, handles: &'a Handles, purpose: P) -> Self {
         Self {
             peer: PeerClient::new(node, handles),
@@ -170,7 +170,7 @@ impl<'a, P: Fn() -> Purpose> Comparer<'a, P> {
                 if self.comparison.is_first_pass() { self.fetch(&shard).await } else { self.recheck(&shard).await };
             match compared {
                 // A comparison that nothing waits for ends instead, and begins again later.
-                Err(HelperError::PeerIsLoading) if (self.purpose)() != Purpose::Routine => {
+                Err(HelperError::PeerIsLoading) if (self.purpose)() != FetchPurpose::Routine => {
                     // By then all other shards have had their first try.
                     if was_put_off {
                         tokio::time::sleep(LOADING_PAUSE).await;

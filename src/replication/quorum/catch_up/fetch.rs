@@ -1,4 +1,4 @@
-//! Carries out the steps of a [`Fetch`], which brings this node's copy of one shard up to one peer's (rule 24 of docs/protocol.md).
+//! Carries out the steps of a [`ShardFetch`], which brings this node's copy of one shard up to one peer's (rule 24 of docs/protocol.md).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,9 @@ use std::time::Duration;
 use super::recent::{self, ChangesRequest};
 use super::rows::RowFetcher;
 use super::{disputes, snapshot};
-use crate::replication::catch_up::{Compared, CopyMark, Fetch, FetchEnd, Priority, Purpose, Situation, Step};
+use crate::replication::catch_up::{
+    Compared, CopyMark, FetchEnd, FetchPurpose, FetchStep, Priority, ShardFetch, Situation,
+};
 use crate::replication::quorum::garbage::floors;
 use crate::replication::quorum::handles::{Handles, HelperError};
 use crate::replication::quorum::peer_client::PeerClient;
@@ -32,7 +34,7 @@ pub(in crate::replication::quorum) async fn fetch(
     handles: &Handles,
     peer: &NodeId,
     shard: &ShardId,
-    purpose: Purpose,
+    purpose: FetchPurpose,
 ) -> Result<Fetched, HelperError> {
     let (mut fetched, mut priority) = (Fetched::default(), purpose.priority());
     let FetchEnd { differing, disputed } = loop {
@@ -54,7 +56,7 @@ pub(super) async fn fetch_once_loaded(
     handles: &Handles,
     peer: &NodeId,
     shard: &ShardId,
-    purpose: Purpose,
+    purpose: FetchPurpose,
 ) -> Result<Fetched, HelperError> {
     loop {
         match fetch(handles, peer, shard, purpose).await {
@@ -71,18 +73,18 @@ struct Steps<'a> {
     peer: PeerClient<'a>,
     /// This handle opens no file. It keeps the shard's state in memory, and so its file's id.
     copy: Shard,
-    purpose: Purpose,
+    purpose: FetchPurpose,
     priority: Priority,
     fetched: &'a mut Fetched,
 }
 
 impl Steps<'_> {
     async fn run(mut self) -> Result<FetchEnd, HelperError> {
-        let (mut fetch, mut step) = Fetch::begin(self.purpose, self.situation());
+        let (mut fetch, mut step) = ShardFetch::begin(self.purpose, self.situation());
         loop {
             match step {
-                Step::End(end) => return Ok(end?),
-                Step::AwaitTurn(_) => self.peer.turn = None,
+                FetchStep::End(end) => return Ok(end?),
+                FetchStep::AwaitTurn(_) => self.peer.turn = None,
                 _ => {}
             }
             step = match self.peer.turn.clone() {
@@ -107,21 +109,21 @@ impl Steps<'_> {
     }
 
     /// Carries out one step, and returns the next.
-    async fn take(&mut self, fetch: &mut Fetch, step: Step) -> Result<Step, HelperError> {
+    async fn take(&mut self, fetch: &mut ShardFetch, step: FetchStep) -> Result<FetchStep, HelperError> {
         let (handles, peer, shard) = (self.handles, &self.peer, self.copy.id());
         let mut rows = RowFetcher::new(peer, handles, shard);
         let next = match step {
-            Step::AwaitTurn(work) => {
+            FetchStep::AwaitTurn(work) => {
                 let (turn, has_waited) = handles.turns.take(shard, work, self.priority).await;
                 self.peer.turn = Some(Arc::new(turn));
                 return Ok(fetch.on_turn(has_waited));
             }
-            Step::ProbeSnapshot => fetch.on_snapshot_probed(snapshot::is_due(peer, handles, &self.copy).await?),
-            Step::LoadSnapshot => {
+            FetchStep::ProbeSnapshot => fetch.on_snapshot_probed(snapshot::is_due(peer, handles, &self.copy).await?),
+            FetchStep::LoadSnapshot => {
                 self.fetched.rows += snapshot::load_if_due(peer, handles, &self.copy).await?;
                 fetch.on_snapshot_loaded()
             }
-            Step::Compare { depth, buckets, settle } => {
+            FetchStep::Compare { depth, buckets, settle } => {
                 let since = self.copy.summary_in_memory().filter(|_| buckets.is_none());
                 let request = ChangesRequest { shard: shard.clone(), settle, since, depth, buckets };
                 let (head, difference) = recent::compare(peer, handles, request).await?;
@@ -131,27 +133,29 @@ impl Steps<'_> {
                 let (is_all, is_peer_behind, own) = (head.is_all, head.is_behind, self.own_mark().await?);
                 fetch.on_compared(Compared { difference, is_all, is_peer_behind, peer: head.mark(), own })
             }
-            Step::FetchRows(missed) => fetch.on_rows_fetched(rows.fetch_listed(missed).await?),
-            Step::ListNewer(buckets) => fetch.on_newer_listed(rows.fetch_newer_in(buckets).await?),
-            Step::SyncSnapshot => {
+            FetchStep::FetchRows(missed) => fetch.on_rows_fetched(rows.fetch_listed(missed).await?),
+            FetchStep::ListNewer(buckets) => fetch.on_newer_listed(rows.fetch_newer_in(buckets).await?),
+            FetchStep::SyncSnapshot => {
                 snapshot::sync(handles, shard).await?;
                 fetch.on_synced(self.copy.file_id())
             }
-            Step::FetchRaisedBallots => {
+            FetchStep::FetchRaisedBallots => {
                 rows.fetch_higher_ballots().await?;
                 fetch.on_ballots_fetched()
             }
-            Step::Confirm => fetch.on_confirmed(recent::copy_mark(peer, shard).await?, self.own_mark().await?),
-            Step::MarkOldRows(floor) => fetch.on_marked(floor, self.copy.mark_old_rows(floor)),
-            Step::ListDeleted { buckets, floor } => fetch.on_deleted_listed(rows.find_deleted(buckets, floor).await?),
-            Step::DropVotes(floor) => {
+            FetchStep::Confirm => fetch.on_confirmed(recent::copy_mark(peer, shard).await?, self.own_mark().await?),
+            FetchStep::MarkOldRows(floor) => fetch.on_marked(floor, self.copy.mark_old_rows(floor)),
+            FetchStep::ListDeleted { buckets, floor } => {
+                fetch.on_deleted_listed(rows.find_deleted(buckets, floor).await?)
+            }
+            FetchStep::DropVotes(floor) => {
                 floors::drop_votes(handles, shard, floor).await?;
                 fetch.on_votes_dropped()
             }
-            Step::AdoptFloor { floor, deleted, mark } => {
+            FetchStep::AdoptFloor { floor, deleted, mark } => {
                 fetch.on_adopted(floors::adopt(handles, shard, floor, deleted, mark).await?)
             }
-            end @ Step::End(_) => end,
+            end @ FetchStep::End(_) => end,
         };
         self.fetched.rows += rows.fetched();
         Ok(next)

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::fetch::fetch_once_loaded;
-use crate::replication::catch_up::Purpose;
+use crate::replication::catch_up::FetchPurpose;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::{AvailableVoters, RecoveryRequest};
@@ -89,5 +89,5 @@ async fn fetch(peer: &crate::types::NodeId, shard: &ShardId, handles: &Handles) 
     if handles.check_not_given_up(shard).is_err() {
         return Ok(());
     }
-    fetch_once_loaded(handles, peer, shard, Purpose::Restore).await.map(drop)
+    fetch_once_loaded(handles, peer, shard, FetchPurpose::Restore).await.map(drop)
 }

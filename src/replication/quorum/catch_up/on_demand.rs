@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::comparison::fetch_all;
 use super::fetch::fetch_once_loaded;
 use crate::cluster::membership::Membership;
-use crate::replication::catch_up::Purpose;
+use crate::replication::catch_up::FetchPurpose;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError};
 use crate::replication::quorum::input::AvailableVoters;
@@ -142,7 +142,7 @@ pub(super) async fn fetch_shard(shard: &ShardId, handles: &Handles) -> Result<Ve
     let fetch = |peer: NodeId| {
         let (handles, shard) = (handles.clone(), shard.clone());
         let fetch = async move {
-            let fetched = fetch_once_loaded(&handles, &peer, &shard, Purpose::Read).await?;
+            let fetched = fetch_once_loaded(&handles, &peer, &shard, FetchPurpose::Read).await?;
             Ok((peer, fetched.settled_in_epoch))
         };
         fetch.boxed()

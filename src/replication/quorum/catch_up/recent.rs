@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::rows::own_digest;
 use crate::messagepack::at_most;
-use crate::replication::catch_up::{CopyMark, FileId, LISTED_ROWS_MAX};
+use crate::replication::catch_up::{CopyMark, LISTED_ROWS_MAX, ShardFileId};
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::peer_client::{PeerAnswers, PeerClient};
 use crate::replication::wire::{GcRound, PAIRS_PER_ANSWER_MAX, Request};
@@ -58,7 +58,7 @@ pub(in crate::replication::quorum) struct ChangesHead {
     #[serde(default)]
     pub(in crate::replication::quorum) is_behind: bool,
     #[serde(default)]
-    pub(in crate::replication::quorum) file: Option<FileId>,
+    pub(in crate::replication::quorum) file: Option<ShardFileId>,
 }
 
 impl ChangesHead {

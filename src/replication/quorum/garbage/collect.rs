@@ -28,7 +28,7 @@ use tokio::sync::Notify;
 
 use super::floors;
 use crate::clock::{Clock as _, nanos};
-use crate::replication::catch_up::Purpose;
+use crate::replication::catch_up::FetchPurpose;
 use crate::replication::quorum::catch_up::fetch::fetch;
 use crate::replication::quorum::catch_up::recent::RepairRequest;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
@@ -239,7 +239,7 @@ async fn run_steps(handles: &Handles, gc_round: &GcRound, peers: &[NodeId]) -> R
 /// Gives every replica each row that any of them has, or a newer one, without a read of the whole shard.
 async fn exchange_changes(handles: &Handles, gc_round: &GcRound, peers: &[PeerClient<'_>]) -> Result<(), HelperError> {
     for peer in peers {
-        fetch(handles, peer.node, &gc_round.shard, Purpose::Collection).await?;
+        fetch(handles, peer.node, &gc_round.shard, FetchPurpose::Collection).await?;
     }
     let request = RepairRequest::CatchUp(gc_round.clone());
     try_join_all(peers.iter().map(|peer| peer.send_acked(&request))).await.map(drop)

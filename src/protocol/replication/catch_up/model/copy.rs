@@ -1,6 +1,6 @@
 //! One node's copy of the model's shard.
 
-use super::super::{CopyMark, FileId, OldRows, TurnQueue};
+use super::super::{CopyMark, OldRows, ShardFileId, TurnQueue};
 use crate::store::StoredRow;
 use crate::store::digest::{Sum, Summary};
 use crate::store::recent::SummedRow;
@@ -39,7 +39,7 @@ pub(super) struct Rows {
 
 impl Rows {
     pub(super) fn mark(&self) -> CopyMark {
-        CopyMark { file: Some(FileId(self.file)), floor: self.floor }
+        CopyMark { file: Some(ShardFileId(self.file)), floor: self.floor }
     }
 
     pub(super) fn is_live(&self, key: usize) -> bool {

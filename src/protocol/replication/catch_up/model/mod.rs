@@ -1,4 +1,4 @@
-//! The model check of catching up. It runs the real [`Fetch`](super::Fetch), [`TurnQueue`](super::TurnQueue), [`OldRows`](super::OldRows)
+//! The model check of catching up. It runs the real [`ShardFetch`](super::ShardFetch), [`TurnQueue`](super::TurnQueue), [`OldRows`](super::OldRows)
 //! and comparison by checksums in every order of events, on three voters and an observer with an old copy.
 //!
 //! The shard has two keys. One is *kept*, and one was deleted. Its tombstone is collected at some point, on one voter after the other.

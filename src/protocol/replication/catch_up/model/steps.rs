@@ -1,6 +1,8 @@
 //! Carries out the steps of a fetch in the model, as `quorum/catch_up/fetch.rs` does in a node.
 
-use super::super::{Compared, Fetch, FetchEnd, FileId, Priority, Purpose, Situation, Step, Ticket, is_deleted_below};
+use super::super::{
+    Compared, FetchEnd, FetchPurpose, FetchStep, Priority, ShardFetch, ShardFileId, Situation, Ticket, is_deleted_below,
+};
 use super::copy::{DELETED, KEPT, Need, Rows, index, key, stored};
 use super::world::{Fault, Scenario, World};
 use crate::replication::scrub::{ReplicaReport, Verdict, judge};
@@ -16,9 +18,9 @@ const KEYS: [usize; 2] = [DELETED, KEPT];
 pub(super) struct Running {
     pub(super) node: usize,
     pub(super) peer: usize,
-    pub(super) purpose: Purpose,
-    fetch: Fetch,
-    step: Step,
+    pub(super) purpose: FetchPurpose,
+    fetch: ShardFetch,
+    step: FetchStep,
     pub(super) priority: Priority,
     /// Its place in the queue.
     pub(super) ticket: Option<Ticket>,
@@ -31,10 +33,13 @@ pub(super) struct Running {
 }
 
 /// How many requests a step makes before it uses the answers.
-fn requests(step: &Step) -> usize {
+fn requests(step: &FetchStep) -> usize {
     match step {
-        Step::ListNewer(_) => 2,
-        Step::LoadSnapshot | Step::Compare { .. } | Step::FetchRows(_) | Step::ListDeleted { .. } => 1,
+        FetchStep::ListNewer(_) => 2,
+        FetchStep::LoadSnapshot
+        | FetchStep::Compare { .. }
+        | FetchStep::FetchRows(_)
+        | FetchStep::ListDeleted { .. } => 1,
         _ => 0,
     }
 }
@@ -60,15 +65,15 @@ impl World {
         scenario: &Scenario,
         slot: usize,
         (node, peer): (usize, usize),
-        (purpose, priority): (Purpose, Priority),
+        (purpose, priority): (FetchPurpose, Priority),
     ) -> Result<(), String> {
         let situation = Situation {
-            file: FileId(self.nodes[node].rows.file),
+            file: ShardFileId(self.nodes[node].rows.file),
             is_filling: self.nodes[node].is_filling(),
             is_peer_replica: self.nodes[peer].is_voter || scenario.fault == Some(Fault::ObserversFillNewDisks),
             peer_lists_changes: true,
         };
-        let (fetch, step) = Fetch::begin(purpose, situation);
+        let (fetch, step) = ShardFetch::begin(purpose, situation);
         let (ticket, answers, expected, compared) = Default::default();
         self.go_on(slot, Running { node, peer, purpose, fetch, step, priority, ticket, answers, expected, compared })
     }
@@ -84,8 +89,8 @@ impl World {
             return self.go_on(slot, running);
         }
         let peer = &self.nodes[running.peer];
-        if let Step::Compare { settle, .. } = running.step {
-            let is_loading = |other: &Running| other.node == running.peer && other.step == Step::LoadSnapshot;
+        if let FetchStep::Compare { settle, .. } = running.step {
+            let is_loading = |other: &Running| other.node == running.peer && other.step == FetchStep::LoadSnapshot;
             if self.fetches.iter().flatten().any(is_loading) || (settle && peer.need == Some(Need::LostFile)) {
                 self.end(slot);
                 return Ok(());
@@ -110,15 +115,17 @@ impl World {
         running: &mut Running,
         answers: &[Rows],
         log_reaches: bool,
-    ) -> Option<Step> {
+    ) -> Option<FetchStep> {
         let (peer, fetch, fault) = (self.nodes[running.peer].clone(), &mut running.fetch, scenario.fault);
         let node = &mut self.nodes[running.node];
         let mut install = |keys: &[usize], from: &Rows| {
             keys.iter().for_each(|index| from.by_key[*index].into_iter().for_each(|row| node.install(*index, row)));
         };
         Some(match running.step.clone() {
-            Step::AwaitTurn(_) if fault == Some(Fault::ObserversFillNewDisks) && !peer.is_voter => fetch.on_turn(false),
-            Step::AwaitTurn(work) => {
+            FetchStep::AwaitTurn(_) if fault == Some(Fault::ObserversFillNewDisks) && !peer.is_voter => {
+                fetch.on_turn(false)
+            }
+            FetchStep::AwaitTurn(work) => {
                 let ticket = Ticket { number: slot as u64, work };
                 let earlier = running.ticket.replace(ticket);
                 let has_waited = earlier == Some(ticket);
@@ -129,24 +136,24 @@ impl World {
                 node.queue.has_turn(ticket).then(|| fetch.on_turn(has_waited))?
             }
             // Either may be, by the shard's size.
-            Step::ProbeSnapshot => fetch.on_snapshot_probed(log_reaches && peer.is_voter && !peer.is_filling()),
-            Step::LoadSnapshot => {
+            FetchStep::ProbeSnapshot => fetch.on_snapshot_probed(log_reaches && peer.is_voter && !peer.is_filling()),
+            FetchStep::LoadSnapshot => {
                 install(&KEYS, &answers[0]);
                 fetch.on_snapshot_loaded()
             }
-            Step::Compare { buckets, .. } => fetch.on_compared(Compared {
+            FetchStep::Compare { buckets, .. } => fetch.on_compared(Compared {
                 difference: difference(&node.rows, &answers[0], &buckets.unwrap_or_else(Buckets::all), log_reaches),
                 is_all: true,
                 is_peer_behind: peer.need.is_some(),
                 peer: answers[0].mark(),
                 own: node.rows.mark(),
             }),
-            Step::FetchRows(missed) => {
+            FetchStep::FetchRows(missed) => {
                 let keys: Vec<usize> = missed.iter().map(|(key, _)| index(key)).collect();
                 install(&keys, &answers[0]);
                 fetch.on_rows_fetched(keys.iter().all(|index| answers[0].by_key[*index].is_some()))
             }
-            Step::ListNewer(buckets) => {
+            FetchStep::ListNewer(buckets) => {
                 let listed: Vec<usize> =
                     keys_in(&buckets).filter(|index| answers[0].by_key[*index].is_some()).collect();
                 install(&listed, &answers[1]);
@@ -156,12 +163,12 @@ impl World {
                 };
                 fetch.on_newer_listed(listed.into_iter().filter(is_old).map(key).collect())
             }
-            Step::Confirm => {
+            FetchStep::Confirm => {
                 let seen = running.compared.filter(|_| fault == Some(Fault::PeerNotConfirmed));
                 fetch.on_confirmed(seen.unwrap_or(peer.rows).mark(), node.rows.mark())
             }
-            Step::MarkOldRows(floor) => fetch.on_marked(floor, node.old_rows.mark(floor)),
-            Step::ListDeleted { buckets, floor } => {
+            FetchStep::MarkOldRows(floor) => fetch.on_marked(floor, node.old_rows.mark(floor)),
+            FetchStep::ListDeleted { buckets, floor } => {
                 let is_deleted = |index: &usize| match (node.rows.by_key[*index], answers[0].version(*index)) {
                     (Some(mine), theirs) if fault == Some(Fault::TombstoneTakenForRow) => {
                         mine.is_live && was_collected_by_peer(mine.upd, theirs, floor)
@@ -170,12 +177,14 @@ impl World {
                 };
                 fetch.on_deleted_listed(keys_in(&buckets).filter(is_deleted).map(key).collect())
             }
-            Step::DropVotes(_) if fault == Some(Fault::AdoptionWaitsForVotes) && node.vote.is_some() => return None,
-            Step::DropVotes(_) => {
+            FetchStep::DropVotes(_) if fault == Some(Fault::AdoptionWaitsForVotes) && node.vote.is_some() => {
+                return None;
+            }
+            FetchStep::DropVotes(_) => {
                 node.vote = None;
                 fetch.on_votes_dropped()
             }
-            Step::AdoptFloor { floor, deleted, mark } => {
+            FetchStep::AdoptFloor { floor, deleted, mark } => {
                 let is_unchecked = matches!(fault, Some(Fault::MarkIgnored | Fault::ObserversFillNewDisks));
                 if node.rows.floor < floor && (node.old_rows.begin_adoption(floor, mark) || is_unchecked) {
                     node.rows.floor = floor;
@@ -186,7 +195,9 @@ impl World {
                 }
                 fetch.on_adopted(node.rows.floor >= floor)
             }
-            step @ (Step::SyncSnapshot | Step::FetchRaisedBallots | Step::End(_)) => panic!("{step:?} takes no time"),
+            step @ (FetchStep::SyncSnapshot | FetchStep::FetchRaisedBallots | FetchStep::End(_)) => {
+                panic!("{step:?} takes no time")
+            }
         })
     }
 
@@ -194,13 +205,13 @@ impl World {
     fn go_on(&mut self, slot: usize, mut running: Running) -> Result<(), String> {
         loop {
             running.step = match running.step {
-                Step::SyncSnapshot => running.fetch.on_synced(FileId(self.nodes[running.node].rows.file)),
-                Step::FetchRaisedBallots => running.fetch.on_ballots_fetched(),
+                FetchStep::SyncSnapshot => running.fetch.on_synced(ShardFileId(self.nodes[running.node].rows.file)),
+                FetchStep::FetchRaisedBallots => running.fetch.on_ballots_fetched(),
                 _ => break,
             };
         }
         let Running { node, peer, purpose, expected, .. } = running;
-        let end = if let Step::End(end) = &running.step { Some(end.clone()) } else { None };
+        let end = if let FetchStep::End(end) = &running.step { Some(end.clone()) } else { None };
         self.fetches[slot] = Some(running);
         let Some(end) = end else { return Ok(()) };
         self.end(slot);
@@ -214,7 +225,7 @@ impl World {
         if expected.is_live(KEPT) && !rows.is_live(KEPT) {
             return Err(format!("at the end of a fetch, node {node} lacks the kept row"));
         }
-        if purpose != Purpose::Routine {
+        if purpose != FetchPurpose::Routine {
             self.count_source(node, peer);
         }
         Ok(())

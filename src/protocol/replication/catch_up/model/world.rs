@@ -1,6 +1,6 @@
 //! The model's states, and the events between them apart from the steps of fetches.
 
-use super::super::Purpose;
+use super::super::FetchPurpose;
 use super::copy::{DELETED, FLOOR, KEPT, Need, Node, TOMBSTONE, VALUE};
 use super::steps::Running;
 use crate::types::Ballot;
@@ -73,7 +73,7 @@ pub(super) enum Event {
     Begin {
         node: usize,
         peer: usize,
-        purpose: Purpose,
+        purpose: FetchPurpose,
     },
     /// The fetch in this slot goes on. If it compares, the peer's log reaches back far enough, or has nothing.
     Proceed {
@@ -160,7 +160,7 @@ impl World {
         }
         for &node in scenario.fetching {
             for peer in (0..self.nodes.len()).filter(|peer| *peer != node && self.fetches.contains(&None)) {
-                let for_readers = (scenario.has_readers && self.nodes[peer].is_voter).then_some(Purpose::Read);
+                let for_readers = (scenario.has_readers && self.nodes[peer].is_voter).then_some(FetchPurpose::Read);
                 let purposes = for_readers.into_iter().chain([self.purpose(scenario, node, peer)]);
                 events.extend(purposes.map(|purpose| Event::Begin { node, peer, purpose }));
             }
@@ -181,14 +181,14 @@ impl World {
         events
     }
 
-    fn purpose(&self, scenario: &Scenario, node: usize, peer: usize) -> Purpose {
+    fn purpose(&self, scenario: &Scenario, node: usize, peer: usize) -> FetchPurpose {
         match self.nodes[node].need.filter(|_| self.nodes[peer].is_voter) {
-            None if scenario.fault == Some(Fault::ObserversFillNewDisks) => Purpose::CatchUp,
-            None => Purpose::Routine,
-            Some(Need::Behind | Need::NewDisk) => Purpose::CatchUp,
-            Some(Need::LostFile) => Purpose::Restore,
-            Some(Need::FirstCopy) => Purpose::Read,
-            Some(Need::Vote) => Purpose::Transfer,
+            None if scenario.fault == Some(Fault::ObserversFillNewDisks) => FetchPurpose::CatchUp,
+            None => FetchPurpose::Routine,
+            Some(Need::Behind | Need::NewDisk) => FetchPurpose::CatchUp,
+            Some(Need::LostFile) => FetchPurpose::Restore,
+            Some(Need::FirstCopy) => FetchPurpose::Read,
+            Some(Need::Vote) => FetchPurpose::Transfer,
         }
     }
 

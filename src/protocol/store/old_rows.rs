@@ -4,9 +4,15 @@
 //! A comparison shows that for one moment, but chosen records keep arriving: from other fetches, from late messages, and from this node's
 //! own rounds. [`OldRows`] sees every one of them, and lets the floor be written only if none was old.
 
+use serde::{Deserialize, Serialize};
+
 use crate::store::update::Op;
 use crate::store::{StoredRow, was_collected_by_peer};
 use crate::types::Ballot;
+
+/// Tells a copy's file from any that takes its place, also on another disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ShardFileId(pub u64);
 
 /// Counts the old rows that enter one copy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
