@@ -101,25 +101,25 @@ impl Service {
         if watch.is_resumed() {
             return Ok(Watching { watch, stage: WatchStage::Live, is_resumed: true });
         }
-        if self.is_listed_remotely(shard).await? {
+        let is_remote = self.is_listed_remotely(shard).await?;
+        let (watch, mut rest, began) = if is_remote {
             OptionFuture::from(self.follow_prefixes(shard)).await;
-            let (mut rows, began) = Box::pin(self.remote_snapshot(shard, prefix)).await?;
+            let (rows, began) = Box::pin(self.remote_snapshot(shard, prefix)).await?;
             let watch = Some(watch_since(Some(began))?).filter(|watch| watch.is_resumed()).ok_or(WatchEnd::Lost)?;
-            let first = Some(Box::pin(rows.next()).await?.unwrap_or_default());
-            let (rest, began) = (Some(SnapshotRows::Remote(Box::new(rows))), Arc::new(Mutex::new(began)));
-            return Ok(Watching { watch, stage: WatchStage::Snapshot { first, rest, began }, is_resumed: false });
-        }
-        // If the shard does not exist, the empty snapshot is of this moment, and everything created later is reported as a change.
-        let began = Arc::new(Mutex::new(watch.skip_to_latest()));
-        let (marked, moment) = (Arc::clone(&watch), Arc::clone(&began));
-        // `open_snapshot` calls the closure at the snapshot's moment, which restarts the watch from there.
-        let mut rest = self
-            .open_snapshot(shard, ListQuery::prefix(prefix), move || *moment.lock() = marked.skip_to_latest())
-            .await?;
+            (watch, Some(SnapshotRows::Remote(Box::new(rows))), Arc::new(Mutex::new(began)))
+        } else {
+            // If the shard does not exist, the empty snapshot is of this moment, and everything created later is reported as a change.
+            let began = Arc::new(Mutex::new(watch.skip_to_latest()));
+            let (marked, moment) = (Arc::clone(&watch), Arc::clone(&began));
+            // `open_snapshot` calls the closure at the snapshot's moment, which restarts the watch from there.
+            let on_snapshot = move || *moment.lock() = marked.skip_to_latest();
+            (watch, self.open_snapshot(shard, ListQuery::prefix(prefix), on_snapshot).await?, began)
+        };
         // Read the first rows now, so that a snapshot that cannot be read fails this call, before any event is sent.
-        let first = if let Some(rest) = &mut rest { rest.next().await? } else { None };
-        // The snapshot's moment may have come after the copy was given up, and its watchers were told.
-        if self.replicator.is_remote(shard) {
+        let first = if let Some(rest) = &mut rest { Box::pin(rest.next()).await? } else { None };
+        // The node may have given up its copy, or begun one, and told its watchers before the snapshot's moment. The feed's changes then
+        // come from another source than the snapshot, and do not go on from it.
+        if self.replicator.is_remote(shard) != is_remote {
             return Err(WatchEnd::Lost.into());
         }
         let stage = WatchStage::Snapshot { first: Some(first.unwrap_or_default()), rest, began };
