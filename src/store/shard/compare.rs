@@ -44,8 +44,6 @@ pub(crate) fn pairs_per_scan(buckets: &Buckets) -> usize {
     if buckets.len() < MANY_BUCKETS { PAIRS_PER_SCAN_MAX * buckets.len().max(1) / BUCKETS } else { PAIRS_PER_SCAN_MAX }
 }
 
-/// With more frames in the overlay, the first digest of a file waits until they are applied.
-const FIRST_DIGEST_FRAMES_MAX: u64 = 4_096;
 /// How many times building a digest is tried if writes fail meanwhile.
 const BUILDS_MAX: usize = 3;
 
@@ -238,13 +236,21 @@ impl Shard {
         Ok(self.digest_and_position()?.0)
     }
 
+    /// Taking a digest reads the file's row of each key in the overlay, and keeps the applier waiting meanwhile. So callers take turns, and
+    /// each goes on from the last one's digest if the change log still tells what has happened since.
     pub(super) fn digest_and_position(&self) -> Result<(Digest, CommitPosition), Error> {
         self.check_usable()?;
-        // After a start the overlay holds all that the journal has replayed. Each digest would read those keys' rows from the file, under
-        // the lock that the applier needs to get rid of them. If they cannot be applied now, the digest still covers them.
-        if self.state.recent.lock().base.is_none() && self.state.overlay.entry_counts().0 > FIRST_DIGEST_FRAMES_MAX {
-            let _ = self.flush();
-        }
+        let mut last = self.file()?.last_digest.lock();
+        let (digest, position) = match last.take().and_then(|last| self.advance_digest(last)) {
+            Some(advanced) => advanced,
+            None => self.take_digest()?,
+        };
+        *last = Some((digest.clone(), position));
+        Ok((digest, position))
+    }
+
+    /// Takes the digest from the file and the overlay.
+    pub(super) fn take_digest(&self) -> Result<(Digest, CommitPosition), Error> {
         for _ in 0..BUILDS_MAX {
             if let Some(digest) = self.maintained_digest()? {
                 return Ok(digest);
@@ -265,8 +271,8 @@ impl Shard {
         let writer = self.file()?.writer()?;
         // While the writer is locked, no frame moves from the overlay to the file, so the two are consistent. The digest needs the file's
         // row for each key in the overlay, and the cache lookup saves reading it.
-        let (generation, recent) = (self.state.overlay.cache_generation(), self.state.recent.lock());
-        let (overlay_copy, position) = (self.state.overlay.copy_all_committed(), recent.position);
+        let (generation, mut recent) = (self.state.overlay.cache_generation(), self.state.recent.lock());
+        let (overlay_copy, position) = (self.state.overlay.copy_all_committed(), recent.begin_digest(generation));
         drop(recent);
         let digest = writer.digest_with_overlay(&overlay_copy, self.state.overlay.cache_lookup_for_other_writer());
         if let Ok(Some(digest)) = &digest {

@@ -13,8 +13,9 @@ use rusqlite::Connection;
 use tokio::sync::Semaphore;
 
 use super::Shard;
+use super::recent_changes::CommitPosition;
 use crate::blocking;
-use crate::store::digest::Sum;
+use crate::store::digest::{Digest, Sum};
 use crate::store::sqlite::expiry_index;
 use crate::store::sqlite::readers::{PooledReader, Readers};
 use crate::store::sqlite::writer::{LeftoverWal, Writer};
@@ -36,6 +37,8 @@ pub(in crate::store) struct ShardFile {
     writer: Mutex<Option<Writer>>,
     /// Held during a scan that compares all rows with a peer's, so that connections stay free for other reads.
     pub(super) full_scan_lock: Mutex<()>,
+    /// The last digest of file and overlay together, and its moment. Held while the next is worked out.
+    pub(super) last_digest: Mutex<Option<(Digest, CommitPosition)>>,
     /// Once it is closed: the error for handles that still hold it.
     closed: OnceLock<Error>,
     /// Its reference count shows that this file may still have connections, and so must not be removed. It is the last field, so that it
@@ -76,6 +79,7 @@ impl ShardFile {
             readers: Readers::new(Arc::clone(disk), path.to_owned(), context.memory.reader_cache),
             writer: Mutex::new(Some(writer)),
             full_scan_lock: Mutex::default(),
+            last_digest: Mutex::default(),
             closed: OnceLock::new(),
             _file_user: Arc::clone(&shard.state.file_users),
         })

@@ -6,7 +6,7 @@
 use outrigger_protocol::store::old_rows::OldRows;
 
 use super::Shard;
-use crate::store::digest::{Buckets, Sum, Summary};
+use crate::store::digest::{Buckets, Digest, Sum, Summary, bucket_of};
 use crate::store::memory::cache::CacheGeneration;
 use crate::store::recent::{Checksums, Difference, ListedRow, RowChange, SummedRow, changes_since, explain};
 use crate::store::update::Op;
@@ -34,10 +34,24 @@ pub(super) struct RecentChanges {
     pub(super) position: CommitPosition,
     /// The summary at an earlier position. The cache generation changes if rows change other than by a commit.
     pub(super) base: Option<(Summary, CommitPosition, CacheGeneration)>,
+    /// The count of unknown commits, and the cache generation, when the last digest was begun.
+    tracked_since: Option<(u64, CacheGeneration)>,
     pub(super) old_rows: OldRows,
 }
 
 impl RecentChanges {
+    /// Returns the position of a digest that begins now. Under steady writes some commit comes before the digest is done, so the effects
+    /// of commits are worked out from now on. Otherwise no digest would ever give a summary.
+    pub(super) fn begin_digest(&mut self, generation: CacheGeneration) -> CommitPosition {
+        self.tracked_since = Some((self.position.unknown, generation));
+        self.position
+    }
+
+    /// Whether the effect of every commit since the last digest began is known.
+    fn is_tracked(&self, generation: CacheGeneration) -> bool {
+        self.tracked_since == Some((self.position.unknown, generation))
+    }
+
     /// Whether these frames may enter. Only a bundle's are committed together, and they share their ballot.
     fn admit(&mut self, frames: &[Frame]) -> bool {
         frames.first().is_none_or(|frame| self.old_rows.admit(frame.ballot))
@@ -77,7 +91,7 @@ impl Shard {
             return recent.admit(frames) && insert();
         }
         // The driver has just read these rows, so they are seldom in the file alone.
-        let may_read_file = recent.summary(generation).is_some() && !context.read_latency.is_slow();
+        let may_read_file = recent.is_tracked(generation) && !context.read_latency.is_slow();
         let position = recent.position;
         drop(recent);
         let stored = |key| match may_read_file {
@@ -110,6 +124,18 @@ impl Shard {
         let recent = self.state.recent.lock();
         let summary = recent.summary(self.state.overlay.cache_generation())?;
         (summary.floor == self.gc_floor() && !self.is_poisoned()).then_some((summary, recent.position))
+    }
+
+    /// Brings a digest that was taken at position `at` up to now. `None` if the change log does not explain the shard's present summary.
+    pub(super) fn advance_digest(
+        &self,
+        (mut digest, at): (Digest, CommitPosition),
+    ) -> Option<(Digest, CommitPosition)> {
+        let (summary, position) = self.summary_and_position()?;
+        for RowChange { key, delta, .. } in self.changes_before(position).take(position.changes - at.changes) {
+            digest.add(bucket_of(key.as_str()), delta?);
+        }
+        (digest.summary() == summary).then_some((digest, position))
     }
 
     fn checksums(&self, by_bucket: bool) -> Result<(Checksums, CommitPosition), Error> {
@@ -182,4 +208,28 @@ fn change_by(frame: &Frame, stored: Option<Stored>) -> Option<RowChange> {
     let before = stored.row.as_ref().map(SummedRow::of);
     let is_newer = frame.ballot > stored.ballot() && before.is_none_or(|before| before != row && before.upd <= row.upd);
     is_newer.then(|| RowChange { delta: Some(row.replacing(before, &key, stored.floor)), key, row })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Ballot;
+
+    /// Regression: a commit during a digest had an unknown effect, so a busy shard took one digest after the other.
+    #[test]
+    fn the_effect_of_a_commit_is_known_from_the_beginning_of_a_digest() {
+        let (_dir, store, shard) = crate::store::tests::opened();
+        store.set_journalled(true);
+        let effect_of_deleting = |name| {
+            let (key, upd) = (Key::parse(name).unwrap(), Ballot(1));
+            shard.commit(&[Frame { shard: shard.id().clone(), seq: 0, key, op: Op::Del, upd, ballot: upd }]);
+            let position = shard.state.recent.lock().position;
+            shard.changes_before(position).next().unwrap().delta
+        };
+        effect_of_deleting("the file is not empty");
+        shard.flush().unwrap();
+        assert_eq!(effect_of_deleting("before"), None);
+        shard.state.recent.lock().begin_digest(shard.state.overlay.cache_generation());
+        assert!(effect_of_deleting("meanwhile").is_some());
+    }
 }

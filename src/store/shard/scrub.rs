@@ -91,7 +91,7 @@ impl Shard {
     pub(crate) fn verify_digest_within(&self, log_growth_max: Option<u64>) -> Result<Buckets, Error> {
         self.check_usable()?;
         // Builds the digest if there is none yet.
-        self.digest()?;
+        self.take_digest()?;
         let wrong_buckets = self.correct_digest(log_growth_max)?;
         // A wrong digest shows that rows were changed, so the counts are corrected at any cost.
         self.verify_counts(log_growth_max.filter(|_| wrong_buckets.is_empty()))?;

@@ -131,14 +131,16 @@ fn the_journals_compaction_hurries_many_frames_only_once_the_journal_has_grown()
 
 /// Regression: after a restart, each comparison read the rows of all replayed frames, and kept the applier from writing those.
 #[test]
-fn only_the_first_digest_of_a_file_has_many_frames_applied_first() {
-    let (_dir, _clock, store) = store_with_manual_clock();
-    let shard = store.open(&shard_a()).unwrap();
+fn a_digest_goes_on_from_the_last_one_without_the_files_writer() {
+    let (_dir, store, shard) = opened();
     store.set_journalled(true);
-    for (version, frames_left) in [(1, 0), (2, 5_000)] {
-        (0..5_000).for_each(|n| commit(&store, &put(shard.id(), &name(n), "v", version)));
-        let digest = shard.digest().unwrap();
-        assert_eq!(store.unapplied(shard.id()).len(), frames_left);
-        assert_eq!(digest, digest_of_rows(&shard));
-    }
+    add(&shard, 0..100);
+    shard.digest().unwrap();
+    let (send, receive) = std::sync::mpsc::channel();
+    std::thread::scope(|threads| {
+        let _writer = shard.hold_applier();
+        (50..150).for_each(|n| commit(&store, &put(shard.id(), &name(n), "v", 10)));
+        threads.spawn(|| send.send(shard.digest().unwrap()));
+        assert_eq!(receive.recv_timeout(Duration::from_secs(60)), Ok(digest_of_rows(&shard)));
+    });
 }
