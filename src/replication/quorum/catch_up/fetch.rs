@@ -14,7 +14,7 @@ use crate::replication::quorum::handles::{Handles, HelperError};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::Shard;
 use crate::store::digest::Buckets;
-use crate::types::{Ballot, NodeId, ShardId};
+use crate::types::{NodeId, ShardId};
 
 /// The pause before a peer that loads a snapshot is asked again.
 pub(super) const LOADING_PAUSE: Duration = Duration::from_millis(300);
@@ -162,7 +162,7 @@ impl Steps<'_> {
     }
 
     async fn own_mark(&self) -> Result<CopyMark, HelperError> {
-        let floor = self.handles.store.find(self.copy.id()).await?.map_or(Ballot::ZERO, |copy| copy.gc_floor());
+        let floor = floors::own_floor(self.handles, self.copy.id()).await?;
         Ok(CopyMark { file: Some(self.copy.file_id()), floor })
     }
 }

@@ -32,8 +32,15 @@ pub(in crate::replication::quorum) async fn refuse_old_ballots(
     let request =
         |done| Input::Gc(GcRequest::RefuseOldBallots { shard: shard.clone(), floor: *floor, epoch: *epoch, done });
     handles.wait_settled(request, HelperError::FloorNotPromised).await?;
-    let floor = handles.store.find(shard).await?.map_or(Ballot::ZERO, |copy| copy.gc_floor());
-    Ok(Refused { floor, storage_id: handles.handshake.disk_id() })
+    Ok(Refused { floor: own_floor(handles, shard).await?, storage_id: handles.handshake.disk_id() })
+}
+
+/// The floor of this node's copy, or zero if it has none.
+pub(in crate::replication::quorum) async fn own_floor(
+    handles: &Handles,
+    shard: &ShardId,
+) -> Result<Ballot, HelperError> {
+    Ok(handles.store.find(shard).await?.map_or(Ballot::ZERO, |copy| copy.gc_floor()))
 }
 
 /// Step 2: the digest of the local rows with versions up to the new floor.
