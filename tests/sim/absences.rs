@@ -183,18 +183,13 @@ fn observer_restarts_beside_slow_voter(world: &mut Pods, slow: usize) {
     let (observer, fallbacks) = (world.name(OBSERVER), counters::of(&world.name(OBSERVER), BY_FALLBACK));
     world.boot(OBSERVER);
     world.until("it has started", |world| world.pods[OBSERVER].handle().is_some());
-    let (started, mut answer) = (story::now(), world.send(OBSERVER, Url::Plain, "GET lasting0"));
-    world.until("the voters in reach know it again", |world| {
-        let statuses = others.iter().filter_map(|place| Some(world.pods[*place].handle()?.view.cluster()));
-        let mut nodes = statuses.flat_map(|status| status.nodes).filter(|node| node.node == observer).peekable();
-        nodes.peek().is_some() && nodes.all(|node| node.in_step) && world.pods[OBSERVER].is_ready()
-    });
-    if story::now() > started + JOINS_WITHIN {
-        story::fail(format!("one slow voter has delayed joining by {:?}", story::now() - started));
-    }
-    world.until("the first read is answered", |_| !answer.is_empty());
-    let said = answer.try_recv().ok();
+    let (started, said) = (story::now(), world.ask(OBSERVER, Url::Plain, "GET lasting0"));
     if said != Some(Said::Words(vec!["new".to_owned()])) || counters::of(&observer, BY_FALLBACK) > fallbacks {
-        story::fail(format!("beside a majority, a read just after the start fell back or failed: {said:?}"));
+        story::fail(format!(
+            "beside a majority, a read just after the start fell back or failed: {:.60}",
+            format!("{said:?}")
+        ));
+    } else if story::now() > started + JOINS_WITHIN {
+        story::fail(format!("one slow voter has delayed the first read by {:?}", story::now() - started));
     }
 }

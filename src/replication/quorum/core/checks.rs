@@ -15,6 +15,7 @@ use crate::replication::register::{
     Address, Check, CheckAction, CheckAnswer, CheckMessage, CheckOutcome, CheckTargets,
 };
 use crate::telemetry;
+use crate::types::NodeId;
 
 /// A client that waits for a check.
 pub(super) struct CheckClient {
@@ -44,10 +45,6 @@ impl Core {
     /// Sends the checks of the reads that have come, and answers the reads that have ended.
     pub(super) fn pump_checks(&mut self, now: Now) {
         let Self { checker, files, rounds, members, requests, .. } = self;
-        // The peers have dropped the checks that this node sent before it learned that it is no member.
-        if members.me().is_none() && checker.waiting_reads() > 0 {
-            members.reachable().into_iter().for_each(|slot| checker.on_replica_lost(now.monotonic, slot));
-        }
         checker.flush(now.monotonic, |shard| {
             let replica_set = rounds.replica_set(shard);
             // A node that would reject the read's round asks no replica. The round then tells the client why.
@@ -100,7 +97,8 @@ impl Core {
         let _ = client.reply.send(outcome);
     }
 
-    pub(super) fn on_check_message(&mut self, now: Now, from: usize, message: CheckMessage) {
+    /// A node that has just joined may ask before this one has heard of its slot. Vouching promises nothing, so it is answered too.
+    pub(super) fn on_check_message(&mut self, now: Now, from: &NodeId, message: CheckMessage) {
         match message {
             CheckMessage::Check(check) => {
                 // The task waits for the file if it lacks the row of its address. So that is a key whose row is not at hand, if any.
@@ -108,25 +106,26 @@ impl Core {
                 match self.files.first_in_closed_file(&check.shard, keys()).or(keys().next()).cloned() {
                     Some(key) => {
                         let address = Address { shard: check.shard.clone(), key };
-                        self.run_task(now, Task::Check { from, address, check });
+                        self.run_task(now, Task::Check { from: from.clone(), address, check });
                     }
                     None => self.answer_check(now, from, &check),
                 }
             }
             CheckMessage::Checked(id, answer) => {
+                let Some(from) = self.members.slot_of(from) else { return };
                 let counts = self.members.accept_answer(now, from, None);
                 self.checker.on_answer(now.monotonic, from, id, if counts { &answer } else { &CheckAnswer::Abstains });
             }
         }
     }
 
-    pub(super) fn answer_check(&mut self, now: Now, to: usize, check: &Check) {
-        self.members.send_trailer(now, to, &CheckMessage::Checked(check.id, self.vouch(check)));
+    pub(super) fn answer_check(&mut self, now: Now, to: &NodeId, check: &Check) {
+        self.members.send_trailer_to_node(now, to, &CheckMessage::Checked(check.id, self.vouch(check)));
     }
 
     /// Answers a check whose rows cannot be read, so that its sender asks another replica at once.
-    pub(super) fn abstain_from_check(&mut self, now: Now, to: usize, check: &Check) {
-        self.members.send_trailer(now, to, &CheckMessage::Checked(check.id, CheckAnswer::Abstains));
+    pub(super) fn abstain_from_check(&mut self, now: Now, to: &NodeId, check: &Check) {
+        self.members.send_trailer_to_node(now, to, &CheckMessage::Checked(check.id, CheckAnswer::Abstains));
     }
 
     /// Abstains rather than wait for a slow file.

@@ -71,9 +71,7 @@ impl Core {
     /// node relays to the shard's other subscribers, or a message of checks or leases, or a clock reading.
     fn on_trailer(&mut self, now: Now, node: &NodeId, bytes: &[u8]) {
         if let Some(message) = messagepack::decode_second(bytes) {
-            if let Some(from) = self.members.slot_of(node) {
-                self.on_check_message(now, from, message);
-            }
+            self.on_check_message(now, node, message);
         } else if let Some(message) = messagepack::decode_second(bytes) {
             if let Some(from) = self.members.slot_of(node) {
                 self.on_lease_message(now, from, message);

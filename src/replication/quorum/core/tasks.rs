@@ -43,7 +43,7 @@ impl Core {
             Task::Chosen { address, record, decisions } => {
                 self.on_own_record_chosen(now, &address, record, decisions, stored);
             }
-            Task::Check { from, check, .. } => self.answer_check(now, from, &check),
+            Task::Check { from, check, .. } => self.answer_check(now, &from, &check),
             Task::Bundle { epoch, .. } if epoch != self.members.epoch() => {}
             Task::Bundle { from, address, message, .. } => {
                 block_in_place_if_costly(message.processing_cost(), || {
@@ -148,7 +148,7 @@ impl Core {
             self.files.mark_record_dropped();
         }
         match task {
-            Task::Check { from, check, .. } => self.abstain_from_check(now, from, &check),
+            Task::Check { from, check, .. } => self.abstain_from_check(now, &from, &check),
             Task::Start(address) => self.rounds.reject_waiting_updates(&address, why),
             Task::LocalWrite { id, .. } => self.reply_to_update(now, id, Decision::Reject(why.clone()), Ballot::ZERO),
             Task::Message { .. }
@@ -202,7 +202,7 @@ impl Core {
                     self.requests.reply_to_transaction(now, id, Decision::Accept(transacted));
                 }
             }
-            Task::Check { from, check, .. } => self.abstain_from_check(now, from, &check),
+            Task::Check { from, check, .. } => self.abstain_from_check(now, &from, &check),
             Task::Message { .. } | Task::Install(..) | Task::Bundle { .. } => {}
             task @ (Task::Start(_) | Task::LocalWrite { .. }) => {
                 let try_again = "this node's file of the shard failed, and is being replaced; try again soon";

@@ -12,7 +12,7 @@ use crate::replication::register::{
 use crate::store::transaction::TransactionOutcome;
 use crate::store::update::Op;
 use crate::store::{self, Rejection};
-use crate::types::{Key, ShardId};
+use crate::types::{Key, NodeId, ShardId};
 
 /// The most tasks that may wait for shard files.
 const PARKED_TASKS_MAX: usize = 65_536;
@@ -32,8 +32,8 @@ pub(crate) enum Task {
     Install(Address, Record),
     /// A message to this node's acceptor about several keys; the address is that of the first.
     Bundle { from: usize, epoch: u64, address: Address, message: BundleMessage },
-    /// A member's check of the versions that it has read; the address is that of one of its keys.
-    Check { from: usize, address: Address, check: Arc<Check> },
+    /// A peer's check of the versions that it has read; the address is that of one of its keys.
+    Check { from: NodeId, address: Address, check: Arc<Check> },
     /// A settled bundle to commit. If it is a transaction of this node, `completed` has the id and the result for its client.
     CommitBundle { address: Address, bundle: Bundle, completed: Option<(OpId, TransactionOutcome)> },
     /// A local write: journalled and answered here, and proposed later.

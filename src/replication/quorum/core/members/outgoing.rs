@@ -73,13 +73,17 @@ impl Members {
 
     /// Sends a message of checks or leases at once, behind an empty batch. Returns false if it has not left.
     pub(crate) fn send_trailer(&self, now: Now, to: usize, message: &impl serde::Serialize) -> bool {
+        self.peers.get(&to).is_some_and(|peer| self.send_trailer_to_node(now, &peer.node, message))
+    }
+
+    /// [`Members::send_trailer`] to any connected node.
+    pub(crate) fn send_trailer_to_node(&self, now: Now, to: &NodeId, message: &impl serde::Serialize) -> bool {
         const USUAL_BYTES: usize = 256;
-        let Some(peer) = self.peers.get(&to) else { return false };
         let Ok(mut bytes) = self.batch_header(now).batch(Vec::new()).encode(USUAL_BYTES).map(Vec::from) else {
             return false;
         };
         rmp_serde::encode::write_named(&mut bytes, message).is_ok()
-            && self.handles.transport.send(&peer.node, bytes.into()).is_ok()
+            && self.handles.transport.send(to, bytes.into()).is_ok()
     }
 
     pub(crate) fn supports_patches(&self, member: usize) -> bool {

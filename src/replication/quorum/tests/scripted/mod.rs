@@ -11,6 +11,7 @@
 
 mod gc_floors;
 mod inconsistent;
+mod joining;
 mod majorities;
 mod turns;
 mod visibility;
@@ -40,6 +41,8 @@ use crate::types::{Slot, StorageId};
 /// The indexes, and slots, of the scripted peers. The real node has index 0. A node's disk id is its index plus one.
 const B: usize = 1;
 const C: usize = 2;
+/// The index of `d`, which is no member in `epoch_one()`.
+const D: usize = 3;
 
 /// The id of the real node's disk.
 const REAL_NODE_DISK: StorageId = StorageId(1);
@@ -145,6 +148,10 @@ struct PeerScript {
     floor: Ballot,
     /// The highest ballot that it may have promised, as reported to a new voter that asks.
     ceiling: Ballot,
+    /// The disk with which it says that any other node is connected to it.
+    connected_disk: Option<StorageId>,
+    /// A second shard. It is empty, and the peer says of it that it has not caught up.
+    behind_in: Option<ShardId>,
 }
 
 /// A peer that says what the test has it say.
@@ -193,7 +200,8 @@ impl PeerBehavior {
             // A scripted peer remembers no changes, so it answers with its digest alone.
             Ok(RepairRequest::Changes(ChangesRequest { shard: asked, settle, .. })) => {
                 let digest = if asked == shard() { script.digest() } else { Digest::new(Ballot::ZERO) };
-                let head = ChangesAnswer::Head(ChangesHead::of_digest(digest));
+                let is_behind = script.behind_in.as_ref() == Some(&asked);
+                let head = ChangesAnswer::Head(ChangesHead { is_behind, ..ChangesHead::of_digest(digest) });
                 (if settle { Request::Settle(asked) } else { Request::Digest(asked) }, Some(wire::encode(&head)))
             }
             Ok(_) => return,
@@ -258,11 +266,17 @@ impl PeerScript {
         };
         match request {
             // A comparison asks for a checksum of each shard, a shard's digest, its keys with their versions, and then rows.
-            Request::Shards => Some(Answer::Shards(vec![(shard(), self.digest().summary())])),
+            Request::Shards => {
+                let empty = self.behind_in.clone().map(|second| (second, Digest::new(Ballot::ZERO).summary()));
+                Some(Answer::Shards(empty.into_iter().chain([(shard(), self.digest().summary())]).collect()))
+            }
             Request::Digest(asked) if *asked == shard() => Some(Answer::Digest(self.digest())),
             Request::Digest(_) => Some(Answer::Digest(Digest::new(Ballot::ZERO))),
             Request::Pairs(asked, _) if *asked == shard() => Some(keys_with(|record| record.upd)),
             Request::Rows(..) => Some(Answer::Rows(self.rows.clone())),
+
+            // Before a node gets a slot: "Is a process of that name connected to you?"
+            Request::DiskOf(_) => Some(Answer::Disk(self.connected_disk)),
 
             // In a change of voters: "Settle your votes from before the joint epoch, and report your ceiling."
             Request::Inherited { .. } => Some(Answer::Ceiling(self.ceiling)),
@@ -281,7 +295,7 @@ impl PeerScript {
 }
 
 impl ScriptedPeer {
-    /// Connects as the voter with index `n`, which is `B` or `C`.
+    /// Connects as the node with index `n`, which is `B`, `C` or `D`.
     async fn join(real: &RealNode, n: usize) -> Self {
         Self::join_as(real, n, PeerScript::default()).await
     }
@@ -289,14 +303,14 @@ impl ScriptedPeer {
     /// Like `join`, for a peer that behaves as `script` says.
     async fn join_as(real: &RealNode, n: usize, script: PeerScript) -> Self {
         let slot = Slot::new(u16::try_from(n).unwrap()).unwrap();
-        let epoch = real.membership.epoch();
+        let (name, epoch) = (node(if n == D { "d" } else { NAMES[n] }), real.membership.epoch());
         let node_hello = Arc::<Mutex<Option<Hello>>>::default();
         let hello = Hello {
             versions: if script.speaks_v1_only { Versions { min: 1, max: 1 } } else { PROTOCOL_VERSIONS },
             cluster: "test".to_owned(),
-            node: node(NAMES[n]),
+            node: name.clone(),
             boot: 1,
-            slot: Some(slot),
+            slot: Some(slot).filter(|_| n != D),
             epoch,
             voters: real.membership.old_voter_names(),
             replication_factor: real.membership.current_placement().replication_factor,
@@ -308,7 +322,7 @@ impl ScriptedPeer {
             is_new: script.is_new,
             remembered: script.remembers,
         };
-        let (transport, mut inbox) = real.network.join(node(NAMES[n]), Arc::new(FixedHello(hello, node_hello.clone())));
+        let (transport, mut inbox) = real.network.join(name, Arc::new(FixedHello(hello, node_hello.clone())));
         let behavior = Arc::new(PeerBehavior {
             fails_calls: AtomicBool::new(script.fails_calls),
             is_slow: AtomicBool::new(script.is_slow),

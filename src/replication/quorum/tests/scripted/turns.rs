@@ -42,3 +42,15 @@ async fn a_clients_list_does_not_wait_for_a_listing_in_the_background() {
     assert_eq!(caught_up, Ok(Ok(())));
     assert!(b.behavior.count_requests(|request| matches!(request, Request::Pairs(..))) > 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_that_is_left_alone_in_one_shard_is_still_compared_in_the_next() {
+    let earlier = Address { shard: ShardId::parse("acme", "earlier").unwrap(), key: key("k") };
+    let real = RealNode::start(epoch_one(), vec![Entry::Chosen(earlier.clone(), record(old_ballot(1), "v"))]).await;
+    let _b = ScriptedPeer::join(&real, B).await;
+    real.node.wait_ready().await;
+    let rows = vec![(key("k"), record(old_ballot(1), "v"))];
+    let script = PeerScript { rows, behind_in: Some(earlier.shard), ..PeerScript::default() };
+    let _c = ScriptedPeer::join_as(&real, C, script).await;
+    real.node.wait_for_value("k", "v").await;
+}
