@@ -23,7 +23,7 @@ use crate::types::{Ballot, Key};
 
 /// The most rows in one list of changes. No node's change log holds as many.
 pub const LISTED_ROWS_MAX: usize = 1 << 18;
-/// Up to this depth, which covers commits in flight, one checksum is compared. Beyond it digests are, which wait for the files' writers.
+/// Up to this depth, which covers commits in flight, one checksum is compared. Beyond it digests are, which may have to read rows.
 const SHALLOW_DEPTH_MAX: usize = 4_096;
 /// How many of its last changes a peer is asked for, until they explain the difference.
 const DEPTHS: [usize; 5] = [256, SHALLOW_DEPTH_MAX, 2 * SHALLOW_DEPTH_MAX, 32_768, LISTED_ROWS_MAX];

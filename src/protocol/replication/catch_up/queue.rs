@@ -1,7 +1,7 @@
 //! The queue of one shard's fetches. For each kind of long [`Work`], one fetch at a time has the *turn*. The others wait, and then usually
 //! find that little is left to do. So no fetch waits behind a listing of all keys unless it needs one too.
 //!
-//! A wait ends only with the turn. A holder can lose it, and its fetch then begins again at the end of the queue:
+//! A wait ends only with the turn. A holder can lose it, and its fetch then begins again, behind those that are as urgent:
 //!
 //! - Background work gives way as soon as anything more urgent waits, but only once.
 //! - Any holder gives way if its peer is silent for too long while another fetch waits.

@@ -264,6 +264,8 @@ pub(in crate::replication::quorum) async fn sync(handles: &Handles, shard: &Shar
     let Some(copy) = handles.store.loaded_shard(shard).filter(Shard::has_unsynced_snapshot) else { return Ok(()) };
     let progress = copy.lock_snapshot().await;
     let is_done = progress.is_done;
+    // A fetch that was dropped while it loaded may have left rows in the driver's inbox. This request passes through behind them.
+    handles.ask(|done| Input::CommitFetchedRows { rows: Vec::new(), done }).await?.ok_or(HelperError::RowsNotStored)?;
     if let Some(open) = handles.store.find(shard).await?.filter(|open| open.has_unsynced_snapshot()) {
         blocking(move || open.sync_snapshot(is_done)).await?;
     }

@@ -4,6 +4,9 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 
 use super::recent_changes::counted;
 use super::*;
+use crate::clock::SteadyClock;
+use crate::replication::quorum::catch_up::snapshot;
+use crate::replication::quorum::handles::Handles;
 use crate::telemetry::{COMPARED_BYTES, COMPARED_ROWS};
 use crate::types::{Expiry, ValueType};
 
@@ -197,4 +200,35 @@ async fn a_file_that_is_lost_just_after_its_snapshot_is_missed() {
     cluster.dirs[2] = killed;
     cluster.start_node(2).await;
     assert_eq!(cluster.nodes[2].store.shards_missing_rows(), [shard()]);
+}
+
+/// Regression: rows that a dropped fetch had left in the driver's inbox entered the copy after its sync, and counted as durable.
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_is_synced_only_after_the_driver_has_taken_all_earlier_inputs() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::ready_alone(dir.path()).await;
+    let copy = node.open_shard().await;
+    drop(copy.begin_loading());
+    // The test plays the driver.
+    let ((inputs, mut inbox), replicator) = (mpsc::channel(1), &node.replicator);
+    let clock = SteadyClock::new(node.clock.clone(), node.store.saved_clock_offset());
+    let (handshake, membership) = (replicator.handshake.clone(), replicator.membership.borrow().clone());
+    let handles = Handles::new(
+        node.clock.clone(),
+        clock,
+        handshake,
+        node.store.clone(),
+        node.transport.clone(),
+        inputs,
+        membership,
+    );
+    let mut sync = Box::pin(snapshot::sync(&handles, copy.id()));
+    let done = tokio::select! {
+        synced = &mut sync => panic!("it has not waited for the driver: {synced:?}"),
+        Some(Input::CommitFetchedRows { done, .. }) = inbox.recv() => done,
+    };
+    node.store.on_commit(&frame("late", Op::Put("v".into()), Ballot(1 << 20)));
+    done.send(()).unwrap();
+    sync.await.unwrap();
+    assert!(!copy.has_unsynced_snapshot() && node.store.unapplied(copy.id()).is_empty());
 }
