@@ -213,12 +213,13 @@ fn change_by(frame: &Frame, stored: Option<Stored>) -> Option<RowChange> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Ballot;
+    use crate::types::{Ballot, ShardId};
 
     /// Regression: a commit during a digest had an unknown effect, so a busy shard took one digest after the other.
     #[test]
     fn the_effect_of_a_commit_is_known_from_the_beginning_of_a_digest() {
-        let (_dir, store, shard) = crate::store::tests::opened();
+        let (_dir, _clock, store) = crate::store::tests::store_with_manual_clock();
+        let shard = store.open(&ShardId::parse("acme", "a").unwrap()).unwrap();
         store.set_journalled(true);
         let effect_of_deleting = |name| {
             let (key, upd) = (Key::parse(name).unwrap(), Ballot(1));

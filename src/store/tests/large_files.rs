@@ -132,7 +132,9 @@ fn the_journals_compaction_hurries_many_frames_only_once_the_journal_has_grown()
 /// Regression: after a restart, each comparison read the rows of all replayed frames, and kept the applier from writing those.
 #[test]
 fn a_digest_goes_on_from_the_last_one_without_the_files_writer() {
-    let (_dir, store, shard) = opened();
+    // No read counts as slow while the clock stands still. A commit would otherwise not look at the row that it replaces.
+    let (_dir, _clock, store) = store_with_manual_clock();
+    let shard = store.open(&shard_a()).unwrap();
     store.set_journalled(true);
     add(&shard, 0..100);
     shard.digest().unwrap();
@@ -141,6 +143,6 @@ fn a_digest_goes_on_from_the_last_one_without_the_files_writer() {
         let _writer = shard.hold_applier();
         (50..150).for_each(|n| commit(&store, &put(shard.id(), &name(n), "v", 10)));
         threads.spawn(|| send.send(shard.digest().unwrap()));
-        assert_eq!(receive.recv_timeout(Duration::from_secs(60)), Ok(digest_of_rows(&shard)));
+        assert_eq!(receive.recv_timeout(TEST_TIMEOUT), Ok(digest_of_rows(&shard)));
     });
 }
