@@ -94,7 +94,8 @@ class Cluster:
         return kind(unix_socket_path=self.socket(node), username=f"acme/{namespace}", password="any", **options)
 
 
-@pytest.fixture(scope="session")
+# Each module starts these anew: an idle node of a debug build takes processor time that the heavy tests of other modules lack.
+@pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     yield from run_cluster(tmp_path_factory)
 
@@ -104,7 +105,7 @@ def run_cluster(tmp_path_factory):
         yield cluster
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def observers(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Cluster]:
     if os.environ.get("WITHOUT_COPIES"):
         yield request.getfixturevalue("cluster")
