@@ -18,10 +18,18 @@ fn remembered(node: &Node) -> i64 {
     file.query_row("SELECT count(*) FROM tombstone", [], |row| row.get(0)).unwrap()
 }
 
-async fn all_forgotten(cluster: &Cluster) {
+/// Waits until the first node has collected this many tombstones, and no node has any. A file also has none while they are on their way
+/// to it, so that alone would prove nothing.
+async fn collected_everywhere(cluster: &Cluster, tombstones: usize) {
+    until("the first node has dropped the tombstones", async || {
+        cluster.nodes[0].metric("outrigger_tombstones_dropped_total").await >= Some(tombstones as f64)
+    })
+    .await;
     for node in &cluster.nodes {
         until(&format!("{} has forgotten all deletions", node.name), async || {
-            node.metric("outrigger_tombstones").await == Some(0.0) && remembered(node) == 0
+            node.metric("outrigger_tombstones").await == Some(0.0)
+                && node.metric("outrigger_tombstone_age_seconds").await == Some(0.0)
+                && remembered(node) == 0
         })
         .await;
     }
@@ -43,10 +51,7 @@ async fn deletions_go_from_all_nodes_and_nothing_deleted_comes_back() {
         cluster.nodes[n % 2].client().del(&key(n)).await.unwrap();
     }
     cluster.nodes[2].start_ready().await;
-    all_forgotten(&cluster).await;
-    let dropped = cluster.nodes[0].metric("outrigger_tombstones_dropped_total").await;
-    assert!(dropped >= Some(KEYS as f64), "{dropped:?} dropped");
-    assert_eq!(cluster.nodes[0].metric("outrigger_tombstone_age_seconds").await, Some(0.0));
+    collected_everywhere(&cluster, KEYS).await;
 
     for victims in [0..1, 1..3, 0..3] {
         cluster.nodes[victims.clone()].iter_mut().for_each(Node::kill);
@@ -85,7 +90,7 @@ async fn a_deletion_waits_for_a_node_that_is_stopped() {
     assert_eq!(cluster.nodes[0].metric("outrigger_tombstones").await, Some(1.0));
     assert_eq!(cluster.nodes[0].metric("outrigger_tombstones_dropped_total").await.unwrap_or(0.0), 0.0);
     cluster.nodes[2].start_ready().await;
-    all_forgotten(&cluster).await;
+    collected_everywhere(&cluster, 1).await;
     for node in &cluster.nodes {
         assert!(node.client().get("k").await.unwrap().is_none(), "{}: it is back", node.name);
         assert!(node.quorum_reader().get("k").await.unwrap().is_none(), "{}: it is back", node.name);
@@ -109,5 +114,5 @@ async fn a_dropped_shard_is_gone_from_all_nodes() {
         until("it is on no list", async || node.client().shards(None).await.unwrap().is_empty()).await;
         assert!(node.client().copyable(None).await.unwrap().shards.is_empty(), "{} would back it up", node.name);
     }
-    all_forgotten(&cluster).await;
+    collected_everywhere(&cluster, KEYS).await;
 }

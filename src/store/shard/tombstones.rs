@@ -19,6 +19,7 @@ use crate::store::digest::Digest;
 use crate::store::sqlite::deletions::{self, Dropped};
 use crate::store::sqlite::queries;
 use crate::store::sqlite::writer::Writer;
+use crate::telemetry;
 use crate::types::{Ballot, Key};
 
 /// So few tombstones are read for every count.
@@ -129,6 +130,7 @@ impl Shard {
             dropped = self.check_fatal(next_chunk)?;
             dropped_count += dropped.rows;
         }
+        metrics::counter!(telemetry::TOMBSTONES_DROPPED).increment(dropped_count);
         context.schedule_shrink(self.id());
         let shrunk = self.with_writer(Writer::shrink_if_empty)?;
         self.check_fatal(shrunk)?;

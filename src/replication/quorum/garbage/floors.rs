@@ -16,7 +16,6 @@ use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::{GcRequest, Replicas};
 use crate::replication::wire::{GcRound, Refused};
 use crate::store::digest::Digest;
-use crate::telemetry;
 use crate::types::{Ballot, Key, ShardId, StorageId};
 
 /// Step 1: permanently refuses all ballots up to the new floor, and settles the open votes among them. On success, returns the
@@ -78,8 +77,7 @@ pub(in crate::replication::quorum) async fn raise_gc_floor(
     if copy.gc_floor() < gc_round.floor {
         check_refused_and_settled(handles, gc_round).await?;
         let floor = gc_round.floor;
-        let dropped = blocking(move || copy.raise_floor(floor, &[])).await?;
-        metrics::counter!(telemetry::TOMBSTONES_DROPPED).increment(dropped);
+        blocking(move || copy.raise_floor(floor, &[])).await?;
         report_floor(handles, gc_round.shard.clone(), floor).await?;
     }
     Ok(())
@@ -105,10 +103,9 @@ pub(in crate::replication::quorum) async fn adopt(
     mark: OldRowsMark,
 ) -> Result<bool, HelperError> {
     let (copy, rows) = (handles.store.get(shard).await?, deleted.len());
-    let (dropped, own_floor) =
-        blocking(move || Ok((copy.adopt_floor(floor, &deleted, mark)?, copy.gc_floor()))).await?;
-    if let Some(dropped) = dropped {
-        metrics::counter!(telemetry::TOMBSTONES_DROPPED).increment(dropped);
+    let (is_adopted, own_floor) =
+        blocking(move || Ok((copy.adopt_floor(floor, &deleted, mark)?.is_some(), copy.gc_floor()))).await?;
+    if is_adopted {
         tracing::info!(%shard, %floor, rows, "a peer's floor was adopted: older tombstones are garbage-collected");
     }
     report_floor(handles, shard.clone(), own_floor).await?;
