@@ -1,12 +1,13 @@
 //! A shard's part in a *snapshot*: all its rows, sent to another node in key order (`quorum/catch_up/snapshot.rs`).
 //!
-//! The receiver takes them as frames that no journal keeps. So they are durable only after `sync_snapshot`.
+//! The receiver takes them as frames that no journal keeps. So they are durable only after `sync_snapshot`. Only the fetch that has the
+//! shard's turn for rows loads or syncs a snapshot.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use outrigger_protocol::store::old_rows::ShardFileId;
-use tokio::sync::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::Shard;
 use crate::store::sqlite::expiry_index::{BUILD_BYTES_PER_ROW, SortPermit};
@@ -16,7 +17,7 @@ use crate::store::{Error, StoredRow};
 use crate::types::Key;
 
 /// How far a snapshot has come.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct SnapshotProgress {
     /// The last key that is in the file.
     pub(crate) after: Option<Key>,
@@ -30,15 +31,23 @@ pub(crate) struct SnapshotProgress {
 pub(super) struct TransferState {
     progress: Mutex<SnapshotProgress>,
     is_loading: AtomicBool,
+    is_syncing: AtomicBool,
     has_unsynced_rows: AtomicBool,
 }
 
-/// While this guard lives, the shard's frames are written in bulk, and stay out of the change log.
-pub(crate) struct Loading<'a>(&'a TransferState);
+/// Keeps a flag set for as long as it lives.
+pub(crate) struct FlagGuard<'a>(&'a AtomicBool);
 
-impl Drop for Loading<'_> {
+impl<'a> FlagGuard<'a> {
+    fn set(flag: &'a AtomicBool) -> Self {
+        flag.store(true, Ordering::SeqCst);
+        Self(flag)
+    }
+}
+
+impl Drop for FlagGuard<'_> {
     fn drop(&mut self) {
-        self.0.is_loading.store(false, Ordering::SeqCst);
+        self.0.store(false, Ordering::SeqCst);
     }
 }
 
@@ -61,27 +70,25 @@ impl Shard {
         self.check_fatal(reader.run(|conn| read(conn).map_err(Error::sqlite("listing", self.path()))))
     }
 
-    /// Waits until no other task loads a snapshot into this shard.
-    pub(crate) async fn lock_snapshot(&self) -> MutexGuard<'_, SnapshotProgress> {
-        let mut progress = self.state.transfer.progress.lock().await;
-        let file = Some(self.file_id());
-        if progress.file != file {
-            *progress = SnapshotProgress { file, ..SnapshotProgress::default() };
-        }
-        progress
+    /// How far this file's snapshot has come.
+    pub(crate) fn snapshot_progress(&self) -> SnapshotProgress {
+        let (progress, file) = (self.state.transfer.progress.lock(), Some(self.file_id()));
+        if progress.file == file { progress.clone() } else { SnapshotProgress { file, ..SnapshotProgress::default() } }
     }
 
-    /// Whether this file has got a whole snapshot, and no task is busy with it.
-    pub(crate) fn is_snapshot_done(&self) -> bool {
-        let progress = self.state.transfer.progress.try_lock();
-        progress.is_ok_and(|progress| progress.is_done && progress.file == Some(self.file_id()))
+    pub(crate) fn set_snapshot_progress(&self, progress: SnapshotProgress) {
+        *self.state.transfer.progress.lock() = progress;
     }
 
-    /// Call it under `lock_snapshot`, before the first row.
-    pub(crate) fn begin_loading(&self) -> Loading<'_> {
+    /// Call it before the first row. While the guard lives, the shard's frames are written in bulk, and stay out of the change log.
+    pub(crate) fn begin_loading(&self) -> FlagGuard<'_> {
         self.state.transfer.has_unsynced_rows.store(true, Ordering::SeqCst);
-        self.state.transfer.is_loading.store(true, Ordering::SeqCst);
-        Loading(&self.state.transfer)
+        FlagGuard::set(&self.state.transfer.is_loading)
+    }
+
+    /// While the guard lives, the snapshot still counts as under way.
+    pub(crate) fn begin_syncing(&self) -> FlagGuard<'_> {
+        FlagGuard::set(&self.state.transfer.is_syncing)
     }
 
     pub(super) fn is_loading(&self) -> bool {
@@ -98,9 +105,9 @@ impl Shard {
         self.state.lacks_expiry_index.load(Ordering::SeqCst)
     }
 
-    /// Whether a task is loading a snapshot, taking it over from another, or syncing it.
+    /// Whether a task is loading or syncing a snapshot.
     pub(crate) fn is_snapshot_under_way(&self) -> bool {
-        self.has_unsynced_snapshot() && self.state.transfer.progress.try_lock().is_err()
+        self.is_loading() || self.state.transfer.is_syncing.load(Ordering::SeqCst)
     }
 
     /// See [`schema::snapshot_position`]. Blocking.
@@ -157,7 +164,7 @@ impl Shard {
         self.check_fatal(truncated).map(drop)
     }
 
-    /// Call it after `sync_snapshot`, under the same `lock_snapshot`.
+    /// Call it after `sync_snapshot`, in the same turn.
     pub(crate) fn mark_snapshot_synced(&self) {
         self.state.transfer.has_unsynced_rows.store(false, Ordering::SeqCst);
     }

@@ -129,7 +129,9 @@ pub enum FetchStep {
     FetchRows(Vec<(Key, Ballot)>),
     /// List the peer's keys in these buckets, and durably fetch the newer rows. Then call [`ShardFetch::on_newer_listed`].
     ListNewer(Buckets),
-    /// Make the rows of any snapshot durable. Then call [`ShardFetch::on_synced`].
+    /// Find out whether the copy has rows of a snapshot that are not durable yet. Then call [`ShardFetch::on_durability_checked`].
+    CheckDurability,
+    /// Make those rows durable. Then call [`ShardFetch::on_synced`].
     SyncSnapshot,
     /// Durably fetch the rows that were chosen again at a higher ballot. Then call [`ShardFetch::on_ballots_fetched`].
     FetchRaisedBallots,
@@ -157,6 +159,13 @@ pub enum FetchStep {
     },
     /// The fetch is over.
     End(Result<FetchEnd, Unfinished>),
+}
+
+impl FetchStep {
+    /// No two fetches of a shard may take such steps at once.
+    fn works_on_snapshot(&self) -> bool {
+        matches!(self, Self::LoadSnapshot | Self::SyncSnapshot)
+    }
 }
 
 /// What a finished fetch has found, beside rows.
@@ -268,7 +277,7 @@ impl ShardFetch {
     /// If the fetch `has_waited`, others have changed the copy, and the pass begins again.
     pub fn on_turn(&mut self, has_waited: bool) -> FetchStep {
         match (self.deferred.take(), self.pass.goal) {
-            (Some(step), _) if !has_waited || step == FetchStep::LoadSnapshot => step,
+            (Some(step), _) if !has_waited || step.works_on_snapshot() => step,
             (_, Goal::Adoption(floor, _)) => FetchStep::MarkOldRows(floor),
             (_, goal) => self.begin_pass(goal),
         }
@@ -319,7 +328,12 @@ impl ShardFetch {
     /// `old_keys` have no row here, and a version up to this copy's GC floor on the peer.
     pub fn on_newer_listed(&mut self, old_keys: Vec<Key>) -> FetchStep {
         (self.pass.listed, self.pass.needs_confirmation) = (Some(old_keys), true);
-        FetchStep::SyncSnapshot
+        FetchStep::CheckDurability
+    }
+
+    /// The comparison may have counted on rows that another fetch has loaded, or is still loading.
+    pub fn on_durability_checked(&mut self, is_durable: bool, own_file: ShardFileId) -> FetchStep {
+        if is_durable { self.on_synced(own_file) } else { self.in_turn(FetchStep::SyncSnapshot) }
     }
 
     /// The copy now durably has the peer's newer rows, unless its file is no longer the one that they went into.
@@ -409,7 +423,7 @@ impl ShardFetch {
         } else {
             Work::Rows
         };
-        if self.turn >= Some(work) {
+        if self.turn == Some(work) || (self.turn > Some(work) && !step.works_on_snapshot()) {
             return step;
         }
         (self.turn, self.deferred) = (Some(work), Some(step));
@@ -443,7 +457,7 @@ impl ShardFetch {
             return self.in_turn(FetchStep::Compare { depth, buckets: Some(buckets), settle });
         }
         match goal {
-            Goal::NewerRows if buckets.is_empty() => FetchStep::SyncSnapshot,
+            Goal::NewerRows if buckets.is_empty() => FetchStep::CheckDurability,
             Goal::NewerRows if self.purpose == FetchPurpose::Collection => FetchStep::End(Err(Unfinished::Unexplained)),
             Goal::NewerRows => {
                 self.end.differing = self.end.differing.or(&buckets);

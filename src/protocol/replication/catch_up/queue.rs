@@ -35,12 +35,12 @@ impl Priority {
     }
 }
 
-/// What a turn allows. The later kind includes the earlier one.
+/// What a turn allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Work {
-    /// Loading a snapshot, going far back in the peer's changes, and fetching the rows that they name.
+    /// Loading or syncing a snapshot, going far back in the peer's changes, and fetching the rows that they name.
     Rows,
-    /// Listing all keys.
+    /// Listing all keys. It allows the above too, except for work on a snapshot.
     Listing,
 }
 

@@ -4,12 +4,11 @@
 //! tells whether it differs. Only the first *pass* over those shards fetches rows. Later passes compare their *digests*, a checksum for
 //! each bucket of keys, and find out whether the peer has missed rows too.
 
-use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::digest_check::check_suspect_digests;
-use super::fetch::{LOADING_PAUSE, fetch};
+use super::fetch::{Fetched, fetch, fetch_once_loaded};
 use super::rows::{RowFetcher, own_digest};
 use super::snapshot;
 use crate::clock::Clock as _;
@@ -79,7 +78,7 @@ pub(in crate::replication::quorum) async fn fetch_all(
 ) -> Result<(), HelperError> {
     let mut comparer = Comparer::new(peer, handles, || FetchPurpose::Transfer);
     let shards = comparer.differing_shards(is_selected).await?;
-    comparer.run_pass(shards).await.map(drop)
+    comparer.fetch_shards(shards).await.map(drop)
 }
 
 /// During a change of voters, fetches from a peer that was a voter before the change. `slot` is the peer's slot, and `epoch` the joint
@@ -113,6 +112,8 @@ struct Comparer<'a, P> {
     purpose: P,
     comparison: Comparison,
     fetched_rows: u64,
+    /// Of the pass under way.
+    first_error: Option<HelperError>,
 }
 
 impl<'a, P: Fn() -> FetchPurpose> Comparer<'a, P> {
@@ -123,6 +124,7 @@ impl<'a, P: Fn() -> FetchPurpose> Comparer<'a, P> {
             purpose,
             comparison: Comparison::default(),
             fetched_rows: 0,
+            first_error: None,
         }
     }
 
@@ -137,11 +139,11 @@ impl<'a, P: Fn() -> FetchPurpose> Comparer<'a, P> {
             self.differing_shards(|shard| holders.is_held_here(shard) && holders.is_held_by(self.peer.node, shard))
                 .await?
         };
-        let mut next = self.run_pass(differing).await?;
+        let mut next = self.fetch_shards(differing).await?;
         on_caught_up(self.fetched_rows).await;
         while next == ComparisonStatus::Again {
             tokio::time::sleep(RECHECK_PAUSE).await;
-            next = self.run_pass(self.comparison.shards()).await?;
+            next = self.recheck_shards().await?;
         }
         // Shards that still differ may have a wrong digest here.
         if next == ComparisonStatus::Different {
@@ -161,46 +163,59 @@ impl<'a, P: Fn() -> FetchPurpose> Comparer<'a, P> {
         Ok(Comparison::begin(&mine, &theirs))
     }
 
-    /// Runs one pass of the comparison over these shards. Returns whether the nodes are the same, differ, or need another pass.
-    async fn run_pass(&mut self, shards: Vec<ShardId>) -> Result<ComparisonStatus, HelperError> {
-        let mut first_error = Ok(());
-        let mut waiting: VecDeque<_> = shards.into_iter().map(|shard| (shard, false)).collect();
-        while let Some((shard, was_put_off)) = waiting.pop_front() {
-            let compared =
-                if self.comparison.is_first_pass() { self.fetch(&shard).await } else { self.recheck(&shard).await };
-            match compared {
-                // A comparison that nothing waits for ends instead, and begins again later.
-                Err(HelperError::PeerIsLoading) if (self.purpose)() != FetchPurpose::Routine => {
-                    // By then all other shards have had their first try.
-                    if was_put_off {
-                        tokio::time::sleep(LOADING_PAUSE).await;
-                    }
-                    waiting.push_back((shard, true));
-                }
-                // A problem with one file, on either node, must not keep other shards from catching up.
-                Err(
-                    error @ (HelperError::Store(_)
-                    | HelperError::Peer(_)
-                    | HelperError::RowsNotStored
-                    | HelperError::Unfinished(Unfinished::FileReplaced | Unfinished::PeerIsBehind)
-                    | HelperError::PeerIsLoading),
-                ) => first_error = first_error.and(Err(error)),
-                compared => compared?,
+    /// The first pass. Shards that the peer is loading come last, so that they hold up no other.
+    async fn fetch_shards(&mut self, shards: Vec<ShardId>) -> Result<ComparisonStatus, HelperError> {
+        let mut being_loaded = Vec::new();
+        for shard in shards {
+            match fetch(self.handles, self.peer.node, &shard, (self.purpose)()).await {
+                Err(HelperError::PeerIsLoading) => being_loaded.push(shard),
+                fetched => self.note_fetched(&shard, fetched)?,
             }
         }
-        first_error?;
-        Ok(self.comparison.end_pass())
+        for shard in being_loaded {
+            let fetched = fetch_once_loaded(self.handles, self.peer.node, &shard, &self.purpose).await;
+            self.note_fetched(&shard, fetched)?;
+        }
+        self.end_pass()
     }
 
-    /// The first pass over one shard.
-    async fn fetch(&mut self, shard: &ShardId) -> Result<(), HelperError> {
-        let fetched = fetch(self.handles, self.peer.node, shard, (self.purpose)()).await?;
-        self.fetched_rows += fetched.rows;
-        self.comparison.note_differing(shard, fetched.differing);
+    fn note_fetched(&mut self, shard: &ShardId, fetched: Result<Fetched, HelperError>) -> Result<(), HelperError> {
+        let Fetched { rows, differing, .. } = match fetched {
+            Ok(fetched) => fetched,
+            Err(error) => return self.put_off(error),
+        };
+        self.fetched_rows += rows;
+        self.comparison.note_differing(shard, differing);
         Ok(())
     }
 
-    /// A later pass over one shard: records which buckets still differ, and fetches nothing.
+    /// A later pass.
+    async fn recheck_shards(&mut self) -> Result<ComparisonStatus, HelperError> {
+        for shard in self.comparison.shards() {
+            self.recheck(&shard).await.or_else(|error| self.put_off(error))?;
+        }
+        self.end_pass()
+    }
+
+    /// Keeps a problem with one file, on either node, for the end of the pass, so that other shards catch up. Returns any other error.
+    fn put_off(&mut self, error: HelperError) -> Result<(), HelperError> {
+        match error {
+            HelperError::Store(_)
+            | HelperError::Peer(_)
+            | HelperError::RowsNotStored
+            | HelperError::Unfinished(Unfinished::FileReplaced | Unfinished::PeerIsBehind)
+            | HelperError::PeerIsLoading => self.first_error.get_or_insert(error),
+            _ => return Err(error),
+        };
+        Ok(())
+    }
+
+    /// Returns whether the nodes are the same, differ, or need another pass.
+    fn end_pass(&mut self) -> Result<ComparisonStatus, HelperError> {
+        self.first_error.take().map_or_else(|| Ok(self.comparison.end_pass()), Err)
+    }
+
+    /// Records which buckets of one shard still differ, and fetches nothing.
     async fn recheck(&mut self, shard: &ShardId) -> Result<(), HelperError> {
         let mine_before = own_digest(self.handles, shard).await?;
         let theirs = self.peer.ask_digest(&Request::Digest(shard.clone())).await?;

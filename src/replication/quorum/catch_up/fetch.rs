@@ -17,7 +17,7 @@ use crate::store::digest::Buckets;
 use crate::types::{NodeId, ShardId};
 
 /// The pause before a peer that loads a snapshot is asked again.
-pub(super) const LOADING_PAUSE: Duration = Duration::from_millis(300);
+const LOADING_PAUSE: Duration = Duration::from_millis(300);
 
 /// The result of a fetch.
 #[derive(Debug, Default)]
@@ -51,16 +51,18 @@ pub(in crate::replication::quorum) async fn fetch(
     Ok(Fetched { differing, ..fetched })
 }
 
-/// Like [`fetch`], but waits for a peer that is loading a snapshot.
+/// Like [`fetch`], but waits for a peer that is loading a snapshot, for as long as anything waits for the fetch.
 pub(super) async fn fetch_once_loaded(
     handles: &Handles,
     peer: &NodeId,
     shard: &ShardId,
-    purpose: FetchPurpose,
+    purpose: impl Fn() -> FetchPurpose,
 ) -> Result<Fetched, HelperError> {
     loop {
-        match fetch(handles, peer, shard, purpose).await {
-            Err(HelperError::PeerIsLoading) => tokio::time::sleep(LOADING_PAUSE).await,
+        match fetch(handles, peer, shard, purpose()).await {
+            Err(HelperError::PeerIsLoading) if purpose().priority() > Priority::Background => {
+                tokio::time::sleep(LOADING_PAUSE).await;
+            }
             ended => return ended,
         }
     }
@@ -135,8 +137,11 @@ impl Steps<'_> {
             }
             FetchStep::FetchRows(missed) => fetch.on_rows_fetched(rows.fetch_listed(missed).await?),
             FetchStep::ListNewer(buckets) => fetch.on_newer_listed(rows.fetch_newer_in(buckets).await?),
+            FetchStep::CheckDurability => {
+                fetch.on_durability_checked(!self.copy.has_unsynced_snapshot(), self.copy.file_id())
+            }
             FetchStep::SyncSnapshot => {
-                snapshot::sync(handles, shard).await?;
+                snapshot::sync(handles, &self.copy).await?;
                 fetch.on_synced(self.copy.file_id())
             }
             FetchStep::FetchRaisedBallots => {

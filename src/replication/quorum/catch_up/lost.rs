@@ -89,5 +89,5 @@ async fn fetch(peer: &crate::types::NodeId, shard: &ShardId, handles: &Handles) 
     if handles.check_not_given_up(shard).is_err() {
         return Ok(());
     }
-    fetch_once_loaded(handles, peer, shard, FetchPurpose::Restore).await.map(drop)
+    fetch_once_loaded(handles, peer, shard, || FetchPurpose::Restore).await.map(drop)
 }

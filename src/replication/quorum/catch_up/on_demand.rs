@@ -142,7 +142,7 @@ pub(super) async fn fetch_shard(shard: &ShardId, handles: &Handles) -> Result<Ve
     let fetch = |peer: NodeId| {
         let (handles, shard) = (handles.clone(), shard.clone());
         let fetch = async move {
-            let fetched = fetch_once_loaded(&handles, &peer, &shard, FetchPurpose::Read).await?;
+            let fetched = fetch_once_loaded(&handles, &peer, &shard, || FetchPurpose::Read).await?;
             Ok((peer, fetched.settled_in_epoch))
         };
         fetch.boxed()

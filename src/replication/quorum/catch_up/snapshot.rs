@@ -160,7 +160,7 @@ async fn ask_for_offer(
 
 /// Whether a snapshot is being loaded into this copy, or should be. Small shards thus wait for no turn and no permit.
 pub(super) async fn is_due(peer: &PeerClient<'_>, handles: &Handles, copy: &Shard) -> Result<bool, HelperError> {
-    if copy.is_snapshot_done() {
+    if copy.snapshot_progress().is_done {
         return Ok(false);
     }
     Ok(copy.is_snapshot_under_way() || ask_for_offer(peer, handles, copy.id()).await?.is_some())
@@ -168,7 +168,7 @@ pub(super) async fn is_due(peer: &PeerClient<'_>, handles: &Handles, copy: &Shar
 
 /// Loads the snapshot, unless another fetch has done so meanwhile. Returns the number of its rows.
 pub(super) async fn load_if_due(peer: &PeerClient<'_>, handles: &Handles, copy: &Shard) -> Result<u64, HelperError> {
-    let (shard, mut progress) = (copy.id(), copy.lock_snapshot().await);
+    let (shard, mut progress) = (copy.id(), copy.snapshot_progress());
     if progress.is_done {
         return Ok(0);
     }
@@ -202,6 +202,7 @@ async fn load(
             let rows: usize = chunks.iter().map(Vec::len).sum();
             let own_bytes = write_range(handles, copy.clone(), chunks, after.clone()).await?;
             (progress.after, progress.rows, progress.is_done) = (after, progress.rows + rows as u64, is_last);
+            copy.set_snapshot_progress(progress.clone());
             let (rows, [here, there]) = (progress.rows, [own_bytes, file_bytes].map(|bytes| bytes >> 20));
             note.set(format!(
                 "copying a shard from {}: {rows} rows, {here} of about {there} MiB; the log names it",
@@ -259,14 +260,15 @@ pub(in crate::replication::quorum) fn is_unsynced(handles: &Handles, shard: &Sha
     handles.store.loaded_shard(shard).is_some_and(|copy| copy.has_unsynced_snapshot())
 }
 
-/// Waits until the rows of the shard's snapshot, if it has had one, are durable. No comparison counts before that.
-pub(in crate::replication::quorum) async fn sync(handles: &Handles, shard: &ShardId) -> Result<(), HelperError> {
-    let Some(copy) = handles.store.loaded_shard(shard).filter(Shard::has_unsynced_snapshot) else { return Ok(()) };
-    let progress = copy.lock_snapshot().await;
-    let is_done = progress.is_done;
+/// Makes the rows of the copy's snapshot durable, unless another fetch has done so meanwhile. No comparison counts before that.
+pub(in crate::replication::quorum) async fn sync(handles: &Handles, copy: &Shard) -> Result<(), HelperError> {
+    if !copy.has_unsynced_snapshot() {
+        return Ok(());
+    }
+    let (_syncing, is_done) = (copy.begin_syncing(), copy.snapshot_progress().is_done);
     // A fetch that was dropped while it loaded may have left rows in the driver's inbox. This request passes through behind them.
     handles.ask(|done| Input::CommitFetchedRows { rows: Vec::new(), done }).await?.ok_or(HelperError::RowsNotStored)?;
-    if let Some(open) = handles.store.find(shard).await?.filter(|open| open.has_unsynced_snapshot()) {
+    if let Some(open) = handles.store.find(copy.id()).await?.filter(|open| open.has_unsynced_snapshot()) {
         blocking(move || open.sync_snapshot(is_done)).await?;
     }
     copy.mark_snapshot_synced();

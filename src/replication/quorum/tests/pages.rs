@@ -56,7 +56,7 @@ async fn an_abandoned_upload_is_deleted_with_its_pages() {
 async fn pages_are_deleted_while_their_home_loads_a_snapshot() {
     let cluster = Cluster::start().await;
     let copy = cluster.nodes[2].open_shard().await;
-    let _loading = (copy.lock_snapshot().await, copy.begin_loading());
+    let _loading = copy.begin_loading();
     let without_head = |n| paged_list_rows(Generation(n), &key(&format!("k{n}")), None).into_iter().skip(1);
     let rows: Vec<_> = (1..=12).flat_map(without_head).collect();
     commit(&cluster, Ballot(1), puts(&rows));

@@ -155,7 +155,7 @@ async fn a_shard_migrates_as_a_snapshot() {
 async fn a_long_snapshot_holds_up_no_other_comparison() {
     let mut cluster = filled_cluster().await;
     let copy = cluster.nodes[2].open_shard().await;
-    let loading = (copy.lock_snapshot().await, copy.begin_loading());
+    let loading = copy.begin_loading();
     let row = frame("new", Op::Put("v".into()), Ballot(1 << 20));
     cluster.nodes[2].store.on_commit(&row);
     cluster.nodes[2].store.on_commit(&Frame { shard: other_shard(), ..row });
@@ -173,7 +173,7 @@ async fn a_long_snapshot_holds_up_no_other_comparison() {
 async fn values_expire_while_their_home_loads_a_snapshot() {
     let cluster = filled_cluster().await;
     let copy = cluster.nodes[2].open_shard().await;
-    let _loading = (copy.lock_snapshot().await, copy.begin_loading());
+    let _loading = copy.begin_loading();
     let loader = Arc::clone(&copy);
     crate::blocking::run(move || loader.flush_snapshot(None)).await.unwrap().unwrap();
     assert!(copy.lacks_expiry_index());
@@ -185,6 +185,7 @@ async fn values_expire_while_their_home_loads_a_snapshot() {
     for name in names {
         wait_until(&name, async || node.stored(&name).await.is_some_and(|row| row.op == Op::Del)).await;
     }
+    assert!(copy.lacks_expiry_index());
 }
 
 /// Regression: the journal never had a snapshot's rows, yet a file that was deleted soon afterwards counted as one that never existed.
@@ -222,7 +223,7 @@ async fn a_snapshot_is_synced_only_after_the_driver_has_taken_all_earlier_inputs
         inputs,
         membership,
     );
-    let mut sync = Box::pin(snapshot::sync(&handles, copy.id()));
+    let mut sync = Box::pin(snapshot::sync(&handles, &copy));
     let done = tokio::select! {
         synced = &mut sync => panic!("it has not waited for the driver: {synced:?}"),
         Some(Input::CommitFetchedRows { done, .. }) = inbox.recv() => done,

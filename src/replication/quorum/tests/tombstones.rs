@@ -238,7 +238,7 @@ async fn a_shard_is_reported_for_as_long_as_its_collections_fail() {
     let failing = || cluster.nodes.iter().flat_map(|node| node.replicator.failing_collections()).collect::<Vec<_>>();
     // A replica refuses a collection while it loads a snapshot.
     let copy = cluster.nodes[1].open_shard().await;
-    let loading = (copy.lock_snapshot().await, copy.begin_loading());
+    let loading = copy.begin_loading();
     cluster.nodes[0].update_ok("k", Update::del()).await;
     wait_until("one node names the shard", async || failing() == [shard()]).await;
     copy.mark_snapshot_synced();

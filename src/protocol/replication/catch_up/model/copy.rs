@@ -89,7 +89,7 @@ pub(super) struct Node {
     pub(super) is_voter: bool,
     /// A collection has found all voters equal, and may raise this disk's floor.
     pub(super) may_raise_floor: bool,
-    /// An earlier release has left the deleted row under its floor.
+    /// An earlier release has left a wrong row under its floor, or removed a right one.
     pub(super) is_damaged: bool,
 }
 

@@ -6,6 +6,7 @@
 //! give way or are abandoned. The peer answers at one moment, and the answer is used at a later one.
 //!
 //! - No deleted row returns, and no chosen row is lost: neither under a GC floor, nor on a node that is ready, nor at the end of a fetch.
+//! - No two fetches work on a snapshot at once.
 //! - From every state, the copies can become equal and ready without a further fault, timeout or abandoned fetch.
 //!
 //! Not modelled: Paxos itself (`register/model/`), ballots above their versions, and crashes that undo unsynced writes.
@@ -73,6 +74,7 @@ fn small() -> Vec<Scenario> {
         }),
         one_at_a_time(Scenario { new_disks: &[VOTER, 1], ..scenario("two new disks", &[VOTER, 1, OBSERVER]) }),
         Scenario { start: Start::RowCameBack, ..scenario("a row has come back under a floor", &[VOTER, OBSERVER]) },
+        Scenario { start: Start::RowWasLost, ..scenario("a row was lost under a floor", &[VOTER, OBSERVER]) },
     ]
 }
 

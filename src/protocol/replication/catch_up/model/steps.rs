@@ -7,7 +7,7 @@ use super::copy::{DELETED, KEPT, Need, Rows, index, key, stored};
 use super::world::{Fault, Scenario, World};
 use crate::replication::scrub::{ReplicaReport, Verdict, judge};
 use crate::store::digest::{Buckets, bucket_of};
-use crate::store::recent::{Checksums, Difference, ListedRow, explain};
+use crate::store::recent::{Checksums, Difference, ListedRow, SummedRow, explain};
 use crate::store::{RowState, should_fetch, was_collected_by_peer};
 use crate::types::{Key, KeyMap};
 
@@ -75,7 +75,11 @@ impl World {
         };
         let (fetch, step) = ShardFetch::begin(purpose, situation);
         let (ticket, answers, expected, compared) = Default::default();
-        self.go_on(slot, Running { node, peer, purpose, fetch, step, priority, ticket, answers, expected, compared })
+        self.go_on(
+            scenario,
+            slot,
+            Running { node, peer, purpose, fetch, step, priority, ticket, answers, expected, compared },
+        )
     }
 
     /// Gets one answer of the peer, or takes one step. Changes nothing if the fetch has to wait.
@@ -86,12 +90,11 @@ impl World {
             if let Some(next) = self.take_step(scenario, slot, &mut running, &answers, log_reaches) {
                 running.step = next;
             }
-            return self.go_on(slot, running);
+            return self.go_on(scenario, slot, running);
         }
         let peer = &self.nodes[running.peer];
         if let FetchStep::Compare { settle, .. } = running.step {
-            let is_loading = |other: &Running| other.node == running.peer && other.step == FetchStep::LoadSnapshot;
-            if self.fetches.iter().flatten().any(is_loading) || (settle && peer.need == Some(Need::LostFile)) {
+            if self.is_loading(running.peer) || (settle && peer.need == Some(Need::LostFile)) {
                 self.end(slot);
                 return Ok(());
             }
@@ -105,6 +108,10 @@ impl World {
         running.answers.push(peer.rows);
         self.fetches[slot] = Some(running);
         Ok(())
+    }
+
+    fn is_loading(&self, node: usize) -> bool {
+        self.fetches.iter().flatten().any(|running| running.node == node && running.step == FetchStep::LoadSnapshot)
     }
 
     /// `None` if the step has to wait.
@@ -195,17 +202,26 @@ impl World {
                 }
                 fetch.on_adopted(node.rows.floor >= floor)
             }
-            step @ (FetchStep::SyncSnapshot | FetchStep::FetchRaisedBallots | FetchStep::End(_)) => {
-                panic!("{step:?} takes no time")
-            }
+            step @ (FetchStep::CheckDurability
+            | FetchStep::SyncSnapshot
+            | FetchStep::FetchRaisedBallots
+            | FetchStep::End(_)) => panic!("{step:?} takes no time"),
         })
     }
 
     /// Takes the steps that do nothing in the model, and ends the fetch or keeps it.
-    fn go_on(&mut self, slot: usize, mut running: Running) -> Result<(), String> {
+    fn go_on(&mut self, scenario: &Scenario, slot: usize, mut running: Running) -> Result<(), String> {
+        self.fetches[slot] = None;
+        // That fault bypasses the queue, and is to be caught by the row that it brings back.
+        let is_loading = self.is_loading(running.node) && scenario.fault != Some(Fault::ObserversFillNewDisks);
+        let file = ShardFileId(self.nodes[running.node].rows.file);
         loop {
             running.step = match running.step {
-                FetchStep::SyncSnapshot => running.fetch.on_synced(ShardFileId(self.nodes[running.node].rows.file)),
+                FetchStep::LoadSnapshot | FetchStep::SyncSnapshot if is_loading => {
+                    return Err(format!("two fetches of node {} work on a snapshot at once", running.node));
+                }
+                FetchStep::CheckDurability => running.fetch.on_durability_checked(!is_loading, file),
+                FetchStep::SyncSnapshot => running.fetch.on_synced(file),
                 FetchStep::FetchRaisedBallots => running.fetch.on_ballots_fetched(),
                 _ => break,
             };
@@ -222,7 +238,7 @@ impl World {
         if expected.knows_of_deletion() && rows.is_live(DELETED) && !self.nodes[node].is_damaged {
             return Err(format!("at the end of a fetch, node {node} has the deleted row"));
         }
-        if expected.is_live(KEPT) && !rows.is_live(KEPT) {
+        if expected.is_live(KEPT) && !rows.is_live(KEPT) && !self.nodes[node].is_damaged {
             return Err(format!("at the end of a fetch, node {node} lacks the kept row"));
         }
         if purpose != FetchPurpose::Routine {
@@ -237,8 +253,8 @@ impl World {
         let reports: Vec<_> =
             others.map(|(_, node)| ReplicaReport { floor: node.rows.floor, seen: state(&node.rows) }).collect();
         let node = &mut self.nodes[n];
-        if judge(node.rows.floor, state(&node.rows), &reports, 3, node.is_voter) == Verdict::Mend(None) {
-            node.rows.by_key[index(key)] = None;
+        if let Verdict::Mend(correct) = judge(node.rows.floor, state(&node.rows), &reports, 3, node.is_voter) {
+            node.rows.by_key[index(key)] = correct.map(|row| SummedRow { upd: row.upd, is_live: true });
         }
     }
 

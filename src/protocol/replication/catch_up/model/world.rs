@@ -44,6 +44,8 @@ pub(super) enum Start {
     KeptKeyOnlyVotedFor,
     /// The first voter and the observer have the deleted row under the floor.
     RowCameBack,
+    /// They lack the kept row under the floor.
+    RowWasLost,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -129,9 +131,10 @@ impl World {
                 (1..=OBSERVER).for_each(|n| nodes[n].rows.by_key[KEPT] = None);
                 nodes[1].vote = Some(KEPT);
             }
-            Start::RowCameBack => {
+            Start::RowCameBack | Start::RowWasLost => {
+                let row = Some(VALUE).filter(|_| scenario.start == Start::RowCameBack);
                 for n in [0, OBSERVER] {
-                    let damaged = Node::new(FLOOR, [Some(VALUE); 2], n != OBSERVER);
+                    let damaged = Node::new(FLOOR, [row; 2], n != OBSERVER);
                     nodes[n] = Node { is_damaged: true, ..damaged };
                 }
             }
@@ -291,7 +294,7 @@ impl World {
             if is_complete && node.rows.is_live(DELETED) && !node.is_damaged {
                 return Err(format!("node {n} has the deleted row"));
             }
-            if is_complete && !node.rows.is_live(KEPT) {
+            if is_complete && !node.rows.is_live(KEPT) && !node.is_damaged {
                 return Err(format!("node {n} lacks the kept row"));
             }
         }
