@@ -19,7 +19,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::ops::ControlFlow;
 
 use super::Shard;
-use super::recent_changes::CommitPosition;
+use super::recent_changes::{Base, CommitPosition};
 use crate::store::digest::{BUCKETS, Buckets, Digest, bucket_of};
 use crate::store::memory::summaries::DigestState;
 pub use crate::store::sqlite::queries::Table;
@@ -276,7 +276,7 @@ impl Shard {
         drop(recent);
         let digest = writer.digest_with_overlay(&overlay_copy, self.state.overlay.cache_lookup_for_other_writer());
         if let Ok(Some(digest)) = &digest {
-            self.state.recent.lock().base = Some((digest.summary(), position, generation));
+            self.state.recent.lock().base = Some(Base { position, generation, summary: Some(digest.summary()) });
         }
         drop(writer);
         Ok(self.check_fatal(digest)?.map(|digest| (digest, position)))

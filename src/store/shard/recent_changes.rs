@@ -28,14 +28,21 @@ pub(super) struct CommitPosition {
     added: Sum,
 }
 
+/// The moment of a digest, from which later summaries are worked out.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Base {
+    pub(super) position: CommitPosition,
+    /// It changes if rows change other than by a commit.
+    pub(super) generation: CacheGeneration,
+    /// `None` while the digest is being taken.
+    pub(super) summary: Option<Summary>,
+}
+
 /// Locked while frames enter the overlay, so that the position matches what reads see.
 #[derive(Debug, Default)]
 pub(super) struct RecentChanges {
     pub(super) position: CommitPosition,
-    /// The summary at an earlier position. The cache generation changes if rows change other than by a commit.
-    pub(super) base: Option<(Summary, CommitPosition, CacheGeneration)>,
-    /// The count of unknown commits, and the cache generation, when the last digest was begun.
-    tracked_since: Option<(u64, CacheGeneration)>,
+    pub(super) base: Option<Base>,
     pub(super) old_rows: OldRows,
 }
 
@@ -43,13 +50,14 @@ impl RecentChanges {
     /// Returns the position of a digest that begins now. Under steady writes some commit comes before the digest is done, so the effects
     /// of commits are worked out from now on. Otherwise no digest would ever give a summary.
     pub(super) fn begin_digest(&mut self, generation: CacheGeneration) -> CommitPosition {
-        self.tracked_since = Some((self.position.unknown, generation));
-        self.position
+        let position = self.position;
+        self.base = self.valid_base(generation).or(Some(Base { position, generation, summary: None }));
+        position
     }
 
-    /// Whether the effect of every commit since the last digest began is known.
-    fn is_tracked(&self, generation: CacheGeneration) -> bool {
-        self.tracked_since == Some((self.position.unknown, generation))
+    /// The base, if the effect of every commit since is known.
+    fn valid_base(&self, generation: CacheGeneration) -> Option<Base> {
+        self.base.filter(|base| base.position.unknown == self.position.unknown && base.generation == generation)
     }
 
     /// Whether these frames may enter. Only a bundle's are committed together, and they share their ballot.
@@ -63,8 +71,9 @@ impl RecentChanges {
     }
 
     fn summary(&self, generation: CacheGeneration) -> Option<Summary> {
-        let (base, at, _) = self.base.filter(|(_, at, of)| at.unknown == self.position.unknown && *of == generation)?;
-        Some(Summary { sum: base.sum.plus(self.position.added.minus(at.added)), ..base })
+        let base = self.valid_base(generation)?;
+        let added = self.position.added.minus(base.position.added);
+        base.summary.map(|summary| Summary { sum: summary.sum.plus(added), ..summary })
     }
 }
 
@@ -91,7 +100,7 @@ impl Shard {
             return recent.admit(frames) && insert();
         }
         // The driver has just read these rows, so they are seldom in the file alone.
-        let may_read_file = recent.is_tracked(generation) && !context.read_latency.is_slow();
+        let may_read_file = recent.valid_base(generation).is_some() && !context.read_latency.is_slow();
         let position = recent.position;
         drop(recent);
         let stored = |key| match may_read_file {
