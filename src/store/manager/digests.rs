@@ -56,8 +56,8 @@ impl Store {
         let mut summaries = BTreeMap::new();
         for id in shards {
             self.wait_until_applied(&id);
-            if !self.exists(&id) {
-                // The shard was discarded after it was listed. Opening it would recreate it empty.
+            if !self.has_file_or_frames(&id) {
+                // The shard has only local writes, or was discarded after it was listed. Opening it would create an empty file.
                 continue;
             }
             match self.summarize(&id) {

@@ -165,12 +165,17 @@ impl Store {
         self.context.open_files.get(id).filter(|_| !self.context.is_closed()).inspect(|open| open.touch())
     }
 
-    /// Whether anything was ever stored for this shard: a file, or frames on their way into one.
+    /// Whether anything was ever stored for this shard: a file, frames on their way into one, or a local write.
     #[must_use]
     pub fn exists(&self, id: &ShardId) -> bool {
+        self.loaded_shard(id).is_some_and(|shard| shard.has_local_writes()) || self.has_file_or_frames(id)
+    }
+
+    /// [`Store::exists`] without local writes.
+    pub(super) fn has_file_or_frames(&self, id: &ShardId) -> bool {
         // If in doubt, the shard exists: opening it then reports the problem, whereas "absent" could be wrong.
         self.context.open_files.has(id)
-            || self.loaded_shard(id).is_some_and(|shard| shard.has_unwritten())
+            || self.loaded_shard(id).is_some_and(|shard| !shard.state.overlay.is_empty())
             || self.has_file(id)
     }
 

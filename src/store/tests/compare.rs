@@ -332,3 +332,11 @@ fn the_list_of_raised_ballots_includes_unapplied_frames() {
     let limit = 1_000;
     assert_eq!(shard.keys_with_raised_ballot(None, limit).unwrap().len(), names.len());
 }
+
+/// Regression: a node without a copy got an empty file if it compared rows while a local write waited.
+#[test]
+fn a_summary_creates_no_file_for_a_local_write() {
+    let (_dir, _clock, store) = store_with_manual_clock();
+    store.add_local_write(&shard_a(), &key("local"), &Op::Put(Value::from("v")), Ballot(9));
+    assert!(store.summaries().unwrap().is_empty() && !store.has_file(&shard_a()));
+}
