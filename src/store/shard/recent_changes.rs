@@ -34,7 +34,7 @@ pub(super) struct Base {
     pub(super) position: CommitPosition,
     /// It changes if rows change other than by a commit.
     pub(super) generation: CacheGeneration,
-    /// `None` while the digest is being taken.
+    /// `None` until the digest is done.
     pub(super) summary: Option<Summary>,
 }
 

@@ -121,7 +121,8 @@ impl Shard {
         }
         self.publish_summary();
         // Drop the other tombstones in chunks. That changes rows without a frame, so the row cache has to be invalidated.
-        let mut dropped_count = dropped.rows;
+        let (mut dropped_count, counter) = (dropped.rows, metrics::counter!(telemetry::TOMBSTONES_DROPPED));
+        counter.increment(dropped.rows);
         while let Some(after) = dropped.resume_after.take() {
             let next_chunk = self.with_writer(|writer| writer.drop_tombstones(&after))?;
             if !matches!(next_chunk, Ok(Dropped { rows: 0, .. })) {
@@ -129,8 +130,8 @@ impl Shard {
             }
             dropped = self.check_fatal(next_chunk)?;
             dropped_count += dropped.rows;
+            counter.increment(dropped.rows);
         }
-        metrics::counter!(telemetry::TOMBSTONES_DROPPED).increment(dropped_count);
         context.schedule_shrink(self.id());
         let shrunk = self.with_writer(Writer::shrink_if_empty)?;
         self.check_fatal(shrunk)?;

@@ -31,7 +31,7 @@ pub(crate) struct SnapshotProgress {
 pub(super) struct TransferState {
     progress: Mutex<SnapshotProgress>,
     is_loading: AtomicBool,
-    is_syncing: AtomicBool,
+    is_claimed: AtomicBool,
     has_unsynced_rows: AtomicBool,
 }
 
@@ -86,9 +86,9 @@ impl Shard {
         FlagGuard::set(&self.state.transfer.is_loading)
     }
 
-    /// While the guard lives, the snapshot still counts as under way.
-    pub(crate) fn begin_syncing(&self) -> FlagGuard<'_> {
-        FlagGuard::set(&self.state.transfer.is_syncing)
+    /// Says that a fetch goes on with the snapshot, or syncs it. So it also counts as under way while no rows come.
+    pub(crate) fn claim_snapshot(&self) -> FlagGuard<'_> {
+        FlagGuard::set(&self.state.transfer.is_claimed)
     }
 
     pub(super) fn is_loading(&self) -> bool {
@@ -105,9 +105,9 @@ impl Shard {
         self.state.lacks_expiry_index.load(Ordering::SeqCst)
     }
 
-    /// Whether a task is loading or syncing a snapshot.
+    /// Whether a task is loading a snapshot, taking it over from another, or syncing it.
     pub(crate) fn is_snapshot_under_way(&self) -> bool {
-        self.is_loading() || self.state.transfer.is_syncing.load(Ordering::SeqCst)
+        self.is_loading() || (self.has_unsynced_snapshot() && self.state.transfer.is_claimed.load(Ordering::SeqCst))
     }
 
     /// See [`schema::snapshot_position`]. Blocking.

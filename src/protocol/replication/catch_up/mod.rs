@@ -7,7 +7,8 @@
 //! | `queue.rs` | which of a shard's fetches may do long work now |
 //! | `model/` | checks all three together, in every order of events |
 //!
-//! Safety rests on the first two. The queue only keeps fetches from doing the same work twice. `quorum/catch_up/fetch.rs` carries out the steps.
+//! The first two decide which rows exist. The queue keeps fetches from doing the same work twice, and from syncing a snapshot while
+//! another loads it. `quorum/catch_up/fetch.rs` carries out the steps.
 
 mod fetch;
 #[cfg(test)]

@@ -40,7 +40,7 @@ impl Priority {
 pub enum Work {
     /// Loading or syncing a snapshot, going far back in the peer's changes, and fetching the rows that they name.
     Rows,
-    /// Listing all keys. It allows the above too, except for work on a snapshot.
+    /// Listing all keys. It also allows what [`Work::Rows`] does, except for work on a snapshot.
     Listing,
 }
 

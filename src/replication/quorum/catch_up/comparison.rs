@@ -112,7 +112,7 @@ struct Comparer<'a, P> {
     purpose: P,
     comparison: Comparison,
     fetched_rows: u64,
-    /// Of the pass under way.
+    /// The first problem with a single shard in the pass under way.
     first_error: Option<HelperError>,
 }
 
@@ -163,7 +163,7 @@ impl<'a, P: Fn() -> FetchPurpose> Comparer<'a, P> {
         Ok(Comparison::begin(&mine, &theirs))
     }
 
-    /// The first pass. Shards that the peer is loading come last, so that they hold up no other.
+    /// The first pass. Shards that the peer is loading come last, so that the others need not wait for them.
     async fn fetch_shards(&mut self, shards: Vec<ShardId>) -> Result<ComparisonStatus, HelperError> {
         let mut being_loaded = Vec::new();
         for shard in shards {
@@ -189,7 +189,7 @@ impl<'a, P: Fn() -> FetchPurpose> Comparer<'a, P> {
         Ok(())
     }
 
-    /// A later pass.
+    /// A later pass, over the shards that have differed so far.
     async fn recheck_shards(&mut self) -> Result<ComparisonStatus, HelperError> {
         for shard in self.comparison.shards() {
             self.recheck(&shard).await.or_else(|error| self.put_off(error))?;

@@ -167,11 +167,16 @@ pub(super) async fn is_due(peer: &PeerClient<'_>, handles: &Handles, copy: &Shar
 }
 
 /// Loads the snapshot, unless another fetch has done so meanwhile. Returns the number of its rows.
-pub(super) async fn load_if_due(peer: &PeerClient<'_>, handles: &Handles, copy: &Shard) -> Result<u64, HelperError> {
+pub(in crate::replication::quorum) async fn load_if_due(
+    peer: &PeerClient<'_>,
+    handles: &Handles,
+    copy: &Shard,
+) -> Result<u64, HelperError> {
     let (shard, mut progress) = (copy.id(), copy.snapshot_progress());
     if progress.is_done {
         return Ok(0);
     }
+    let _claim = copy.claim_snapshot();
     let Some(Offer { source, after, first }) = ask_for_offer(peer, handles, shard).await? else { return Ok(0) };
     progress.after = after;
     let _permit = handles.snapshot_permits.acquire().await;
@@ -265,7 +270,7 @@ pub(in crate::replication::quorum) async fn sync(handles: &Handles, copy: &Shard
     if !copy.has_unsynced_snapshot() {
         return Ok(());
     }
-    let (_syncing, is_done) = (copy.begin_syncing(), copy.snapshot_progress().is_done);
+    let (_claim, is_done) = (copy.claim_snapshot(), copy.snapshot_progress().is_done);
     // A fetch that was dropped while it loaded may have left rows in the driver's inbox. This request passes through behind them.
     handles.ask(|done| Input::CommitFetchedRows { rows: Vec::new(), done }).await?.ok_or(HelperError::RowsNotStored)?;
     if let Some(open) = handles.store.find(copy.id()).await?.filter(|open| open.has_unsynced_snapshot()) {

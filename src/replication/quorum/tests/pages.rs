@@ -61,6 +61,7 @@ async fn pages_are_deleted_while_their_home_loads_a_snapshot() {
     let rows: Vec<_> = (1..=12).flat_map(without_head).collect();
     commit(&cluster, Ballot(1), puts(&rows));
     wait_until("all are deleted", async || count_live_rows(&cluster.nodes[0], &rows).await == 0).await;
+    assert!(copy.has_unsynced_snapshot());
 }
 
 /// A reader may ask a shard to keep the old contents of pages that are replaced or deleted while it reads. One reader may do so for any

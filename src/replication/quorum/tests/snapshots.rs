@@ -1,5 +1,6 @@
 //! Tests that a new copy of a large shard comes as a snapshot, and not key by key through the journal.
 
+use futures_util::FutureExt as _;
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use super::recent_changes::counted;
@@ -7,6 +8,7 @@ use super::*;
 use crate::clock::SteadyClock;
 use crate::replication::quorum::catch_up::snapshot;
 use crate::replication::quorum::handles::Handles;
+use crate::replication::quorum::peer_client::PeerClient;
 use crate::telemetry::{COMPARED_BYTES, COMPARED_ROWS};
 use crate::types::{Expiry, ValueType};
 
@@ -203,6 +205,28 @@ async fn a_file_that_is_lost_just_after_its_snapshot_is_missed() {
     assert_eq!(cluster.nodes[2].store.shards_missing_rows(), [shard()]);
 }
 
+/// Handles on the node's store and network, whose inputs go to the test.
+fn handles_without_driver(node: &Node) -> (Handles, mpsc::Receiver<Input>) {
+    let ((inputs, inbox), Node { store, replicator, transport, clock }) = (mpsc::channel(1), node);
+    let steady = SteadyClock::new(clock.clone(), store.saved_clock_offset());
+    let (handshake, membership) = (replicator.handshake.clone(), replicator.membership.borrow().clone());
+    (Handles::new(clock.clone(), steady, handshake, store.clone(), transport.clone(), inputs, membership), inbox)
+}
+
+/// Otherwise peers would compare rows with half a copy, and list all keys.
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_is_under_way_while_the_fetch_that_takes_it_over_waits() {
+    let (cluster, source) = (Cluster::start().await, node("b"));
+    let copy = cluster.nodes[0].open_shard().await;
+    drop(copy.begin_loading());
+    let (handles, _inbox) = handles_without_driver(&cluster.nodes[0]);
+    let peer = PeerClient::new(&source, &handles);
+    let mut load = Box::pin(snapshot::load_if_due(&peer, &handles, &copy));
+    assert!(load.as_mut().now_or_never().is_none() && copy.is_snapshot_under_way());
+    drop(load);
+    assert!(!copy.is_snapshot_under_way());
+}
+
 /// Regression: rows that a dropped fetch had left in the driver's inbox entered the copy after its sync, and counted as durable.
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_is_synced_only_after_the_driver_has_taken_all_earlier_inputs() {
@@ -210,19 +234,7 @@ async fn a_snapshot_is_synced_only_after_the_driver_has_taken_all_earlier_inputs
     let node = Node::ready_alone(dir.path()).await;
     let copy = node.open_shard().await;
     drop(copy.begin_loading());
-    // The test plays the driver.
-    let ((inputs, mut inbox), replicator) = (mpsc::channel(1), &node.replicator);
-    let clock = SteadyClock::new(node.clock.clone(), node.store.saved_clock_offset());
-    let (handshake, membership) = (replicator.handshake.clone(), replicator.membership.borrow().clone());
-    let handles = Handles::new(
-        node.clock.clone(),
-        clock,
-        handshake,
-        node.store.clone(),
-        node.transport.clone(),
-        inputs,
-        membership,
-    );
+    let (handles, mut inbox) = handles_without_driver(&node);
     let mut sync = Box::pin(snapshot::sync(&handles, &copy));
     let done = tokio::select! {
         synced = &mut sync => panic!("it has not waited for the driver: {synced:?}"),

@@ -89,8 +89,8 @@ pub(super) struct Node {
     pub(super) is_voter: bool,
     /// A collection has found all voters equal, and may raise this disk's floor.
     pub(super) may_raise_floor: bool,
-    /// An earlier release has left a wrong row under its floor, or removed a right one.
-    pub(super) is_damaged: bool,
+    /// The key whose row an earlier release has left wrong under its floor.
+    pub(super) damaged_key: Option<usize>,
 }
 
 impl Node {
@@ -104,7 +104,7 @@ impl Node {
             sources: [false; 4],
             is_voter,
             may_raise_floor: false,
-            is_damaged: false,
+            damaged_key: None,
         }
     }
 

@@ -9,7 +9,8 @@
 //! - No two fetches work on a snapshot at once.
 //! - From every state, the copies can become equal and ready without a further fault, timeout or abandoned fetch.
 //!
-//! Not modelled: Paxos itself (`register/model/`), ballots above their versions, and crashes that undo unsynced writes.
+//! Not modelled: Paxos itself (`register/model/`), ballots above their versions, crashes that undo unsynced writes, and the time
+//! that a sync takes.
 //!
 //! `cargo test catch_up::model -- --nocapture` prints the sizes, and how each planted fault does harm.
 
@@ -138,6 +139,7 @@ fn every_fault_is_caught() {
         (Fault::ObserversFillNewDisks, Scenario { old_messages: 0, ..new_disk() }, "has the deleted row"),
         (Fault::AdoptionWaitsForVotes, lost_file(), "never become equal and ready"),
         (Fault::MarkIgnored, new_disk(), "has the deleted row"),
+        (Fault::SyncWithoutTurn, new_disk(), "work on a snapshot at once"),
         (Fault::PeerDoesNotSettle, open_vote(), "lacks the kept row"),
         (Fault::PeerNotConfirmed, one_at_a_time.clone(), "lacks the kept row"),
         (Fault::PeerNotConfirmed, during_collection(), "has the deleted row"),

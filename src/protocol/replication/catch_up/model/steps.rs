@@ -3,7 +3,7 @@
 use super::super::{
     Compared, FetchEnd, FetchPurpose, FetchStep, Priority, ShardFetch, ShardFileId, Situation, Ticket, is_deleted_below,
 };
-use super::copy::{DELETED, KEPT, Need, Rows, index, key, stored};
+use super::copy::{DELETED, KEPT, Need, Node, Rows, index, key, stored};
 use super::world::{Fault, Scenario, World};
 use crate::replication::scrub::{ReplicaReport, Verdict, judge};
 use crate::store::digest::{Buckets, bucket_of};
@@ -220,6 +220,7 @@ impl World {
                 FetchStep::LoadSnapshot | FetchStep::SyncSnapshot if is_loading => {
                     return Err(format!("two fetches of node {} work on a snapshot at once", running.node));
                 }
+                FetchStep::CheckDurability if scenario.fault == Some(Fault::SyncWithoutTurn) => FetchStep::SyncSnapshot,
                 FetchStep::CheckDurability => running.fetch.on_durability_checked(!is_loading, file),
                 FetchStep::SyncSnapshot => running.fetch.on_synced(file),
                 FetchStep::FetchRaisedBallots => running.fetch.on_ballots_fetched(),
@@ -234,11 +235,11 @@ impl World {
         let Ok(FetchEnd { disputed, .. }) = end else { return Ok(()) };
         disputed.iter().for_each(|key| self.follow_majority(node, key));
         let Some(expected) = expected else { return Ok(()) };
-        let rows = self.nodes[node].rows;
-        if expected.knows_of_deletion() && rows.is_live(DELETED) && !self.nodes[node].is_damaged {
+        let Node { rows, damaged_key, .. } = self.nodes[node];
+        if expected.knows_of_deletion() && rows.is_live(DELETED) && damaged_key != Some(DELETED) {
             return Err(format!("at the end of a fetch, node {node} has the deleted row"));
         }
-        if expected.is_live(KEPT) && !rows.is_live(KEPT) && !self.nodes[node].is_damaged {
+        if expected.is_live(KEPT) && !rows.is_live(KEPT) && damaged_key != Some(KEPT) {
             return Err(format!("at the end of a fetch, node {node} lacks the kept row"));
         }
         if purpose != FetchPurpose::Routine {

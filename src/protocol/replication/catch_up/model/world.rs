@@ -22,6 +22,7 @@ pub(super) enum Fault {
     PeerNotConfirmed,
     /// A key counts as deleted only if the peer lists no version of it.
     TombstoneTakenForRow,
+    SyncWithoutTurn,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -132,10 +133,11 @@ impl World {
                 nodes[1].vote = Some(KEPT);
             }
             Start::RowCameBack | Start::RowWasLost => {
-                let row = Some(VALUE).filter(|_| scenario.start == Start::RowCameBack);
+                let (key, row) =
+                    if scenario.start == Start::RowCameBack { (DELETED, Some(VALUE)) } else { (KEPT, None) };
                 for n in [0, OBSERVER] {
                     let damaged = Node::new(FLOOR, [row; 2], n != OBSERVER);
-                    nodes[n] = Node { is_damaged: true, ..damaged };
+                    nodes[n] = Node { damaged_key: Some(key), ..damaged };
                 }
             }
         }
@@ -291,10 +293,10 @@ impl World {
         for (n, node) in self.nodes.iter().enumerate() {
             // A node that does not fetch may have missed a row.
             let is_complete = node.rows.floor == FLOOR || (node.need.is_none() && scenario.fetching.contains(&n));
-            if is_complete && node.rows.is_live(DELETED) && !node.is_damaged {
+            if is_complete && node.rows.is_live(DELETED) && node.damaged_key != Some(DELETED) {
                 return Err(format!("node {n} has the deleted row"));
             }
-            if is_complete && !node.rows.is_live(KEPT) && !node.is_damaged {
+            if is_complete && !node.rows.is_live(KEPT) && node.damaged_key != Some(KEPT) {
                 return Err(format!("node {n} lacks the kept row"));
             }
         }
