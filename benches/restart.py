@@ -10,6 +10,7 @@ ready. Needs Linux. These may be set:
     BINARY  target/release/outrigger
     KEYS    1000000
     ROUNDS  20
+    MIXED   1 writes through a pod with a copy and one without as well. Half of the writes are then deletions, or go to collections.
 """
 
 import os
@@ -26,17 +27,45 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 from threading import Event
+from unittest.mock import patch
 from urllib.request import urlopen
 
 from fleet import VOTERS, Node, free_ports
 from queues import ask, positive
-from snapshot import SHARD, a_write, fill, start, stop, wait
+from snapshot import KEYS, SHARD, a_write, fill, name, start, stop, wait
 
 ROUNDS = positive("ROUNDS", 20)
+IS_MIXED = os.environ.get("MIXED") == "1"
 AWAY_SECONDS, AROUND_SECONDS = 5, 2
 RATE, BATCH = 1_000, 25
 LOG = "info,outrigger::replication::quorum::catch_up=debug"
 LISTING, SETBACKS = "all keys are read", ("comparing rows failed", "its peer has stalled")
+
+
+def any_write() -> list[str]:
+    """`SET`, or in a mixed run one of many kinds."""
+    if not IS_MIXED or secrets.randbelow(2):
+        return a_write()
+    group, member = secrets.randbelow(100), secrets.token_hex(16)
+    writes = [
+        f"DEL {name(secrets.randbelow(KEYS))}",
+        f"HSET hash:{group} {member} {secrets.token_hex(128)}",
+        f"ZADD scores:{group} {secrets.randbelow(KEYS)} {member}",
+        f"LPUSH queue:{group} {member}",
+        f"RPOP queue:{group}",
+        f"XADD stream:{group} * field {member}",
+    ]
+    return [secrets.choice(writes)]
+
+
+def start_pods(home: Path, seeds: list[int], stack: ExitStack) -> list[Node]:
+    """One with a copy, and one without."""
+    pods = []
+    for pod, size_max, port in zip(("with", "without"), ("1TiB", "0B"), free_ports(2), strict=True):
+        with patch.dict(os.environ, OUTRIGGER__STORE__COPY_SIZE_MAX=size_max):
+            pods.append(Node(pod, port, seeds, home, stack))
+    wait("the pods serve", lambda: all(ask(pod.socket, "SCAN 0") for pod in pods))
+    return pods
 
 
 @contextmanager
@@ -48,7 +77,7 @@ def writing(nodes: list[Node]) -> Iterator[None]:
         began = time.monotonic()
         sent: list[Future[object]] = []
         while not is_over.wait(began + len(sent) * BATCH / RATE - time.monotonic()):
-            commands = [command for _ in range(BATCH) for command in a_write()]
+            commands = [command for _ in range(BATCH) for command in any_write()]
             sent.append(pool.submit(ask, nodes[len(sent) % len(nodes)].socket, *commands))
         if errors := [error for batch in sent if (error := batch.exception())]:
             print(f"{len(errors)} of {len(sent)} batches of writes failed, the first with: {errors[0]}", flush=True)
@@ -69,7 +98,7 @@ def is_ready(log: Path) -> bool:
 
 
 def logged(home: Path, *phrases: str) -> int:
-    return sum((home / f"{voter}.log").read_text().count(phrase) for voter in VOTERS for phrase in phrases)
+    return sum(log.read_text().count(phrase) for log in home.glob("*.log") for phrase in phrases)
 
 
 def main() -> None:
@@ -82,12 +111,13 @@ def main() -> None:
         fill([home / voter / SHARD for voter in VOTERS])
         nodes = start(home, ports, stack)
         wait("the voters have compared rows", lambda: all(ask(node.socket, "SCAN 0") for node in nodes))
+        pods = start_pods(home, ports, stack) if IS_MIXED else []
         seconds, clean = [], 0
         for turn in range(ROUNDS):
             place, stopped_by = turn % len(VOTERS), [signal.SIGTERM, signal.SIGKILL][turn % 2]
             others = nodes[:place] + nodes[place + 1 :]
             listings_before = logged(home, LISTING)
-            with writing(others):
+            with writing(others + pods):
                 time.sleep(AROUND_SECONDS)
                 nodes[place].process.send_signal(stopped_by)
                 nodes[place].process.wait()
