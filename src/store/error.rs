@@ -27,8 +27,8 @@ pub enum Error {
     /// The write's outcome is unknown: it may be visible now, later or never. A retry is safe.
     #[error("timeout: the outcome of the write is unknown")]
     Timeout,
-    /// A restart left this key's last write undecided, and no quorum has settled it yet.
-    #[error("the last write of this key before the restart is not settled yet: no quorum answers")]
+    /// A restart left a key's last write undecided, and no quorum has settled it yet. Or the shard's lost file is being restored.
+    #[error("this node needs a quorum to settle a write from before its restart, or to restore a lost file; try again")]
     Unsettled,
     /// The operating system refused something.
     #[error("{doing} {path}: {source}")]
