@@ -21,6 +21,7 @@ use std::ops::ControlFlow;
 use super::Shard;
 use super::recent_changes::{Base, CommitPosition};
 use crate::store::digest::{BUCKETS, Buckets, Digest, bucket_of};
+use crate::store::memory::overlay::Visibility;
 use crate::store::memory::summaries::DigestState;
 pub use crate::store::sqlite::queries::Table;
 use crate::store::sqlite::queries::{self, KeyRange, ScanEnd, ScanFor};
@@ -138,9 +139,8 @@ impl Shard {
             // Many buckets: return the pairs in memory now, then read the table of values and that of tombstones in file order.
             ScanPosition::Start if buckets.len() >= MANY_BUCKETS && self.has_rowids()? => {
                 *position = ScanPosition::Row(Table::Live, i64::MIN);
-                let overlay_copy = self.state.overlay.copy_all_committed();
-                let pairs = overlay_copy.frames.into_iter().map(|(key, pending)| (key, pending.upd));
-                Ok(pairs.filter(|(key, _)| buckets.contains(bucket_of(key.as_str()))).collect())
+                let in_memory = self.rows_with_frames(Visibility::Committed, |key| buckets.contains_key(key))?;
+                Ok(in_memory.into_iter().map(|(key, row)| (key, row.upd)).collect())
             }
             // Few buckets: read in key order, which merges memory and file.
             ScanPosition::Start => {

@@ -73,16 +73,13 @@ impl Shard {
             return self.all_keys(only);
         }
         // Read the overlay first: a frame that leaves it meanwhile is in the file by then.
-        let overlay = &self.state.overlay;
         let mut keys: HashSet<Key> = HashSet::new();
         if cursor == 0 {
-            let pending_frames = overlay.copy_all(Visibility::Client).frames;
-            let live =
-                pending_frames.into_iter().filter(|(key, frame)| !key.is_internal() && filter.matches(&frame.op));
-            keys.extend(live.map(|(key, _)| key));
+            let in_memory = self.rows_with_frames(Visibility::Client, |key| !key.is_internal())?;
+            keys.extend(in_memory.into_iter().filter(|(_, row)| filter.matches(&row.op)).map(|(key, _)| key));
         }
         let from = if cursor == 0 { i64::MAX } else { decode_cursor(cursor) };
-        let version_before_query = overlay.file_version();
+        let version_before_query = self.state.overlay.file_version();
         let (rows, next_rowid) = self.query("scanning", |conn| queries::keys_with_values(conn, from, limit))?;
         for (key, expires, value_type) in rows {
             let matches_in_file =

@@ -162,6 +162,20 @@ impl Shard {
         })
     }
 
+    /// The rows of the selected keys that have a frame in the overlay. A frame alone does not tell the row: one that the journal has
+    /// replayed may be older than the file's row, or than a deletion whose tombstone was collected. Blocking.
+    pub(super) fn rows_with_frames(
+        &self,
+        visibility: Visibility,
+        is_selected: impl Fn(&Key) -> bool,
+    ) -> Result<Vec<(Key, StoredRow)>, Error> {
+        let mut rows = Vec::new();
+        for (key, _) in self.state.overlay.copy_all(visibility).frames.into_iter().filter(|(key, _)| is_selected(key)) {
+            rows.extend(self.row(visibility, &key)?.map(|row| (key, row)));
+        }
+        Ok(rows)
+    }
+
     /// The row of `key`: the newer of its frame in the overlay and its row in the file, which is taken from the row cache if possible.
     /// Otherwise `read_file` must get it from the file, at the given version or a later one, and the result is cached.
     pub(super) fn row_with(

@@ -5,6 +5,7 @@
 //! file, the table `kv` has the live rows, and `outrigger_ballot` the ballots that are above their row's version.
 
 use super::*;
+use crate::store::compare::ScanPosition;
 use crate::store::digest::Summary;
 use crate::store::feed::WatchEnd;
 use crate::types::Expiry;
@@ -242,4 +243,24 @@ fn many_tombstones_are_read_once_for_each_collection() {
     assert_eq!([recount(None), recount(Some(Ballot(50)))], [(4_200, 100), (4_200, 50)]);
     shard.raise_floor(Ballot(109), &[]).unwrap();
     assert_eq!(recount(Some(Ballot(100))), (4_190, 110));
+}
+
+/// Regression: after a restart, `SCAN` returned such keys, and a peer that adopted this GC floor was told that they exist.
+#[test]
+fn a_replayed_write_of_a_deleted_key_is_not_listed() {
+    let (_dir, store, shard) = opened();
+    fill(&store);
+    shard.raise_floor(Ballot(100), &[]).unwrap();
+    let _hold = shard.hold_applier();
+    // The first key's tombstone is collected, and the second's is in the file.
+    for name in ["at_floor", "above_floor"] {
+        commit(&store, &put(&shard_a(), name, "v", 6));
+    }
+    let mut scanned = shard.walk_keys(0, 10).unwrap().keys;
+    scanned.sort();
+    let in_memory = shard.next_pairs(&Buckets::all(), &mut ScanPosition::Start, 10).unwrap();
+    assert_eq!(
+        (scanned, in_memory),
+        (vec![key("value_above"), key("value_below")], vec![(key("above_floor"), Ballot(101))])
+    );
 }
