@@ -19,7 +19,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::ops::ControlFlow;
 
 use super::Shard;
-use super::recent_changes::{Base, CommitPosition};
+use super::recent_changes::{CommitPosition, SummaryBase};
 use crate::store::digest::{BUCKETS, Buckets, Digest, bucket_of};
 use crate::store::memory::overlay::Visibility;
 use crate::store::memory::summaries::DigestState;
@@ -276,7 +276,7 @@ impl Shard {
         drop(recent);
         let digest = writer.digest_with_overlay(&overlay_copy, self.state.overlay.cache_lookup_for_other_writer());
         if let Ok(Some(digest)) = &digest {
-            self.state.recent.lock().base = Some(Base { position, generation, summary: Some(digest.summary()) });
+            self.state.recent.lock().base = Some(SummaryBase { position, generation, summary: Some(digest.summary()) });
         }
         drop(writer);
         Ok(self.check_fatal(digest)?.map(|digest| (digest, position)))

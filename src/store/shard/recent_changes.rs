@@ -30,7 +30,7 @@ pub(super) struct CommitPosition {
 
 /// The moment of a digest, from which later summaries are worked out.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Base {
+pub(super) struct SummaryBase {
     pub(super) position: CommitPosition,
     /// It changes if rows change other than by a commit.
     pub(super) generation: CacheGeneration,
@@ -42,7 +42,7 @@ pub(super) struct Base {
 #[derive(Debug, Default)]
 pub(super) struct RecentChanges {
     pub(super) position: CommitPosition,
-    pub(super) base: Option<Base>,
+    pub(super) base: Option<SummaryBase>,
     pub(super) old_rows: OldRows,
 }
 
@@ -51,12 +51,12 @@ impl RecentChanges {
     /// of commits are worked out from now on. Otherwise no digest would ever give a summary.
     pub(super) fn begin_digest(&mut self, generation: CacheGeneration) -> CommitPosition {
         let position = self.position;
-        self.base = self.valid_base(generation).or(Some(Base { position, generation, summary: None }));
+        self.base = self.valid_base(generation).or(Some(SummaryBase { position, generation, summary: None }));
         position
     }
 
     /// The base, if the effect of every commit since is known.
-    fn valid_base(&self, generation: CacheGeneration) -> Option<Base> {
+    fn valid_base(&self, generation: CacheGeneration) -> Option<SummaryBase> {
         self.base.filter(|base| base.position.unknown == self.position.unknown && base.generation == generation)
     }
 
