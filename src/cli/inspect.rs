@@ -98,9 +98,18 @@ pub(super) fn render_heading(
         status.version
     );
     out += &render_replicas(status);
-    if let Some(level @ 2..) = protocol_level {
-        let _ =
-            writeln!(out, "protocol level {level} (it follows the features in use, and matters only for older builds)");
+    // Level 10 is the usual one. A node that has yet to join knows none.
+    match protocol_level {
+        Some(level @ ..=9) if status.unready.is_none() => {
+            let _ = writeln!(out, "protocol level {level} (voters from 0.5.0 on raise it to 10 once all members can)");
+        }
+        Some(level @ 11..) => {
+            let _ = writeln!(
+                out,
+                "protocol level {level} (it follows the features in use, and matters only for older builds)"
+            );
+        }
+        _ => {}
     }
     if let Some(reason) = &status.unready {
         let _ = writeln!(out, "{}", paint(&format!("not ready: {reason}"), Tone::Bad, colours));

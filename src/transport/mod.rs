@@ -166,6 +166,11 @@ pub trait Handshake: Send + Sync + 'static {
 
     /// Judges the hello of `peer`; `Err` is the reason for refusing it, shown in both ends' logs.
     fn check(&self, peer: &NodeId, hello: &[u8]) -> Result<(), String>;
+
+    /// What this node shows if `peer` has refused it for `reason`. The peer's hello may not have arrived then.
+    fn explain_refusal(&self, _peer: &NodeId, reason: &str) -> String {
+        reason.to_owned()
+    }
 }
 
 // `Handshake` was released under this name, which is kept for compatibility.

@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 
 use super::membership::{Membership, NO_EPOCH, VOTERS_MAX, names};
 use super::memory::{DiskReport, LastSeenDisk};
-use super::protocol::ProtocolLevel;
 use crate::messagepack;
 use crate::types::{Ballot, NodeId, Slot, StorageId};
 
@@ -19,9 +18,11 @@ use crate::types::{Ballot, NodeId, Slot, StorageId};
 pub const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// The longest cluster id, in bytes.
 pub const CLUSTER_ID_BYTES_MAX: usize = 256;
+/// The oldest release from which this one upgrades node by node. Each release names its own in docs/upgrading.md.
+const ROLLS_FROM: OldestRelease = OldestRelease { name: "0.3.0", version: 10, stepping_stone: "0.4.0" };
 /// The protocol versions that this program speaks. The constants below name the version that introduced a feature, and the rules that they
 /// cite are those of docs/protocol.md.
-pub const PROTOCOL_VERSIONS: Versions = Versions { min: ProtocolLevel::BASE.0, max: VERSION_WITH_REMOTE_SHARDS };
+pub const PROTOCOL_VERSIONS: Versions = Versions { min: ROLLS_FROM.version, max: VERSION_WITH_REMOTE_SHARDS };
 /// From this version on, a ballot shows the kind of its round and a row comes with its lineage, so a copy can detect a *gap*, a part of a
 /// transaction that it lacks (rule 17).
 pub const VERSION_WITH_GAPS: u16 = 2;
@@ -50,6 +51,14 @@ pub const VERSION_WITH_CONDITIONAL_ACCEPTS: u16 = 12;
 pub const VERSION_WITH_LEASES: u16 = 12;
 /// From this version on, a replica serves lists, changes and receipts to nodes without a copy (rule 23).
 pub const VERSION_WITH_REMOTE_SHARDS: u16 = 13;
+
+struct OldestRelease {
+    name: &'static str,
+    /// The newest protocol version that it speaks.
+    version: u16,
+    /// The last release that runs beside all earlier ones.
+    stepping_stone: &'static str,
+}
 
 /// The protocol versions that a program speaks, both ends included.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -172,10 +181,7 @@ pub struct LocalNode {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// No protocol version that both speak.
-    #[error(
-        "{node} speaks protocol versions {theirs}, {us} speaks {ours}: upgrade the older of the two, one release at a \
-         time"
-    )]
+    #[error("{node} speaks protocol versions {theirs}, {us} speaks {ours}: {}", upgrade_advice(.node, *.theirs))]
     NoCommonVersion {
         node: NodeId,
         us: NodeId,
@@ -258,6 +264,18 @@ pub enum Refusal {
         /// The epoch of both.
         epoch: u64,
     },
+}
+
+/// What to do about a peer that shares no protocol version with this node.
+fn upgrade_advice(peer: &NodeId, theirs: Versions) -> String {
+    let OldestRelease { name, version, stepping_stone } = ROLLS_FROM;
+    if theirs.max >= version {
+        return "upgrade the older of the two, one release at a time".to_owned();
+    }
+    format!(
+        "{peer} runs a release before {name}, so either roll all nodes to {stepping_stone} first, or stop all nodes and start the \
+         new program"
+    )
 }
 
 /// A replication factor, as the configuration file has it.
@@ -388,6 +406,20 @@ mod tests {
                 assert!(refusal.contains(word), "{refusal:?} lacks {word:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_release_before_0_3_0_is_refused_with_both_ways_to_upgrade() {
+        for max in 1..10 {
+            let refusal = refused(|h| h.versions = Versions { min: 1, max });
+            for words in ["b runs a release before 0.3.0", "roll all nodes to 0.4.0 first", "stop all nodes and start"]
+            {
+                assert!(refusal.contains(words), "{refusal:?} lacks {words:?}");
+            }
+        }
+        assert!(!refused(|h| h.versions = Versions { min: 40, max: 50 }).contains("0.4.0"));
+        let of_0_3_0 = Hello { versions: Versions { min: 1, max: 10 }, ..hello() };
+        assert_eq!(check_hello(&local(), &of_0_3_0, &node("b")), Ok(()));
     }
 
     #[test]

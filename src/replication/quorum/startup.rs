@@ -13,6 +13,7 @@ use super::core::{Appender, Core, Time};
 use super::driver::Driver;
 use super::garbage::{collect, expire, expiry_backlog, orphans};
 use super::handles::Handles;
+use super::input::Input;
 use super::lag::{Lag, LagWatch};
 use super::voters::{changes, protocol_level, registrar, scan};
 use super::{
@@ -111,6 +112,10 @@ impl QuorumReplicator {
 
         // 3. The channels. The store subscribes before anything is committed.
         let (inputs, inbox) = mpsc::channel(INPUTS_MAX);
+        // A single node is at its protocol level before it serves. As the driver's first input, that is saved ahead of all writes.
+        if handshake.raise_if_single_node(handshake.baseline_level()) {
+            let _ = inputs.try_send(Input::RaiseIfSingleNode(handshake.baseline_level(), oneshot::channel().0));
+        }
         let (status_tx, status) = watch::channel(QuorumStatus::default());
         let (lag, lag_watch) = Lag::new(clock.clone());
         let handles =
@@ -229,6 +234,7 @@ impl QuorumReplicator {
         helpers.spawn(scan::compare_in_joint_epochs(handles.clone()).boxed());
         helpers.spawn(changes::serve(voter_change_rx, handles.clone()).boxed());
         helpers.spawn(protocol_level::serve(protocol_raise_rx, handles.clone()).boxed());
+        helpers.spawn(protocol_level::rise_to_baseline(self.protocol_raise_tx.clone(), handles.clone()).boxed());
         helpers.spawn(used_shards::serve(first_copy_rx, handles.clone()).boxed());
         helpers.spawn(
             used_shards::maintain_copies(handles.clone(), self.first_copy_tx.clone(), config.unused_drop_after).boxed(),

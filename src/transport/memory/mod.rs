@@ -295,7 +295,8 @@ impl MemoryNode {
         };
         if let Err(reason) = &verdict {
             self.refusals.record(ConnectionStage::Hello, peer.addr, Some(&peer.node), reason);
-            peer.refusals.record(ConnectionStage::TheirHello, self.addr, Some(&self.node), reason);
+            let explained = peer.handshake.explain_refusal(&self.node, reason);
+            peer.refusals.record(ConnectionStage::TheirHello, self.addr, Some(&self.node), &explained);
         }
         verdict.is_ok()
     }

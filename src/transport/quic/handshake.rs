@@ -184,7 +184,8 @@ impl QuicState {
                 DialOutcome::Refused
             }
             CloseCause::Refused(reason) => {
-                self.refusals.record(ConnectionStage::TheirHello, addr, node, reason);
+                let explained = node.map(|node| self.handshake.explain_refusal(node, reason));
+                self.refusals.record(ConnectionStage::TheirHello, addr, node, explained.as_ref().unwrap_or(reason));
                 DialOutcome::Refused
             }
             CloseCause::Duplicate => DialOutcome::Connected,

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{HandshakeState, NodeHandshake};
-use crate::cluster::hello::{self, Hello, Refusal};
+use crate::cluster::hello::{self, Hello, LocalNode, PROTOCOL_VERSIONS, Refusal, Versions};
 use crate::cluster::identity::{FoundingMatch, IdentifiedHello};
 use crate::cluster::memory::{VoteEligibility, own_vote_eligibility};
 use crate::replication::wire;
@@ -24,6 +24,7 @@ impl transport::Handshake for NodeHandshake {
     fn check(&self, peer: &NodeId, hello: &[u8]) -> Result<(), String> {
         let theirs = Hello::decode(hello).map_err(|bad| bad.to_string())?;
         let mut state = self.state.lock();
+        state.check_versions(peer, theirs.versions)?;
         let now = self.clock.now();
         let ours = state.hello_for(peer, self.boot, now.wall);
         let theirs = IdentifiedHello::read(theirs, hello, state.own_disk.storage_id);
@@ -44,6 +45,20 @@ impl transport::Handshake for NodeHandshake {
         state.check_peer_disk(peer, &theirs.hello);
         Ok(())
     }
+
+    /// A release that is too old may refuse first, with advice that does not hold for this one.
+    fn explain_refusal(&self, peer: &NodeId, reason: &str) -> String {
+        let state = self.state.lock();
+        let too_old = versions_of_refuser(peer, reason).filter(|theirs| theirs.max < state.local.versions.min);
+        too_old.and_then(|theirs| state.check_versions(peer, theirs).err()).unwrap_or_else(|| reason.to_owned())
+    }
+}
+
+/// The versions that `peer` speaks, if its `reason` is a [`Refusal::NoCommonVersion`]. Every release begins that with the same words.
+fn versions_of_refuser(peer: &NodeId, reason: &str) -> Option<Versions> {
+    let (_, rest) = reason.split_once(&format!(", {peer} speaks "))?;
+    let (min, max) = rest.split_once(':')?.0.split_once(" to ")?;
+    Some(Versions { min: min.parse().ok()?, max: max.parse().ok()? })
 }
 
 impl HandshakeState {
@@ -68,25 +83,26 @@ impl HandshakeState {
         IdentifiedHello::new(hello, peer, &self.local.membership, self.founding.id)
     }
 
+    /// Fails unless the peer speaks one of this node's versions. It comes first, so that such a peer's hello changes nothing here.
+    fn check_versions(&self, peer: &NodeId, theirs: Versions) -> Result<(), String> {
+        let (LocalNode { versions: ours, cluster, node: us, .. }, level) = (&self.local, self.memory.required);
+        if (PROTOCOL_VERSIONS.min..level.0).contains(&theirs.max) {
+            return Err(format!(
+                "{peer} speaks protocol versions {theirs}, and cluster {cluster:?} is at protocol level {level} for good: upgrade {peer}"
+            ));
+        }
+        if ours.common(theirs).is_none() {
+            return Err(
+                Refusal::NoCommonVersion { node: peer.clone(), us: us.clone(), theirs, ours: *ours }.to_string()
+            );
+        }
+        Ok(())
+    }
+
     /// Fails, with the reason, if the peer must not connect.
     fn admit(&self, peer: &NodeId, theirs: &Hello) -> Result<(), String> {
-        if let Some(level) = self.memory.required.if_raised().filter(|level| theirs.versions.max < level.0) {
-            return Err(format!(
-                "{peer} speaks protocol versions {}, and cluster {:?} is at protocol level {level} for good: upgrade {peer}",
-                theirs.versions, self.local.cluster
-            ));
-        }
         hello::check_hello(&self.local, theirs, peer).map_err(|refusal| refusal.to_string())?;
         self.check_capacity_for(peer)?;
-        if let Some(clock_offset) =
-            self.large_clock_offset.filter(|_| theirs.versions.max < hello::VERSION_WITH_STEADY_TIME)
-        {
-            return Err(format!(
-                "{peer} runs an earlier version, which goes by the date, and the cluster's time is {} s off that since clocks were set: \
-                 values and locks would end at the wrong time; upgrade {peer}, or stop all nodes before you downgrade them",
-                clock_offset.seconds()
-            ));
-        }
         if self.connected.get(peer).is_some_and(|connected| connected.disk != theirs.storage_id) {
             // Two nodes that run under one name would keep replacing each other forever.
             return Err(Refusal::Twin { node: peer.clone(), us: self.local.node.clone() }.to_string());

@@ -26,7 +26,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::clock::{Clock, ClockOffset};
+use crate::clock::Clock;
 use crate::cluster::founding::{Founding, founding};
 use crate::cluster::hello::{Hello, LocalNode};
 use crate::cluster::membership::{Member, Membership};
@@ -46,6 +46,8 @@ pub struct NodeHandshake {
     clock: Arc<dyn Clock>,
     /// [`HandshakeState::protocol_level`], which requests read without the lock.
     protocol_level: AtomicU16,
+    /// See [`NodeHandshake::baseline_level`].
+    baseline_level: ProtocolLevel,
     /// Changes when a peer connects.
     connections: watch::Sender<()>,
     state: Mutex<HandshakeState>,
@@ -76,9 +78,6 @@ struct HandshakeState {
     why_no_slot: Option<String>,
     /// This node's last reading of the cluster's time, and what the monotonic clock showed then. `None` before the driver runs.
     reading: Option<(ClockReading, Duration)>,
-    /// The agreed offset of the cluster's time from the date, if it exceeds the allowed skew. Builds that know no offsets are then
-    /// refused, because they would make the cluster's time jump to the date.
-    large_clock_offset: Option<ClockOffset>,
 }
 
 /// What a connected peer's hello said.
@@ -187,6 +186,7 @@ impl NodeHandshake {
             DiskReport { storage_id: header.storage_id(), run: process_id, ceiling, position: header.position() };
         let replaces_earlier_disk = header.replaces_earlier_disk().map(str::to_owned);
         let membership = local.membership.clone();
+        let baseline_level = ProtocolLevel(local.versions.min).min(ProtocolLevel::STREAMS);
         let (memory, connected) = (header.peers().clone(), BTreeMap::new());
         let mut state = HandshakeState {
             local,
@@ -202,7 +202,6 @@ impl NodeHandshake {
             replaces_earlier_disk,
             why_no_slot: None,
             reading: None,
-            large_clock_offset: None,
         };
         let was_caught_up = header.was_caught_up(membership.epoch());
         state.install_membership(membership);
@@ -213,6 +212,7 @@ impl NodeHandshake {
             caught_up_epoch: header.caught_up_epoch(),
             clock,
             protocol_level,
+            baseline_level,
             connections: watch::Sender::new(()),
             state: Mutex::new(state),
         }
@@ -225,11 +225,8 @@ impl NodeHandshake {
     }
 
     /// Stores this node's reading of the cluster's time, taken at `monotonic`, to be sent along with each hello.
-    pub(super) fn set_time_reading(&self, reading: ClockReading, monotonic: Duration, max_skew: Duration) {
-        let is_large = Duration::from_secs(reading.clock_offset.seconds().unsigned_abs()) > max_skew;
-        let mut state = self.state.lock();
-        state.reading = Some((reading, monotonic));
-        state.large_clock_offset = (reading.is_synchronized && is_large).then_some(reading.clock_offset);
+    pub(super) fn set_time_reading(&self, reading: ClockReading, monotonic: Duration, _max_skew: Duration) {
+        self.state.lock().reading = Some((reading, monotonic));
     }
 
     /// Uses this configuration from now on.
@@ -387,7 +384,10 @@ impl NodeHandshake {
                 .filter(|_| state.peers_on_new_disks.contains(peer))
                 .map(|connected| connected.disk)
         };
-        state.is_new_founder().then(|| founding(membership, (node, state.own_disk.storage_id), new_disk))
+        state.is_new_founder().then(|| {
+            let initial = membership.with_protocol_level_at_least(self.baseline_level);
+            founding(&initial, (node, state.own_disk.storage_id), new_disk)
+        })
     }
 
     /// The disk with which `peer` is connected, or `None` if it is not connected.

@@ -57,32 +57,31 @@ fn standing_after_disk_change(membership: impl FnOnce(Membership) -> Membership,
     handshake.vote_eligibility(&b)
 }
 
-/// Regression: one node that was downgraded made the cluster's time jump. Values were deleted, and a lock had two holders.
+/// A peer that refuses first may close the connection before its hello has arrived.
 #[test]
-fn an_old_peer_without_clock_offsets_is_refused_while_the_offset_is_large() {
-    let dirs = NAMES.map(|_| tempfile::tempdir().unwrap());
-    let names = NAMES.map(|name| NodeId::parse(name).unwrap());
-    let handshake = |n: usize, max| {
-        let (journal, _) = Journal::open(JournalConfig::at(dirs[n].path()), n as u64).unwrap();
-        let (versions, membership) = (hello::Versions { min: 1, max }, Membership::epoch_one(names.to_vec()).unwrap());
-        let local = LocalNode { versions, cluster: "x".to_owned(), node: names[n].clone(), membership };
-        NodeHandshake::new(local, journal.header(), Ballot::ZERO, 1, OsClock::shared())
-    };
-    let a = handshake(0, 3);
-    // Versions before 3 know no clock offset. Such a peer is refused if a's offset is agreed and exceeds the tolerated skew of 1 s.
-    // Each case has the peer's version, a's offset in seconds, whether the voters agree on it, and whether the peer is admitted.
-    for (version, clock_offset, is_agreed, is_admitted) in
-        [(2, -3600, true, false), (1, 60, true, false), (3, 60, true, true), (2, 1, true, true), (2, 60, false, true)]
-    {
-        let reading = ClockReading {
-            base_time: 0,
-            slew_remaining_nanos: 0,
-            clock_offset: ClockOffset::of_seconds(clock_offset),
-            is_synchronized: is_agreed,
+fn the_refusal_by_a_release_that_is_too_old_is_shown_with_both_ways_to_upgrade() {
+    let dir = tempfile::tempdir().unwrap();
+    let (journal, _) = Journal::open(JournalConfig::at(dir.path()), 1).unwrap();
+    let [a, b] = NAMES.map(|name| NodeId::parse(name).unwrap());
+    for level in [ProtocolLevel::BASE, ProtocolLevel::STREAMS] {
+        let membership = Membership::epoch_one(vec![a.clone(), b.clone()]).unwrap().with_protocol_level_at_least(level);
+        let local = LocalNode { versions: PROTOCOL_VERSIONS, cluster: "x".to_owned(), node: a.clone(), membership };
+        let handshake = NodeHandshake::new(local, journal.header(), Ballot::ZERO, 1, OsClock::shared());
+        // The words of 0.1.0 and 0.2.0.
+        let refusal = |versions| {
+            format!(
+                "a speaks protocol versions 10 to 13, b speaks {versions}: upgrade the older of the two, one release at a time"
+            )
         };
-        a.set_time_reading(reading, Duration::ZERO, Duration::from_secs(1));
-        let checked = a.check(&names[1], &handshake(1, version).hello(&names[0]));
-        assert_eq!(checked.is_ok(), is_admitted, "version {version}, offset {clock_offset}: {checked:?}");
+        let shown = handshake.explain_refusal(&b, &refusal("1 to 7"));
+        assert!(shown.contains("to 0.4.0 first, or stop all nodes"), "{shown}");
+        // This node's own refusal has the same words, so `status` lists the peer once.
+        let own_hello = Hello::decode(&handshake.hello(&b)).unwrap();
+        let old_hello = Hello { versions: hello::Versions { min: 1, max: 7 }, node: b.clone(), ..own_hello };
+        assert_eq!(handshake.check(&b, &old_hello.encode()), Err(shown));
+        for other in [refusal("40 to 50"), refusal("1 to x"), "no room".to_owned()] {
+            assert_eq!(handshake.explain_refusal(&b, &other), other);
+        }
     }
 }
 

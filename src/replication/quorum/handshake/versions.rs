@@ -14,6 +14,13 @@ impl NodeHandshake {
         ProtocolLevel(self.protocol_level.load(Ordering::Relaxed))
     }
 
+    /// The level that every peer of this build supports. A new cluster begins at it, and an older one rises to it by itself.
+    ///
+    /// Until then it is not on this node's disk, so a node that was started among older ones by mistake can go back to their program.
+    pub(in crate::replication::quorum) fn baseline_level(&self) -> ProtocolLevel {
+        self.baseline_level
+    }
+
     /// Raises the protocol level of a single-node cluster locally, because writing a configuration would tie the node
     /// to its name and disk. Returns false for any other node.
     pub(in crate::replication::quorum) fn raise_if_single_node(&self, level: ProtocolLevel) -> bool {

@@ -53,11 +53,10 @@ async fn write(nodes: &[Node], number: usize, is_bundle: bool) {
     }
 }
 
-/// The bytes sent for a series of small changes, divided by the full size of the values written. The nodes speak these protocol `versions`.
-async fn amplification(versions: Versions, is_bundle: bool) -> f64 {
+/// The bytes sent for a series of small changes, divided by the full size of the values written.
+async fn amplification(is_bundle: bool) -> f64 {
     let meter = Arc::<ByteMeter>::default();
-    let opts = NodeOptions { versions, ..NodeOptions::default() };
-    let cluster = Cluster::start_unconnected(Network::with_model(meter.clone()), opts).await.connected().await;
+    let cluster = Cluster::start_on(Network::with_model(meter.clone())).await;
     // The first write gives the peers their bases, and is not counted.
     write(&cluster.nodes, 0, is_bundle).await;
     meter.0.store(0, Ordering::Relaxed);
@@ -69,12 +68,10 @@ async fn amplification(versions: Versions, is_bundle: bool) -> f64 {
 
 /// Regression: each peer got all of a collection with every change, and the pages of a large one were sent five times.
 #[tokio::test(start_paused = true)]
-async fn current_peers_get_patches_and_older_ones_full_values() {
+async fn peers_get_patches() {
     for is_bundle in [false, true] {
-        let ratio = amplification(PROTOCOL_VERSIONS, is_bundle).await;
+        let ratio = amplification(is_bundle).await;
         assert!(ratio < 0.5, "the amplification is {ratio}; in a bundle: {is_bundle}");
-        // Patches came with version 7. Without them, each of the two peers gets the full value.
-        assert!(amplification(Versions { min: 1, max: 6 }, is_bundle).await >= 2.0);
     }
 }
 

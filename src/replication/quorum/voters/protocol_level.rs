@@ -1,5 +1,5 @@
-//! Raises the *protocol level*, the oldest protocol version that a member may speak, when the first request needs it
-//! (docs/protocol.md, *The protocol level*).
+//! Raises the *protocol level*, the oldest protocol version that a member may speak (docs/protocol.md, *The protocol level*). Voters raise
+//! it to the baseline by themselves (`rise_to_baseline`). A request that needs a level before that, or a higher one, asks for it.
 //!
 //! The level may rise only if every member's build supports it. A node announces its versions in its *hello*, the first message on a
 //! connection. So a raise takes three steps:
@@ -33,11 +33,13 @@ use crate::types::{NodeId, StorageId};
 pub(in crate::replication::quorum) const QUEUED_MAX: usize = 16_384;
 /// Timeout for a voter to report the hellos that it has seen. A client waits meanwhile.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause after an attempt that found no majority. No event says when one would succeed.
+const RETRY_WITHOUT_MAJORITY_AFTER: Duration = Duration::from_secs(5);
 
 /// The level to raise to, and the channel for the answer.
 pub(in crate::replication::quorum) type RaiseRequest = (ProtocolLevel, oneshot::Sender<Result<(), Rejection>>);
 
-/// Asks a peer for the hellos that it has seen. Answered by one [`HellosSeen`]. Protocol versions before 4 refuse it.
+/// Asks a peer for the hellos that it has seen. Answered by one [`HellosSeen`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::replication::quorum) enum SurveyRequest {
     HellosSeen,
@@ -81,6 +83,44 @@ pub(in crate::replication::quorum) async fn request_raise(
     let (reply, raised) = oneshot::channel();
     queue.try_send((level, reply)).map_err(|_| busy())?;
     raised.await.map_err(|_| busy())?
+}
+
+/// Raises the level of a cluster that an earlier release has founded, once all members can. Ends when the baseline is reached.
+///
+/// A member that holds the level back has to be upgraded or removed. So the next attempt follows a connection or a new configuration.
+pub(in crate::replication::quorum) async fn rise_to_baseline(queue: mpsc::Sender<RaiseRequest>, handles: Handles) {
+    let (level, mut logged) = (handles.handshake.baseline_level(), None);
+    let (mut installed, mut connections) = (handles.membership.subscribe(), handles.handshake.connections());
+    while handles.handshake.protocol_level() < level {
+        let mut needs_retry = false;
+        if may_raise_unasked(&handles) {
+            match request_raise(&queue, level).await {
+                Ok(()) => return,
+                Err(Rejection::Refused(why)) if logged.as_ref() == Some(&why) => {}
+                Err(Rejection::Refused(why)) => {
+                    tracing::info!("the protocol level cannot rise to {level} yet: {why}");
+                    logged = Some(why);
+                }
+                Err(_) => needs_retry = true,
+            }
+        }
+        // Neither fails, because `handles` keeps the senders.
+        tokio::select! {
+            biased;
+            _ = installed.changed() => {}
+            _ = connections.changed() => {}
+            () = tokio::time::sleep(RETRY_WITHOUT_MAJORITY_AFTER), if needs_retry => {}
+        }
+    }
+}
+
+/// Whether this node is a voter, and not cut off from all other members. A sole voter whose observers are all refused may have been
+/// upgraded by mistake, and keeps its way back.
+fn may_raise_unasked(handles: &Handles) -> bool {
+    let (membership, me) = (handles.handshake.membership(), handles.handshake.node());
+    let mut others = membership.members().iter().filter(|member| member.node != me).peekable();
+    handles.own_slot().is_some_and(|slot| membership.is_voter(slot))
+        && (others.peek().is_none() || others.any(|member| handles.handshake.connected_disk(&member.node).is_some()))
 }
 
 /// Serves the requests. Those that wait together share one attempt. Ends with the driver.

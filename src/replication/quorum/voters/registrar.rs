@@ -150,8 +150,7 @@ async fn present_anywhere(handles: &Handles, membership: &Membership) -> Option<
 /// The slots of the members that `voter` is connected to. `None` if it does not answer.
 async fn present_at(voter: NodeId, handles: &Handles) -> Option<Vec<usize>> {
     let mut answers = handles.transport.call(&voter, wire::encode(&MemberRequest::Present).ok()?).await.ok()?;
-    // An older voter refuses the request, which counts as an empty list.
-    Some(wire::decode(&answers.recv().await?.ok()?).unwrap_or_default())
+    wire::decode(&answers.recv().await?.ok()?).ok()
 }
 
 /// Waits for the `shutdown` signal, and then deregisters this node, unless it has a vote. Dropping `_done` lets the shutdown go on.

@@ -112,19 +112,3 @@ async fn a_part_that_a_crash_left_in_the_file_is_in_no_backup() {
     let real = RealNode::start(epoch_one(), vec![Entry::Bundled(one), part]).await;
     assert!(real.node.open_shard().await.copy(&|| true).is_err());
 }
-
-/// A node of protocol version 1 (`speaks_v1_only`) does not mark transactions in its ballots. So its write of a single key must not be
-/// taken for part of one, even if the ballot looks like a bundle's.
-#[tokio::test(start_paused = true)]
-async fn lists_go_on_beside_a_node_of_protocol_version_1() {
-    let (real, [one, _]) = (RealNode::start(epoch_one(), Vec::new()).await, two_transactions());
-    let b = ScriptedPeer::join_as(
-        &real,
-        B,
-        PeerScript { fails_calls: true, speaks_v1_only: true, ..PeerScript::default() },
-    )
-    .await;
-    b.send(address_of("k"), Body::Chosen { record: record(one.ballot, "v") });
-    real.node.wait_for_value("k", "v").await;
-    assert_eq!(real.listed().await.unwrap(), "k");
-}

@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use super::paused::PausedDisk;
 use super::*;
 use crate::cluster::change::VoterChange;
-use crate::cluster::hello::{Hello, Versions};
+use crate::cluster::hello::Hello;
 use crate::cluster::memory::{LastSeenDisk, PeerDiskRecords};
 use crate::replication::quorum::catch_up::recent::{ChangesAnswer, ChangesHead, ChangesRequest, RepairRequest};
 use crate::replication::quorum::catch_up::snapshot::RangeRequest;
@@ -57,7 +57,8 @@ const CONFIGURATION_BALLOT: Ballot = Ballot(1 << 12);
 fn epoch_one() -> Membership {
     let disk =
         |member: &NodeId| NAMES.iter().position(|name| *name == member.as_str()).map(|n| StorageId(n as u64 + 1));
-    Membership::epoch_one(NAMES.map(node).to_vec()).unwrap().with_disks(disk)
+    let founded = Membership::epoch_one(NAMES.map(node).to_vec()).unwrap().with_disks(disk);
+    founded.with_protocol_level_at_least(ProtocolLevel::STREAMS)
 }
 
 /// The configuration of epoch 2, in which `d` gets a vote. It is *joint*: decisions need a majority of the old voters and of the new.
@@ -134,8 +135,6 @@ impl RealNode {
 struct PeerScript {
     /// Its hello says that its disk is new.
     is_new: bool,
-    /// It speaks protocol version 1 alone.
-    speaks_v1_only: bool,
     /// It fails every call at first.
     fails_calls: bool,
     /// It delays its answers to calls at first.
@@ -306,7 +305,7 @@ impl ScriptedPeer {
         let (name, epoch) = (node(if n == D { "d" } else { NAMES[n] }), real.membership.epoch());
         let node_hello = Arc::<Mutex<Option<Hello>>>::default();
         let hello = Hello {
-            versions: if script.speaks_v1_only { Versions { min: 1, max: 1 } } else { PROTOCOL_VERSIONS },
+            versions: PROTOCOL_VERSIONS,
             cluster: "test".to_owned(),
             node: name.clone(),
             boot: 1,
