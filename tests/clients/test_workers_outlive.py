@@ -151,7 +151,6 @@ def loaded(cluster: Cluster, nodes: str) -> Iterator[Load]:
         "sidekiq": ["sidekiq", "-c", "2", "-r", "./sidekiq_load.rb"],
         "bull": ["node", "bull_load.cjs", "work"],
     }
-    until(functools.partial(takes_streams, cluster))
     with contextlib.ExitStack() as stack:
         for program, command in commands.items():
             stack.enter_context(workers(cluster, program, *command, nodes=nodes))
@@ -162,13 +161,6 @@ def loaded(cluster: Cluster, nodes: str) -> Iterator[Load]:
         load.wait_for_more_jobs()
         with load.paused():
             wait_for_workers(cluster, nodes)
-
-
-def takes_streams(cluster: Cluster) -> bool:
-    """The first one raises the protocol level. On a slow machine that times out, which would end RQ."""
-    with contextlib.suppress(redis.RedisError):
-        return all(cluster.client("ready", name).xadd("stream", {"ready": 1}) for name in "abc")
-    return False
 
 
 def wait_for_workers(cluster: Cluster, nodes: str) -> None:

@@ -108,7 +108,7 @@ async fn a_change_in_a_shard_whose_file_is_not_open_takes_one_round() {
     const CHANGES: u64 = 20;
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
-    assert_eq!(raw(node, "SELECT 1\r\nRPUSH raises-the-level v\r\n"), "+OK\r\n:1\r\n");
+    assert_eq!(raw(node, "SELECT 1\r\nRPUSH first v\r\n"), "+OK\r\n:1\r\n");
     let before = rounds(node).await;
     for length in 1..=CHANGES {
         assert_eq!(raw(node, "RPUSH list v\r\n"), format!(":{length}\r\n"));

@@ -129,7 +129,7 @@ async fn the_documented_query_reads_a_hash_field_by_field() {
 }
 
 /// Agreement in a cluster that has an older member.
-struct HeldBack;
+struct HeldBack(ProtocolLevel);
 
 #[async_trait]
 impl Replicator for HeldBack {
@@ -137,10 +137,10 @@ impl Replicator for HeldBack {
         Decision::Timeout
     }
     fn protocol_level(&self) -> ProtocolLevel {
-        ProtocolLevel::LARGE_TRANSACTIONS
+        self.0
     }
     async fn raise_protocol(&self, _: ProtocolLevel) -> Result<(), Rejection> {
-        Err(Rejection::Refused("c speaks version 4".to_owned()))
+        Err(Rejection::Refused(format!("c speaks version {}", self.0)))
     }
     fn subscribe(&self, _: Arc<dyn Subscriber>) {}
     fn is_durable(&self) -> bool {
@@ -151,7 +151,7 @@ impl Replicator for HeldBack {
 
 #[tokio::test]
 async fn no_collection_is_proposed_beside_an_older_member() {
-    let node = Node::replicated(|_| Arc::new(HeldBack)).await;
+    let node = Node::replicated(|_| Arc::new(HeldBack(ProtocolLevel::LARGE_TRANSACTIONS))).await;
     let put = r#"[{"put":{"key":"k","type":"set","text":"[\"a\"]"}}]"#;
     for (head, body) in [
         ("PUT /v1/kv/_/default/k?type=hash", HASH.to_owned()),
@@ -163,13 +163,26 @@ async fn no_collection_is_proposed_beside_an_older_member() {
     }
     let large = serde_json::to_vec(&vec!["element"; VALUE_BYTES_MAX / 4]).unwrap();
     let upload = format!("/v1/uploads/_/default/{:032x}", 7);
-    for (head, status) in
-        [("PUT /v1/kv/_/default/k?type=list".to_owned(), 413), (format!("POST {upload}?type=list&offset=0"), 409)]
-    {
-        let answer = node.http(&head, &large).await;
-        assert!(answer.status == status && answer.text().contains("needs protocol level 6"), "{}", answer.text());
+    for (head, body) in [
+        ("PUT /v1/kv/_/default/k?type=list".to_owned(), large.as_slice()),
+        (format!("POST {upload}?type=list&offset=0"), large.as_slice()),
+        (format!("DELETE {upload}"), b"".as_slice()),
+    ] {
+        let answer = node.http(&head, body).await;
+        let is_named = answer.text().contains("needs protocol level 6: c speaks version 4");
+        assert!(answer.status == 409 && is_named, "{head}: {}", answer.text());
     }
-    assert_eq!(node.http(&format!("DELETE {upload}"), b"").await.status, 204, "nothing is proposed");
+    let plain = node.http("PUT /v1/kv/_/default/k", b"v").await;
+    assert!(!plain.text().contains("protocol level"), "a string is proposed: {}", plain.text());
+}
+
+#[tokio::test]
+async fn a_large_mset_or_del_beside_an_older_member_is_refused_and_not_split() {
+    let node = Node::replicated(|_| Arc::new(HeldBack(ProtocolLevel::BASE))).await;
+    let reply = node.piped(&(0..200).fold("MSET".to_owned(), |words, n| format!("{words} k{n} v"))).await;
+    assert!(reply.starts_with("-REJECTED") && reply.contains("needs protocol level 4: c speaks version 1"), "{reply}");
+    let reply = node.piped(&(0..200).fold("DEL".to_owned(), |words, n| format!("{words} k{n}"))).await;
+    assert!(reply.contains("needs protocol level 4: c speaks version 1"), "{reply}");
 }
 
 /// Agreement whose first round takes long, both to reach the replicas and to come back.

@@ -56,7 +56,6 @@ const PURE: &[&str] = &[
     "src/api/resp/wait.rs",
     "src/api/resp/workspace.rs",
     "src/api/execution/executor/hot_keys.rs",
-    "src/api/execution/executor/older_nodes.rs",
     "src/api/execution/executor/receipt.rs",
     "src/api/execution/executor/schedule.rs",
     "src/api/resp/key_encoding.rs",

@@ -126,8 +126,6 @@ pub(in crate::api) enum Stop {
     NeedsLongTimeout,
     /// The command did not find these pages, and must run again after an attempt to fetch them.
     NeedsPages(Box<MissingPages>),
-    /// The command makes a collection too large for one value, and must run again once the cluster has decided whether it may be paged.
-    NeedsProtocolLevel,
     /// Other commands hold the memory that this one needs. It must wait for that memory and run again.
     NeedsMemory,
     Failed(ApiError),
@@ -158,8 +156,7 @@ impl Stop {
             | Self::NeedsCatchUp
             | Self::NeedsProposer
             | Self::NeedsLongTimeout
-            | Self::NeedsPages(_)
-            | Self::NeedsProtocolLevel => ApiError::Busy(format!(
+            | Self::NeedsPages(_) => ApiError::Busy(format!(
                 "{what} may take {within}, and spent that waiting for its keys or for other long commands; nothing was written, \
                  try again"
             )),

@@ -12,9 +12,8 @@ use super::service::Service;
 use crate::api::admission::budget::{Deadline, READ_STEPS, TimeSlice, copy_steps};
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
-use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::register::{CHECK_KEYS_MAX, CheckOutcome, OnConflict, ReadVersion};
-use crate::store::transaction::{SMALL_KEYS_MAX, TRANSACTION_KEYS_MAX, Transaction, TransactionOutcome};
+use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction, TransactionOutcome};
 use crate::store::update::{Condition, Row};
 use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Key, ShardId};
@@ -106,15 +105,6 @@ pub(super) fn depends_on_deletions(transaction: &Transaction) -> bool {
 }
 
 impl Service {
-    /// The most keys of a transaction that does not raise the protocol level, which a read must not do.
-    pub(in crate::api) fn read_keys_max(&self) -> usize {
-        if self.replicator.protocol_level() < ProtocolLevel::LARGE_TRANSACTIONS {
-            SMALL_KEYS_MAX
-        } else {
-            TRANSACTION_KEYS_MAX
-        }
-    }
-
     /// What the keys held at one moment during the call, if one check confirms this node's copy of them.
     pub(in crate::api) async fn read_checked(
         &self,
@@ -182,7 +172,7 @@ impl Service {
     ) -> Result<Option<SnapshotRead>, ApiError> {
         let deadline = self.deadline(timeout.unwrap_or_else(|| self.default_transaction_timeout(keys.len(), 0)));
         let time_left = || timeout.map(|_| deadline.replication_timeout());
-        if keys.len() > self.read_keys_max() {
+        if keys.len() > TRANSACTION_KEYS_MAX {
             // No round can take so many keys, so a first copy is worth waiting for.
             let _ = Box::pin(tokio::time::timeout(deadline.left() / 2, self.fetch_copy(shard))).await;
         }
@@ -196,9 +186,9 @@ impl Service {
             if !needs_round.is_empty() {
                 set.versions.retain(|(position, _)| !needs_round.contains(position));
                 let wanted: Vec<_> = needs_round.iter().filter_map(|at: &usize| keys.get(*at)).cloned().collect();
-                if wanted.len() > self.read_keys_max() && self.replicator.is_remote(shard) {
+                if wanted.len() > TRANSACTION_KEYS_MAX && self.replicator.is_remote(shard) {
                     // Several rounds bring the rows here, and the next check finds whether they are of one moment.
-                    for part in wanted.chunks(self.read_keys_max()) {
+                    for part in wanted.chunks(TRANSACTION_KEYS_MAX) {
                         Box::pin(self.read_by_round(shard, part, time_left())).await?;
                     }
                     needs_round.clear();
@@ -252,9 +242,6 @@ impl Service {
             let address = Address { shard: shard.clone(), key: key.clone() };
             let row = self.read_quorum_unless_contended(address, timeout).await?;
             return Ok(row.map_or(SnapshotRead::Contended, |row| SnapshotRead::Found(vec![row; keys.len()])));
-        }
-        if rows.len() > self.read_keys_max() {
-            return Ok(SnapshotRead::KeyByKey);
         }
         let read = Transaction::read(rows.keys().copied().cloned());
         match self.try_transact(shard, read, timeout, OnConflict::ReturnToCaller).await {

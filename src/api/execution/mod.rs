@@ -32,7 +32,7 @@ pub(super) mod local_copy;
 pub(super) mod locks;
 pub(super) mod pages;
 pub(super) mod peers;
-mod protocol_levels;
+pub(super) mod protocol_levels;
 mod reads;
 pub(super) mod remote;
 mod scan;

@@ -148,15 +148,6 @@ impl Peers {
         (links.into_iter().map(|link| link.node).collect(), relay)
     }
 
-    /// The longest round trip to any peer, but only if a peer of an older release, which does not forward commands, is connected. The
-    /// executor then pauses at times, so that such peers can write too (`executor/older_nodes.rs`).
-    pub(in crate::api) fn max_round_trip_if_old_peer(&self) -> Option<Duration> {
-        if self.handshake.older_than(VERSION_WITH_FORWARDING).is_empty() {
-            return None;
-        }
-        self.transport.links().iter().map(|link| link.round_trip).max()
-    }
-
     /// Whether this node's round wrote this version.
     pub(in crate::api) fn is_own(&self, version: Ballot) -> bool {
         self.handshake.slot() == Some(version.slot())

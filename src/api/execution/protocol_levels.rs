@@ -1,20 +1,33 @@
 //! Keeps a request from writing what an older member of the cluster could not read.
 //!
-//! Each such feature needs a protocol level. The first request that uses the feature asks the cluster to raise its level, and fails if
-//! the cluster refuses.
+//! Each such feature needs a protocol level. A cluster is normally at the level of all of them. It is below only while a member of a
+//! release before 0.3.0 remains. Every proposal passes the gate here, which then asks the cluster to raise its level, and fails with the
+//! name of the member that prevents it.
 
-use std::time::Duration;
-
-use super::command::Consistency;
 use super::service::Service;
 use crate::api::error::ApiError;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::store::Rejection;
 use crate::store::update::Change;
-use crate::types::{Value, ValueType};
+use crate::types::{Key, Value, ValueType};
 
-/// After the cluster has refused paged collections, it is not asked again for this long.
-const PAGES_REFUSED_FOR: Duration = Duration::from_secs(2);
+/// Part of each refusal by the gate.
+const NEEDS_LEVEL: &str = "needs protocol level";
+
+/// Whether the gate has refused the request, and not the replicas.
+pub(in crate::api) fn is_level_refusal(error: &ApiError) -> bool {
+    matches!(error, ApiError::Rejected(why) if why.contains(NEEDS_LEVEL))
+}
+
+/// The level that a change needs, and how errors name its feature. `None` for a string under a client's key.
+fn level_needed_by(key: &Key, change: &Change) -> Option<(ProtocolLevel, &'static str)> {
+    match change.value().map(Value::value_type) {
+        Some(ValueType::Stream) => Some((ProtocolLevel::STREAMS, "a stream")),
+        _ if key.is_internal() => Some((ProtocolLevel::PAGED_VALUES, "a large collection")),
+        None | Some(ValueType::String) => None,
+        Some(_) => Some((ProtocolLevel::TYPED_VALUES, "a hash, list, set or sorted set")),
+    }
+}
 
 impl Service {
     /// Ensures that the cluster is at protocol `level` before `what` is proposed. The first request that needs a level raises it.
@@ -23,7 +36,7 @@ impl Service {
             return Ok(());
         }
         let raising = Box::pin(tokio::time::timeout(self.timeout(None), self.replicator.raise_protocol(level)));
-        let needs = |why: &str| format!("{what} needs protocol level {level}: {why}");
+        let needs = |why: &str| format!("{what} {NEEDS_LEVEL} {level}: {why}");
         match raising.await {
             Ok(Err(Rejection::Refused(why))) => Err(ApiError::Rejected(needs(&why))),
             Ok(raised) => Ok(raised?),
@@ -31,33 +44,22 @@ impl Service {
         }
     }
 
-    /// Refuses to write a collection if some member could not read its type. A local write of a collection is always refused, because it
-    /// would be proposed later without this check.
-    pub(super) async fn check_value_type(&self, change: &Change, consistency: Consistency) -> Result<(), ApiError> {
-        let (level, what) = match change.value().map(Value::value_type) {
-            None | Some(ValueType::String) => return Ok(()),
-            Some(ValueType::Stream) => (ProtocolLevel::STREAMS, "a stream"),
-            Some(_) => (ProtocolLevel::TYPED_VALUES, "a hash, list, set or sorted set"),
-        };
-        if consistency == Consistency::Local {
-            return Err(ApiError::Invalid(format!("{what} needs a quorum: local writes take strings alone")));
+    /// The gate: ensures that every member can read a proposal of these changes. `is_large` is for a large transaction.
+    pub(super) async fn require_protocol_for<'a>(
+        &self,
+        changes: impl IntoIterator<Item = (&'a Key, &'a Change)>,
+        is_large: bool,
+    ) -> Result<(), ApiError> {
+        if self.replicator.protocol_level() >= ProtocolLevel::NEWEST {
+            return Ok(());
         }
-        self.require_protocol(level, what).await
-    }
-
-    /// Asks the cluster whether a large collection may be stored as several rows, its *pages*. A refusal is remembered, and is no error:
-    /// a collection then stays a single value for as long as it fits in one.
-    pub(in crate::api) async fn raise_protocol_level_for_pages(&self) -> Result<(), ApiError> {
-        match self.require_protocol(ProtocolLevel::PAGED_VALUES, "a collection in pages, or a contended key,").await {
-            Err(why @ ApiError::Rejected(_)) => *self.pages_refused.lock() = Some((why, self.monotonic())),
-            result => result?,
+        let for_size =
+            is_large.then_some((ProtocolLevel::LARGE_TRANSACTIONS, "a transaction of more than 128 keys or 4 MiB"));
+        let highest =
+            changes.into_iter().filter_map(|(key, change)| level_needed_by(key, change)).chain(for_size).max();
+        match highest {
+            Some((level, what)) => Box::pin(self.require_protocol(level, what)).await,
+            None => Ok(()),
         }
-        Ok(())
-    }
-
-    /// The error with which the cluster refused paged collections, if it did so a moment ago.
-    pub(in crate::api) fn recent_refusal_of_pages(&self) -> Option<ApiError> {
-        let (why, refused_at) = self.pages_refused.lock().clone()?;
-        (self.monotonic() < refused_at + PAGES_REFUSED_FOR).then_some(why)
     }
 }

@@ -93,8 +93,6 @@ pub struct Service {
     /// For forwarding commands to other nodes. Unset without a cluster.
     pub(in crate::api) peers: OnceLock<Arc<Peers>>,
     pub(super) remote: RemoteState,
-    /// The cluster's last refusal to store large collections in pages, and its time (`protocol_levels.rs`).
-    pub(super) pages_refused: parking_lot::Mutex<Option<(ApiError, Duration)>>,
     serves_key_browser: AtomicBool,
     /// False with `durability = "os"`.
     pub(crate) syncs_writes: AtomicBool,
@@ -189,7 +187,6 @@ impl Service {
             quotas: ShardQuotas::default(),
             peers: OnceLock::new(),
             remote: RemoteState::default(),
-            pages_refused: parking_lot::Mutex::default(),
             serves_key_browser: AtomicBool::new(false),
             syncs_writes: AtomicBool::new(true),
             tracer: OnceLock::new(),

@@ -16,12 +16,12 @@ use crate::api::admission::budget::Stop;
 use crate::api::admission::load::{Demand, LoadPermit, MULTI_KEY_ROW_FACTOR};
 use crate::api::admission::work_memory::{MemoryUse, REPLICATION_COPIES, WorkMemory};
 use crate::api::error::{ApiError, Written};
-use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::register::{Contended, OnChosen, OnConflict};
 use crate::replication::writes;
 use crate::store::transaction::{
     InvalidTransaction, TRANSACTION_BYTES_MAX, TRANSACTION_PARTS_MAX, Transaction, TransactionOutcome,
 };
+use crate::store::update::Change;
 use crate::types::{Key, ShardId};
 
 /// A large transaction gets one more second for this many keys, and for this many bytes.
@@ -111,17 +111,11 @@ impl Service {
                 "a transaction has at most {max} bytes on this node ([node] memory_max); nothing was written: split it"
             )));
         }
-        if transaction.is_large() {
-            self.require_protocol(ProtocolLevel::LARGE_TRANSACTIONS, "a transaction of more than 128 keys or 4 MiB")
-                .await?;
-        }
+        let changes = transaction.then.iter().chain(&transaction.otherwise);
+        self.require_protocol_for(changes.map(key_and_change), transaction.is_large()).await?;
         // The real size is known now, and may be far larger than the permit was given for. No keys are passed, so the stored rows are not
         // looked up again, and only the transaction's own bytes count.
         self.load.readmit_if_larger(load_permit, demand(shard, &[], &transaction, None)).await?;
-        // A collection may be written only if every member can read its type.
-        for (_, change) in transaction.then.iter().chain(&transaction.otherwise) {
-            self.check_value_type(change, Consistency::Quorum).await?;
-        }
         // A node that is shutting down refuses new writes, and waits for those in flight. Reads go on, as those of one key do.
         let is_read = transaction.is_read();
         let _in_flight = if is_read { None } else { Some(self.track_request_unless_draining()?) };
@@ -135,6 +129,10 @@ impl Service {
             Err(_) => Err(ApiError::Timeout(written_on_failure)),
         }
     }
+}
+
+fn key_and_change((key, change): &(Key, Change)) -> (&Key, &Change) {
+    (key, change)
 }
 
 impl Caller {

@@ -13,7 +13,7 @@ use crate::replication::Proposal;
 use crate::replication::register::{Contended, OnConflict};
 use crate::replication::writes::{self, AckBy};
 use crate::store::update::{Outcome, Update};
-use crate::types::ShardId;
+use crate::types::{ShardId, ValueType};
 
 impl Service {
     /// Executes one update. A failed condition is an outcome, not an error.
@@ -34,8 +34,10 @@ impl Service {
             return Err(local_write_needs_quorum_error());
         }
         self.check_not_draining()?;
-        if update.change.carries_collection() {
-            self.check_value_type(&update.change, consistency).await?;
+        if consistency == Consistency::Local && update.change.carries_collection() {
+            let is_stream = update.change.value().is_some_and(|value| value.value_type() == ValueType::Stream);
+            let what = if is_stream { "a stream" } else { "a hash, list, set or sorted set" };
+            return Err(ApiError::Invalid(format!("{what} needs a quorum: local writes take strings alone")));
         }
         let load_permit =
             self.load.admit_with_known_size(demand(&at, &update, consistency, timeout), current_bytes).await?;
@@ -54,9 +56,6 @@ impl Service {
         timeout: Duration,
         on_conflict: OnConflict,
     ) -> Result<Result<Outcome, Contended>, ApiError> {
-        if update.change.carries_collection() {
-            self.check_value_type(&update.change, Consistency::Quorum).await?;
-        }
         self.load.readmit_if_larger(load_permit, demand(&at, &update, Consistency::Quorum, None)).await?;
         let _token = self.track_request_unless_draining()?;
         self.propose_update(at, update, AckBy::Quorum(on_conflict), timeout, Written::Unknown).await
@@ -79,6 +78,7 @@ impl Service {
         timeout: Duration,
         on_failure: Written,
     ) -> Result<Result<Outcome, Contended>, ApiError> {
+        self.require_protocol_for([(&at.key, &update.change)], false).await?;
         let shard = self.store().shard(&at.shard);
         let proposal = Proposal { shard: at.shard, key: at.key, update, timeout: Some(timeout) };
         let proposing = writes::update(&*self.replicator, &shard, proposal, ack_by);

@@ -30,7 +30,7 @@ use crate::store::{Reads, Shard, VisibleValue};
 use crate::traces::TraceSpan;
 use crate::types::{Ballot, Key, ShardId, Value};
 
-/// The most reads of a run. So many fit a transaction at every protocol level.
+/// The most reads of a run. So many fit a small transaction.
 const RUN_READS_MAX: usize = SMALL_KEYS_MAX;
 /// A run ends once its commands and values have this many bytes.
 const RUN_BYTES_MAX: usize = 512 * 1024;

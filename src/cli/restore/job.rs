@@ -22,7 +22,7 @@ use crate::cli::failure::Failure;
 /// The initial and maximum back-off before an attempt is retried.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// A group of larger values could be a large transaction, which raises the protocol level.
+/// A group of larger values could be a large transaction, which holds up other writes.
 const GROUPED_VALUE_BYTES_MAX: usize = SMALL_BYTES_MAX / SMALL_KEYS_MAX / 2;
 
 /// The HTTP statuses that a restore tells apart.

@@ -237,10 +237,6 @@ impl Attempts<'_> {
             }
             Stop::NeedsMemory => self.wait_for_memory().await?,
             Stop::NeedsCatchUp => self.make_copy_listable().await?,
-            // A collection has outgrown one value. Ask the cluster whether its protocol level allows pages.
-            Stop::NeedsProtocolLevel if !self.deadline.left().is_zero() => {
-                self.service.raise_protocol_level_for_pages().await?;
-            }
             Stop::NeedsPages(missing) => self.fetch_pages(*missing).await?,
             Stop::WaitTimedOut => return Err(give_up_error(self.proposals, &self.deadline)),
             stop => return Err(stop.error(what, self.deadline.timeout)),

@@ -220,17 +220,13 @@ async fn propose(
             }
             // Every proposal of this batch so far has met a conflict.
             let conflict_count = attempts.proposals();
-            if contention::may_mark_hot(batch, &execution) {
-                contention::record_conflicts(batch, &changed_keys, conflict_count);
-            }
+            contention::record_conflicts(batch, &changed_keys, conflict_count);
             return ProposalEnd::Conflict(changed_keys.into_iter().map(|(key, _)| key).collect());
         }
         // The round lost to the higher ballots of other nodes.
         Ok(CommitResult::LostRound) => {
             let keys: Vec<_> = execution.buffer.keys().filter(|key| !key.is_internal()).cloned().collect();
-            if contention::may_mark_hot(batch, &execution) {
-                Box::pin(batch.executor.record_preempted(&batch.shard, &keys)).await;
-            }
+            Box::pin(batch.executor.record_preempted(&batch.shard, &keys)).await;
             Box::pin(contention::let_winner_finish(batch)).await;
             return ProposalEnd::Conflict(keys);
         }

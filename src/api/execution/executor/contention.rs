@@ -18,7 +18,6 @@ use super::state::RunningBatch;
 use crate::api::execution::command::Address;
 use crate::api::execution::peers::CallKind;
 use crate::api::execution::transaction_buffer::RowVersion;
-use crate::cluster::protocol::ProtocolLevel;
 use crate::store::{Frame, Subscriber};
 use crate::types::{Key, NodeId, ShardId};
 
@@ -99,20 +98,10 @@ impl Executor {
         let Some(peers) = self.service.peers.get() else { return };
         let mut announcements = Vec::new();
         let replicas = peers.other_replicas(shard);
-        let would_raise_level = self.service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES;
-        if !would_raise_level {
-            self.mark_hot(shard, keys);
-        }
+        self.mark_hot(shard, keys);
         for key in keys {
             // A row's version is the ballot that wrote it, and a ballot identifies its node.
             let version = self.service.peek_row_async(shard, key).await.map(|row| row.upd);
-            if would_raise_level {
-                // The winner may be a restarted replica that only settles its votes. A real writer loses too, and then reports the key.
-                if version.is_some_and(|version| peers.is_own(version)) {
-                    continue;
-                }
-                self.mark_hot(shard, [key]);
-            }
             let last_writer =
                 version.filter(|version| !peers.is_own(*version)).and_then(|version| peers.writer_of(version));
             // The replicas get the announcement anyway, and no node is to get it twice.
@@ -135,12 +124,6 @@ impl Executor {
             tokio::spawn(tokio::time::timeout(self.service.timeout(None), call));
         }
     }
-}
-
-/// Whether an attempt that has lost may make its keys hot. Forwarding needs a protocol level, which a read must not raise.
-pub(super) fn may_mark_hot(batch: &RunningBatch, execution: &BatchExecution) -> bool {
-    let has_writes = execution.buffer.keys().any(|key| execution.buffer.is_written(key));
-    has_writes || batch.service.replicator.protocol_level() >= ProtocolLevel::PAGED_VALUES
 }
 
 /// On the home, whose batch has nowhere else to go, waits for the Accept and the Learn of the round that has outbid it. A Prepare at once

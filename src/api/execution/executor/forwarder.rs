@@ -84,9 +84,9 @@ impl Forwarder {
         let gets_receipt = service.replicator.has_copy(shard) || service.replicator.is_remote(shard);
         // A home would not see this node's local writes, which are not agreed on yet.
         let has_local_writes = || service.store().loaded_shard(shard).is_some_and(|shard| shard.has_local_writes());
-        // A receipt is an internal row, like a collection's page. Those need a protocol level that the cluster may have refused.
-        let allows_internal_rows = || service.recent_refusal_of_pages().is_none();
-        if !gets_receipt || has_local_writes() || service.is_draining() || !allows_internal_rows() {
+        // A receipt is an internal row, which a member that keeps the protocol level this low could not read.
+        let allows_receipts = service.replicator.protocol_level() >= ProtocolLevel::PAGED_VALUES;
+        if !gets_receipt || has_local_writes() || service.is_draining() || !allows_receipts {
             return None;
         }
         executor.home(shard)
@@ -147,10 +147,10 @@ impl Forwarder {
                 Err(ApiError::DiskFull(_) | ApiError::Rejected(_)) => return Ok(ForwardResult::run_locally()),
                 // The commands wait for a majority on this node.
                 Err(why) if is_outage(&why) && self.outage_wait().is_some() => return Ok(ForwardResult::run_locally()),
-                created => created?,
+                created => Some(created?),
             };
         }
-        // Meanwhile the home may have gone, or the cluster may have refused the protocol level that receipts need.
+        // Meanwhile the home may have gone.
         let (Some(home), Some(receipt), Some(first)) = (self.home(), receipt_handle.as_mut(), commands.first()) else {
             return Ok(ForwardResult::try_again());
         };
@@ -262,17 +262,12 @@ impl Forwarder {
         Box::pin(retry_in_outage(&self.service, &ClientProbe::InMemory, wait, retry)).await
     }
 
-    /// Creates a receipt's row. `None` if the cluster's protocol level does not allow internal rows yet.
-    async fn create_receipt(&self) -> Result<Option<ReceiptHandle>, ApiError> {
-        // Internal rows need the same protocol level as pages, so ask the cluster to raise its level to that.
-        self.service.raise_protocol_level_for_pages().await?;
-        if self.service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
-            return Ok(None);
-        }
+    /// Creates a receipt's row.
+    async fn create_receipt(&self) -> Result<ReceiptHandle, ApiError> {
         let (receipt, update) =
             ReceiptHandle::create(rand::random(), self.service.monotonic(), self.service.store().time());
         match self.service.write_internal_row(self.address(receipt.key()), update).await {
-            Ok(_) => Ok(Some(receipt)),
+            Ok(_) => Ok(receipt),
             // None of the commands has left this node.
             Err(ApiError::Timeout(_)) => Err(ApiError::Timeout(Written::No)),
             Err(why) => Err(why),

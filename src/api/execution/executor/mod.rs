@@ -33,7 +33,6 @@ mod home;
 mod hot_keys;
 mod lease;
 mod liveness;
-mod older_nodes;
 mod origin;
 mod outage;
 mod outbound;

@@ -16,7 +16,7 @@ use super::queue_entry::{EntrySource, LatchName, QueueEntry};
 use super::schedule::LatchedBatch;
 use super::sequence::SequenceTag;
 use super::state::RunningBatch;
-use super::{Executor, older_nodes, origin};
+use super::{Executor, origin};
 use crate::api::admission::budget::Stop;
 use crate::traces::{self, SpanParent};
 use crate::types::Key;
@@ -117,13 +117,6 @@ struct BatchTask {
 impl BatchTask {
     async fn run(mut self) {
         let batch = &mut self.batch;
-        // During a rolling upgrade, pause at times so that nodes of an older release can write too (`older_nodes.rs`).
-        if let Some(round_trip) = batch.service.peers.get().and_then(|peers| peers.max_round_trip_if_old_peer())
-            && let pause = older_nodes::pause(batch.service.store().time(), round_trip)
-            && !pause.is_zero()
-        {
-            Box::pin(tokio::time::sleep(pause)).await;
-        }
         batch.absorb_waiting();
         refuse_overdue(batch);
         // Run the batch, inside a trace span if any of its commands is traced.

@@ -21,7 +21,6 @@ use crate::api::admission::budget::{Budget, Deadline, READ_STEPS, Stop, TimeSlic
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, ClientGet, Consistency, Get};
 use crate::api::execution::service::Service;
-use crate::cluster::protocol::ProtocolLevel;
 use crate::collections::paged::{PageSource, generation_of};
 use crate::collections::{self, RawCollection};
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
@@ -131,10 +130,6 @@ impl Caller {
     ) -> Result<VersionAssembler<'a>, ApiError> {
         let service = self.service();
         let mut assembler = VersionAssembler { service, shard, resources: service.resources_without_page_limit(shard) };
-        // Below this protocol level, no collection has pages.
-        if service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
-            return Ok(assembler);
-        }
         let branches = [&transaction.then, &transaction.otherwise];
         // Retain nothing for the writes of a caller that may not write: its transaction is about to be refused.
         let overwritten_by_branch = if self.may(Permission::Write(shard)) {

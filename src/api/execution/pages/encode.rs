@@ -1,14 +1,10 @@
 //! Encodes a collection that a command has changed, and decides whether it is stored as a single value or in pages.
 //!
-//! A large collection is a tree of *pages* under a *head*, its key's row. Pages need a protocol level, to which the cluster must agree
-//! first.
-
-use bytes::Bytes;
+//! A large collection is a tree of *pages* under a *head*, its key's row.
 
 use super::RequestResources;
 use crate::api::admission::budget::{Budget, Stop};
 use crate::api::error::ApiError;
-use crate::cluster::protocol::ProtocolLevel;
 use crate::collections::paged::PageWrites;
 use crate::collections::{ELEMENTS_MAX, EncodeOptions, RawCollection};
 use crate::types::{Value, ValueType};
@@ -17,13 +13,6 @@ use crate::types::{Value, ValueType};
 const PAGING_STEPS_PER_BYTE: usize = 8;
 
 impl RequestResources {
-    /// Whether collections may be paged, which needs the protocol level `PAGED_VALUES`. An error repeats the cluster's recent refusal of
-    /// that level. `None` if the cluster has to be asked.
-    fn paging_allowed(&self) -> Option<Result<(), ApiError>> {
-        let is_raised = self.service.replicator.protocol_level() >= ProtocolLevel::PAGED_VALUES;
-        if is_raised { Some(Ok(())) } else { self.service.recent_refusal_of_pages().map(Err) }
-    }
-
     /// Encodes a changed collection: the value for its key, and the pages to write with it, if any.
     ///
     /// A head buffers recent changes, and moves them into pages after enough writes. Several commands may change the collection in one
@@ -40,19 +29,11 @@ impl RequestResources {
             let why = format!("a {kind} has at most {ELEMENTS_MAX} elements; nothing was written");
             return Err(ApiError::TooLarge(why).into());
         }
-        let to_value = |bytes: Bytes| Value::from(bytes).with_type(kind);
         if collection.is_too_large_for_flat(kind, value_bytes_max) {
-            // If the cluster refuses pages, the collection stays a single value for as long as it fits.
-            match self.paging_allowed().ok_or(Stop::NeedsProtocolLevel)? {
-                Ok(()) => budget.charge(PAGING_STEPS_PER_BYTE * collection.approximate_bytes())?,
-                Err(_) if collection.approximate_bytes() <= value_bytes_max => {
-                    return Ok((to_value(collection.bytes().clone()), None));
-                }
-                Err(why) => return Err(why.into()),
-            }
+            budget.charge(PAGING_STEPS_PER_BYTE * collection.approximate_bytes())?;
         }
         let options = EncodeOptions { value_bytes_max, is_first_change, is_contended: self.is_contended };
         let (bytes, writes) = collection.encode(kind, options, rand::random);
-        Ok((to_value(bytes), writes))
+        Ok((Value::from(bytes).with_type(kind), writes))
     }
 }

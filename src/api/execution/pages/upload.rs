@@ -33,7 +33,6 @@ use crate::api::execution::command::{Address, Consistency, Get, Write};
 use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::clock::nanos;
-use crate::cluster::protocol::ProtocolLevel;
 use crate::collections::paged::{PageSource, upload_key};
 use crate::collections::{Malformed, RawCollection};
 use crate::store::transaction::Transaction;
@@ -42,8 +41,6 @@ use crate::types::{Expiry, Key, ShardId, Value, ValueType};
 
 /// How long an upload lasts after its latest chunk.
 const UPLOAD_IDLE_MAX: Duration = Duration::from_secs(10 * 60);
-/// How errors about the protocol level name this feature.
-const FEATURE_NAME: &str = "a collection of more than value_size_max";
 
 /// An upload in progress.
 #[derive(Debug, Clone)]
@@ -169,17 +166,12 @@ impl Service {
 
     /// Deletes an upload, to free its space before it expires.
     pub(crate) async fn discard_upload(&self, upload: &Upload) -> Result<(), ApiError> {
-        // Below this protocol level no upload can exist, and older members could not read its key.
-        if self.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
-            return Ok(());
-        }
         let (at, update, timeout) = (upload.address(), Update::del(), upload.timeout);
         Box::pin(self.write(Write { at, update, consistency: Consistency::Quorum, timeout })).await.map(drop)
     }
 
     /// The upload's row so far, by a quorum read. `None` if there is no such upload.
     async fn read_upload(&self, upload: &Upload) -> Result<Option<Row>, ApiError> {
-        self.require_protocol(ProtocolLevel::PAGED_VALUES, FEATURE_NAME).await?;
         Box::pin(self.get(Get { at: upload.address(), consistency: Consistency::Quorum, timeout: upload.timeout }))
             .await
     }
@@ -354,11 +346,6 @@ impl Caller {
         destination: &Destination,
     ) -> Result<Outcome, ApiError> {
         let (service, _charge) = (self.service(), self.admit_upload(&upload.shard, Some(&collection)).await?);
-        // If the cluster allows no pages, the client learns that its value is too large.
-        service.require_protocol(ProtocolLevel::PAGED_VALUES, FEATURE_NAME).await.map_err(|why| match why {
-            ApiError::Rejected(why) => ApiError::TooLarge(why),
-            why => why,
-        })?;
         let result = service.upload_whole(upload, collection, destination).await;
         // Without a quorum, discarding would only time out again. A leftover upload expires.
         let is_leftover = match &result {

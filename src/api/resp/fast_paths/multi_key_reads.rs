@@ -1,5 +1,5 @@
-//! Fast paths for reads of several keys. Local reads take each key separately. Other reads of one shard see one moment, unless that
-//! needs a larger transaction than the protocol level allows.
+//! Fast paths for reads of several keys. Local reads take each key separately. Other reads of one shard see one moment, unless they
+//! do not fit a transaction.
 //!
 //! - A *query*, such as `LCS`, reads its few rows first, and then runs its `CommandFn` (the closure that implements it) on them.
 //! - `MGET` and `EXISTS` handle each row as it arrives.
@@ -29,6 +29,7 @@ use crate::api::resp::views::string_or_nil;
 use crate::api::resp::watched::Watched;
 use crate::api::resp::workspace::{CommandFn, Workspace};
 use crate::replication::register::Contended;
+use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::store::update::Row;
 use crate::types::{Key, ShardId};
 
@@ -80,7 +81,7 @@ impl Context {
         let Some(shard) = self.shard_of_checked_read(keys) else { return Ok(Ok(None)) };
         Ok(match Box::pin(self.read_snapshot(&shard, keys, None)).await? {
             SnapshotRead::Found(rows) => Ok(Some(rows)),
-            SnapshotRead::Contended if keys.len() <= self.caller.service().read_keys_max() => Err(Contended),
+            SnapshotRead::Contended if keys.len() <= TRANSACTION_KEYS_MAX => Err(Contended),
             SnapshotRead::Contended | SnapshotRead::KeyByKey => Ok(None),
         })
     }

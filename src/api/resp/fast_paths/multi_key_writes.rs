@@ -10,6 +10,7 @@ use super::FAN_OUT_MAX;
 use crate::api::admission::budget::{ITEM_STEPS, TimeSlice};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Consistency;
+use crate::api::execution::protocol_levels::is_level_refusal;
 use crate::api::resp::atomic::AtomicGroup;
 use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::operation::MultiKeyOp;
@@ -35,7 +36,7 @@ impl Context {
         {
             let result = self.try_atomically(MultiKeyOp::PutEach(pairs.clone())).await;
             // A small `MSET` never gives up its atomicity: it gets the error.
-            if (pairs.len() <= SMALL_KEYS_MAX && bytes <= SMALL_BYTES_MAX) || !is_refused_as_a_whole(&result) {
+            if (pairs.len() <= SMALL_KEYS_MAX && bytes <= SMALL_BYTES_MAX) || !is_too_large(&result) {
                 return result;
             }
         }
@@ -54,7 +55,7 @@ impl Context {
         self.caller.prepay(&self.keyspace.shard, keys.len())?;
         if self.fits_transaction(keys.iter()) {
             let result = self.try_atomically(MultiKeyOp::DeleteEach(keys.clone())).await;
-            if !is_refused_as_a_whole(&result) {
+            if !is_too_large(&result) {
                 return result;
             }
         }
@@ -119,7 +120,8 @@ impl Context {
     }
 }
 
-/// Whether a transaction was refused although each of its keys may get through: they hold too much, or a member of the cluster is too old.
-fn is_refused_as_a_whole(result: &Result<CommandResponse, ApiError>) -> bool {
-    matches!(result, Err(ApiError::TooLarge(_) | ApiError::Rejected(_)))
+/// Whether the keys hold too much for one transaction, although each of them may get through. The replicas reject values that are
+/// too large to be read together.
+fn is_too_large(result: &Result<CommandResponse, ApiError>) -> bool {
+    matches!(result, Err(why @ (ApiError::TooLarge(_) | ApiError::Rejected(_))) if !is_level_refusal(why))
 }
