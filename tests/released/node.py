@@ -18,6 +18,8 @@ from ports import free_port
 
 HERE = Path(__file__).resolve().parent
 RELEASES = [HERE / "a84aa74", HERE / "2a3430ef", HERE / "486adcdb", HERE / "441ff3f6"]
+# The commits of the releases from which this one upgrades node by node.
+ROLLED_FROM = ["486adcdb", "441ff3f6"]
 # The recorded observer copies acme/shop, and uses acme/large without a copy.
 RECORDED_COPY_SIZE_MAX = "256KiB"
 PATIENCE_SECONDS = 120
@@ -123,6 +125,20 @@ class Node:
         """0 until the node tells it."""
         told = re.search(rf"^{name} (\S+)", self.admin("/metrics"), re.MULTILINE)
         return float(told[1]) if told else 0
+
+    def level(self) -> int:
+        return int(json.loads(self.run("status", "--json"))["protocol_level"])
+
+    def saved_level(self) -> int:
+        """The protocol level in its node header. A program that does not know that level refuses to start."""
+        header = (self.directory / "outrigger-data/.outrigger/node").read_bytes()
+        found = re.search(rb"\xaeprotocol_level(.)", header, re.DOTALL)
+        assert (b"\xa6format\x02" if found else b"\xa6format\x01") in header
+        return found[1][0] if found else 1
+
+    def backup_format(self, manifest: str = "_manifest.json") -> int:
+        """Of its folder `backup`. A program that does not know that format refuses to restore it."""
+        return int(json.loads((self.directory / "backup" / manifest).read_text())["format"])
 
     def forwarded(self) -> float:
         """How many of its clients' commands on hot keys another node has run, since it started."""

@@ -1,4 +1,4 @@
-"""Has a released program write the files that later builds are tried on: record.py release|voters|redis PROGRAM FOLDER"""
+"""Has a released program write the files that later builds are tried on: record.py release|voters|stopped|redis PROGRAM FOLDER"""
 
 import contextlib
 import json
@@ -266,6 +266,44 @@ def voters(node: Node, folder: Path) -> None:
     pack(node, "?/outrigger-*", folder / "voters.tar.xz")
 
 
+def stopped(node: Node, folder: Path) -> None:
+    """Three voters and an observer of 0.1.0 or 0.2.0, stopped for an upgrade. Voter c was killed earlier, and lacks the last writes."""
+    a, b, c, observer = nodes = cluster(node, observers="x")
+
+    def write_collections(member: Member, prefix: str) -> None:
+        # 0.1.0 has none, and 0.2.0 no streams.
+        if folder.name != "a84aa74":
+            commands = [*added(f"{prefix}/small", range(5)), *added(f"{prefix}/large", range(LARGE))]
+            send(member, "acme/shop", *(command for command in commands if command[0] != "XADD"))
+
+    try:
+        for member in nodes:
+            member.start(node.program)
+        until(lambda: all(member.sees_all() for member in nodes))
+        for member in nodes:
+            member.run("put", *PAY, f"by/{member.directory.name}", "early")
+        a.run("put", *PAY, "session", "ada", "--ttl=90y")
+        a.run("put", *PAY, "deleted", "soon")
+        write_collections(c, "early")
+        until(lambda: c.contents() == a.contents())
+        c.kill()
+        a.run("del", *PAY, "deleted")
+        b.run("txn", *PAY, stdin=json.dumps({"then": [{"put": {"key": key, "value": "NTA="}} for key in ("alice", "by/c")]}))
+        b.run("put", "greeting", "late")
+        write_collections(b, "late")
+        until(lambda: a.contents() == b.contents())
+        write(a.directory / "outrigger-contents.json", {**a.contents()})
+        write(a.directory / "outrigger-rows.json", {**a.rows()})
+        observer.stop()
+        at_once(Member.stop, [a, b])
+    finally:
+        for member in nodes:
+            member.kill()
+    for member in nodes:
+        blank_spares(member)
+    pack(node, "?/outrigger-*", folder / "stopped.tar.xz")
+
+
 def redis(node: Node, folder: Path) -> None:
     """Keys of Redis clients that name a namespace, and keys of HTTP clients beside them."""
     commands = ["SET id/42 anonymous", "AUTH other/web any", "SET id/42 other", "AUTH acme/web any"]
@@ -279,7 +317,7 @@ def redis(node: Node, folder: Path) -> None:
 
 
 def main() -> None:
-    kinds = {"release": release, "voters": voters, "redis": redis}
+    kinds = {"release": release, "voters": voters, "stopped": stopped, "redis": redis}
     if len(sys.argv) != 4 or sys.argv[1] not in kinds:
         sys.exit(__doc__)
     program, folder = (Path(path).resolve() for path in sys.argv[2:])

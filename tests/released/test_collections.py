@@ -1,22 +1,23 @@
-"""What builds before collections make of files that hold one."""
+"""Files that hold a collection have a format by which the builds before it refuse them. `test_oldest_programs.py` tries those builds."""
 
-from collections.abc import Callable
+import contextlib
+import sqlite3
 
 import pytest
-from node import ON_LOOPBACK, Node
+import redis
+from node import PATIENCE_SECONDS, Node
 
 
-def test_the_first_release_refuses_what_holds_a_collection(
-    node: Node, built: Callable[[str], str], tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    program = built("a84aa74")
+@pytest.mark.parametrize(
+    ("command", "of_file", "of_backup"),
+    [(("RPUSH", "k", "a"), 2, 3), (("RPUSH", "k", *["." * 1000] * 100), 3, 4), (("XADD", "k", "*", "n", "1"), 4, 5)],
+    ids=["small", "in pages", "stream"],
+)
+def test_a_collection_raises_the_formats(node: Node, command: tuple[str, ...], of_file: int, of_backup: int) -> None:
     with node.serving():
-        node.run("txn", stdin=r'{"then":[{"put":{"key":"k","type":"list","text":"[\"a\"]"}}]}')
+        redis.Redis(unix_socket_path=str(node.socket), socket_timeout=PATIENCE_SECONDS).execute_command(*command)
         node.run("backup", "backup")
-    earlier = Node(program, node.directory)
-    assert "is of a later version" in earlier.attempt("serve", *ON_LOOPBACK).stderr
-    assert "is of format 3" in earlier.attempt("restore", "backup", "--yes").stderr
-    elsewhere = Node(program, tmp_path_factory.mktemp("file"))
-    with elsewhere.serving():
-        (node.directory / "backup/_").rename(elsewhere.directory / "outrigger-data/acme")
-        assert "format 2 is newer" in elsewhere.attempt("get", "--org=acme", "k").stderr
+    assert node.backup_format() == node.backup_format("manifest.json") == of_backup
+    for folder in ("outrigger-data", "backup"):
+        with contextlib.closing(sqlite3.connect(node.directory / folder / "_/default.db")) as file:
+            assert file.execute("SELECT value FROM outrigger_meta WHERE key = 'format'").fetchall() == [(of_file,)]

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from node import HERE, ON_LOOPBACK, Node, until
+from node import HERE, ROLLED_FROM, Node, until
 
 MARK = b"journal-format-2"
 
@@ -43,6 +43,7 @@ def test_only_values_that_expire_leave_a_mark(node: Node, flags: list[str]) -> N
     """Once the journal had forgotten such values, builds before expiry started, and served them for ever."""
     fill(node, *flags)
     assert is_marked(node) == bool(flags)
+    assert (node.backup_format(), node.backup_format("manifest.json")) == (1, 2 if flags else 1)
     with contextlib.closing(sqlite3.connect(node.directory / "outrigger-data/_/default.db")) as file:
         assert file.execute("SELECT value FROM outrigger_meta WHERE key = 'format'").fetchall() == [(1,)]
 
@@ -56,22 +57,15 @@ def test_a_directory_of_the_first_release_gets_the_mark(node: Node) -> None:
 
 
 @pytest.mark.parametrize("flags", [[], ["--ttl=1h"]])
-@pytest.mark.parametrize("commit", ["441ff3f6", "486adcdb", "2a3430ef", "a84aa74", "ec689ab"])
-def test_earlier_builds_read_all_or_refuse(
-    node: Node, built: Callable[[str], str], commit: str, flags: list[str]
-) -> None:
-    program = built(commit)
+@pytest.mark.parametrize("commit", ROLLED_FROM)
+def test_earlier_builds_read_all(node: Node, built: Callable[[str], str], commit: str, flags: list[str]) -> None:
+    earlier = Node(built(commit), node.directory)
     fill(node, *flags)
-    earlier = Node(program, node.directory)
-    if flags and commit == "ec689ab":
-        assert "is of a later version" in earlier.attempt("serve", *ON_LOOPBACK).stderr
-        assert "is of format 2" in earlier.attempt("restore", "backup", "--yes").stderr
-    else:
-        with earlier.serving():
-            assert earlier.admin("/livez?socket") == "alive\n"
-            assert earlier.run("get", "session") == "ada"
-            earlier.run("del", "session")
-            earlier.run("restore", "backup", "--yes")
+    with earlier.serving():
+        assert earlier.admin("/livez?socket") == "alive\n"
+        assert earlier.run("get", "session") == "ada"
+        earlier.run("del", "session")
+        earlier.run("restore", "backup", "--yes")
     with node.serving():
         assert node.run("get", "session") == "ada"
 
@@ -86,7 +80,7 @@ def test_the_probe_that_earlier_builds_take_still_tries_the_socket(node: Node) -
             node.admin("/livez?socket")
 
 
-@pytest.mark.parametrize("commit", ["441ff3f6", "486adcdb", "2a3430ef", "a84aa74"])
+@pytest.mark.parametrize("commit", ROLLED_FROM)
 def test_counts_are_right_after_an_earlier_build_has_written(node: Node, built: Callable[[str], str], commit: str) -> None:
     earlier = Node(built(commit), node.directory)
     for number, writer in enumerate([node, earlier, node, earlier, node], start=1):

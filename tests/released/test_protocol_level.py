@@ -1,32 +1,24 @@
-"""An upgrade from a84aa74 leaves the way back open, until a request needs a higher protocol level."""
+"""Clusters are at protocol level 10, from their start or once all members can. That leaves the way back to 0.3.0 open."""
 
 import concurrent.futures
 import contextlib
 import json
-import re
 import threading
 from collections.abc import Callable, Iterator
 
 import pytest
 import redis
-from node import ON_LOOPBACK, PATIENCE_SECONDS, Member, Node, until
+from node import HERE, PATIENCE_SECONDS, ROLLED_FROM, Member, Node, until
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 MANY = {f"k{n}": n for n in range(2_000)}
-
-
-@pytest.fixture
-def earlier(built: Callable[[str], str]) -> str:
-    return built("a84aa74")
+# The releases before 0.3.0, and the level at which their recorded clusters are.
+STOPPED_AT = {"a84aa74": 1, "2a3430ef": 6}
 
 
 def client(node: Node) -> redis.Redis:
     return redis.Redis(unix_socket_path=str(node.socket), socket_timeout=PATIENCE_SECONDS, retry=Retry(NoBackoff(), 0))
-
-
-def level(node: Node) -> int:
-    return int(json.loads(node.run("status", "--json"))["protocol_level"])
 
 
 def set_many(node: Node) -> None:
@@ -70,112 +62,103 @@ def under_load(members: list[Member]) -> Iterator[list[Load]]:
                 one.result()
 
 
-def test_a_large_mset_raises_the_level_and_a_pipeline_does_not(node: Node) -> None:
-    with node.serving():
-        pipeline = client(node).pipeline(transaction=False)
-        for key, value in MANY.items():
-            pipeline.set(key, value)
-        pipeline.execute()
-        assert level(node) == 1
-        client(node).mset(MANY)
-    with node.serving():
-        assert level(node) == 4
-        assert "protocol level 4" in node.run("status")
+def start(members: list[Member], program: str) -> None:
+    for member in members:
+        member.start(program)
 
 
-def test_the_earlier_build_leaves_a_raised_directory_alone(node: Node, earlier: str) -> None:
-    with node.serving():
-        set_many(node)
-    assert "is of a later version" in Node(earlier, node.directory).attempt("serve", *ON_LOOPBACK).stderr
-    with node.serving():
-        assert client(node).dbsize() == len(MANY)
+def await_whole(members: list[Member]) -> None:
+    until(lambda: all(member.sees_all() for member in members))
 
 
-def test_a_rolling_upgrade_under_load_sends_nothing_new_early(node: Node, members: list[Member], earlier: str) -> None:
-    a, b, c = members
+def test_a_single_node_begins_at_level_10(node: Node) -> None:
+    with node.serving():
+        assert node.level() == 10
+        assert "protocol level" not in node.run("status")
+    assert node.saved_level() == 10
+
+
+@pytest.mark.parametrize("commit", ROLLED_FROM)
+def test_a_new_cluster_begins_at_level_10_and_can_go_back(
+    node: Node, members: list[Member], built: Callable[[str], str], commit: str
+) -> None:
+    earlier = built(commit)
+    start(members, node.program)
+    await_whole(members)
+    assert [member.level() for member in members] == [10] * 3
+    assert not any("level is raised" in member.log.read_text() for member in members)
+    set_many(members[0])
     for member in members:
         member.start(earlier)
-    with under_load(members) as loads:
+        await_whole(members)
+    assert client(members[1]).dbsize() == len(MANY)
+
+
+@pytest.mark.parametrize("commit", ROLLED_FROM)
+def test_an_earlier_cluster_rises_by_itself_under_load_and_can_go_back(
+    node: Node, members: list[Member], built: Callable[[str], str], commit: str
+) -> None:
+    earlier, (a, b, c) = built(commit), members
+    start(members, earlier)
+    await_whole(members)
+    assert a.level() == 1
+    c.stop()
+    with under_load([a, b]) as loads:
 
         def roll(member: Member, program: str) -> None:
-            until(lambda: all(one.sees_all() for one in members))
             member.start(program)
-            until(lambda: all(one.sees_all() for one in members))
+            await_whole(members)
             for load in loads:
                 load.goes_on()
 
-        def is_held_back_by(name: str) -> None:
-            with pytest.raises(redis.ResponseError, match=f"needs protocol level 4: {name} speaks version 1"):
-                set_many(a)
-            assert client(a).mset(MANY)
-
-        roll(a, node.program)
-        is_held_back_by("b")
-        roll(b, node.program)
-        is_held_back_by("c")
+        a.start(node.program)
+        until(lambda: b.level() == 10)
+        # Its directory has not heard of the level.
+        assert c.saved_level() == 1
         roll(c, node.program)
-        roll(b, earlier)
-        is_held_back_by("b")
+        until(lambda: c.level() == 10)
         roll(b, node.program)
-        c.stop()
         set_many(a)
-        # Its directory has not heard of the level. That is 6 if rounds have fought meanwhile, as hot keys use receipts.
-        c.start(earlier)
-        until(lambda: re.search("protocol level [46]|protocol versions [46] to", c.log.read_text()))
-        c.start(node.program)
-        loads[2].goes_on()
-        until(lambda: level(c) == level(a) >= 4)
+        for member in members:
+            roll(member, earlier)
+    assert [member.level() for member in members] == [10] * 3
+    assert client(c).mget(MANY) == [b"%d" % n for n in MANY.values()]
     assert not any("a batch was dropped" in member.log.read_text() for member in members)
 
 
-def test_a_collection_stays_one_value_until_every_member_knows_pages(
-    node: Node, members: list[Member], built: Callable[[str], str]
+@pytest.mark.parametrize(("release", "level"), STOPPED_AT.items())
+def test_a_cluster_of_a_release_before_0_3_0_opens_whole_after_a_full_stop(
+    node: Node, nodes: list[Member], release: str, level: int
 ) -> None:
-    before_pages = built("b5a954e")
-    a, b, c = members
-    for member, program in zip(members, [node.program, node.program, before_pages], strict=True):
-        member.start(program)
-    until(lambda: all(one.sees_all() for one in members))
-    jobs = [b"%01000d" % n for n in range(1_200)]
-    assert client(a).rpush("jobs", *jobs[:900]) == 900 and client(c).rpush("jobs", jobs[900]) == 901
-    with pytest.raises(redis.ResponseError, match="needs protocol level 6: c speaks version 5"):
-        client(b).rpush("jobs", *jobs[901:])
-    assert level(a) == 5
+    node.unpack(HERE / release / "stopped.tar.xz")
+    a, b, c, observer = nodes
+    due, rows = (json.loads((a.directory / f"outrigger-{what}.json").read_text()) for what in ("contents", "rows"))
 
-    def is_pushed() -> bool:
-        with contextlib.suppress(redis.ResponseError):
-            return bool(client(b).rpush("jobs", *jobs[901:]))
-        return False
-
-    c.start(node.program)
-    until(is_pushed)
-    until(lambda: all(one.sees_all() for one in members) and client(c).lrange("jobs", 0, -1) == jobs)
-    assert level(b) == 6
-    b.stop()
-    assert "later version" in Node(before_pages, b.directory).attempt("serve", "--config=outrigger.toml").stderr
-
-
-def test_a_stream_waits_until_every_member_knows_streams(
-    node: Node, members: list[Member], built: Callable[[str], str]
-) -> None:
-    before_streams = built("2a3430ef")
-    a, b, c = members
-    for member, program in zip(members, [node.program, node.program, before_streams], strict=True):
-        member.start(program)
-    until(lambda: all(one.sees_all() for one in members))
-    with pytest.raises(redis.ResponseError, match="needs protocol level 10: c speaks version 7"):
+    # While c is down, and was last seen with the old program, the level stays and so does the way back.
+    start([a, b], node.program)
+    until(lambda: all("cannot rise to 10 yet: c " in member.log.read_text() for member in (a, b)))
+    until(lambda: a.attempt("health").returncode == 0)
+    assert f"protocol level {level} " in a.run("status")
+    assert client(a).set("plain", "goes on") and client(a).delete("plain")
+    with pytest.raises(redis.ResponseError, match="a stream needs protocol level 10: c "):
         client(a).xadd("events", {"n": 1})
+    if level == 1:
+        with pytest.raises(redis.ResponseError, match="needs protocol level 4: c "):
+            client(a).mset(MANY)
+        with pytest.raises(redis.ResponseError, match="needs protocol level 5: c "):
+            client(a).hset("hash", "field", 1)
+        assert client(a).mget(MANY) == [None] * len(MANY)
+    else:
+        assert client(a).rpush("jobs", *[b"." * 1000] * 100) and client(a).delete("jobs")
+    assert a.saved_level() == b.saved_level() == level
 
-    def is_added() -> bool:
-        with contextlib.suppress(redis.ResponseError):
-            return bool(client(a).xadd("events", {"n": 1}))
-        return False
-
-    c.start(node.program)
-    until(is_added)
-    until(lambda: all(one.sees_all() for one in members) and client(c).xlen("events") > 0 and level(b) == 10)
-    b.run("backup", "backup")
-    b.stop()
-    earlier = Node(before_streams, b.directory)
-    assert "later version" in earlier.attempt("serve", "--config=outrigger.toml").stderr
-    assert "is of format 5" in earlier.attempt("restore", "backup", "--yes").stderr
+    start([c, observer], node.program)
+    await_whole(nodes)
+    until(lambda: all(member.level() == 10 for member in nodes))
+    for member in (a, b, c):
+        until(lambda member=member: member.contents() == due)
+        assert member.rows() == rows
+    assert {shard: observer.contents_of(shard) for shard in due} == due
+    c.run("scrub")
+    set_many(observer)
+    assert client(c).xadd("events", {"n": 1})

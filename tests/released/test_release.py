@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import redis
-from node import PATIENCE_SECONDS, RECORDED_COPY_SIZE_MAX, RELEASES, Member, Node, until
+from node import PATIENCE_SECONDS, RECORDED_COPY_SIZE_MAX, RELEASES, ROLLED_FROM, Member, Node, until
 
 KEY = "--key-file=backup.key"
 SHOP = ("--org=acme", "--ns=shop")
@@ -254,6 +254,10 @@ def test_backups_go_on_in_the_repository(went_on: WentOn) -> None:
 
 def test_the_release_reads_what_this_build_has_added(went_on: WentOn, built: Callable[[str], str]) -> None:
     release, node, due = went_on
+    if release.name not in ROLLED_FROM:
+        # It no longer starts on this directory, but knows the format of the backup.
+        assert (node.saved_level(), node.backup_format()) == (10, 4)
+        return
     earlier = Node(built(release.name), node.directory)
     assert restored(node, earlier.program) == due
     with earlier.serving():

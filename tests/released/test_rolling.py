@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import pytest
 import redis
-from node import PATIENCE_SECONDS, Member, Node, at_once, until
+from node import PATIENCE_SECONDS, ROLLED_FROM, Member, Node, at_once, until
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
@@ -64,24 +64,22 @@ TAKES: dict[str, Callable[[redis.Redis], str | None]] = {
     "move": lambda to: to.blmove("queue/waiting", "queue/moved", 1),
 }
 # What a client does in each turn, beside one of those.
-TURN_WITHOUT_STREAMS = [kind for kind in WRITES if kind not in ("stream", "hot")]
-TURN = [*TURN_WITHOUT_STREAMS, "stream", "deliver"]
+TURN = [*(kind for kind in WRITES if kind != "hot"), "deliver"]
 
 
-def lay_ballast(node: Node, has_streams: bool = True) -> None:
+def lay_ballast(node: Node) -> None:
     to, padded = client(node), [mark + PAD for mark in BALLAST]
     to.hset("large/hash", mapping=dict.fromkeys(padded, 1))
     to.rpush("large/list", *padded)
     to.sadd("large/set", *padded)
     to.zadd("large/zset", dict.fromkeys(padded, 1))
     to.rpush("queue/waiting", *padded)
-    if has_streams:
-        entries = to.pipeline().xgroup_create("stream", "workers", 0, mkstream=True)
-        for mark in padded:
-            entries.xadd("stream", {"mark": mark})
-        entries.execute()
+    entries = to.pipeline().xgroup_create("stream", "workers", 0, mkstream=True)
+    for mark in padded:
+        entries.xadd("stream", {"mark": mark})
+    entries.execute()
     # Only a collection in pages is listed with its length.
-    assert ["length" in row for row in node.rows()["acme/shop"]] == [True] * (6 if has_streams else 5)
+    assert ["length" in row for row in node.rows()["acme/shop"]] == [True] * 6
 
 
 def own_copy(node: Node) -> redis.Redis:
@@ -114,8 +112,8 @@ def marks(source: redis.Redis, pattern: str) -> list[str]:
 class Clerk:
     """Writes through one node, and notes every answer."""
 
-    def __init__(self, name: str, node: Node, kinds: Iterable[str], takes: Iterable[str] = ()) -> None:
-        self.name, self.client, self.kinds, self.takes = name, client(node), [*kinds], [*takes]
+    def __init__(self, name: str, node: Node, kinds: Iterable[str]) -> None:
+        self.name, self.client, self.kinds = name, client(node), [*kinds]
         self.acknowledged: dict[str, list[str]] = defaultdict(list)
         self.unknown: dict[str, list[str]] = defaultdict(list)
 
@@ -143,9 +141,8 @@ class Clerk:
         return False
 
     def run(self, is_over: threading.Event) -> None:
-        takes = itertools.cycle(self.takes)
         for turn in itertools.count():
-            for kind in (*self.kinds, *itertools.islice(takes, 1)):
+            for kind in self.kinds:
                 if kind == "hot":
                     is_over.wait(HOT_REST_SECONDS)
                 # What is sent to a node that is down would count as unknown, and of that the oracle asks less.
@@ -163,7 +160,7 @@ def under_load(clerks: list[Clerk], turns: int) -> Iterator[Callable[[], None]]:
         running = [threads.submit(clerk.run, is_over) for clerk in clerks]
 
         def goes_on() -> None:
-            lists = [clerk.acknowledged[kind] for clerk in clerks for kind in (*clerk.kinds, *clerk.takes)]
+            lists = [clerk.acknowledged[kind] for clerk in clerks for kind in clerk.kinds]
             for done, wanted in [(done, len(done) + turns) for done in lists]:
                 until(lambda done=done, wanted=wanted: len(done) >= wanted or any(one.done() for one in running))
             assert not any(one.done() for one in running)
@@ -220,7 +217,7 @@ def judge(source: redis.Redis, clerks: list[Clerk]) -> None:
             assert len(own) <= len(got) + len(clerk.unknown["deliver"]), "deliver: doubled"
 
 
-@pytest.mark.parametrize("commit", ["2a3430ef", "486adcdb", "441ff3f6"])
+@pytest.mark.parametrize("commit", ROLLED_FROM)
 def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
     node: Node,
     members: list[Member],
@@ -230,16 +227,12 @@ def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
     commit: str,
 ) -> None:
     earlier, voter = built(commit), members[0]
-    # Streams, forwarded batches and observers that leave by themselves came with 0.3.0.
-    is_recent = commit != "2a3430ef"
     # Observers without a copy came with 0.4.0.
-    without_copy = [] if commit in ("2a3430ef", "486adcdb") else [second_observer]
+    without_copy = [] if commit == "486adcdb" else [second_observer]
     for member in without_copy:
         member.limit_copies("0B")
-    steps = [[member] for member in members]
-    if is_recent:
-        # They go first both ways, so observers of each build meet voters of the other.
-        steps.insert(0, [observer, *without_copy])
+    # Observers go first both ways, so those of each build meet voters of the other.
+    steps = [[observer, *without_copy], *([member] for member in members)]
     members = [member for step in steps for member in step]
     with_copy = [member for member in members if member not in without_copy]
 
@@ -271,15 +264,11 @@ def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
     for member in members:
         member.start(earlier)
     until(is_whole)
-    lay_ballast(voter, has_streams=is_recent)
-    if is_recent:
-        # With more clients and more steps, each does less.
-        takes = itertools.cycle(TAKES)
-        clerks = [Clerk(one.directory.name, one, [*TURN, next(takes)]) for one in members]
-        clerks += [Clerk(f"hot.{one.directory.name}", one, ["hot"]) for one in members]
-    else:
-        clerks = [Clerk(one.directory.name, one, TURN_WITHOUT_STREAMS, TAKES) for one in members]
-    with under_load(clerks, turns=1 if is_recent else 3) as goes_on:
+    lay_ballast(voter)
+    takes = itertools.cycle(TAKES)
+    clerks = [Clerk(one.directory.name, one, [*TURN, next(takes)]) for one in members]
+    clerks += [Clerk(f"hot.{one.directory.name}", one, ["hot"]) for one in members]
+    with under_load(clerks, turns=1) as goes_on:
         goes_on()
         for program, step in itertools.product((node.program, earlier), steps):
             at_once(Member.stop, step)
@@ -293,7 +282,7 @@ def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
             if without_copy:
                 assert second_observer.is_remote("acme/shop") and not observer.is_remote("acme/shop")
             # After the last step only the earlier build runs, and its forwarding is not under test.
-            if is_recent and (program, step) != (earlier, steps[-1]):
+            if (program, step) != (earlier, steps[-1]):
                 await_forwarding(before)
 
     for clerk in clerks:
