@@ -79,8 +79,8 @@ pub(crate) struct DiskBudget {
     admitted_bytes: AtomicU64,
     /// What copies have taken in since the last check, and in the period before. It may still be on its way to the disk.
     copy_intake_bytes: [AtomicU64; 2],
-    /// The last shard for which a write or a record has found no room.
-    refused_shard: Mutex<Option<ShardId>>,
+    /// The last one that was the cause, or else the last one.
+    refused_shard: Mutex<Option<RefusedShard>>,
     has_reserve: AtomicBool,
     /// A write has found the disk full since the last check.
     has_write_failed: AtomicBool,
@@ -88,6 +88,19 @@ pub(crate) struct DiskBudget {
     is_request_waiting: AtomicBool,
     /// The number of consecutive checks that found the disk exhausted.
     exhausted_checks: AtomicU64,
+}
+
+/// A shard for which a write or a record has found no room.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct RefusedShard {
+    pub(crate) id: ShardId,
+    /// False if the record was so small that other shards must have taken the room.
+    pub(crate) is_cause: bool,
+}
+
+/// The disk space that a value takes on its way into its file.
+pub(in crate::store) fn bytes_to_store(value_bytes: usize) -> u64 {
+    (value_bytes as u64 + ROW_DISK_OVERHEAD_BYTES) * COPIES_PER_VALUE
 }
 
 /// A reservation of disk space for one write in flight.
@@ -155,19 +168,21 @@ impl DiskBudget {
         self.free_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Counts values of these sizes towards the copies' recent intake, if all of that `fits`.
-    pub(crate) fn admit_to_copy(&self, value_bytes: impl Iterator<Item = usize>, fits: impl Fn(u64) -> bool) -> bool {
-        let bytes: u64 = value_bytes.map(|bytes| (bytes as u64 + ROW_DISK_OVERHEAD_BYTES) * COPIES_PER_VALUE).sum();
+    /// Counts `bytes` towards the copies' recent intake, if all of that `fits`.
+    pub(crate) fn admit_to_copy(&self, bytes: u64, fits: impl Fn(u64) -> bool) -> bool {
         let [current, previous] = &self.copy_intake_bytes;
         let add = |taken: u64| Some(taken + bytes).filter(|taken| fits(taken + previous.load(Ordering::Relaxed)));
         current.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
     }
 
-    pub(crate) fn on_refused(&self, shard: &ShardId) {
-        *self.refused_shard.lock() = Some(shard.clone());
+    pub(crate) fn on_refused(&self, id: &ShardId, is_cause: bool) {
+        let mut refused = self.refused_shard.lock();
+        if is_cause || refused.as_ref().is_none_or(|earlier| !earlier.is_cause) {
+            *refused = Some(RefusedShard { id: id.clone(), is_cause });
+        }
     }
 
-    pub(crate) fn take_refused_shard(&self) -> Option<ShardId> {
+    pub(crate) fn take_refused_shard(&self) -> Option<RefusedShard> {
         self.refused_shard.lock().take()
     }
 
@@ -189,7 +204,7 @@ impl DiskBudget {
 
     /// Reserves space for a client's write of `bytes` of values, to a file that has `reusable_bytes` of free pages.
     pub(crate) fn admit(&self, bytes: usize, reusable_bytes: u64) -> Result<Admitted<'_>, Rejection> {
-        let bytes = (bytes as u64 + ROW_DISK_OVERHEAD_BYTES) * COPIES_PER_VALUE;
+        let bytes = bytes_to_store(bytes);
         let in_flight_bytes = self.admitted_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let admitted = Admitted { budget: self, bytes };
         // A small write draws on what the last measurement found free, which saves a system call.

@@ -3,6 +3,7 @@
 
 use super::Store;
 use crate::store::Error;
+use crate::store::directory::disk_budget::{RefusedShard, bytes_to_store};
 use crate::store::directory::files;
 use crate::types::ShardId;
 
@@ -14,6 +15,8 @@ const MARGINS_BESIDE_COPIES: u64 = 3;
 const MARGINS_BESIDE_INTAKE: u64 = 2;
 /// A copy below the margin divided by this is too small to matter.
 const NEGLIGIBLE_MARGIN_DIVISOR: u64 = 16;
+/// What the file and the log of a shard with a few rows take. On a small disk that alone would not be negligible.
+const SMALL_FILE_BYTES: u64 = 128 * 1024;
 /// Beside a larger file, the rows that wait in memory are not worth counting.
 const COUNTED_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
@@ -39,16 +42,17 @@ impl Store {
     /// Reserves room for other nodes' values in such a copy. They can come faster than the disk is measured.
     pub(crate) fn admit_to_copy(&self, id: &ShardId, value_bytes: impl Iterator<Item = usize>) -> bool {
         let budget = &self.context.disk_budget;
+        let bytes = value_bytes.map(bytes_to_store).sum();
         let fits = |intake| self.is_negligible(intake) || budget.leaves_margins(intake, MARGINS_BESIDE_INTAKE);
-        let is_admitted = budget.admit_to_copy(value_bytes, fits);
+        let is_admitted = budget.admit_to_copy(bytes, fits);
         if !is_admitted {
-            budget.on_refused(id);
+            budget.on_refused(id, !self.is_negligible(bytes));
         }
         is_admitted
     }
 
     /// A shard that has found no room since the last call.
-    pub(crate) fn take_shard_without_room(&self) -> Option<ShardId> {
+    pub(crate) fn take_shard_without_room(&self) -> Option<RefusedShard> {
         self.context.disk_budget.take_refused_shard()
     }
 
@@ -56,9 +60,10 @@ impl Store {
         !self.context.disk_budget.leaves_margins(0, MARGINS_BESIDE_COPIES)
     }
 
-    /// Blocking.
+    /// Rows that are still in memory count too: after a burst they are most of a copy. Blocking.
     pub(crate) fn largest_worth_discarding(&self, shards: &[ShardId]) -> Option<ShardId> {
-        let (bytes, id) = shards.iter().map(|id| (self.file_bytes(id), id)).max()?;
+        let size = |id| self.usage(id).value_bytes.max(self.file_bytes(id).saturating_sub(SMALL_FILE_BYTES));
+        let (bytes, id) = shards.iter().map(|id| (size(id), id)).max()?;
         (!self.is_negligible(bytes)).then(|| id.clone())
     }
 

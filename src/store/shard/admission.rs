@@ -66,7 +66,7 @@ impl Shard {
         match self.reserve_space_in_file(writes, bytes) {
             Err(_) if self.context().feed.is_remote(self.id()) => Ok(None),
             Err(why @ Rejection::DiskFull(_)) => {
-                self.context().disk_budget.on_refused(self.id());
+                self.context().disk_budget.on_refused(self.id(), true);
                 Err(why)
             }
             reserved => reserved,

@@ -243,3 +243,28 @@ fn a_file_shrinks_with_almost_no_free_space() {
     while store.shrink() {}
     assert!(open.bytes_on_disk() < 1_200_000, "{}", open.bytes_on_disk());
 }
+
+/// Regression: after a burst the wrong copy was given up. The large one's rows were still in memory, and the small one's log had grown.
+#[test]
+fn the_copy_to_give_up_is_the_one_that_takes_the_room() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::new(dir.path()).unwrap();
+    store.reserve_deletion_space(1 << 20);
+    let shards @ [small, large] = &["small", "large"].map(|name| ShardId::parse("acme", name).unwrap());
+    for version in 1..=3 {
+        commit(&store, &frame(small, "k", Op::Put("v".into()), version, version));
+        store.open(small).unwrap().wait_applied();
+    }
+    assert_eq!(store.largest_worth_discarding(shards), None);
+    commit(&store, &frame(large, "k", Op::Put(vec![1; 100_000].into()), 4, 4));
+    assert_eq!(store.largest_worth_discarding(shards).as_ref(), Some(large));
+
+    // The large one's intake uses up the room. The small one is refused too, but is not the cause.
+    store.shard(small).state.context.disk_budget.set_free_bytes(3 << 20);
+    while store.admit_to_copy(large, [1_000].into_iter()) {}
+    assert!(!store.admit_to_copy(small, [1_000].into_iter()));
+    let refused = || store.take_shard_without_room().map(|refused| (refused.id, refused.is_cause));
+    assert_eq!(refused(), Some((small.clone(), false)));
+    assert!(!store.admit_to_copy(large, [100_000].into_iter()) && !store.admit_to_copy(small, [1_000].into_iter()));
+    assert_eq!(refused(), Some((large.clone(), true)));
+}

@@ -64,7 +64,7 @@ pub(super) async fn should_copy(handles: &Handles, shard: &ShardId, factor: u64)
 /// Makes those of these shards remote whose copies are too large. If the disk fills up, also the largest copy of all. Returns whether
 /// there were any.
 pub(super) async fn give_up_large_copies(handles: &Handles, mut shards: Vec<ShardId>) -> bool {
-    let without_room = handles.store.take_shard_without_room().filter(|shard| handles.copies.may_give_up(shard));
+    let without_room = handles.store.take_shard_without_room().filter(|refused| handles.copies.may_give_up(&refused.id));
     // The room of a copy that was given up before is about to be free.
     let is_short =
         (without_room.is_some() || handles.store.is_short_of_room_for_copies()) && !has_files_to_discard(handles);
@@ -80,7 +80,8 @@ pub(super) async fn give_up_large_copies(handles: &Handles, mut shards: Vec<Shar
     }
     let store = handles.store.clone();
     let find = move || {
-        let largest = is_short.then(|| store.largest_worth_discarding(&shards).or(without_room)).flatten();
+        let cause = without_room.filter(|refused| refused.is_cause).map(|refused| refused.id);
+        let largest = is_short.then(|| store.largest_worth_discarding(&shards).or(cause)).flatten();
         let is_too_large = |shard: &ShardId| bytes_max.is_some_and(|max| max == 0 || store.is_larger_than(shard, max));
         shards.retain(|shard| largest.as_ref() == Some(shard) || is_too_large(shard));
         Ok(shards)
