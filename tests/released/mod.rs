@@ -1,5 +1,7 @@
 //! Rust programs of earlier releases, built and run with this one. See `README.md`.
 
+#![allow(deprecated, reason = "they use the names of their time")]
+
 #[path = "a84aa74/client.rs"]
 mod client;
 #[path = "ec689ab/closing.rs"]

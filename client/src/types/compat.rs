@@ -1,17 +1,21 @@
-//! The names under which methods were released, kept so that programs go on compiling. Each calls the method of today's name.
+//! The names under which methods were released, kept so that programs go on compiling. Each is deprecated, and calls the method of
+//! today's name.
 
 impl crate::Value {
     #[doc(hidden)]
+    #[deprecated = "use `with_type`"]
     pub fn of_kind(self, value_type: impl Into<crate::ValueType>) -> Self {
         self.with_type(value_type.into())
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `keyspace_events`"]
     pub fn causes(&self) -> crate::KeyspaceEvents {
         self.keyspace_events()
     }
 
     #[doc(hidden)]
+    #[deprecated = "use `with_keyspace_events`"]
     pub fn caused_by(self, events: crate::KeyspaceEvents) -> Self {
         self.with_keyspace_events(events)
     }
@@ -19,6 +23,7 @@ impl crate::Value {
 
 impl crate::KeyspaceEvents {
     #[doc(hidden)]
+    #[deprecated = "use `with`"]
     pub fn and(self, name: &str) -> Self {
         self.with(name)
     }
