@@ -73,6 +73,7 @@ mod skip;
 pub mod store;
 #[doc(hidden)]
 pub mod telemetry;
+mod timers;
 mod traces;
 #[doc(hidden)]
 pub mod transport;

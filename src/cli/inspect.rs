@@ -101,7 +101,7 @@ pub(super) fn render_heading(
     // Level 10 is the usual one. A node that has yet to join knows none.
     match protocol_level {
         Some(level @ ..=9) if status.unready.is_none() => {
-            let _ = writeln!(out, "protocol level {level} (voters from 0.5.0 on raise it to 10 once all members can)");
+            let _ = writeln!(out, "protocol level {level} (nodes from 0.5.0 on raise it to 10 once all members can)");
         }
         Some(level @ 11..) => {
             let _ = writeln!(

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::view::NodeView;
@@ -14,7 +13,6 @@ use crate::cluster::gossip::{self, Gossip};
 use crate::cluster::status::{Role, StatusSource};
 use crate::disk::Disk;
 use crate::replication::{QuorumReplicator, journal};
-use crate::transport::{Call, INBOX_CALLS_MAX};
 use crate::types::NodeId;
 use crate::{blocking, telemetry};
 
@@ -23,39 +21,15 @@ const HOUSEKEEPING_EVERY: Duration = Duration::from_secs(1);
 /// How often a node checks that its data directory still exists.
 const DIRECTORY_CHECK_EVERY: Duration = Duration::from_millis(250);
 
-/// One stage in the chain through which peers' calls pass. It handles the calls of its own kind, and sends the others on.
-pub(super) struct CallStage {
-    calls: mpsc::Receiver<Call>,
-    to_next_stage: mpsc::Sender<Call>,
-}
-
-impl CallStage {
-    /// Puts a stage in front of `calls`, which from now on receives only what the stage sends on.
-    pub(super) fn intercept(calls: &mut mpsc::Receiver<Call>) -> Self {
-        let (to_next_stage, passed_on) = mpsc::channel(INBOX_CALLS_MAX);
-        Self { calls: std::mem::replace(calls, passed_on), to_next_stage }
-    }
-}
-
-/// Spawns the tasks, which end when the result is dropped. A node without peers has no stages.
-pub(super) fn spawn_tasks(
-    view: &Arc<NodeView>,
-    service: &Arc<Service>,
-    relay_stage: Option<CallStage>,
-    command_stage: Option<CallStage>,
-) -> JoinSet<()> {
+/// Spawns the tasks, which end when the result is dropped.
+pub(super) fn spawn_tasks(view: &Arc<NodeView>, service: &Arc<Service>, has_peers: bool) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     tasks.spawn(run_housekeeping(view.clone()).boxed());
-    if let Some(CallStage { calls, to_next_stage }) = relay_stage {
-        tasks.spawn(messages::serve_peers(service.clone(), calls, to_next_stage).boxed());
-        tasks.spawn(
-            messages::follow_peers(service.clone(), view.transport.clone(), view.handshake.connections()).boxed(),
-        );
-    }
-    if let Some(CallStage { calls, to_next_stage }) = command_stage {
-        let peers = Peers::new(view.transport.clone(), view.handshake.clone());
-        service.set_peers(Arc::clone(&peers));
-        tasks.spawn(peers.serve(calls, to_next_stage).boxed());
+    if has_peers {
+        let peers = Peers::new(view.replicator.clone());
+        tasks.spawn(messages::serve_peers(service.clone(), &peers).boxed());
+        tasks.spawn(messages::follow_peers(service.clone(), peers.clone(), view.handshake.connections()).boxed());
+        service.set_peers(peers);
     }
     if let Some(gossip) = view.gossip.read().clone() {
         tasks.spawn(view.replicator.clone().ensure_founding_id().boxed());

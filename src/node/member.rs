@@ -15,7 +15,7 @@ use super::Error;
 use super::directory::{has_owner_file, reset_key, write_owner_file};
 use super::files::{self, FileBudget};
 use super::former;
-use super::housekeeping::{self, CallStage};
+use super::housekeeping;
 use super::kubernetes::PodResolver;
 use super::limited_disk::LimitedDisk;
 use super::scaling::PodScaling;
@@ -146,10 +146,7 @@ impl Member {
         if !has_owner_file {
             write_owner_file(&*disk, data_dir, node);
         }
-        // Peers' calls pass the pub/sub relay first, then the server of forwarded commands. The driver gets the rest.
-        let Inbox { events, mut calls, gossip: gossip_inbox } = inbox;
-        let relay_stage = (!config.is_alone()).then(|| CallStage::intercept(&mut calls));
-        let command_stage = (!config.is_alone()).then(|| CallStage::intercept(&mut calls));
+        let Inbox { events, calls, gossip: gossip_inbox } = inbox;
 
         // 3. The driver.
         let started_at_ms = u64::try_from(clock.now().wall / 1_000_000).unwrap_or(0);
@@ -191,7 +188,7 @@ impl Member {
             Service::new(service_config(config, &memory), view.store.clone(), view.clone(), Some(view.clone()));
         let syncs_writes = config.store.durability == crate::replication::journal::Durability::Fsync;
         service.syncs_writes.store(syncs_writes, std::sync::atomic::Ordering::Relaxed);
-        let tasks = housekeeping::spawn_tasks(&view, &service, relay_stage, command_stage);
+        let tasks = housekeeping::spawn_tasks(&view, &service, !config.is_alone());
         Ok(Self { view, service, disk, _housekeeping: tasks })
     }
 

@@ -3,7 +3,7 @@
 
 impl crate::replication::tombstone_gc::Agreement {
     #[doc(hidden)]
-    #[deprecated = "use `compare`"]
+    #[deprecated = "an internal name of an earlier release, now `compare`"]
     pub fn look(&mut self, digests: &[crate::store::digest::Digest]) -> bool {
         self.compare(digests)
     }
@@ -11,13 +11,13 @@ impl crate::replication::tombstone_gc::Agreement {
 
 impl crate::replication::tombstone_gc::Schedule {
     #[doc(hidden)]
-    #[deprecated = "use `sample_ceiling`"]
+    #[deprecated = "an internal name of an earlier release, now `sample_ceiling`"]
     pub fn note(&mut self, now: crate::clock::Now, ceiling: crate::types::Ballot) {
         self.sample_ceiling(now, ceiling);
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `retain_and_list_uncounted`"]
+    #[deprecated = "an internal name of an earlier release, now `retain_and_list_uncounted`"]
     pub fn keep(
         &mut self,
         summaries: &std::collections::BTreeMap<crate::types::ShardId, crate::store::digest::Summary>,
@@ -26,13 +26,13 @@ impl crate::replication::tombstone_gc::Schedule {
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `record_count`"]
+    #[deprecated = "an internal name of an earlier release, now `record_count`"]
     pub fn count(&mut self, shard: crate::types::ShardId, sum: u64, tombstones: crate::store::Tombstones) {
         self.record_count(shard, sum, tombstones);
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `postpone`"]
+    #[deprecated = "an internal name of an earlier release, now `postpone`"]
     pub fn put_off(&mut self, shard: &crate::types::ShardId, until: std::time::Duration) {
         self.postpone(shard, until);
     }
@@ -40,7 +40,7 @@ impl crate::replication::tombstone_gc::Schedule {
 
 impl crate::replication::outbox::Outbox {
     #[doc(hidden)]
-    #[deprecated = "use `due_writes`"]
+    #[deprecated = "an internal name of an earlier release, now `due_writes`"]
     #[must_use]
     pub fn next(
         &self,
@@ -50,13 +50,13 @@ impl crate::replication::outbox::Outbox {
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `on_proposed`"]
+    #[deprecated = "an internal name of an earlier release, now `on_proposed`"]
     pub fn propose(&mut self, address: &crate::replication::register::Address, id: crate::replication::register::OpId) {
         self.on_proposed(address, id);
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `on_decided`"]
+    #[deprecated = "an internal name of an earlier release, now `on_decided`"]
     pub fn decided(
         &mut self,
         now: std::time::Duration,
@@ -69,20 +69,20 @@ impl crate::replication::outbox::Outbox {
 
 impl crate::replication::repair::Comparison {
     #[doc(hidden)]
-    #[deprecated = "use `is_first_pass`"]
+    #[deprecated = "an internal name of an earlier release, now `is_first_pass`"]
     #[must_use]
     pub fn is_first_look(&self) -> bool {
         self.is_first_pass()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `end_pass`"]
+    #[deprecated = "an internal name of an earlier release, now `end_pass`"]
     pub fn end_look(&mut self) -> crate::replication::repair::ComparisonStatus {
         self.end_pass()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `ignore_changed_buckets`"]
+    #[deprecated = "an internal name of an earlier release, now `ignore_changed_buckets`"]
     pub fn pass_over(&mut self, shard: &crate::types::ShardId, changed: &crate::store::digest::Buckets) {
         self.ignore_changed_buckets(shard, changed);
     }
@@ -90,7 +90,7 @@ impl crate::replication::repair::Comparison {
 
 impl crate::replication::repair::ComparisonScheduler {
     #[doc(hidden)]
-    #[deprecated = "use `check_roots`"]
+    #[deprecated = "an internal name of an earlier release, now `check_roots`"]
     pub fn look(
         &mut self,
         now: std::time::Duration,
@@ -104,7 +104,7 @@ impl crate::replication::repair::ComparisonScheduler {
 
 impl crate::replication::scrub::Suspects {
     #[doc(hidden)]
-    #[deprecated = "use `note_differences`"]
+    #[deprecated = "an internal name of an earlier release, now `note_differences`"]
     pub fn differ(
         &mut self,
         now: std::time::Duration,
@@ -116,13 +116,13 @@ impl crate::replication::scrub::Suspects {
 
 impl crate::replication::register::Acceptor {
     #[doc(hidden)]
-    #[deprecated = "use `request_flush`"]
+    #[deprecated = "an internal name of an earlier release, now `request_flush`"]
     pub fn hasten(&mut self) {
         self.request_flush();
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `journal_local_write`"]
+    #[deprecated = "an internal name of an earlier release, now `journal_local_write`"]
     pub fn note<T>(
         &mut self,
         now: crate::clock::Now,
@@ -134,20 +134,20 @@ impl crate::replication::register::Acceptor {
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `seal_until_all_durable`"]
+    #[deprecated = "an internal name of an earlier release, now `seal_until_all_durable`"]
     pub fn after_all<T>(&mut self, inner: T) -> crate::replication::register::Sealed<T> {
         self.seal_until_all_durable(inner)
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `needs_flush`"]
+    #[deprecated = "an internal name of an earlier release, now `needs_flush`"]
     #[must_use]
     pub fn has_entries(&self) -> bool {
         self.needs_flush()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `drop_votes_of_former_shards`"]
+    #[deprecated = "an internal name of an earlier release, now `drop_votes_of_former_shards`"]
     pub fn let_go(
         &mut self,
         is_replica_of: impl Fn(&crate::types::ShardId) -> bool,
@@ -156,7 +156,7 @@ impl crate::replication::register::Acceptor {
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `stale_votes`"]
+    #[deprecated = "an internal name of an earlier release, now `stale_votes`"]
     pub fn stale(
         &mut self,
         before: std::time::Duration,
@@ -166,13 +166,13 @@ impl crate::replication::register::Acceptor {
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `entries_to_rewrite`"]
+    #[deprecated = "an internal name of an earlier release, now `entries_to_rewrite`"]
     pub fn kept_entries(&self) -> Vec<crate::replication::register::Entry> {
         self.entries_to_rewrite()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `check_outgoing`"]
+    #[deprecated = "an internal name of an earlier release, now `check_outgoing`"]
     pub fn check_leaving(
         &self,
         message: &crate::replication::register::Message,
@@ -181,7 +181,7 @@ impl crate::replication::register::Acceptor {
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `check_outgoing_bundle`"]
+    #[deprecated = "an internal name of an earlier release, now `check_outgoing_bundle`"]
     pub fn check_bundle_leaving(
         &self,
         message: &crate::replication::register::BundleMessage,
@@ -190,47 +190,47 @@ impl crate::replication::register::Acceptor {
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `promise_floor`"]
+    #[deprecated = "an internal name of an earlier release, now `promise_floor`"]
     #[must_use]
     pub fn floor(&self) -> crate::types::Ballot {
         self.promise_floor()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `pending_count`"]
+    #[deprecated = "an internal name of an earlier release, now `pending_count`"]
     #[must_use]
     pub fn pending(&self) -> usize {
         self.pending_count()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `is_too_far_ahead`"]
+    #[deprecated = "an internal name of an earlier release, now `is_too_far_ahead`"]
     #[must_use]
     pub fn is_ahead(&self, ballot: crate::types::Ballot, now: crate::clock::Now) -> bool {
         self.is_too_far_ahead(ballot, now)
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `mark_file_lost`"]
+    #[deprecated = "an internal name of an earlier release, now `mark_file_lost`"]
     pub fn lose(&mut self, shard: &crate::types::ShardId) -> Option<crate::types::Ballot> {
         self.mark_file_lost(shard)
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `mark_file_restored`"]
+    #[deprecated = "an internal name of an earlier release, now `mark_file_restored`"]
     pub fn regain(&mut self, shard: &crate::types::ShardId, upto: crate::types::Ballot) {
         self.mark_file_restored(shard, upto);
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `shards_with_refusal`"]
+    #[deprecated = "an internal name of an earlier release, now `shards_with_refusal`"]
     #[must_use]
     pub fn refusing(&self) -> Vec<crate::types::ShardId> {
         self.shards_with_refusal()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `unsettled_bundle`"]
+    #[deprecated = "an internal name of an earlier release, now `unsettled_bundle`"]
     #[must_use]
     pub fn lying(
         &self,
@@ -241,7 +241,7 @@ impl crate::replication::register::Acceptor {
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `bundle_proven_settled_by`"]
+    #[deprecated = "an internal name of an earlier release, now `bundle_proven_settled_by`"]
     #[must_use]
     pub fn known_beneath(
         &self,
@@ -254,19 +254,19 @@ impl crate::replication::register::Acceptor {
 
 impl crate::replication::register::Proposer {
     #[doc(hidden)]
-    #[deprecated = "use `on_start_failed`"]
+    #[deprecated = "an internal name of an earlier release, now `on_start_failed`"]
     pub fn not_begun(&mut self, address: &crate::replication::register::Address, why: &crate::store::Rejection) {
         self.on_start_failed(address, why);
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `check_quorum`"]
+    #[deprecated = "an internal name of an earlier release, now `check_quorum`"]
     pub fn find_quorum(&self, shard: &crate::types::ShardId) -> Result<(), crate::store::Rejection> {
         self.check_quorum(shard)
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `issue_local_version`"]
+    #[deprecated = "an internal name of an earlier release, now `issue_local_version`"]
     pub fn issue(
         &mut self,
         now: crate::clock::Now,
@@ -276,14 +276,14 @@ impl crate::replication::register::Proposer {
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `latest_ballot_time`"]
+    #[deprecated = "an internal name of an earlier release, now `latest_ballot_time`"]
     #[must_use]
     pub fn reached(&self) -> crate::types::Ballot {
         self.latest_ballot_time()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `excess_skew`"]
+    #[deprecated = "an internal name of an earlier release, now `excess_skew`"]
     #[must_use]
     pub fn overshoot(&self, now: crate::clock::Now) -> Option<std::time::Duration> {
         self.excess_skew(now)
@@ -292,21 +292,21 @@ impl crate::replication::register::Proposer {
 
 impl crate::replication::register::BundleMessage {
     #[doc(hidden)]
-    #[deprecated = "use `is_well_formed`"]
+    #[deprecated = "an internal name of an earlier release, now `is_well_formed`"]
     #[must_use]
     pub fn is_sound(&self) -> bool {
         self.is_well_formed()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `requires_same_epoch`"]
+    #[deprecated = "an internal name of an earlier release, now `requires_same_epoch`"]
     #[must_use]
     pub fn is_of_epoch(&self) -> bool {
         self.requires_same_epoch()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `transfer_cost`"]
+    #[deprecated = "an internal name of an earlier release, now `transfer_cost`"]
     #[must_use]
     pub fn weight(&self) -> usize {
         self.transfer_cost()
@@ -315,7 +315,7 @@ impl crate::replication::register::BundleMessage {
 
 impl crate::replication::register::Body {
     #[doc(hidden)]
-    #[deprecated = "use `requires_same_epoch`"]
+    #[deprecated = "an internal name of an earlier release, now `requires_same_epoch`"]
     #[must_use]
     pub fn is_of_epoch(&self) -> bool {
         self.requires_same_epoch()
@@ -324,7 +324,7 @@ impl crate::replication::register::Body {
 
 impl crate::replication::register::Message {
     #[doc(hidden)]
-    #[deprecated = "use `estimated_bytes`"]
+    #[deprecated = "an internal name of an earlier release, now `estimated_bytes`"]
     #[must_use]
     pub fn weight(&self) -> usize {
         self.estimated_bytes()
@@ -333,7 +333,7 @@ impl crate::replication::register::Message {
 
 impl crate::store::update::Op {
     #[doc(hidden)]
-    #[deprecated = "use `value_bytes`"]
+    #[deprecated = "an internal name of an earlier release, now `value_bytes`"]
     #[must_use]
     pub fn weight(&self) -> usize {
         self.value_bytes()
@@ -342,7 +342,7 @@ impl crate::store::update::Op {
 
 impl crate::store::update::Change {
     #[doc(hidden)]
-    #[deprecated = "use `value_bytes`"]
+    #[deprecated = "an internal name of an earlier release, now `value_bytes`"]
     #[must_use]
     pub fn weight(&self) -> usize {
         self.value_bytes()
@@ -351,14 +351,14 @@ impl crate::store::update::Change {
 
 impl crate::store::update::Update {
     #[doc(hidden)]
-    #[deprecated = "use `min_chosen_ballot`"]
+    #[deprecated = "an internal name of an earlier release, now `min_chosen_ballot`"]
     #[must_use]
     pub fn least(&self) -> crate::types::Ballot {
         self.min_chosen_ballot()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `local_write_version`"]
+    #[deprecated = "an internal name of an earlier release, now `local_write_version`"]
     #[must_use]
     pub fn kept_version(&self) -> Option<crate::types::Ballot> {
         self.local_write_version()
@@ -367,7 +367,7 @@ impl crate::store::update::Update {
 
 impl crate::store::digest::Root {
     #[doc(hidden)]
-    #[deprecated = "use `replace_summary`"]
+    #[deprecated = "an internal name of an earlier release, now `replace_summary`"]
     pub fn exchange(
         &mut self,
         shard: &crate::types::ShardId,
@@ -380,7 +380,7 @@ impl crate::store::digest::Root {
 
 impl crate::store::digest::Buckets {
     #[doc(hidden)]
-    #[deprecated = "use `contains_key`"]
+    #[deprecated = "an internal name of an earlier release, now `contains_key`"]
     #[must_use]
     pub fn hold(&self, key: &crate::types::Key) -> bool {
         self.contains_key(key)
@@ -389,25 +389,25 @@ impl crate::store::digest::Buckets {
 
 impl crate::clock::HybridClock {
     #[doc(hidden)]
-    #[deprecated = "use `highest_ballot`"]
+    #[deprecated = "an internal name of an earlier release, now `highest_ballot`"]
     pub fn latest(&self) -> crate::types::Ballot {
         self.highest_ballot()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `latest_tick`"]
+    #[deprecated = "an internal name of an earlier release, now `latest_tick`"]
     pub fn reached(&self) -> crate::types::Ballot {
         self.latest_tick()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `next_ballot_time`"]
+    #[deprecated = "an internal name of an earlier release, now `next_ballot_time`"]
     pub fn time(&self, wall: i64) -> i64 {
         self.next_ballot_time(wall)
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `excessive_skew`"]
+    #[deprecated = "an internal name of an earlier release, now `excessive_skew`"]
     pub fn overshoot(&self, wall: i64) -> Option<std::time::Duration> {
         self.excessive_skew(wall)
     }
@@ -415,13 +415,13 @@ impl crate::clock::HybridClock {
 
 impl crate::cluster::membership::Member {
     #[doc(hidden)]
-    #[deprecated = "use `slot_index`"]
+    #[deprecated = "an internal name of an earlier release, now `slot_index`"]
     pub fn replica(&self) -> usize {
         self.slot_index()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `is_node_on_disk`"]
+    #[deprecated = "an internal name of an earlier release, now `is_node_on_disk`"]
     pub fn is(&self, node: &crate::types::NodeId, disk: crate::types::StorageId) -> bool {
         self.is_node_on_disk(node, disk)
     }
@@ -429,73 +429,73 @@ impl crate::cluster::membership::Member {
 
 impl crate::cluster::membership::Membership {
     #[doc(hidden)]
-    #[deprecated = "use `is_stored`"]
+    #[deprecated = "an internal name of an earlier release, now `is_stored`"]
     pub fn is_written(&self) -> bool {
         self.is_stored()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `is_same_or_next_step`"]
+    #[deprecated = "an internal name of an earlier release, now `is_same_or_next_step`"]
     pub fn follows_on(&self, before: &Self) -> bool {
         self.is_same_or_next_step(before)
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `has_majority_of_every_shard`"]
+    #[deprecated = "an internal name of an earlier release, now `has_majority_of_every_shard`"]
     pub fn is_enough(&self, is_present: impl Fn(usize) -> bool) -> bool {
         self.has_majority_of_every_shard(is_present)
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `current_placement`"]
+    #[deprecated = "an internal name of an earlier release, now `current_placement`"]
     pub fn placement(&self) -> &crate::cluster::placement::Placement {
         self.current_placement()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `is_fully_replicated`"]
+    #[deprecated = "an internal name of an earlier release, now `is_fully_replicated`"]
     pub fn is_everywhere(&self) -> bool {
         self.is_fully_replicated()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `moved_shards_if_known`"]
+    #[deprecated = "an internal name of an earlier release, now `moved_shards_if_known`"]
     pub fn moved_pins(&self) -> Option<Vec<&crate::types::ShardId>> {
         self.moved_shards_if_known()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `is_catch_up_complete`"]
+    #[deprecated = "an internal name of an earlier release, now `is_catch_up_complete`"]
     pub fn is_scanned(&self, has_compared: impl Fn(usize, usize) -> bool) -> bool {
         self.is_catch_up_complete(has_compared)
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `has_caught_up`"]
+    #[deprecated = "an internal name of an earlier release, now `has_caught_up`"]
     pub fn is_level(&self, new_voter: usize, has_compared: impl Fn(usize, usize) -> bool) -> bool {
         self.has_caught_up(new_voter, has_compared)
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `may_gain_shards`"]
+    #[deprecated = "an internal name of an earlier release, now `may_gain_shards`"]
     pub fn may_gain(&self, slot: usize) -> bool {
         self.may_gain_shards(slot)
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `quorum_shortfall`"]
+    #[deprecated = "an internal name of an earlier release, now `quorum_shortfall`"]
     pub fn cannot_decide(&self, is_reachable: impl Fn(usize) -> bool) -> Option<String> {
         self.quorum_shortfall(is_reachable)
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `with_sole_voter`"]
+    #[deprecated = "an internal name of an earlier release, now `with_sole_voter`"]
     pub fn forced(&self, node: &crate::types::NodeId, disk: crate::types::StorageId) -> Option<Self> {
         self.with_sole_voter(node, disk)
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `replacement_of_lost_disk`"]
+    #[deprecated = "an internal name of an earlier release, now `replacement_of_lost_disk`"]
     pub fn lost_disk(&self, is_connected: impl Fn(usize) -> bool) -> Option<crate::cluster::change::VoterChange> {
         self.replacement_of_lost_disk(is_connected)
     }
@@ -503,7 +503,7 @@ impl crate::cluster::membership::Membership {
 
 impl crate::cluster::change::VoterChange {
     #[doc(hidden)]
-    #[deprecated = "use `gives_shards_to`"]
+    #[deprecated = "an internal name of an earlier release, now `gives_shards_to`"]
     pub fn needs(&self, newcomer: &crate::types::NodeId) -> bool {
         self.gives_shards_to(newcomer)
     }
@@ -511,13 +511,13 @@ impl crate::cluster::change::VoterChange {
 
 impl crate::cluster::placement::ReplicaLookup {
     #[doc(hidden)]
-    #[deprecated = "use `for_shard`"]
+    #[deprecated = "an internal name of an earlier release, now `for_shard`"]
     pub fn on(&self, shard: &crate::types::ShardId) -> std::sync::Arc<crate::cluster::placement::ReplicaSet> {
         self.for_shard(shard)
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `describe_reachable`"]
+    #[deprecated = "an internal name of an earlier release, now `describe_reachable`"]
     pub fn tell(&self, shard: &crate::types::ShardId, is_reachable: impl Fn(usize) -> bool) -> String {
         self.describe_reachable(shard, is_reachable)
     }
@@ -525,13 +525,13 @@ impl crate::cluster::placement::ReplicaLookup {
 
 impl crate::cluster::membership::Quorums {
     #[doc(hidden)]
-    #[deprecated = "use `describe_voters`"]
+    #[deprecated = "an internal name of an earlier release, now `describe_voters`"]
     pub fn tell(&self, has: impl Fn(usize) -> bool) -> String {
         self.describe_voters(has)
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `describe_replicas`"]
+    #[deprecated = "an internal name of an earlier release, now `describe_replicas`"]
     pub fn tell_on(&self, shard: &crate::types::ShardId, has: impl Fn(usize) -> bool) -> String {
         self.describe_replicas(shard, has)
     }
@@ -539,25 +539,25 @@ impl crate::cluster::membership::Quorums {
 
 impl crate::cluster::placement::Placement {
     #[doc(hidden)]
-    #[deprecated = "use `replicas_per_shard`"]
+    #[deprecated = "an internal name of an earlier release, now `replicas_per_shard`"]
     pub fn copies(&self) -> usize {
         self.replicas_per_shard()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `is_fully_replicated`"]
+    #[deprecated = "an internal name of an earlier release, now `is_fully_replicated`"]
     pub fn is_everywhere(&self) -> bool {
         self.is_fully_replicated()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `tolerated_failures`"]
+    #[deprecated = "an internal name of an earlier release, now `tolerated_failures`"]
     pub fn spare(&self) -> usize {
         self.tolerated_failures()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `has_majority_of_every_shard`"]
+    #[deprecated = "an internal name of an earlier release, now `has_majority_of_every_shard`"]
     pub fn is_enough(&self, has: impl Fn(usize) -> bool) -> bool {
         self.has_majority_of_every_shard(has)
     }
@@ -565,7 +565,7 @@ impl crate::cluster::placement::Placement {
 
 impl crate::cluster::horizon::Horizon {
     #[doc(hidden)]
-    #[deprecated = "use `update`"]
+    #[deprecated = "an internal name of an earlier release, now `update`"]
     pub fn look(
         &mut self,
         now: std::time::Duration,
@@ -578,19 +578,19 @@ impl crate::cluster::horizon::Horizon {
 
 impl crate::cluster::memory::PeerDiskRecords {
     #[doc(hidden)]
-    #[deprecated = "use `set_expected_disk`"]
+    #[deprecated = "an internal name of an earlier release, now `set_expected_disk`"]
     pub fn expect(&mut self, node: &crate::types::NodeId, disk: crate::types::StorageId) -> bool {
         self.set_expected_disk(node, disk)
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `record_vote`"]
+    #[deprecated = "an internal name of an earlier release, now `record_vote`"]
     pub fn voted(&mut self, node: &crate::types::NodeId, disk: crate::types::StorageId, at: crate::types::Ballot) {
         self.record_vote(node, disk, at);
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `vote_eligibility`"]
+    #[deprecated = "an internal name of an earlier release, now `vote_eligibility`"]
     pub fn standing(&self, node: &crate::types::NodeId) -> crate::cluster::memory::VoteEligibility {
         self.vote_eligibility(node)
     }
@@ -598,7 +598,7 @@ impl crate::cluster::memory::PeerDiskRecords {
 
 impl crate::cluster::hello::Hello {
     #[doc(hidden)]
-    #[deprecated = "use `disk_report`"]
+    #[deprecated = "an internal name of an earlier release, now `disk_report`"]
     pub fn figures(&self) -> crate::cluster::memory::DiskReport {
         self.disk_report()
     }

@@ -7,7 +7,7 @@
 //!   journal     the write-ahead log that makes votes durable
 //!   quorum      the driver of register and journal: the replicator of a cluster
 //!   local       the replicator of a node without peers
-//!   wire        the messages between drivers
+//!   peer_protocol  PURE: every message between nodes; `wire` has the released types that it builds on
 //!   repair      PURE: when to compare rows with a peer, and which shards
 //!   catch_up    PURE: what a copy of a shard may take, from whom and when
 //!   patch       PURE: messages as differences to values that their receiver has
@@ -17,12 +17,13 @@
 //!   scrub       PURE: which replica is right if rows differ that should be equal
 //! ```
 //!
-//! `replicator`, `wire` and the pure modules, except `patch`, come from the crate `outrigger-protocol`.
+//! `replicator`, `wire` and the pure modules, except `patch` and `peer_protocol`, come from the crate `outrigger-protocol`.
 
 mod attached;
 pub mod journal;
 pub mod local;
 mod patch;
+pub(crate) mod peer_protocol;
 pub mod quorum;
 pub(crate) mod writes;
 

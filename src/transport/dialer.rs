@@ -12,11 +12,8 @@ use tokio::task::AbortHandle;
 
 use super::DIALS_MAX;
 use super::registry::{LiveConnection, Registry};
+use crate::timers::REDIAL_MIN;
 
-/// The first pause after a failed attempt; doubles up to the longest.
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// The `backoff_max` for a real network: the longest pause between attempts, and the pause after a refusal.
-pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// How often to redial an address whose node is connected through a different address. Another node may have the first one by now.
 const VERIFY_EVERY: Duration = Duration::from_secs(30);
 
@@ -98,7 +95,7 @@ impl Dialer {
 
 /// The task of one address: dials whenever no connection serves it, and pauses according to the outcome.
 async fn keep_dialling<C: Connector>(connector: Arc<C>, addr: SocketAddr, backoff_max: Duration, redial: Arc<Notify>) {
-    let mut backoff = BACKOFF_MIN;
+    let mut backoff = REDIAL_MIN;
     loop {
         wait_while_connected(connector.registry(), addr).await;
         // A request during the attempt counts too.
@@ -108,7 +105,7 @@ async fn keep_dialling<C: Connector>(connector: Arc<C>, addr: SocketAddr, backof
                 // Wait for the connection to show in the registry, and back off if it does not. The other end may have chosen a
                 // connection a moment before this end learns of it, or may still hold a connection that this end has lost.
                 if wait_for_connection(connector.registry(), addr, backoff).await {
-                    backoff = BACKOFF_MIN;
+                    backoff = REDIAL_MIN;
                 } else {
                     backoff = (backoff * 2).min(backoff_max);
                 }
@@ -162,6 +159,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
+    use crate::timers::REDIAL_MAX;
     use crate::transport::registry::tests::Fake;
 
     struct RefusingPeer(Registry<Fake>, AtomicUsize);
@@ -182,10 +180,10 @@ mod tests {
     /// Observers reached a voter's new disk only seconds after it had its vote, and meanwhile had no failure to spare.
     #[tokio::test(start_paused = true)]
     async fn a_refused_address_is_dialled_again_at_once_on_request() {
-        let (dialer, peer) = (Dialer::new(BACKOFF_MAX), Arc::new(RefusingPeer(Registry::new(), AtomicUsize::new(0))));
+        let (dialer, peer) = (Dialer::new(REDIAL_MAX), Arc::new(RefusingPeer(Registry::new(), AtomicUsize::new(0))));
         dialer.dial(Arc::clone(&peer), SocketAddr::from(([127, 0, 0, 1], 7117)));
         for attempts in 1..=2 {
-            tokio::time::sleep(BACKOFF_MAX / 10).await;
+            tokio::time::sleep(REDIAL_MAX / 10).await;
             assert_eq!(peer.1.load(Ordering::Relaxed), attempts);
             dialer.redial();
         }

@@ -59,11 +59,6 @@ pub const REQUEST_BYTES_MAX: usize = 1024 * 1024;
 pub const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// How many peers a node knows at once.
 pub const PEERS_MAX: usize = 1024;
-/// A peer that acknowledges nothing for this long counts as gone.
-pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// After this long without a packet either way, the peer is pinged until it answers. The idle timeout begins with the first ping, so a silent
-/// peer is noticed after up to 3.7 s.
-pub(crate) const KEEP_ALIVE: Duration = Duration::from_millis(700);
 /// How many addresses a node dials at once.
 pub const DIALS_MAX: usize = 1024;
 /// How many events, and how many gossip messages, wait in an [`Inbox`].

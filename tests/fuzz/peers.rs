@@ -355,8 +355,13 @@ impl World {
             {
                 self.tell(Bytes::copy_from_slice(input), rng);
             }
-        } else if input.starts_with(&[PATCHES]) || rng.random_ratio(1, 16) {
+        } else if matches!(input, [PATCHES | 0x91..=0x9f, ..]) || rng.random_ratio(1, 16) {
+            // Since version 14, a batch begins with a list.
             self.tell(Bytes::copy_from_slice(input), rng);
+        }
+        // Since then, a call begins with the same byte as patches do.
+        if input.starts_with(&[PATCHES]) {
+            self.ask(Bytes::copy_from_slice(input), rng);
         }
         if roundtrip::<Answer>(input).is_some() {
             kinds.push("answer".to_owned());
@@ -406,7 +411,13 @@ impl World {
         });
         batch.messages.retain(|message| message.address.shard != shard());
         self.last = batch.messages.last().map(|message| message.address.clone()).or(self.last.take());
-        if let Ok(bytes) = wire::encode(&batch) {
+        // Half of the batches are as version 14 has them: a list of named messages, and then those about one key.
+        let mut bytes = Vec::new();
+        if rng.random() {
+            let named: Vec<_> = batch.bundles.drain(..).map(|message| HashMap::from([("Bundle", message)])).collect();
+            bytes.extend(wire::encode(&named).unwrap());
+        }
+        if let Ok(bytes) = batch.append_to(bytes) {
             self.tell(bytes, rng);
         }
     }
@@ -446,9 +457,12 @@ impl World {
         let to = node(["a", "b"][rng.random_range(0..2)]);
         self.runtime.block_on(async {
             let answered = tokio::time::timeout(TEST_TIMEOUT, async {
+                let is_released_request = wire::decode::<Request>(&request).is_ok();
                 let Ok(mut answers) = self.transport.call(&to, request).await else { return };
                 while let Some(Ok(answer)) = answers.recv().await {
-                    wire::decode::<Answer>(&answer).expect("an answer that is none");
+                    // The answers to other requests have types that are not public.
+                    wire::decode::<serde::de::IgnoredAny>(&answer).expect("an answer that is no MessagePack");
+                    assert!(!is_released_request || wire::decode::<Answer>(&answer).is_ok(), "an answer that is none");
                 }
             });
             answered.await.expect("a call that never ended");
@@ -527,8 +541,9 @@ fn listen(inbox: Inbox, heard: Arc<Mutex<Heard>>) {
                 rest = patches;
                 rmpv::decode::read_value(&mut rest).expect("patches that are none");
             }
+            let others = rmpv::decode::read_value(&mut rest).expect("a list of messages that is none");
             let batch = wire::decode::<Batch>(rest).expect("a batch that is none");
-            for BundleMessage { shard, body } in batch.bundles {
+            for BundleMessage { shard, body } in others.as_array().unwrap().iter().filter_map(bundle_message_in) {
                 if let BundleBody::Prepare { ballot, .. }
                 | BundleBody::Accept(Bundle { ballot, .. })
                 | BundleBody::Learn(Bundle { ballot, .. })
@@ -551,6 +566,13 @@ fn listen(inbox: Inbox, heard: Arc<Mutex<Heard>>) {
             }
         }
     });
+}
+
+/// The contents of a message, if its name is `Bundle`.
+fn bundle_message_in(message: &rmpv::Value) -> Option<BundleMessage> {
+    let mut bytes = Vec::new();
+    rmpv::encode::write_value(&mut bytes, &message["Bundle"]).unwrap();
+    wire::decode(&bytes).ok()
 }
 
 /// What is read is written as something that reads the same.

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use outrigger::cluster::hello::{Hello, PROTOCOL_VERSIONS};
 use outrigger::cluster::identity::IdentifiedHello;
-use outrigger::replication::wire::{self, Answer, Batch, Request};
+use outrigger::replication::wire::{self, Answer, Batch};
 use outrigger::transport::memory::Words;
 use outrigger::types::StorageId;
 use rmpv::Value;
@@ -24,17 +24,12 @@ const ONLY_FIELDS: [&str; 3] = ["ballot", "record", "hellos"];
 
 /// What a later program says where this one says `bytes`. This one must be able to read it: otherwise the seed fails.
 pub(crate) fn said(words: Words, bytes: &[u8]) -> Vec<u8> {
-    // A node's reading of the time may follow.
+    // A node's reading of the time follows a hello, a payload follows some requests, and the rest of a batch follows its list.
     let mut rest = bytes;
     let mut value = rmpv::decode::read_value(&mut rest).expect("what the program says is MessagePack");
     let bytes = &bytes[..bytes.len() - rest.len()];
-    // Published messages and shipped commands have calls of their own, with a version in the request.
-    let is_of_api = match words {
-        Words::Request => understood::<Request>(bytes).is_err(),
-        Words::Answer => understood::<Answer>(bytes).is_err(),
-        Words::Hello | Words::Message => false,
-    };
-    if is_of_api && !is_census(&value) {
+    // Answers to the calls of the API have a version of their own.
+    if words == Words::Answer && understood::<Answer>(bytes).is_err() && !is_census(&value) {
         return [bytes, rest].concat();
     }
     let mut added = 0;
@@ -44,18 +39,24 @@ pub(crate) fn said(words: Words, bytes: &[u8]) -> Vec<u8> {
     }
     let mut later = Vec::new();
     rmpv::encode::write_value(&mut later, &value).expect("memory takes anything");
-    later.extend(rest);
+    let is_list = words == Words::Message && value.is_array();
+    later.extend(if is_list { said(words, rest) } else { rest.to_vec() });
     let understood = match words {
-        Words::Hello => hello(&later),
-        Words::Message => understood::<Batch>(&later),
-        Words::Request => understood::<Request>(&later),
-        Words::Answer => understood::<Answer>(&later),
+        Words::Hello => Some(hello(&later)),
+        Words::Message if !is_list => Some(understood::<Batch>(&later)),
+        Words::Answer if !is_census(&value) => Some(understood::<Answer>(&later)),
+        // Only the driver can read these. A unit test does so for each message.
+        _ => None,
     };
     match understood {
-        Err(_) if is_census(&value) => {}
-        Ok(understood) if understood == bytes => {}
-        Ok(_) => story::fail(format!("what a later version says is taken for something else: {words:?}: {value}")),
-        Err(error) => story::fail(format!("what a later version says cannot be read: {words:?}: {error}: {value}")),
+        None => {}
+        Some(Ok(understood)) if understood == bytes => {}
+        Some(Ok(_)) => {
+            story::fail(format!("what a later version says is taken for something else: {words:?}: {value}"));
+        }
+        Some(Err(error)) => {
+            story::fail(format!("what a later version says cannot be read: {words:?}: {error}: {value}"));
+        }
     }
     sometimes!(added > 0 && words == Words::Hello, "a hello held what only a later version knows");
     sometimes!(added > 0 && words == Words::Message, "a message held what only a later version knows");
@@ -66,12 +67,15 @@ pub(crate) fn said(words: Words, bytes: &[u8]) -> Vec<u8> {
 
 /// The census of versions has words of its own, which only the driver reads.
 fn is_census(value: &Value) -> bool {
-    value.as_str() == Some("HellosSeen") || value["hellos"].is_array()
+    value["hellos"].is_array()
 }
 
-/// The patches that stand before a batch. They are lists, which no later version adds to.
+/// The marker before a request, or the patches that stand before a batch. They are lists, which no later version adds to.
 pub(crate) fn enclosure_of(words: Words, bytes: &[u8]) -> Option<&[u8]> {
-    let mut rest = bytes.strip_prefix(&[0xc1]).filter(|_| words == Words::Message)?;
+    let mut rest = bytes.strip_prefix(&[0xc1])?;
+    if words != Words::Message {
+        return (words == Words::Request).then(|| &bytes[..1]);
+    }
     let enclosure = rmpv::decode::read_value(&mut rest).expect("what the program says is MessagePack");
     let has_any = |place: usize| enclosure[place].as_array().is_some_and(|list| !list.is_empty());
     sometimes!(has_any(1), "a message went as a patch");

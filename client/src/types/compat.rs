@@ -3,19 +3,19 @@
 
 impl crate::Value {
     #[doc(hidden)]
-    #[deprecated = "use `with_type`"]
+    #[deprecated = "an internal name of an earlier release, now `with_type`"]
     pub fn of_kind(self, value_type: impl Into<crate::ValueType>) -> Self {
         self.with_type(value_type.into())
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `keyspace_events`"]
+    #[deprecated = "an internal name of an earlier release, now `keyspace_events`"]
     pub fn causes(&self) -> crate::KeyspaceEvents {
         self.keyspace_events()
     }
 
     #[doc(hidden)]
-    #[deprecated = "use `with_keyspace_events`"]
+    #[deprecated = "an internal name of an earlier release, now `with_keyspace_events`"]
     pub fn caused_by(self, events: crate::KeyspaceEvents) -> Self {
         self.with_keyspace_events(events)
     }
@@ -23,7 +23,7 @@ impl crate::Value {
 
 impl crate::KeyspaceEvents {
     #[doc(hidden)]
-    #[deprecated = "use `with`"]
+    #[deprecated = "an internal name of an earlier release, now `with`"]
     pub fn and(self, name: &str) -> Self {
         self.with(name)
     }

@@ -1,8 +1,8 @@
 //! Keeps a request from writing what an older member of the cluster could not read.
 //!
-//! Each such feature needs a protocol level. A cluster is normally at the level of all of them. It is below only while a member of a
-//! release before 0.3.0 remains. Every proposal passes the gate here, which then asks the cluster to raise its level, and fails with the
-//! name of the member that prevents it.
+//! Each such feature needs a protocol level. A cluster is normally at the level of all of them. It is below just after an upgrade, and while
+//! a member of a release before 0.3.0 remains. Every proposal passes the gate here, which then asks the cluster to raise its level, and
+//! fails with the name of the member that prevents it.
 
 use super::service::Service;
 use crate::api::error::ApiError;

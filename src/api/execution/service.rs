@@ -46,9 +46,6 @@ const PARSERS_MAX: usize = 4;
 
 /// How many full lists of orgs may be in memory at once. Further ones wait, and are refused as busy if that takes too long.
 const ORG_LISTS_MAX: usize = 4;
-/// How much longer than the client's timeout to wait for a proposal. The replicator's own timer should fire first, because the replicator
-/// knows whether anything was written.
-pub(in crate::api) const REPLICATOR_TIMEOUT_MARGIN: Duration = Duration::from_millis(500);
 
 /// The bounds that requests are held to.
 #[derive(Debug, Clone)]

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use super::command::Consistency;
-use super::service::{REPLICATOR_TIMEOUT_MARGIN, Service};
+use super::service::Service;
 use crate::api::access::Permission;
 use crate::api::access::caller::{Caller, QuotaCharge};
 use crate::api::access::limits::growth;
@@ -22,6 +22,7 @@ use crate::store::transaction::{
     InvalidTransaction, TRANSACTION_BYTES_MAX, TRANSACTION_PARTS_MAX, Transaction, TransactionOutcome,
 };
 use crate::store::update::Change;
+use crate::timers::REPLICATOR_TIMEOUT_MARGIN;
 use crate::types::{Key, ShardId};
 
 /// A large transaction gets one more second for this many keys, and for this many bytes.

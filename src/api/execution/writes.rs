@@ -6,13 +6,14 @@
 use std::time::Duration;
 
 use super::command::{Address, Consistency, Write};
-use super::service::{REPLICATOR_TIMEOUT_MARGIN, Service, local_write_needs_quorum_error};
+use super::service::{Service, local_write_needs_quorum_error};
 use crate::api::admission::load::{Demand, LoadPermit};
 use crate::api::error::{ApiError, Written};
 use crate::replication::Proposal;
 use crate::replication::register::{Contended, OnConflict};
 use crate::replication::writes::{self, AckBy};
 use crate::store::update::{Outcome, Update};
+use crate::timers::REPLICATOR_TIMEOUT_MARGIN;
 use crate::types::{ShardId, ValueType};
 
 impl Service {

@@ -124,12 +124,13 @@ impl HeldMessages {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::messages::duplicates::MessageId;
     use crate::api::messages::{Publication, Topic, TopicKind};
     use crate::types::{Ballot, Key, ShardId};
 
     fn message(org: &str, text: &str) -> RelayItem {
         let channel = Topic::new(ShardId::parse(org, "n").unwrap(), TopicKind::Channel, "c".into());
-        RelayItem::Message(Publication { channel, payload: text.to_owned().into() })
+        RelayItem::Numbered(Publication { channel, payload: text.to_owned().into() }, MessageId::default())
     }
 
     fn commits(org: &str) -> RelayItem {
@@ -142,7 +143,7 @@ mod tests {
         let (mut letters, mut waits) = (String::new(), Vec::new());
         for step in steps.drain(..) {
             match step {
-                RelayStep::Process(RelayItem::Message(message)) => letters.push(message.payload[0].into()),
+                RelayStep::Process(RelayItem::Numbered(message, _)) => letters.push(message.payload[0].into()),
                 RelayStep::Process(_) => letters.push('.'),
                 RelayStep::WaitCutShort => letters.push('!'),
                 RelayStep::Wait(wait) => waits.push(wait),

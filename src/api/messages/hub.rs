@@ -184,10 +184,9 @@ impl Hub {
 
 /// For the relay.
 impl Hub {
-    /// Opens a send queue for the peer, replacing any earlier one. With `commits`, the queue also tells the peer of this node's recent
-    /// commits.
-    pub(super) fn open(&self, peer: &NodeId, commits: Option<Arc<RecentCommits>>) -> Arc<PeerQueue> {
-        let send_queue = Arc::new(PeerQueue::new(self.send_queue_bytes_max, commits));
+    /// Opens a send queue for the peer, replacing any earlier one.
+    pub(super) fn open(&self, peer: &NodeId) -> Arc<PeerQueue> {
+        let send_queue = Arc::new(PeerQueue::new(self.send_queue_bytes_max, Arc::clone(&self.commits)));
         self.routes.write().open(peer, Arc::clone(&send_queue));
         send_queue
     }
@@ -225,9 +224,7 @@ impl Hub {
         while let Some(from) = next {
             next = self.visit_page(from.as_ref(), |routes, (topic, audience)| {
                 if !audience.remote.is_empty() {
-                    let recipients =
-                        routes.send_queues.iter().filter(|(_, send_queue)| send_queue.supports_forwarding());
-                    routes.notify_observers(topic, recipients);
+                    routes.notify_observers(topic, routes.send_queues.iter());
                 }
             });
             tokio::task::yield_now().await;
@@ -242,12 +239,6 @@ impl Hub {
     /// Processes an item that arrived from `peer` at `now`, on the stream `stream_id`.
     pub(super) fn on_item(&self, now: Duration, peer: &NodeId, stream_id: u32, item: RelayItem, slice: &mut TimeSlice) {
         match item {
-            // A message from an older node. It has no id, because nobody forwards it.
-            RelayItem::Message(message) => {
-                if let Ok(matches) = self.routes.read().matching(&message.channel, slice) {
-                    self.deliver_locally(message, &matches, slice);
-                }
-            }
             // A message with an id, of which several copies may arrive.
             RelayItem::Numbered(message, id) => self.receive(now, peer, stream_id, message, id, slice),
             // The number of the peer's own subscribers.
@@ -354,7 +345,7 @@ mod tests {
         let memory = MemoryBounds { peer_subscriptions: 3_000, ..MemoryBounds::UNLIMITED };
         let (pools, peer) = (Pools::new(&memory), NodeId::parse("b").unwrap());
         let hub = Hub::new(&pools, &memory, crate::clock::OsClock::shared());
-        let send_queue = hub.open(&peer, None);
+        let send_queue = hub.open(&peer);
         let topic =
             |name: &'static str| Topic::new(ShardId::parse("acme", "a").unwrap(), TopicKind::Channel, name.into());
         let is_sent = |name| {

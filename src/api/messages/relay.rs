@@ -1,8 +1,7 @@
 //! Carries pub/sub messages and subscriptions between nodes.
 //!
 //! Each node makes one call to each peer, which lasts as long as their connection. The peer answers with the contents of its send queue for
-//! the caller. A call has its own stream, with lower priority than votes. A node without pub/sub support refuses the call, and is sent no
-//! messages.
+//! the caller. A call has its own stream, with lower priority than votes.
 //!
 //! A message must not overtake earlier writes. So the sender puts the versions of its latest *commits* before the message, and the receiver
 //! holds the message until its own reads show them (`causality.rs`, `held.rs`). The `Hub` is this node's pub/sub state.
@@ -25,51 +24,39 @@ use super::held::{CommitWait, HeldMessages, RelayStep};
 use super::hub::Hub;
 use super::send_queue::{PeerQueue, RelayItem};
 use crate::api::admission::budget::TimeSlice;
+use crate::api::execution::peers::Peers;
 use crate::api::execution::service::Service;
-use crate::transport::{Call, CallError, Transport};
+use crate::replication::peer_protocol::PeerMessage;
+use crate::transport::{Call, CallError, PEERS_MAX};
 use crate::types::NodeId;
 use crate::{messagepack, telemetry};
 
-/// The request that opens the call: a MessagePack string (`0xaa` says 10 bytes) that names the version of the answers.
-const REQUEST: &[u8] = b"\xaamessages 3";
-/// The request from and to older nodes, which know neither [`RelayItem::Commits`] nor the variants after it.
-const OLDER_REQUEST: &[u8] = b"\xaamessages 1";
-/// The pause before a peer that refused is called again. It may have been upgraded by then.
-const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 /// The minimum time between two checks for new peers.
 const CHECK_PAUSE: Duration = Duration::from_millis(5);
 
-/// Answers pub/sub calls and passes all other calls on to `others`, until the transport ends. It subscribes to this node's commits at once,
-/// before the future is polled.
-pub(crate) fn serve_peers(
-    service: Arc<Service>,
-    calls: mpsc::Receiver<Call>,
-    others: mpsc::Sender<Call>,
-) -> impl Future<Output = ()> {
+/// Answers the calls of peers. It takes them and subscribes to this node's commits at once, before the future is polled.
+pub(crate) fn serve_peers(service: Arc<Service>, peers: &Peers) -> impl Future<Output = ()> + use<> {
     service.replicator.subscribe(Arc::clone(&service.messages.commits) as _);
-    answer_calls(service, calls, others)
+    let (accepted, calls) = mpsc::channel(PEERS_MAX);
+    // A peer whose call is dropped calls again.
+    peers.handlers().publications.set(move |call| drop(accepted.try_send(call)));
+    answer_calls(service, calls)
 }
 
-async fn answer_calls(service: Arc<Service>, mut calls: mpsc::Receiver<Call>, others: mpsc::Sender<Call>) {
+async fn answer_calls(service: Arc<Service>, mut calls: mpsc::Receiver<Call>) {
     let (hub, mut streams) = (&service.messages, JoinSet::new());
     while let Some(call) = calls.recv().await {
         // Discard the tasks of streams that have ended.
         while streams.try_join_next().is_some() {}
-        if call.request == REQUEST || call.request == OLDER_REQUEST {
-            // Older nodes are not sent the versions of commits.
-            let commits = (call.request == REQUEST).then(|| Arc::clone(&hub.commits));
-            let (hub, send_queue) = (Arc::clone(hub), hub.open(&call.node, commits));
-            streams.spawn(async move {
-                tokio::select! {
-                    biased;
-                    _ = send_batches(&hub, &call.node, &send_queue, &call.answers) => {}
-                    () = call.answers.closed() => {}
-                }
-                hub.close(&send_queue);
-            });
-        } else if others.send(call).await.is_err() {
-            return;
-        }
+        let (hub, send_queue) = (Arc::clone(hub), hub.open(&call.node));
+        streams.spawn(async move {
+            tokio::select! {
+                biased;
+                _ = send_batches(&hub, &call.node, &send_queue, &call.answers) => {}
+                () = call.answers.closed() => {}
+            }
+            hub.close(&send_queue);
+        });
     }
 }
 
@@ -101,15 +88,11 @@ async fn send_batches(
 }
 
 /// Keeps a call open to each connected peer. `peers_changed` changes when a peer connects, and ends with the node.
-pub(crate) async fn follow_peers<T>(
-    service: Arc<Service>,
-    transport: Arc<dyn Transport>,
-    mut peers_changed: watch::Receiver<T>,
-) {
+pub(crate) async fn follow_peers<T>(service: Arc<Service>, peers: Arc<Peers>, mut peers_changed: watch::Receiver<T>) {
     let (mut calls, mut called) = (JoinSet::new(), BTreeSet::new());
     loop {
-        for link in transport.links().into_iter().filter(|link| called.insert(link.node.clone())) {
-            calls.spawn(call_peer(Arc::clone(&service), Arc::clone(&transport), link.node));
+        for peer in peers.connected().filter(|peer| called.insert(peer.clone())) {
+            calls.spawn(call_peer(Arc::clone(&service), Arc::clone(&peers), peer));
         }
         tokio::time::sleep(CHECK_PAUSE).await;
         tokio::select! {
@@ -125,32 +108,19 @@ pub(crate) async fn follow_peers<T>(
     }
 }
 
-/// Receives one peer's traffic, falling back to the older request if the peer refuses the current one. Returns `peer` when that ends.
-async fn call_peer(service: Arc<Service>, transport: Arc<dyn Transport>, peer: NodeId) -> NodeId {
-    for request in [REQUEST, OLDER_REQUEST] {
-        let Ok(answers) = transport.call(&peer, Bytes::from_static(request)).await else { return peer };
-        let StreamEnd { has_received_batch, is_refused } = listen(&service, &peer, answers).await;
-        if has_received_batch {
-            service.messages.remove_subscribers_of(&peer).await;
-        }
-        if !is_refused {
-            return peer;
-        }
+/// Receives one peer's traffic. Returns `peer` when that ends.
+async fn call_peer(service: Arc<Service>, peers: Arc<Peers>, peer: NodeId) -> NodeId {
+    if let Ok(answers) = peers.call_bare(&PeerMessage::Publications, &peer).await
+        && listen(&service, &peer, answers).await
+    {
+        service.messages.remove_subscribers_of(&peer).await;
     }
-    tokio::time::sleep(REFUSED_PAUSE).await;
     peer
 }
 
-#[derive(Default)]
-struct StreamEnd {
-    /// At least one batch arrived, so the peer may have subscriptions to remove.
-    has_received_batch: bool,
-    /// The peer refused the request: its answer was not a batch.
-    is_refused: bool,
-}
-
-/// Processes the batches of one call until it has ended and no message is held any more.
-async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Result<Bytes, CallError>>) -> StreamEnd {
+/// Processes the batches of one call until it has ended and no message is held any more. Returns whether any has arrived, so that the peer
+/// may have subscriptions to remove.
+async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Result<Bytes, CallError>>) -> bool {
     let mut listener = PeerListener::new(service, peer);
     let mut commit_waits = FuturesUnordered::new();
     // At most one mark is being confirmed at a time. Confirming the latest covers all that arrived meanwhile.
@@ -166,7 +136,7 @@ async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Re
             Some(()) = confirming.next(), if listener.is_open => {}
             Some(wait) = commit_waits.next() => listener.held.release(&wait, &mut listener.steps),
             answer = answers.recv(), if listener.is_open => listener.on_answer(answer),
-            else => return listener.end,
+            else => return listener.has_received_batch,
         }
         listener.run_steps(|wait| commit_waits.push(wait_for_commits(service, peer, wait))).await;
     }
@@ -187,7 +157,7 @@ struct PeerListener<'a> {
     /// The latest mark that was reached, if its confirmation has not begun.
     unconfirmed_mark: Option<u64>,
     is_open: bool,
-    end: StreamEnd,
+    has_received_batch: bool,
 }
 
 impl<'a> PeerListener<'a> {
@@ -201,7 +171,7 @@ impl<'a> PeerListener<'a> {
             slice: TimeSlice::default(),
             unconfirmed_mark: None,
             is_open: true,
-            end: StreamEnd::default(),
+            has_received_batch: false,
         }
     }
 
@@ -211,17 +181,15 @@ impl<'a> PeerListener<'a> {
             self.is_open = false;
             return;
         };
-        // A peer refuses the request by answering with something that is not a batch.
         let Ok(batch) = messagepack::decode::<Vec<RelayItem>>(&answer) else {
             self.is_open = false;
-            self.end.is_refused = true;
             return;
         };
         let now = self.service.monotonic();
         for item in batch {
             self.held.push(item, now, &mut self.steps);
         }
-        self.end.has_received_batch = true;
+        self.has_received_batch = true;
     }
 
     /// Carries out the pending steps. `start_wait` is called for each new wait for commits.
@@ -272,7 +240,7 @@ mod tests {
         let (hub, (answers, mut batches)) =
             (Hub::new(&Pools::new(&memory), &memory, crate::clock::OsClock::shared()), mpsc::channel(PUBLISHERS));
         let peer = NodeId::parse("b").unwrap();
-        let send_queue = hub.open(&peer, None);
+        let send_queue = hub.open(&peer);
         let channel = Topic::new(ShardId::parse("acme", "a").unwrap(), TopicKind::Channel, Bytes::new());
         tokio::spawn(async move {
             for _ in 0..PUBLISHERS {

@@ -82,11 +82,9 @@ impl Routes {
         self.is_voter && !self.voters.contains(peer)
     }
 
-    /// The send queues of the observers, except those too old to take part in forwarding.
+    /// The send queues of the observers.
     pub(super) fn observers(&self) -> impl Iterator<Item = (&NodeId, &Arc<PeerQueue>)> {
-        self.send_queues
-            .iter()
-            .filter(|(peer, send_queue)| send_queue.supports_forwarding() && !self.voters.contains(peer))
+        self.send_queues.iter().filter(|(peer, _)| !self.voters.contains(peer))
     }
 
     /// The subscribed topics that match `channel`. The work counts against the caller's time `slice`. Fails if the patterns take too long
@@ -192,14 +190,14 @@ impl Routes {
         if !audience.local.is_empty() {
             send_queue.put(RelayItem::subscribers(topic, audience.local.len()));
         }
-        if self.forwards_for(peer) && send_queue.supports_forwarding() && self.count_on_observers(audience) > 0 {
+        if self.forwards_for(peer) && self.count_on_observers(audience) > 0 {
             self.notify_observers(topic, std::iter::once((peer, send_queue)));
         }
     }
 
     /// Sets the peer's send queue, replacing any earlier one.
     pub(super) fn open(&mut self, peer: &NodeId, send_queue: Arc<PeerQueue>) {
-        if self.is_overflowing && send_queue.supports_forwarding() {
+        if self.is_overflowing {
             send_queue.put(RelayItem::Overflow(true));
         }
         if let Some(replaced) = self.send_queues.insert(peer.clone(), send_queue) {
@@ -213,7 +211,7 @@ impl Routes {
         let is_overflowing = self.remote.peers_needing_every_message().any(|peer| self.forwards_for(peer));
         if self.is_overflowing != is_overflowing {
             self.is_overflowing = is_overflowing;
-            let recipients = self.send_queues.values().filter(|send_queue| send_queue.supports_forwarding());
+            let recipients = self.send_queues.values();
             recipients.for_each(|send_queue| send_queue.put(RelayItem::Overflow(is_overflowing)));
         }
     }

@@ -49,8 +49,6 @@ const CONFIRM_WITHIN: Duration = Duration::from_millis(500);
 /// these.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum RelayItem {
-    /// A message from or for an older node.
-    Message(Publication),
     /// The number of the sender's connections that are now subscribed to the topic.
     Subscribers(Topic, u32),
     /// The receiver confirms this once it has processed everything before it.
@@ -74,7 +72,7 @@ impl RelayItem {
 
     pub(super) fn message(&self) -> Option<&Publication> {
         match self {
-            Self::Message(message) | Self::Numbered(message, _) => Some(message),
+            Self::Numbered(message, _) => Some(message),
             _ => None,
         }
     }
@@ -82,7 +80,7 @@ impl RelayItem {
     /// The approximate memory that the item takes in the queue, in bytes.
     pub(super) fn weight(&self) -> usize {
         match self {
-            Self::Message(message) | Self::Numbered(message, _) => message.weight(),
+            Self::Numbered(message, _) => message.weight(),
             Self::Subscribers(topic, _) | Self::OtherObservers(topic, _) => size_of::<Self>() + topic.name.len(),
             Self::Mark(_) | Self::Confirmed(_) | Self::Overflow(_) => size_of::<Self>(),
             Self::Commits(versions) => versions.iter().map(KeyVersion::weight).sum(),
@@ -91,7 +89,7 @@ impl RelayItem {
 }
 
 /// The send queue for one peer.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct PeerQueue {
     /// The limit on queued bytes, before it is divided among sibling queues.
     bytes_max: usize,
@@ -102,8 +100,7 @@ pub(super) struct PeerQueue {
     confirmed: watch::Sender<u64>,
     /// The peer did not confirm a mark in time, so flushes do not wait for it.
     is_lagging: AtomicBool,
-    /// `None` if the peer is too old to understand `RelayItem::Commits`.
-    commits: Option<Arc<RecentCommits>>,
+    commits: Arc<RecentCommits>,
 }
 
 /// The part of a `PeerQueue` that is under its lock.
@@ -123,13 +120,9 @@ struct PeerQueueState {
 }
 
 impl PeerQueue {
-    pub(super) fn new(bytes_max: usize, commits: Option<Arc<RecentCommits>>) -> Self {
-        Self { bytes_max, commits, ..Self::default() }
-    }
-
-    /// Whether the peer knows forwarding, message ids and commits. An older one knows only plain messages, `Subscribers` and marks.
-    pub(super) fn supports_forwarding(&self) -> bool {
-        self.commits.is_some()
+    pub(super) fn new(bytes_max: usize, commits: Arc<RecentCommits>) -> Self {
+        let (state, notifier, confirmed, is_lagging) = Default::default();
+        Self { bytes_max, state, notifier, confirmed, is_lagging, commits }
     }
 
     /// Sets how many other queues share the limit with this one. The queues of all observers share one limit.
@@ -156,16 +149,13 @@ impl PeerQueue {
         let state = &mut *self.state.lock();
         // Under the same lock, or another publisher's message could overtake the commits.
         self.put_commits(state, &message.channel.scope.org);
-        let item =
-            if self.supports_forwarding() { RelayItem::Numbered(message, id) } else { RelayItem::Message(message) };
-        self.put_into(state, item);
+        self.put_into(state, RelayItem::Numbered(message, id));
         state.deliveries += deliveries;
         state.queue.bytes() > CONGESTED_BYTES || state.deliveries >= CONGESTED_DELIVERIES
     }
 
     /// Queues the org's commits that the peer has not been sent yet, so that the next message does not overtake those writes.
     fn put_commits(&self, state: &mut PeerQueueState, org: &Org) {
-        let Some(recent) = &self.commits else { return };
         // Above the limit, the message is about to be dropped.
         if state.queue.bytes() > self.byte_limit(state) {
             return;
@@ -174,7 +164,7 @@ impl PeerQueue {
             state.commit_cursors.clear();
         }
         let cursor = state.commit_cursors.entry(org.clone()).or_default();
-        let versions = recent.take_since(org, cursor);
+        let versions = self.commits.take_since(org, cursor);
         if !versions.is_empty() {
             self.put_into(state, RelayItem::Commits(versions));
         }

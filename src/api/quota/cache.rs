@@ -181,7 +181,7 @@ impl CacheTask {
         // Without a cluster there are no peers.
         let Some(peers) = self.service.peers.get() else { return true };
         let any_replica = |_: &NodeId| true;
-        let home_on_other_node = peers.home(&self.shard, any_replica);
+        let home_on_other_node = peers.liveness().home(&self.shard, any_replica);
         home_on_other_node.is_none()
     }
 

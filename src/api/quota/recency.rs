@@ -9,9 +9,10 @@ use std::sync::{Arc, Weak};
 use futures_util::stream::{self, StreamExt};
 
 use super::access_times::{ACCESS_BYTES, AccessTable, AccessTimes};
-use crate::api::execution::peers::{CallKind, Peers};
+use crate::api::execution::peers::Peers;
 use crate::api::execution::service::Service;
 use crate::messagepack;
+use crate::replication::peer_protocol::PeerMessage;
 use crate::transport::Call;
 use crate::types::{Key, ShardId};
 
@@ -51,7 +52,7 @@ impl Service {
         let count_max = self.memory_bounds().access_table() / ACCESS_BYTES / nodes.len().clamp(2, NODES_AT_ONCE_MAX);
         let request: &AccessTimesRequest = &(shard.clone(), (keys * ENTRIES_PER_KEY).min(count_max));
         let ask = |node| async move {
-            let answer = peers.call(CallKind::ACCESS_TIMES, &node, request).await.ok()?.recv().await?.ok()?;
+            let answer = peers.call(&PeerMessage::AccessTimes, &node, request).await.ok()?.recv().await?.ok()?;
             let times = times.clone();
             crate::blocking::run(move || times.merge(&answer)).await.ok()
         };
@@ -62,7 +63,7 @@ impl Service {
     /// From now on the node answers [`Self::gather_access_times`] of its peers.
     pub(in crate::api) fn serve_access_times(&self, peers: &Peers) {
         let service = Weak::clone(&self.this);
-        peers.set_handler(CallKind::ACCESS_TIMES, move |call| {
+        peers.handlers().access_times.set(move |call| {
             if let Some(service) = service.upgrade() {
                 tokio::spawn(service.send_access_times(call));
             }

@@ -13,9 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use super::Shared;
 use crate::api::admission::fair::FairSemaphore;
-use crate::api::execution::peers::{CallKind, Peers};
+use crate::api::execution::peers::Peers;
 use crate::api::execution::service::Service;
 use crate::messagepack;
+use crate::replication::peer_protocol::PeerMessage;
 use crate::transport::Call;
 use crate::types::{NodeId, Org, ShardId};
 
@@ -72,7 +73,7 @@ impl PeerQueries {
     pub(super) fn start(service: &Arc<Service>, shared: Weak<Shared>) -> Self {
         if let Some(peers) = service.peers.get() {
             let service = Arc::downgrade(service);
-            peers.set_handler(CallKind::QUERY, move |call| {
+            peers.handlers().query.set(move |call| {
                 if let Some((shared, service)) = shared.upgrade().zip(service.upgrade()) {
                     tokio::spawn(async move {
                         tokio::select! {
@@ -129,7 +130,7 @@ impl PeerQueries {
 }
 
 async fn ask(peers: &Peers, node: &NodeId, request: QueryRequest) -> Option<Bytes> {
-    let answer = peers.call(CallKind::QUERY, node, &request).await.ok()?.recv().await?.ok()?;
+    let answer = peers.call(&PeerMessage::Query, node, &request).await.ok()?.recv().await?.ok()?;
     messagepack::decode(&answer).ok()
 }
 

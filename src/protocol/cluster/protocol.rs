@@ -14,7 +14,7 @@ use crate::types::NodeId;
 pub struct ProtocolLevel(pub u16);
 
 impl ProtocolLevel {
-    /// Where clusters began before 0.5.0. They now begin at [`Self::STREAMS`]. Versions 2, 3 and 7 to 9 need no level: each pair of nodes agrees on them.
+    /// Where clusters began before 0.5.0. They now begin at [`Self::STREAMS`].
     pub const BASE: Self = Self(1);
     /// Transactions of more than 128 keys or 4 MiB.
     pub const LARGE_TRANSACTIONS: Self = Self(4);

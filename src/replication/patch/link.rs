@@ -12,8 +12,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{AnyMessage, MARKER, PatchPrefix, PatchedMessage};
-use crate::replication::wire::{BATCH_MESSAGES_MAX, Batch, Malformed};
+use super::{MARKER, PatchPrefix, PatchedMessage};
+use crate::replication::peer_protocol::{PeerBatch, PeerMessage};
+use crate::replication::wire::{BATCH_MESSAGES_MAX, Malformed};
 
 /// The limit on the messages kept for a peer. If it asks for an older one, that message is lost, as if a queue had been full.
 pub(super) const KEPT_BYTES_MAX: usize = 8 << 20;
@@ -24,8 +25,8 @@ pub(super) const PAUSE_TICKS: u64 = 2;
 
 #[derive(Debug, Default)]
 pub(in crate::replication) struct PatchLink {
-    /// The peer's version of the protocol has patches.
-    peer_supports_patches: bool,
+    /// The peer's version of the protocol, once it is connected.
+    peer_version: Option<u16>,
     /// The number of slow ticks so far.
     tick: u64,
     /// Until this tick, messages are sent in full.
@@ -47,18 +48,21 @@ pub(in crate::replication) struct PatchLink {
 }
 
 impl PatchLink {
-    /// Sets whether the peer's version of the protocol has patches.
-    pub(in crate::replication) fn set_peer_supports_patches(&mut self, peer_supports_patches: bool) {
-        self.peer_supports_patches = peer_supports_patches;
+    pub(in crate::replication) fn set_peer_version(&mut self, version: u16) {
+        self.peer_version = Some(version);
+    }
+
+    pub(in crate::replication) fn peer_version(&self) -> u16 {
+        self.peer_version.unwrap_or_default()
     }
 
     pub(in crate::replication) fn accepts_patches(&self) -> bool {
-        self.peer_supports_patches && self.tick >= self.paused_until
+        self.peer_version.is_some() && self.tick >= self.paused_until
     }
 
     /// Marks the message at index `position` of the next batch to be sent as a patch, if it has one and the peer takes patches.
     pub(in crate::replication) fn offer(&mut self, position: usize, patched: Option<&Arc<PatchedMessage>>) {
-        let patched = patched.filter(|_| self.accepts_patches());
+        let patched = patched.filter(|patched| self.accepts_patches() && patched.version <= self.peer_version());
         self.queued.extend(patched.map(|patched| (position, Arc::clone(patched))));
     }
 
@@ -68,9 +72,9 @@ impl PatchLink {
         self.unrestored.truncate(BATCH_MESSAGES_MAX);
     }
 
-    /// Records that the peer may have missed a chosen record. The next batch tells it to compare rows, if its version has patches.
+    /// Records that the peer may have missed a chosen record. The next batch tells it to compare rows, if it is connected.
     pub(in crate::replication) fn require_row_comparison(&mut self) {
-        self.peer_must_compare_rows |= self.peer_supports_patches;
+        self.peer_must_compare_rows |= self.peer_version.is_some();
     }
 
     /// Whether there is something to report to the peer, even without messages to send.
@@ -79,7 +83,7 @@ impl PatchLink {
     }
 
     /// Handles the peer's report of patches that it could not restore. Pauses patching, and returns the messages to send again in full.
-    pub(in crate::replication) fn on_unrestored(&mut self, numbers: &[u64]) -> Vec<AnyMessage> {
+    pub(in crate::replication) fn on_unrestored(&mut self, numbers: &[u64]) -> Vec<PeerMessage> {
         self.paused_until = self.tick + PAUSE_TICKS;
         self.peer_must_compare_rows |= numbers.iter().any(|number| *number < self.dropped_announcement_below);
         let distinct_numbers: BTreeSet<u64> = numbers.iter().copied().collect();
@@ -87,16 +91,20 @@ impl PatchLink {
     }
 
     /// The full message of the patch with this number, if it is still kept.
-    fn kept_message(&self, number: u64) -> Option<&AnyMessage> {
+    fn kept_message(&self, number: u64) -> Option<&PeerMessage> {
         let index = usize::try_from(number.checked_sub(self.first_kept())?).ok()?;
         let (_, patched) = self.kept.get(index)?;
         Some(&patched.full)
     }
 
     /// Encodes the next batch. `batch` has all its messages in full, in about this many `bytes`. Also returns how many go as patches.
-    pub(in crate::replication) fn encode(&mut self, batch: &Batch, bytes: usize) -> Result<(Bytes, usize), Malformed> {
+    pub(in crate::replication) fn encode(
+        &mut self,
+        batch: &mut PeerBatch,
+        bytes: usize,
+    ) -> Result<(Bytes, usize), Malformed> {
         if self.queued.is_empty() && !self.has_pending_report() {
-            return Ok((batch.encode(bytes)?, 0));
+            return Ok((batch.encode(self.peer_version(), Vec::with_capacity(bytes))?, 0));
         }
         // The result is a marker byte, a prefix with the patches and reports, and then the batch without the patched messages.
         let mut prefix = PatchPrefix {
@@ -108,21 +116,19 @@ impl PatchLink {
         // A batch has two lists, for single keys and for bundles. These collect the indexes to leave out of each.
         let (mut patched_messages, mut patched_bundles) = (Vec::new(), Vec::new());
         for (position, patched) in std::mem::take(&mut self.queued) {
-            let positions = if matches!(patched.full, AnyMessage::SingleKey(_)) {
-                &mut patched_messages
-            } else {
-                &mut patched_bundles
-            };
+            let positions =
+                if matches!(patched.full, PeerMessage::Key(_)) { &mut patched_messages } else { &mut patched_bundles };
             // The receiver needs the number of full messages before this one: its index, less the patches before it.
             prefix.patches.push((position - positions.len(), patched.patch.clone()));
             positions.push(position);
             self.keep(patched);
         }
-        let (messages, bundles) =
-            (without(&batch.messages, &patched_messages), without(&batch.bundles, &patched_bundles));
+        let (messages, others) =
+            (without(&batch.messages, &patched_messages), without(&batch.others, &patched_bundles));
         let mut encoded = vec![MARKER];
         rmp_serde::encode::write(&mut encoded, &prefix).map_err(Malformed::because)?;
-        Ok((Batch { messages, bundles, ..*batch }.append_to(encoded)?, prefix.patches.len()))
+        let mut rest = PeerBatch { header: batch.header, messages, others };
+        Ok((rest.encode(self.peer_version(), encoded)?, prefix.patches.len()))
     }
 
     /// The transport has taken the batch that was encoded last.
@@ -144,7 +150,7 @@ impl PatchLink {
             && let Some((_, patched)) = self.kept.pop_front()
         {
             self.kept_bytes -= patched.full.weight();
-            if announces_bundle(&patched.full) {
+            if patched.full.announces_bundle() {
                 self.dropped_announcement_below = self.first_kept();
             }
         }
@@ -166,13 +172,6 @@ impl PatchLink {
         self.queued.clear();
         self.evict_while(|_, _| true);
     }
-}
-
-/// Whether the message announces a chosen bundle.
-fn announces_bundle(message: &AnyMessage) -> bool {
-    let AnyMessage::Bundle(message) = message else { return false };
-    let is_request_or_vote = message.requires_same_epoch();
-    !is_request_or_vote
 }
 
 /// `all` without the elements at the indexes `positions`, which are sorted.

@@ -18,13 +18,14 @@ use serde::{Deserialize, Serialize};
 use zstd::zstd_safe::{CCtx, DCtx};
 
 pub(super) use self::link::PatchLink;
-use super::register::{Address, Body, BundleBody, BundleMessage, Message};
-use super::wire::{BATCH_MESSAGES_MAX, Batch, Malformed};
+use super::peer_protocol::{BatchHeader, PeerBatch, PeerMessage};
+use super::register::{Address, Body, BundleBody, Message};
+use super::wire::{BATCH_MESSAGES_MAX, Malformed};
 use crate::messagepack::{self, at_most};
 use crate::store::update::Op;
 use crate::types::{Ballot, Key, ShardId, Value};
 
-/// No MessagePack value begins with this byte, so an older node cannot misread such a batch.
+/// No MessagePack value begins with this byte, so no batch does.
 const MARKER: u8 = 0xc1;
 /// A message is sent in full if it, or the total of its bases, is smaller than this.
 pub(super) const PATCHED_BYTES_MIN: usize = 512;
@@ -43,51 +44,6 @@ const QUICK_LEVEL: i32 = -1;
 const THOROUGH_LEVEL: i32 = 3;
 /// Bases of this total size or more count as large.
 const THOROUGH_BYTES_MIN: usize = 24 * 1024;
-
-/// A message about one key, or about a bundle: the records of one transaction.
-#[derive(Debug, Clone, PartialEq)]
-pub(super) enum AnyMessage {
-    SingleKey(Message),
-    Bundle(BundleMessage),
-}
-
-impl AnyMessage {
-    fn shard(&self) -> &ShardId {
-        match self {
-            Self::SingleKey(message) => &message.address.shard,
-            Self::Bundle(message) => &message.shard,
-        }
-    }
-
-    pub(in crate::replication) fn weight(&self) -> usize {
-        match self {
-            Self::SingleKey(message) => message.estimated_bytes(),
-            Self::Bundle(message) => message.transfer_cost(),
-        }
-    }
-
-    /// The ballot of the bundle's round that this message answers with values. `None` for any other message.
-    fn answered_round(&self) -> Option<Ballot> {
-        let Self::Bundle(message) = self else { return None };
-        let is_answer = matches!(message.body, BundleBody::Promised { .. } | BundleBody::Held { .. });
-        (is_answer && message.body.as_conditional_accept().is_none()).then(|| message.ballot())
-    }
-
-    /// Encodes the message as a batch of one.
-    fn encode(&self) -> Option<Bytes> {
-        let mut batch = Batch { epoch: 0, wall: 0, correction: 0, messages: Vec::new(), bundles: Vec::new() };
-        match self.clone() {
-            Self::SingleKey(message) => batch.messages.push(message),
-            Self::Bundle(message) => batch.bundles.push(message),
-        }
-        batch.encode(self.weight() + PATCHED_BYTES_MIN).ok()
-    }
-
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        let Batch { mut messages, mut bundles, .. } = Batch::decode(bytes).ok()?;
-        messages.pop().map(Self::SingleKey).or_else(|| bundles.pop().map(Self::Bundle))
-    }
-}
 
 /// A base: one version (`upd`) of a key's value, which the receiver is expected to have.
 #[derive(Debug, Clone, Copy)]
@@ -112,7 +68,9 @@ impl<'a> PatchBase<'a> {
 #[derive(Debug)]
 pub(super) struct PatchedMessage {
     /// The full message, which is sent if the receiver cannot restore the patch.
-    pub(super) full: AnyMessage,
+    pub(super) full: PeerMessage,
+    /// The oldest version of the protocol that reads the patch.
+    version: u16,
     patch: Patch,
 }
 
@@ -148,11 +106,17 @@ pub(super) struct PatchPrefix {
     pub(super) must_compare_rows: bool,
 }
 
-/// Decodes a batch from a peer, and the prefix before it if there is one.
-pub(super) fn decode_batch(bytes: &[u8]) -> Result<(Option<PatchPrefix>, Batch), Malformed> {
-    let [MARKER, rest @ ..] = bytes else { return Ok((None, Batch::decode(bytes)?)) };
+/// Decodes a batch from a peer, and the prefix before it if there is one. `sender` is the peer's slot.
+pub(super) fn decode_batch(bytes: &[u8], sender: Option<usize>) -> Result<(Option<PatchPrefix>, PeerBatch), Malformed> {
+    let [MARKER, rest @ ..] = bytes else { return Ok((None, PeerBatch::decode(bytes, sender)?)) };
     let mut rest = rest;
-    Ok((Some(messagepack::decode_next(&mut rest).map_err(Malformed::because)?), Batch::decode(rest)?))
+    Ok((Some(messagepack::decode_next(&mut rest).map_err(Malformed::because)?), PeerBatch::decode(rest, sender)?))
+}
+
+/// The ballot of the bundle's round that this message answers with values. `None` for any other message.
+fn answered_round(message: &PeerMessage) -> Option<Ballot> {
+    let PeerMessage::Bundle(message) = message else { return None };
+    matches!(message.body, BundleBody::Promised { .. } | BundleBody::Held { .. }).then(|| message.ballot())
 }
 
 /// Makes patches and restores them. It keeps zstd's tables from one to the next.
@@ -163,10 +127,12 @@ pub(super) struct Patcher {
 }
 
 impl Patcher {
-    /// Makes a patch of the message from `build_message`. Returns `None` if a size is out of bounds, or it would save less than a quarter.
+    /// Makes a patch of the message from `build_message`, for peers from this protocol `version` on. Returns `None` if a size is out of
+    /// bounds, or it would save less than a quarter.
     pub(super) fn patch(
         &mut self,
-        build_message: impl FnOnce() -> AnyMessage,
+        version: u16,
+        build_message: impl FnOnce() -> PeerMessage,
         bases: &[PatchBase<'_>],
     ) -> Option<PatchedMessage> {
         let sizes = PATCHED_BYTES_MIN..=PATCHED_BYTES_MAX;
@@ -175,7 +141,8 @@ impl Patcher {
             return None;
         }
         let full = build_message();
-        let plain = full.encode()?;
+        let buffer = Vec::with_capacity(full.weight() + PATCHED_BYTES_MIN);
+        let plain = PeerBatch::new(BatchHeader::default(), [full.clone()]).encode(version, buffer).ok()?;
         if !sizes.contains(&plain.len()) || plain.len() > GROWTH_MAX * base_bytes {
             return None;
         }
@@ -184,14 +151,14 @@ impl Patcher {
         let mut frame = Vec::with_capacity(3 * plain.len() / 4);
         self.compressor.compress_using_dict(&mut frame, &plain, &dictionary(bases), level).ok()?;
         let patch = Patch {
-            shard: full.shard().clone(),
+            shard: full.shard()?.clone(),
             bases: bases.iter().map(|base| (base.key.clone(), base.upd)).collect(),
-            answered_round: full.answered_round(),
+            answered_round: answered_round(&full),
             length: plain.len(),
             checksum: crc32c::crc32c(&plain),
             frame: Bytes::copy_from_slice(&frame),
         };
-        Some(PatchedMessage { full, patch })
+        Some(PatchedMessage { full, version, patch })
     }
 
     /// Restores the prefix's patches and inserts their messages into the batch. Returns the numbers of those that could not be restored.
@@ -203,7 +170,7 @@ impl Patcher {
     pub(super) fn restore(
         &mut self,
         prefix: &PatchPrefix,
-        batch: &mut Batch,
+        batch: &mut PeerBatch,
         find_base: impl Fn(&Address, Ballot) -> Option<Value>,
         is_awaited: impl Fn(Ballot) -> bool,
     ) -> Vec<u64> {
@@ -213,18 +180,18 @@ impl Patcher {
         // A base may also be a value that arrives in this same batch, in full or in an earlier patch.
         let mut proposed = ProposedValues::default();
         batch.messages.iter().for_each(|message| proposed.add_message(message));
-        batch.bundles.iter().for_each(|message| proposed.add_bundle(message));
+        batch.others.iter().for_each(|message| proposed.add_bundle(message));
         let (mut messages, mut bundles, mut unrestored) = (Vec::new(), Vec::new(), Vec::new());
         let mut budget = RESTORED_BYTES_MAX;
         for (offset, (position, patch)) in (0..).zip(&prefix.patches) {
             let base =
                 |address: Address, upd| find_base(&address, upd).or_else(|| proposed.0.get(&(address, upd)).cloned());
             match self.restore_one(patch, &mut budget, base) {
-                Some(AnyMessage::SingleKey(message)) => {
+                Some(PeerMessage::Key(message)) => {
                     proposed.add_message(&message);
                     messages.push((*position, message));
                 }
-                Some(AnyMessage::Bundle(message)) => {
+                Some(message) => {
                     proposed.add_bundle(&message);
                     bundles.push((*position, message));
                 }
@@ -234,7 +201,7 @@ impl Patcher {
             }
         }
         insert_all(&mut batch.messages, messages);
-        insert_all(&mut batch.bundles, bundles);
+        insert_all(&mut batch.others, bundles);
         unrestored
     }
 
@@ -245,7 +212,7 @@ impl Patcher {
         patch: &Patch,
         budget: &mut usize,
         base: impl Fn(Address, Ballot) -> Option<Value>,
-    ) -> Option<AnyMessage> {
+    ) -> Option<PeerMessage> {
         // Takes bytes from the budget; `None` if too few are left.
         let mut spend = |bytes: usize| budget.checked_sub(bytes).map(|left| *budget = left);
         let mut values = Vec::with_capacity(patch.bases.len());
@@ -267,7 +234,8 @@ impl Patcher {
         if crc32c::crc32c(&plain) != patch.checksum {
             return None;
         }
-        AnyMessage::decode(&plain)
+        let PeerBatch { mut messages, mut others, .. } = PeerBatch::decode(&plain, None).ok()?;
+        messages.pop().map(PeerMessage::Key).or_else(|| others.pop())
     }
 }
 
@@ -295,16 +263,12 @@ impl ProposedValues {
         }
     }
 
-    fn add_bundle(&mut self, BundleMessage { shard, body }: &BundleMessage) {
-        let bundle = match body {
-            BundleBody::Learn(bundle) | BundleBody::Chosen(bundle) => Some(bundle),
-            body => body.proposed_bundle(),
-        };
-        if let Some(bundle) = bundle {
+    fn add_bundle(&mut self, message: &PeerMessage) {
+        if let Some(bundle) = message.bundle() {
             bundle
                 .records
                 .iter()
-                .for_each(|(key, record)| self.add(shard, PatchBase::new(key, record.upd, &record.op)));
+                .for_each(|(key, record)| self.add(&bundle.shard, PatchBase::new(key, record.upd, &record.op)));
         }
     }
 

@@ -10,7 +10,8 @@ use rand::rngs::StdRng;
 
 use super::link::{KEPT_BYTES_MAX, KEPT_TICKS, PAUSE_TICKS};
 use super::*;
-use crate::replication::register::{Bundle, Lineage, Record, Vote};
+use crate::cluster::hello::PROTOCOL_VERSIONS;
+use crate::replication::register::{Bundle, BundleMessage, Lineage, Record, Vote};
 
 fn address(key: &str) -> Address {
     Address { shard: ShardId::parse("", "s").unwrap(), key: Key::parse(key).unwrap() }
@@ -32,76 +33,78 @@ fn version(number: usize, length: usize) -> Record {
 }
 
 /// An `Accept` of the record for the key "k".
-fn accept(record: Record) -> AnyMessage {
-    AnyMessage::SingleKey(Message { address: address("k"), body: Body::Accept { record, next: None } })
+fn accept(record: Record) -> PeerMessage {
+    PeerMessage::Key(Message { address: address("k"), body: Body::Accept { record, next: None } })
 }
 
 /// A message about a bundle that has only this record, for the key "k". `kind` is a variant of `BundleBody`.
-fn bundle_message(kind: fn(Bundle) -> BundleBody, record: Record) -> AnyMessage {
+fn bundle_message(kind: fn(Bundle) -> BundleBody, record: Record) -> PeerMessage {
     let (Address { shard, key }, ballot) = (address("k"), record.ballot);
     let bundle = Bundle { shard: shard.clone(), id: ballot, ballot, records: vec![(key, record)] };
-    AnyMessage::Bundle(BundleMessage { shard, body: kind(bundle) })
+    PeerMessage::Bundle(BundleMessage { shard, body: kind(bundle) })
 }
 
 /// The patch of `message` against `base`, or `None` if a patch would not save enough.
-fn patch_on(base: &Record, message: &AnyMessage) -> Option<Arc<PatchedMessage>> {
+fn patch_on(base: &Record, message: &PeerMessage) -> Option<Arc<PatchedMessage>> {
     let key = address("k").key;
-    Patcher::default().patch(|| message.clone(), &[PatchBase::new(&key, base.upd, &base.op)?]).map(Arc::new)
+    Patcher::default()
+        .patch(PROTOCOL_VERSIONS.max, || message.clone(), &[PatchBase::new(&key, base.upd, &base.op)?])
+        .map(Arc::new)
 }
 
-/// A link to a peer whose protocol version has patches.
+/// A link to a peer of this release.
 fn link() -> PatchLink {
     let mut link = PatchLink::default();
-    link.set_peer_supports_patches(true);
+    link.set_peer_version(PROTOCOL_VERSIONS.max);
     link
 }
 
 /// A message to send, with its patch if it is to go as one.
 #[derive(Clone)]
 struct Outgoing {
-    message: AnyMessage,
+    message: PeerMessage,
     patch: Option<Arc<PatchedMessage>>,
 }
 
 impl Outgoing {
-    fn patched(message: AnyMessage, base: &Record) -> Self {
+    fn patched(message: PeerMessage, base: &Record) -> Self {
         Self { patch: patch_on(base, &message), message }
     }
 
-    fn in_full(message: AnyMessage) -> Self {
+    fn in_full(message: PeerMessage) -> Self {
         Self { message, patch: None }
     }
 }
 
 struct SentBatch {
     /// The batch with all its messages in full.
-    batch: Batch,
+    batch: PeerBatch,
     /// What goes over the wire.
     bytes: Bytes,
 }
 
 struct ReceivedBatch {
-    batch: Batch,
+    batch: PeerBatch,
     /// The numbers of the patches that the receiver asks to have sent in full.
     unrestored: Vec<u64>,
 }
 
 /// Sends these messages as one batch.
 fn send(link: &mut PatchLink, all: &[Outgoing]) -> SentBatch {
-    let mut batch = Batch { epoch: 1, wall: 2, correction: 3, messages: Vec::new(), bundles: Vec::new() };
+    let mut batch = PeerBatch::new(BatchHeader { epoch: 1, wall: 2, correction: 3 }, []);
     for Outgoing { message, patch } in all {
         match message.clone() {
-            AnyMessage::SingleKey(message) => {
+            PeerMessage::Key(message) => {
                 link.offer(batch.messages.len(), patch.as_ref());
                 batch.messages.push(message);
             }
-            AnyMessage::Bundle(message) => {
-                link.offer(batch.bundles.len(), patch.as_ref());
-                batch.bundles.push(message);
+            message => {
+                link.offer(batch.others.len(), patch.as_ref());
+                batch.others.push(message);
             }
         }
     }
-    let (bytes, _) = link.encode(&batch, 0).unwrap();
+    let (bytes, _) = link.encode(&mut batch, 0).unwrap();
     link.on_sent();
     SentBatch { batch, bytes }
 }
@@ -113,7 +116,7 @@ fn receive(bytes: &[u8], stored: &Record) -> Option<ReceivedBatch> {
 
 /// Like `receive`, on a node where only the round with the ballot `awaited_round` waits for answers.
 fn receive_while_awaiting(bytes: &[u8], stored: &Record, awaited_round: Ballot) -> Option<ReceivedBatch> {
-    let (prefix, mut batch) = decode_batch(bytes).ok()?;
+    let (prefix, mut batch) = decode_batch(bytes, None).ok()?;
     let find_base = |_: &Address, upd| stored.op.value().filter(|_| upd == stored.upd).cloned();
     let unrestored = match prefix {
         Some(prefix) => Patcher::default().restore(&prefix, &mut batch, find_base, |round| round == awaited_round),
@@ -139,12 +142,12 @@ proptest! {
             all.push(Outgoing { message, patch });
             if has_commit {
                 let commit = Message { address: address("k"), body: Body::Commit { ballot: base.ballot } };
-                all.push(Outgoing::in_full(AnyMessage::SingleKey(commit)));
+                all.push(Outgoing::in_full(PeerMessage::Key(commit)));
             }
         }
         let sent = send(&mut link(), &all);
         let ReceivedBatch { batch, unrestored } = receive(&sent.bytes, &version(0, 600)).unwrap();
-        prop_assert_eq!((batch.epoch, batch.messages, batch.bundles), (1, sent.batch.messages, sent.batch.bundles));
+        prop_assert_eq!(format!("{batch:?}"), format!("{:?}", sent.batch));
         prop_assert!(unrestored.is_empty());
     }
 
@@ -159,15 +162,23 @@ proptest! {
     }
 }
 
-/// A value that grew by one byte takes few bytes on the wire, however large it is. A node without patches rejects such a batch.
+/// A value that grew by one byte takes few bytes on the wire, however large it is.
 #[test]
 fn a_patch_takes_little_at_any_size() {
     for length in [PATCHED_BYTES_MIN, 16 << 10, 128 << 10, PATCHED_BYTES_MAX - 200] {
         let SentBatch { batch, bytes } = send(&mut link(), &[patched_accept(length)]);
         assert!(bytes.len() < 200 + length / 1_000, "the patch of a value of {length} bytes takes {}", bytes.len());
         assert_eq!(receive(&bytes, &version(0, length)).unwrap().batch.messages, batch.messages);
-        assert!(Batch::decode(&bytes).is_err(), "a node without patches must reject the batch");
     }
+}
+
+/// A patch is made for the peers that are connected. An older one may connect before it is sent.
+#[test]
+fn a_peer_gets_no_patch_that_is_newer_than_its_version() {
+    let mut link = link();
+    link.set_peer_version(PROTOCOL_VERSIONS.min);
+    let SentBatch { batch, bytes } = send(&mut link, &[patched_accept(600)]);
+    assert_eq!(crate::replication::wire::Batch::decode(&bytes).unwrap().messages, batch.messages);
 }
 
 #[test]
@@ -193,12 +204,12 @@ fn a_base_that_is_missing_or_was_changed_brings_the_whole_message() {
 
         // A number that is reported twice is sent again once.
         let resent = link.on_unrestored(&[1, 1]);
-        assert_eq!(resent, [patched_accept(600).message]);
+        assert_eq!(format!("{resent:?}"), format!("{:?}", [patched_accept(600).message]));
         assert!(!link.has_pending_report());
 
         // The link then sends no patches for a few slow ticks.
         let third = send(&mut link, &[patched_accept(600)]);
-        assert!(Batch::decode(&third.bytes).is_ok(), "expected a batch without patches");
+        assert!(PeerBatch::decode(&third.bytes, None).is_ok(), "expected a batch without patches");
         (0..PAUSE_TICKS).for_each(|_| link.on_slow_tick());
         assert!(link.accepts_patches());
     }
@@ -233,7 +244,7 @@ fn a_peer_must_compare_rows_only_if_it_has_lost_a_settled_bundle() {
         assert!(link.has_pending_report(), "a lost settled bundle must start a comparison");
 
         // The next batch tells the peer, even if it has no messages.
-        let (prefix, _) = decode_batch(&send(&mut link, &[]).bytes).unwrap();
+        let (prefix, _) = decode_batch(&send(&mut link, &[]).bytes, None).unwrap();
         assert!(prefix.unwrap().must_compare_rows);
         assert!(!link.has_pending_report());
     }
@@ -260,7 +271,7 @@ fn an_answer_is_asked_for_only_while_its_round_waits() {
         let votes = vec![Vote::Record { ballot, upd, op: Some(op), lineage, chosen: true }];
         // `Held` answers a read.
         let answer = BundleMessage { shard: address("k").shard, body: BundleBody::Held { round, votes } };
-        let sent = send(&mut link(), &[Outgoing::patched(AnyMessage::Bundle(answer), &old)]);
+        let sent = send(&mut link(), &[Outgoing::patched(PeerMessage::Bundle(answer), &old)]);
         let received = receive_while_awaiting(&sent.bytes, &current, awaited_round).unwrap();
         assert_eq!(received.unrestored.len(), expected_requests);
     }

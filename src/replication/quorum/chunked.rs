@@ -5,20 +5,18 @@
 //!   Core ─► ChunkSender (one per peer, in order) ─► a call for each chunk ─► Reassembly ─► Input::Chunked ─► the peer's Core
 //! ```
 //!
-//! Such a message is a [`Batch`], encoded and decoded outside the driver's task. It may be lost like any other message. A node of
-//! protocol version 1 refuses the first chunk, and gets the message through the normal send queue, if it fits.
+//! Such a message is a batch, encoded and decoded outside the driver's task. It may be lost like any other message.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::replication::wire::{self, Answer, Batch};
+use crate::replication::peer_protocol::{MessageChunk, PeerBatch, PeerMessage};
+use crate::replication::wire::{self, Answer};
+use crate::timers::CHUNK_TIMEOUT;
 use crate::transport::{REQUEST_BYTES_MAX, Transport};
 use crate::types::NodeId;
 
@@ -31,20 +29,6 @@ const CHUNKED_BYTES_MAX: usize = 2 << 30;
 const WAITING_MAX: usize = 8;
 /// Leaves space in a call's request for the chunk's other fields.
 const CHUNK_BYTES: usize = REQUEST_BYTES_MAX - 1024;
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// One chunk of a large message, sent as the request of a call.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct MessageChunk {
-    /// The checksum of the whole message, which also identifies it.
-    #[serde(rename = "parcel")]
-    checksum: u32,
-    /// The chunk's offset in the message.
-    #[serde(rename = "at")]
-    offset: usize,
-    is_last: bool,
-    bytes: Bytes,
-}
 
 /// Sends chunked messages to one peer, until it is dropped.
 #[derive(Debug)]
@@ -55,12 +39,13 @@ pub(super) struct ChunkSender {
 
 #[derive(Debug, Default)]
 struct ChunkedMessageQueue {
-    messages: Mutex<VecDeque<Batch>>,
+    messages: Mutex<VecDeque<PeerBatch>>,
     not_empty: Notify,
 }
 
 impl ChunkSender {
-    pub(super) fn start(to: NodeId, transport: Arc<dyn Transport>) -> Self {
+    /// `version` is the peer's version of the protocol.
+    pub(super) fn start(to: NodeId, version: u16, transport: Arc<dyn Transport>) -> Self {
         let queue = Arc::<ChunkedMessageQueue>::default();
         let task_queue = Arc::clone(&queue);
         let task = tokio::spawn(async move {
@@ -70,7 +55,7 @@ impl ChunkSender {
                     task_queue.not_empty.notified().await;
                     continue;
                 };
-                if let Err(why) = deliver(message, &to, &*transport).await {
+                if let Err(why) = deliver(message, &to, version, &*transport).await {
                     tracing::debug!(peer = %to, why, "a large message was dropped");
                 }
             }
@@ -78,7 +63,7 @@ impl ChunkSender {
         Self { queue, _task: AbortOnDropHandle::new(task) }
     }
 
-    pub(super) fn send(&self, message: Batch) {
+    pub(super) fn send(&self, message: PeerBatch) {
         let mut messages = self.queue.messages.lock();
         if messages.len() == WAITING_MAX {
             messages.pop_front();
@@ -90,24 +75,28 @@ impl ChunkSender {
 
 type DeliveryError = Box<dyn std::error::Error + Send + Sync>;
 
-async fn deliver(batch: Batch, to: &NodeId, transport: &dyn Transport) -> Result<(), DeliveryError> {
-    let encode = move || wire::encode(&batch).map(|encoded| (crc32c::crc32c(&encoded), encoded));
+async fn deliver(
+    mut batch: PeerBatch,
+    to: &NodeId,
+    version: u16,
+    transport: &dyn Transport,
+) -> Result<(), DeliveryError> {
+    let encode = move || batch.encode(version, Vec::new()).map(|encoded| (crc32c::crc32c(&encoded), encoded));
     let (checksum, encoded) = crate::blocking::run(encode).await??;
     for offset in (0..encoded.len()).step_by(CHUNK_BYTES) {
         let end = encoded.len().min(offset + CHUNK_BYTES);
         let chunk = MessageChunk { checksum, offset, is_last: end == encoded.len(), bytes: encoded.slice(offset..end) };
-        match tokio::time::timeout(CHUNK_TIMEOUT, send_chunk(&chunk, to, transport)).await?? {
+        let request = PeerMessage::Chunk(chunk).encode_call(version).ok_or("it cannot be encoded")?;
+        match tokio::time::timeout(CHUNK_TIMEOUT, send_chunk(request, to, transport)).await?? {
             Answer::Done => {}
-            // The first chunk was refused: the peer may be too old to know chunks. Try the normal send queue.
-            _ if offset == 0 => return Ok(transport.send(to, encoded)?),
             refused => return Err(format!("{refused:?}").into()),
         }
     }
     Ok(())
 }
 
-async fn send_chunk(chunk: &MessageChunk, to: &NodeId, transport: &dyn Transport) -> Result<Answer, DeliveryError> {
-    let mut answers = transport.call(to, wire::encode(chunk)?).await?;
+async fn send_chunk(request: Vec<u8>, to: &NodeId, transport: &dyn Transport) -> Result<Answer, DeliveryError> {
+    let mut answers = transport.call(to, request.into()).await?;
     Ok(wire::decode(&answers.recv().await.ok_or("no answer")??)?)
 }
 

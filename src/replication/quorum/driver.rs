@@ -13,6 +13,7 @@ use super::input::Input;
 use super::lag::Lag;
 use super::status::QuorumStatus;
 use crate::replication::journal::WriterEvent;
+use crate::timers::SLOW_TICK;
 use crate::transport::Event;
 
 /// Maximum number of inputs and events that are handled before the resulting batches are sent.
@@ -25,8 +26,6 @@ const BATCH_INPUTS_MIN: usize = 16;
 const YIELDS_MAX: usize = 4;
 /// Timer interval for rounds in flight.
 const TICK: Duration = Duration::from_millis(2);
-/// Timer interval for all other periodic work.
-const SLOW_TICK: Duration = Duration::from_millis(100);
 /// After this many slow ticks with nothing to do, a node is idle.
 const QUIET_TICKS_MIN: usize = 20;
 

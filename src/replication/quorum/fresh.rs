@@ -13,10 +13,9 @@ use super::input::Input;
 use crate::clock::Clock;
 use crate::cluster::membership::Membership;
 use crate::replication::register::{FreshReads, HolderId, LeaseHolder, ReadVersion};
+use crate::timers::PROBE_EVERY;
 use crate::types::ShardId;
 
-/// A read that waits has the voters probed at this interval.
-const PROBE_EVERY: Duration = Duration::from_millis(40);
 const FALLBACK_WARNING: &str = "no majority answers: fresh reads fall back to this node's copy, which may be stale";
 /// Reads fall back once they have been refused for this long, as by replicas that have lost their files. A gap as long ends that.
 const REFUSED_FOR_MAX: Duration = Duration::from_secs(1);

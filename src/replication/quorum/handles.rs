@@ -8,12 +8,14 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
+use super::calls::{ApiHandlers, PeerCaller};
 use super::chunked::{Reassembly, StrayChunk};
 use super::copies::{Copies, ShardHolders};
 use super::fresh::FreshReadState;
 use super::handshake::NodeHandshake;
 use super::idle::IdleTimer;
 use super::input::Input;
+use super::liveness::Liveness;
 use super::turns::Turns;
 use crate::clock::{Clock, SteadyClock};
 use crate::cluster::membership::Membership;
@@ -24,6 +26,7 @@ use crate::replication::scrub::Suspects;
 use crate::replication::tombstone_gc::Failures;
 use crate::replication::wire::Malformed;
 use crate::store::{self, Store, Subscriber};
+use crate::timers::SETTLED_WITHIN;
 use crate::transport::{CallError, Transport};
 use crate::types::{Ballot, ShardId, Slot};
 
@@ -43,6 +46,9 @@ pub(super) struct Handles {
     pub(super) handshake: Arc<NodeHandshake>,
     pub(super) store: Arc<Store>,
     pub(super) transport: Arc<dyn Transport>,
+    pub(super) caller: PeerCaller,
+    pub(super) liveness: Arc<Liveness>,
+    pub(super) api_handlers: Arc<ApiHandlers>,
     pub(super) inputs: mpsc::Sender<Input>,
     pub(super) subscribers: Subscribers,
     /// The configuration that is installed.
@@ -83,8 +89,12 @@ impl Handles {
         membership: Membership,
     ) -> Self {
         let (holder, membership) = (HolderId(handshake.disk_state().run), watch::Sender::new(membership));
+        let caller = PeerCaller::new(&transport, handshake.clone());
         Self {
             fresh: Arc::new(FreshReadState::new(holder, system_clock, inputs.clone(), membership.subscribe())),
+            liveness: Liveness::new(caller.clone()),
+            caller,
+            api_handlers: Arc::default(),
             clock,
             handshake,
             store,
@@ -124,7 +134,7 @@ impl Handles {
         input: impl FnOnce(oneshot::Sender<()>) -> Input,
         if_dropped: HelperError,
     ) -> Result<(), HelperError> {
-        match tokio::time::timeout(SETTLE_TIMEOUT, self.ask(input)).await {
+        match tokio::time::timeout(SETTLED_WITHIN, self.ask(input)).await {
             Ok(asked) => asked?.ok_or(if_dropped),
             Err(_) => Err(HelperError::SettleTimeout),
         }
@@ -179,10 +189,6 @@ pub(super) struct CaughtUpWith {
 /// Maximum number of fingerprints, one for each row, that a replica reports for one key range. They are compared in a *scrub*, a background
 /// check of the replicas' rows.
 pub(super) const FINGERPRINTS_MAX: usize = 65_536;
-
-/// Timeout for accepted records to be committed. If their proposer is gone, another node completes the round after a
-/// second.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of shards that a peer may name.
 pub(super) const SHARDS_MAX: usize = 1 << 20;
@@ -251,7 +257,7 @@ pub(super) enum HelperError {
     #[error("no other node replicates the shard; `outrigger cluster recover` has this one go on with what it has")]
     NoOtherReplica,
     /// The wait for undecided votes to be settled has timed out.
-    #[error("records accepted before are still not settled after {SETTLE_TIMEOUT:?}: is there a quorum?")]
+    #[error("records accepted before are still not settled after {SETTLED_WITHIN:?}: is there a quorum?")]
     SettleTimeout,
 }
 

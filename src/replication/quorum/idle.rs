@@ -5,11 +5,6 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-/// The driver's slow tick on an idle observer.
-pub(super) const OBSERVER_IDLE_TICK: Duration = Duration::from_secs(2);
-/// The same on an idle voter, which has to send the other voters its time every second.
-pub(super) const VOTER_IDLE_TICK: Duration = Duration::from_millis(500);
-
 /// The channel holds the interval between ticks while the node is idle, and `None` while it is not. Every `tick` wakes the idle sleepers,
 /// even if the value stays the same.
 #[derive(Debug, Clone, Default)]
@@ -50,6 +45,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+    use crate::timers::VOTER_IDLE_TICK;
 
     #[tokio::test(start_paused = true)]
     async fn an_idle_node_sleeps_for_whole_ticks_until_it_gets_work() {

@@ -15,9 +15,9 @@ use tokio::sync::oneshot;
 use super::traced::TracedUpdate;
 use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
+use crate::replication::peer_protocol::PeerBatch;
 use crate::replication::quorum::reply::DecisionSender;
 use crate::replication::register::{Address, CheckOutcome, ReadVersion, Record};
-use crate::replication::wire::Batch;
 use crate::replication::{Decision, Proposal};
 use crate::store;
 use crate::store::digest::Root;
@@ -58,7 +58,7 @@ pub(super) enum Input {
     /// marked as inconsistent.
     CommitSnapshotRows { shard: ShardId, rows: Vec<(Key, Record)>, done: oneshot::Sender<()> },
     /// A large message has arrived in chunks, outside the peer's normal send queue.
-    ReassembledBatch { from: NodeId, batch: Batch },
+    ReassembledBatch { from: NodeId, batch: PeerBatch },
     /// First report of the comparison `task`: this node now has all that `peer` had. `rows` is how many rows it fetched.
     CaughtUp { peer: usize, task: tokio::task::Id, rows: u64 },
     /// Second and last report of the comparison `task`. `same` is true if the peer has missed nothing either.

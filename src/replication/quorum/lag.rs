@@ -11,17 +11,10 @@ use tokio::sync::watch;
 
 use super::status::QuorumStatus;
 use crate::clock::{Clock, nanos};
-use crate::transport::{IDLE_TIMEOUT, KEEP_ALIVE};
-
-/// A node that has met no majority this long after its start answers from its copy.
-const CONNECT_WITHIN: Duration = Duration::from_secs(2);
-/// Heartbeats stay within this process: a task notes at this interval that the process is running.
-const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
-/// A longer gap between heartbeats is a pause. No shorter pause ends a connection, even if it began just before a keep-alive was due.
-/// The last 50 ms are for that keep-alive's way to the peer.
-const HEARTBEAT_GAP_MAX: Duration = IDLE_TIMEOUT.saturating_sub(KEEP_ALIVE).saturating_sub(Duration::from_millis(50));
-/// After a pause, a connection that the peer has closed can look alive until the transport's idle timeout.
-const SUSPECT_AFTER_PAUSE: Duration = IDLE_TIMEOUT;
+use crate::timers::CONNECT_WITHIN;
+use crate::timers::OWN_HEARTBEAT_EVERY;
+use crate::timers::OWN_PAUSE_MAX;
+use crate::timers::SUSPECT_AFTER_PAUSE;
 
 /// Detects that the process was paused. Readers check it themselves, since they may run before the driver does after a pause.
 #[derive(Debug)]
@@ -39,12 +32,12 @@ impl Heartbeat {
     /// A late heartbeat changes nothing: it stays overdue until the driver has noticed.
     fn beat(&self) {
         let now = self.clock.monotonic();
-        let next = |deadline| (nanos(now) <= deadline).then(|| nanos(now + HEARTBEAT_GAP_MAX));
+        let next = |deadline| (nanos(now) <= deadline).then(|| nanos(now + OWN_PAUSE_MAX));
         let _ = self.deadline.fetch_update(Ordering::Release, Ordering::Relaxed, next);
     }
 
     fn reset(&self) {
-        self.deadline.store(nanos(self.clock.monotonic() + HEARTBEAT_GAP_MAX), Ordering::Release);
+        self.deadline.store(nanos(self.clock.monotonic() + OWN_PAUSE_MAX), Ordering::Release);
     }
 }
 
@@ -135,7 +128,7 @@ impl LagWatch {
     pub(super) async fn send_heartbeats(self) {
         loop {
             self.heartbeat.beat();
-            tokio::time::sleep(HEARTBEAT_EVERY).await;
+            tokio::time::sleep(OWN_HEARTBEAT_EVERY).await;
         }
     }
 }
@@ -154,7 +147,7 @@ mod tests {
         // Runs heartbeats and the driver's updates for this many seconds, and returns whether the node is then behind.
         let run_for = |seconds: u32, lag: &mut Lag| {
             for _ in 0..seconds {
-                clock.advance(HEARTBEAT_EVERY);
+                clock.advance(OWN_HEARTBEAT_EVERY);
                 watch.heartbeat.beat();
                 lag.update(&ready, false);
             }

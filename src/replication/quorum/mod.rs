@@ -13,7 +13,9 @@
 //! below it:
 //!
 //! ```text
+//!   access         what `api/` needs beyond `Replicator`
 //!   startup        starts the driver and the helpers
+//!   core           the driver's state: rounds, journal, each peer's queue; its `dispatch` hands on every message of a peer
 //!   serve          answers peers' calls to any of these
 //!   voters         loads and changes the set of voters
 //!   garbage        collects old tombstones, expired values and orphaned pages
@@ -22,13 +24,14 @@
 //!   scrub          reads all rows to find outside changes to the files
 //!   catch_up       fetches missed rows and first copies of shards from peers
 //!   peer_client    makes calls to a peer; `replicas` says which ones decide about a differing row
-//!   core           the driver's state: rounds, journal, each peer's queue
 //!   handles        shared state; beside it `input`, `copies`, `handshake`, `chunked`, `config`, `status`, `lag`, `fresh`, `idle`,
-//!                  `traced` and `turns`
+//!                  `traced`, `turns`, `calls` and `liveness`
 //! ```
 //!
 //! There is deliberately no leader, and no decision depends on gossip or on which nodes happen to be alive.
 
+mod access;
+mod calls;
 mod catch_up;
 mod chunked;
 mod clock_offset;
@@ -44,6 +47,7 @@ mod handshake;
 mod idle;
 mod input;
 mod lag;
+mod liveness;
 mod peer_client;
 mod replicas;
 mod reply;
@@ -66,6 +70,8 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
+pub(crate) use self::access::DriverAccess;
+pub(crate) use self::calls::{AnswerParts, ApiHandlers};
 use self::catch_up::{on_demand, used_shards};
 pub use self::config::{QuorumConfig, ScrubConfig};
 use self::copies::{Copies, CopyState};
@@ -76,6 +82,7 @@ pub use self::handshake::NodeHandshake;
 pub(crate) use self::idle::IdleTimer;
 use self::input::Input;
 use self::lag::LagWatch;
+pub(crate) use self::liveness::{Liveness, NoAnswer, WatchedCall};
 use self::reply::DecisionSender;
 pub use self::startup::DriverParts;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
@@ -120,6 +127,9 @@ pub struct QuorumReplicator {
     /// Requests to change the voters.
     voter_change_tx: mpsc::Sender<changes::VoterRequest>,
     handshake: Arc<NodeHandshake>,
+    caller: calls::PeerCaller,
+    liveness: Arc<Liveness>,
+    api_handlers: Arc<ApiHandlers>,
     /// Requests to raise the protocol level.
     protocol_raise_tx: mpsc::Sender<protocol_level::RaiseRequest>,
     /// Requests to deregister this observer.

@@ -1,30 +1,26 @@
 //! The client side of *calls*: the requests that this node's *helpers*, its background tasks, make of one peer. `serve.rs` answers them.
 //!
 //! Each method sends one kind of request, and checks the kind of its answer. An answer comes in parts, and ends with an end marker.
-//!
-//! The variants of `wire::Request` have terse names that are fixed by the wire format. Each method here is named after what its request
-//! does, so that other files need not know those names.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use metrics::Counter;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::mpsc;
 
+use super::calls::AnswerParts;
 use super::copies::FollowMode;
 use super::handles::{CaughtUpWith, FINGERPRINTS_MAX, Handles, HelperError, SHARDS_MAX};
 use super::turns::Turn;
 use crate::cluster::hello::VERSION_WITH_RECENT_CHANGES;
 use crate::cluster::membership::Membership;
+use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::register::Record;
-use crate::replication::wire::{self, Answer, GcRound, Refused, Request, SHARDS_PER_ANSWER_MAX};
+use crate::replication::wire::{self, Answer, GcRound, Refused, SHARDS_PER_ANSWER_MAX};
 use crate::store::RowState;
 use crate::store::digest::{Buckets, Digest, Fingerprint, Root, Summary};
 use crate::telemetry;
-use crate::transport::CallError;
 use crate::types::{Ballot, Key, NodeId, ShardId, StorageId, Value};
 
 /// Makes requests of one peer.
@@ -47,7 +43,7 @@ impl<'a> PeerClient<'a> {
         Self { turn: self.turn.clone(), ..Self::new(node, self.handles) }
     }
 
-    /// Whether the peer answers a `RepairRequest`.
+    /// Whether the peer knows `ListChanges`, `SnapshotRange` and `CatchUp`.
     pub(super) fn lists_changes(&self) -> bool {
         self.handles.handshake.peer_speaks(self.node, VERSION_WITH_RECENT_CHANGES)
     }
@@ -61,7 +57,7 @@ impl<'a> PeerClient<'a> {
         sum: Fingerprint,
     ) -> Result<ReplicaAnswer, HelperError> {
         let (after, upto) = (after.cloned(), upto.cloned());
-        let mut answers = self.ask(&Request::Prints { shard: shard.clone(), after, upto, sum }).await?;
+        let mut answers = self.ask(&PeerMessage::Fingerprints { shard: shard.clone(), after, upto, sum }).await?;
         let mut reported = ReplicaAnswer::default();
         while let Some(answer) = answers.next().await? {
             match answer {
@@ -87,7 +83,7 @@ impl<'a> PeerClient<'a> {
 
     /// The peer's rows of these keys. Keys that it lacks are left out.
     pub(super) async fn rows_of(&self, shard: &ShardId, keys: Vec<Key>) -> Result<Vec<(Key, Record)>, HelperError> {
-        let (mut answers, mut rows) = (self.ask(&Request::Rows(shard.clone(), keys)).await?, Vec::new());
+        let (mut answers, mut rows) = (self.ask(&PeerMessage::Rows(shard.clone(), keys)).await?, Vec::new());
         while let Some(answer) = answers.next().await? {
             let Answer::Rows(part) = answer else { return Err(HelperError::UnexpectedAnswer) };
             rows.extend(part);
@@ -97,19 +93,19 @@ impl<'a> PeerClient<'a> {
 
     /// Starts a listing of the peer's keys and versions in these buckets of the shard's digest.
     pub(super) async fn list_versions(&self, shard: &ShardId, buckets: &Buckets) -> Result<PeerAnswers, HelperError> {
-        self.ask(&Request::Pairs(shard.clone(), buckets.clone())).await
+        self.ask(&PeerMessage::ListVersions(shard.clone(), buckets.clone())).await
     }
 
     /// Starts a listing of the peer's keys whose ballot is higher than their version, each with that ballot.
     pub(super) async fn list_higher_ballots(&self, shard: &ShardId) -> Result<PeerAnswers, HelperError> {
-        self.ask(&Request::Raised(shard.clone())).await
+        self.ask(&PeerMessage::ListRaisedBallots(shard.clone())).await
     }
 
     /// Waits until the peer's votes from before the joint `epoch` are decided. Returns the highest ballot that it may have promised.
     ///
     /// `slot` is the peer's own slot among the old voters. The request fails if the peer has another, as after it has lost its disk.
     pub(super) async fn await_old_votes(&self, epoch: u64, slot: usize) -> Result<Ballot, HelperError> {
-        match self.ask_once(&Request::Inherited { epoch, slot }).await? {
+        match self.ask_once(&PeerMessage::AwaitOldVotes { epoch, slot }).await? {
             Answer::Ceiling(ceiling) => Ok(ceiling),
             _ => Err(HelperError::UnexpectedAnswer),
         }
@@ -117,7 +113,7 @@ impl<'a> PeerClient<'a> {
 
     /// The voters with which the peer has compared its rows in a joint epoch.
     pub(super) async fn caught_up_with(&self) -> Result<CaughtUpWith, HelperError> {
-        match self.ask_once(&Request::Scanned).await? {
+        match self.ask_once(&PeerMessage::CaughtUpWith).await? {
             Answer::Scanned(epoch, old_voters) => Ok(CaughtUpWith { epoch, old_voters }),
             _ => Err(HelperError::UnexpectedAnswer),
         }
@@ -127,16 +123,16 @@ impl<'a> PeerClient<'a> {
     /// it.
     pub(super) async fn follow(&self, shards: &[ShardId], mode: FollowMode) -> Result<(), HelperError> {
         let (first, rest) = shards.split_at(shards.len().min(SHARDS_PER_ANSWER_MAX));
-        self.send_acked(&Request::Follow { shards: first.to_vec(), anew: mode == FollowMode::Replace }).await?;
+        self.send_acked(&PeerMessage::Follow { shards: first.to_vec(), replaces: mode == FollowMode::Replace }).await?;
         for shards in rest.chunks(SHARDS_PER_ANSWER_MAX).map(<[ShardId]>::to_vec) {
-            self.send_acked(&Request::Follow { shards, anew: false }).await?;
+            self.send_acked(&PeerMessage::Follow { shards, replaces: false }).await?;
         }
         Ok(())
     }
 
     /// The peer's *root*: one hash over all shards that both nodes hold.
     pub(super) async fn root(&self) -> Result<Root, HelperError> {
-        match self.ask_once(&Request::Root).await? {
+        match self.ask_once(&PeerMessage::Root).await? {
             Answer::Root(root) => Ok(Root(root)),
             _ => Err(HelperError::UnexpectedAnswer),
         }
@@ -144,17 +140,17 @@ impl<'a> PeerClient<'a> {
 
     /// Waits until the peer has caught up with a majority on the shards that it replicates under `next`.
     pub(super) async fn wait_caught_up(&self, next: &Membership) -> Result<(), HelperError> {
-        self.send_acked(&Request::Level(Value::from(next.encode()))).await
+        self.send_acked(&PeerMessage::FetchAssignedShards(Value::from(next.encode()))).await
     }
 
     /// Asks the peer to enter this node, with this disk, into the configuration as a member.
     pub(super) async fn request_slot(&self, disk: StorageId) -> Result<(), HelperError> {
-        self.send_acked(&Request::Register(disk)).await
+        self.send_acked(&PeerMessage::Register(disk)).await
     }
 
     /// The disk id that `node` presented when it connected to the peer. `None` if the two are not connected.
     pub(super) async fn disk_of(&self, node: &NodeId) -> Result<Option<StorageId>, HelperError> {
-        match self.ask_once(&Request::DiskOf(node.clone())).await? {
+        match self.ask_once(&PeerMessage::DiskOf(node.clone())).await? {
             Answer::Disk(disk) => Ok(disk),
             _ => Err(HelperError::UnexpectedAnswer),
         }
@@ -163,7 +159,7 @@ impl<'a> PeerClient<'a> {
     /// The shards that the peer stores, once all that was chosen before is visible there.
     pub(super) async fn shards(&self) -> Result<BTreeMap<ShardId, Summary>, HelperError> {
         let mut theirs = BTreeMap::new();
-        let mut answers = self.ask(&Request::Shards).await?;
+        let mut answers = self.ask(&PeerMessage::ListShards).await?;
         while let Some(answer) = answers.next().await? {
             let Answer::Shards(part) = answer else { return Err(HelperError::UnexpectedAnswer) };
             theirs.extend(part);
@@ -176,7 +172,7 @@ impl<'a> PeerClient<'a> {
 
     /// Step 1 of a garbage collection (`garbage/collect.rs`): has the peer refuse all ballots up to the new GC floor.
     pub(super) async fn refuse_old_ballots(&self, gc_round: &GcRound) -> Result<Refused, HelperError> {
-        match self.ask_once(&Request::Refuse(gc_round.clone())).await? {
+        match self.ask_once(&PeerMessage::RefuseOldBallots(gc_round.clone())).await? {
             Answer::Refused(refused) => Ok(refused),
             _ => Err(HelperError::UnexpectedAnswer),
         }
@@ -189,38 +185,37 @@ impl<'a> PeerClient<'a> {
         gc_round: &GcRound,
         highest_current_floor: Ballot,
     ) -> Result<Digest, HelperError> {
-        self.ask_digest(&Request::Old(gc_round.clone(), highest_current_floor)).await
+        self.ask_digest(&PeerMessage::OldRowsDigest(gc_round.clone(), highest_current_floor)).await
     }
 
     /// Step 3: asks the peer to raise its GC floor and drop the tombstones, provided that it still has the disk that refused in step 1.
     pub(super) async fn raise_gc_floor(&self, gc_round: &GcRound, storage_id: StorageId) -> Result<(), HelperError> {
-        self.send_acked(&Request::Forget(gc_round.clone(), storage_id)).await
+        self.send_acked(&PeerMessage::RaiseGcFloor(gc_round.clone(), storage_id)).await
     }
 
     /// Sends a request whose answer is one digest.
-    pub(super) async fn ask_digest(&self, request: &Request) -> Result<Digest, HelperError> {
+    pub(super) async fn ask_digest(&self, request: &PeerMessage) -> Result<Digest, HelperError> {
         match self.ask_once(request).await? {
             Answer::Digest(digest) => Ok(digest),
             _ => Err(HelperError::UnexpectedAnswer),
         }
     }
 
-    /// Sends a request whose only answer is an acknowledgement. See `ask` for its type.
-    pub(super) async fn send_acked(&self, request: &impl Serialize) -> Result<(), HelperError> {
+    /// Sends a request whose only answer is an acknowledgement.
+    pub(super) async fn send_acked(&self, request: &PeerMessage) -> Result<(), HelperError> {
         self.ask(request).await?.end().await
     }
 
     /// Sends a request whose answer has exactly one part.
-    async fn ask_once(&self, request: &Request) -> Result<Answer, HelperError> {
+    async fn ask_once(&self, request: &PeerMessage) -> Result<Answer, HelperError> {
         let mut answers = self.ask(request).await?;
         let answer = answers.next().await?.ok_or(HelperError::UnexpectedAnswer)?;
         answers.end().await?;
         Ok(answer)
     }
 
-    /// Sends a request: a `wire::Request`, or one of those that were added after protocol version 1, which have types of their own.
-    pub(super) async fn ask(&self, request: &impl Serialize) -> Result<PeerAnswers, HelperError> {
-        let call = self.handles.transport.call(self.node, wire::encode(request)?);
+    pub(super) async fn ask(&self, request: &PeerMessage) -> Result<PeerAnswers, HelperError> {
+        let call = self.handles.caller.call(self.node, request, &[]);
         let parts = unless_stalled(self.turn.as_deref(), call).await??;
         Ok(PeerAnswers { parts, bytes: self.bytes.clone(), turn: self.turn.clone() })
     }
@@ -237,7 +232,7 @@ async fn unless_stalled<T>(turn: Option<&Turn>, waiting: impl Future<Output = T>
 
 /// The parts of the peer's answer to one request. `bytes` is the metric that counts their size.
 pub(super) struct PeerAnswers {
-    parts: mpsc::Receiver<Result<Bytes, CallError>>,
+    parts: AnswerParts,
     bytes: Counter,
     turn: Option<Arc<Turn>>,
 }

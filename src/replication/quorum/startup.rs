@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::catch_up::{inconsistent, lost, on_demand, roots, used_shards};
 use super::copies::Copies;
-use super::core::{Appender, Core, Time};
+use super::core::{Appender, Arrival, Core, Time, dispatch};
 use super::driver::Driver;
 use super::garbage::{collect, expire, expiry_backlog, orphans};
 use super::handles::Handles;
@@ -179,6 +179,9 @@ impl QuorumReplicator {
             catch_up_tx,
             voter_change_tx,
             handshake: handles.handshake.clone(),
+            caller: handles.caller.clone(),
+            liveness: handles.liveness.clone(),
+            api_handlers: handles.api_handlers.clone(),
             protocol_raise_tx,
             leave_tx,
             copies: handles.copies.clone(),
@@ -225,7 +228,8 @@ impl QuorumReplicator {
         let mut helpers = JoinSet::new();
         let (registrar, registrar_rx) = mpsc::channel(registrar::QUEUED_MAX);
         // Calls from peers.
-        helpers.spawn(serve::serve(calls, handles.clone(), registrar).boxed());
+        let dispatch_call = |message, call| dispatch(message, Arrival::AsCall(call));
+        helpers.spawn(serve::serve(calls, handles.clone(), registrar, dispatch_call).boxed());
         // Membership, and catching up.
         helpers.spawn(registrar::serve(registrar_rx, handles.clone()).boxed());
         helpers.spawn(registrar::deregister_vanished(handles.clone()).boxed());

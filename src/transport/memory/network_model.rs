@@ -13,7 +13,7 @@ use super::super::{LANE_MESSAGES_MAX, Lane};
 use crate::types::NodeId;
 
 /// How often an idle end sends a keep-alive, on links that have an idle limit. It is the same as over QUIC.
-pub const KEEP_ALIVE: Duration = crate::transport::KEEP_ALIVE;
+pub const KEEP_ALIVE: Duration = crate::timers::KEEP_ALIVE;
 /// The delay before a lost packet of a handshake or a call is sent again.
 const RESEND: Duration = Duration::from_millis(200);
 

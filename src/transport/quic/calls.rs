@@ -1,7 +1,6 @@
 //! Calls over QUIC. Each has its own stream, with a request one way and answers the other. Either end may cancel it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{ReadError, RecvStream, SendStream, VarInt};
@@ -11,12 +10,10 @@ use tokio::time::timeout;
 
 use super::close::{CALL_CANCELLED, CloseCause};
 use super::link::{Messages, QuicLink};
+use crate::timers::CALL_REQUEST_TIMEOUT;
 use crate::transport::registry::LiveConnection as _;
 use crate::transport::wire::length_prefix;
 use crate::transport::{CALL_ANSWERS_MAX, Call, CallError, MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX};
-
-/// How long a request may take to arrive.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Answers = mpsc::Receiver<Result<Bytes, CallError>>;
 
@@ -133,5 +130,5 @@ async fn answer(link: Arc<QuicLink>, mut stream: Answering, recv: RecvStream, ca
 
 async fn read_request(recv: RecvStream) -> Option<Bytes> {
     let mut requests = Messages::new(recv, REQUEST_BYTES_MAX);
-    timeout(REQUEST_TIMEOUT, requests.next()).await.ok()?.ok()?
+    timeout(CALL_REQUEST_TIMEOUT, requests.next()).await.ok()?.ok()?
 }

@@ -15,9 +15,10 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::keep_alive::DATAGRAM_BUFFER_BYTES;
 use super::shared::QuicState;
 use super::{Config, Error};
+use crate::timers::{IDLE_TIMEOUT, KEEP_ALIVE};
+use crate::transport::CALLS_PER_PEER_MAX;
 use crate::transport::identity::IdentityContents;
 use crate::transport::tls::Identity;
-use crate::transport::{CALLS_PER_PEER_MAX, IDLE_TIMEOUT, KEEP_ALIVE};
 use crate::types::NodeId;
 
 /// First guess of the round trip: nodes are near each other, and a lost first packet should not cost a second.

@@ -22,15 +22,14 @@ use super::handshake_limiter::{HandshakeLimiter, HandshakeVerdict};
 use super::lanes::{self, KeepNotice};
 use super::link::{QuicLink, write_message};
 use super::shared::QuicState;
+use crate::timers::HANDSHAKE_TIMEOUT;
+use crate::timers::HELLO_TIMEOUT;
 use crate::transport::dialer::{Connector, DialOutcome};
 use crate::transport::refusal::{ConnectionStage, too_many_peers};
 use crate::transport::registry::{PeerReport, Registration, Registry};
 use crate::transport::{HELLO_BYTES_MAX, canonical, certificate, wire};
 use crate::types::NodeId;
 
-/// How long the TLS handshake may take, and then the hellos.
-pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a refused dialler gets to read the hello, unless it closes first.
 const REFUSAL_LINGER: Duration = Duration::from_millis(250);
 /// A placeholder that quinn requires. It is never sent, and certificates are not checked against it.

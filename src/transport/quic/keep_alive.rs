@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::time::MissedTickBehavior;
 
 use super::shared::QuicState;
-use crate::transport::KEEP_ALIVE;
+use crate::timers::KEEP_ALIVE;
 
 /// How much earlier than QUIC's own keep-alive the datagram is sent.
 const HEAD_START: Duration = Duration::from_millis(25);

@@ -10,9 +10,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::close::{CloseCause, DUPLICATE, close};
-use super::handshake::{HANDSHAKE_TIMEOUT, SERVER_NAME};
+use super::handshake::SERVER_NAME;
 use super::link::QuicLink;
 use super::shared::QuicState;
+use crate::timers::HANDSHAKE_TIMEOUT;
 
 /// How many peers are tried at once.
 const CHECKS_AT_ONCE_MAX: usize = 16;

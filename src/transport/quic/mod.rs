@@ -43,10 +43,11 @@ use tokio::time::timeout;
 use self::close::SHUTTING_DOWN;
 pub use self::shared::{Config, Error};
 use self::shared::{QuicMetrics, QuicState};
-use super::dialer::{BACKOFF_MAX, Dialer};
+use super::dialer::Dialer;
 use super::refusal::Refusals;
 use super::registry::Registry;
 use super::{CallError, Handshake, Inbox, Lane, Link, Refusal, SendError, Transport, canonical};
+use crate::timers::REDIAL_MAX;
 use crate::types::NodeId;
 
 /// How long [`Transport::close`] takes at most.
@@ -84,7 +85,7 @@ impl QuicTransport {
             client: RwLock::new(configs.client),
             handshake,
             registry: Registry::new(),
-            dialer: Dialer::new(BACKOFF_MAX),
+            dialer: Dialer::new(REDIAL_MAX),
             refusals: Refusals::new(),
             identity_reloads: AtomicU64::new(0),
             reload_error: Mutex::default(),

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use super::liveness::HEARTBEAT;
 use super::queue_entry::LatchName;
 use super::state::RunningBatch;
 use crate::api::execution::command::Address;
+use crate::timers::HOME_PATIENCE;
 use crate::types::Key;
 
 /// After a wait in vain, the key's batches go without one for this many times as long.
@@ -44,7 +44,7 @@ impl Anticipation {
         };
         executor.start_all(ready);
         let all_back = std::future::poll_fn(|context| executor.schedule.lock().poll_waiters(&latch, expected, context));
-        let wait_max = (began.saturating_sub(self.batch_began) / 2).min(HEARTBEAT);
+        let wait_max = (began.saturating_sub(self.batch_began) / 2).min(HOME_PATIENCE.heartbeat);
         if tokio::time::timeout(wait_max, all_back).await.is_err() {
             let now = service.monotonic();
             executor.hot_keys.lock().stop_anticipating(&self.hot, now + now.saturating_sub(began) * REST_FACTOR);

@@ -16,8 +16,8 @@ use super::batch_execution::{BatchExecution, EntryResult};
 use super::forwarded_batch::PeerRequest;
 use super::state::RunningBatch;
 use crate::api::execution::command::Address;
-use crate::api::execution::peers::CallKind;
 use crate::api::execution::transaction_buffer::RowVersion;
+use crate::replication::peer_protocol::PeerMessage;
 use crate::store::{Frame, Subscriber};
 use crate::types::{Key, NodeId, ShardId};
 
@@ -119,8 +119,9 @@ impl Executor {
         for (node, mut keys) in by_node {
             keys.truncate(ANNOUNCED_KEYS_MAX);
             let (service, request) = (Arc::clone(&self.service), PeerRequest::Hot(shard.clone(), keys));
-            let call =
-                async move { service.peers.get()?.call(CallKind::COMMANDS, &node, &request).await.ok()?.recv().await };
+            let call = async move {
+                service.peers.get()?.call(&PeerMessage::Commands, &node, &request).await.ok()?.recv().await
+            };
             tokio::spawn(tokio::time::timeout(self.service.timeout(None), call));
         }
     }

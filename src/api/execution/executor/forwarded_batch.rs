@@ -37,8 +37,6 @@ pub(super) enum PeerRequest {
     /// The origin runs a batch itself, and asks the home to hold its latches (per-key locks) of these keys meanwhile: until the origin ends
     /// the call, for at most this duration.
     Lease(ShardId, Vec<Key>, Duration),
-    /// Asks whether the receiver is alive.
-    Ping,
     /// `Run`, from an origin without a copy. A `SentReceipt` follows the answer `SeeReceipt`, as a second value.
     RunWithoutCopy(ForwardedBatch),
 }

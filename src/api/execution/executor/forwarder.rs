@@ -21,20 +21,21 @@ use metrics::counter;
 use super::Executor;
 use super::command::{CommandResult, QueuedCommand};
 use super::forwarded_batch::{FORWARDED_BYTES_MAX, ForwardedBatch, HomeAnswer, PeerRequest, SentReceipt};
-use super::liveness::unless_silent;
 use super::outbound::{ForwardResult, OutboundBatch};
 use super::receipt::RecordedReply;
 use super::response::CommandResponse;
 use super::workers::{is_outage, retry_in_outage};
 use crate::api::error::{ApiError, LABELS, Written};
 use crate::api::execution::command::{Address, Consistency, Get};
-use crate::api::execution::peers::{CallKind, Home};
 use crate::api::execution::service::Service;
 use crate::api::listening::presence::ClientProbe;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::forwarding::{AfterCall, CancelStep, EndedBatch, Receipt, ReceiptHandle};
+use crate::replication::peer_protocol::PeerMessage;
+use crate::replication::quorum::NoAnswer;
 use crate::store::update::Row;
-use crate::types::{Ballot, Key, ShardId};
+use crate::timers::HOME_PATIENCE;
+use crate::types::{Ballot, Key, NodeId, ShardId};
 use crate::{messagepack, telemetry};
 
 pub(super) struct Forwarder {
@@ -78,7 +79,7 @@ enum CallEnd {
 
 impl Forwarder {
     /// The node to which the shard's commands on hot keys are forwarded. `None` if they have to run on this node.
-    pub(super) fn home(&self) -> Option<Home> {
+    pub(super) fn home(&self) -> Option<NodeId> {
         let Self { service, executor, shard } = self;
         // The receipt is read from this node's copy, or sent to a node that will have none.
         let gets_receipt = service.replicator.has_copy(shard) || service.replicator.is_remote(shard);
@@ -172,12 +173,10 @@ impl Forwarder {
         };
         let end = self.call_with_scripts_if_asked(&home, batch, commands, receipt).await;
         let now = self.service.monotonic();
-        match end {
-            CallEnd::Silent => self.executor.on_home_silent(&home.node),
-            CallEnd::Lost | CallEnd::Answered(HomeAnswer::CannotBeHome | HomeAnswer::ReceiptUnusable) => {
-                self.executor.on_home_unfit(&home.node);
-            }
-            _ => {}
+        if let CallEnd::Lost | CallEnd::Answered(HomeAnswer::CannotBeHome | HomeAnswer::ReceiptUnusable) = end
+            && let Some(peers) = self.service.peers.get()
+        {
+            peers.liveness().on_unfit(&home);
         }
 
         // Step 3: find out what has run.
@@ -222,7 +221,7 @@ impl Forwarder {
     /// Sends the request. Scripts are named by their digests, and their texts are sent only if the home asks for them.
     async fn call_with_scripts_if_asked(
         &self,
-        home: &Home,
+        home: &NodeId,
         batch: ForwardedBatch,
         commands: &[&Arc<QueuedCommand>],
         receipt: &ReceiptHandle,
@@ -277,19 +276,18 @@ impl Forwarder {
     /// Sends the request, and waits for its number to show in the receipt, for a final answer, or until the home falls silent.
     async fn call_once(
         &self,
-        home: &Home,
+        home: &NodeId,
         request: &PeerRequest,
         commands: &[&Arc<QueuedCommand>],
         receipt: &ReceiptHandle,
     ) -> CallEnd {
         let receipt_watch = self.executor.outbound.receipt_watches.listen(receipt.key());
         let Some(peers) = self.service.peers.get() else { return CallEnd::Lost };
-        let mut answers =
-            match unless_silent(home.round_trip, peers.call(CallKind::COMMANDS, &home.node, request)).await {
-                Some(Ok(answers)) => answers,
-                Some(Err(_)) => return CallEnd::Lost,
-                None => return CallEnd::Silent,
-            };
+        let mut call = match peers.call_watched(&PeerMessage::Commands, home, HOME_PATIENCE, request).await {
+            Ok(call) => call,
+            Err(NoAnswer::Ended) => return CallEnd::Lost,
+            Err(NoAnswer::Silent) => return CallEnd::Silent,
+        };
         // The home keeps sending heartbeats for as long as it has the request, so the wait needs a deadline of its own.
         let deadline = self.service.deadline(3 * self.service.config().timeout_max);
         // Set once the home has reported that the request is over, and only its receipt is still awaited.
@@ -304,8 +302,12 @@ impl Forwarder {
                         return CallEnd::Received(ended);
                     }
                 }
-                answer = answers.recv(), if !is_receipt_due => {
-                    let answer = answer.and_then(Result::ok).unwrap_or_default();
+                answer = call.next(), if !is_receipt_due => {
+                    let answer = match answer {
+                        Ok(answer) => answer,
+                        Err(NoAnswer::Ended) => break,
+                        Err(NoAnswer::Silent) => return CallEnd::Silent,
+                    };
                     if let Some((row, written)) = messagepack::decode_second::<SentReceipt>(&answer)
                         && let Some(ended) = receipt.end_in(&row)
                     {
@@ -320,9 +322,7 @@ impl Forwarder {
                         None => break,
                     }
                 }
-                _ = unless_silent(home.round_trip, std::future::pending::<()>()) => {
-                    return if is_receipt_due { CallEnd::Answered(HomeAnswer::SeeReceipt) } else { CallEnd::Silent };
-                }
+                () = peers.liveness().outwait(home, HOME_PATIENCE), if is_receipt_due => break,
             }
         }
         if is_receipt_due { CallEnd::Answered(HomeAnswer::SeeReceipt) } else { CallEnd::Lost }

@@ -20,18 +20,18 @@ use super::Executor;
 use super::command::{CommandResult, CommandWork, QueuedCommand};
 use super::dialect::DialectHooks;
 use super::forwarded_batch::{ForwardedBatch, ForwardedWork, HomeAnswer, PeerRequest, SentReceipt, UnpackError};
-use super::liveness::{HEARTBEAT, ping, unless_silent};
 use super::queue_entry::{EntrySource, ForwardError, LatchName, QueueEntry, ReceivedBatch};
 use super::receipt::RecordedReply;
 use crate::api::access::authorizer::Authorizer;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Address;
-use crate::api::execution::peers::CallKind;
 use crate::api::execution::service::Service;
 use crate::api::listening::presence::ClientProbe;
 use crate::messagepack;
 use crate::replication::forwarding::Receipt;
+use crate::replication::peer_protocol::PeerMessage;
+use crate::timers::HOME_PATIENCE;
 use crate::transport::Call;
 use crate::types::{Key, NodeId, ShardId};
 
@@ -51,7 +51,7 @@ pub(super) fn accept_forwarded_commands(executor: &Arc<Executor>) {
     let Some(peers) = executor.service.peers.get() else { return };
     executor.service.replicator.subscribe(Arc::clone(&executor.outbound.receipt_watches) as _);
     let (executor, authorizer) = (Arc::downgrade(executor), Authorizer::open());
-    peers.set_handler(CallKind::COMMANDS, move |call| {
+    peers.handlers().commands.set(move |call| {
         let Some(executor) = executor.upgrade() else { return };
         let Some(dialect) = executor.dialect.upgrade() else { return };
         let caller = Caller::new(Arc::clone(&executor.service), Arc::clone(&authorizer), None, ClientProbe::InMemory);
@@ -71,7 +71,6 @@ async fn serve_call(context: HomeContext, Call { node, request, answers }: Call)
             return grant_lease(context, &node, shard, keys, period, &answers).await;
         }
         PeerRequest::Lease(..) => return send_answer(&answers, HomeAnswer::CannotBeHome).await,
-        PeerRequest::Ping => return send_answer(&answers, HomeAnswer::Working).await,
         // The peer's writes of these keys are losing to this node's. It expects no answer.
         PeerRequest::Hot(shard, keys) => {
             context.executor.mark_hot(&shard, &keys);
@@ -188,9 +187,9 @@ async fn grant_lease(
 async fn until_silent(service: &Service, origin: &NodeId) {
     let Some(peers) = service.peers.get() else { return };
     loop {
-        tokio::time::sleep(HEARTBEAT).await;
-        let Some(round_trip) = peers.round_trip(origin) else { return };
-        let Some(Some(())) = unless_silent(round_trip, ping(service, origin)).await else { return };
+        tokio::time::sleep(HOME_PATIENCE.heartbeat).await;
+        let Ok(mut ping) = peers.liveness().call(origin, HOME_PATIENCE, &PeerMessage::Ping, &[]).await else { return };
+        let Ok(_) = ping.next().await else { return };
     }
 }
 
@@ -209,7 +208,7 @@ async fn with_heartbeat<T>(
 ) -> Result<T, CallAborted> {
     let mut work = std::pin::pin!(work);
     loop {
-        match tokio::time::timeout(HEARTBEAT, &mut work).await {
+        match tokio::time::timeout(HOME_PATIENCE.heartbeat, &mut work).await {
             Ok(output) => return Ok(output),
             Err(_) if executor.has_overdue_batches() => return Err(CallAborted),
             Err(_) => send_answer(answers, HomeAnswer::Working).await?,

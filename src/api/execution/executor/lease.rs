@@ -6,15 +6,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use tokio::sync::mpsc;
-
 use super::forwarded_batch::{HomeAnswer, PeerRequest};
-use super::liveness::{HEARTBEAT, MISSED_HEARTBEATS_MAX, unless_silent};
 use super::state::RunningBatch;
-use crate::api::execution::peers::CallKind;
 use crate::messagepack;
-use crate::transport::CallError;
+use crate::replication::peer_protocol::PeerMessage;
+use crate::replication::quorum::{NoAnswer, WatchedCall};
+use crate::timers::HOME_PATIENCE;
 use crate::types::Key;
 
 /// The most keys that one lease covers.
@@ -25,7 +22,7 @@ const ATTEMPTS: u32 = 3;
 /// A granted lease. Dropping it ends the lease.
 pub(super) struct HomeLease {
     /// The answers of the request to the home. The lease lasts while this stream is open.
-    call: mpsc::Receiver<Result<Bytes, CallError>>,
+    call: WatchedCall,
 }
 
 impl HomeLease {
@@ -35,33 +32,28 @@ impl HomeLease {
         let RunningBatch { service, shard, executor, .. } = batch;
         let (peers, home) = (service.peers.get()?, executor.home(shard)?);
         keys.truncate(KEYS_MAX);
-        let period = HEARTBEAT * MISSED_HEARTBEATS_MAX + 2 * home.round_trip + ATTEMPTS * attempt;
+        let period = HOME_PATIENCE.total() + peers.round_trip(&home)?.saturating_mul(2) + ATTEMPTS * attempt;
         let request = PeerRequest::Lease(shard.clone(), keys, period);
-        // The outer `None` is silence. While the home waits for its latches, it sends `Working`.
-        let answered = async {
-            let Ok(mut call) =
-                unless_silent(home.round_trip, peers.call(CallKind::COMMANDS, &home.node, &request)).await?
-            else {
-                return Some(None);
-            };
+        let granted = async {
+            let mut call = peers.call_watched(&PeerMessage::Commands, &home, HOME_PATIENCE, &request).await?;
             loop {
-                let answer = unless_silent(home.round_trip, call.recv()).await?;
-                match answer.and_then(|answer| messagepack::decode(&answer.ok()?).ok()) {
-                    Some(HomeAnswer::Working) => {}
-                    Some(HomeAnswer::Granted) => return Some(Some(Self { call })),
-                    _ => return Some(None),
+                let answer = call.next().await?;
+                match messagepack::decode(&answer) {
+                    // The home waits for its latches.
+                    Ok(HomeAnswer::Working) => {}
+                    Ok(HomeAnswer::Granted) => return Ok(Self { call }),
+                    _ => return Err(NoAnswer::Ended),
                 }
             }
         };
-        match answered.await {
-            Some(Some(lease)) => return Some(lease),
-            Some(None) => executor.on_home_unfit(&home.node),
-            None => executor.on_home_silent(&home.node),
+        let lease = granted.await;
+        if matches!(lease, Err(NoAnswer::Ended)) {
+            peers.liveness().on_unfit(&home);
         }
-        None
+        lease.ok()
     }
 
     pub(super) fn has_ended(&self) -> bool {
-        self.call.is_closed()
+        self.call.has_ended()
     }
 }

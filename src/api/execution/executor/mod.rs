@@ -32,7 +32,6 @@ mod fresh_reads;
 mod home;
 mod hot_keys;
 mod lease;
-mod liveness;
 mod origin;
 mod outage;
 mod outbound;
@@ -64,7 +63,6 @@ pub(in crate::api) use self::forwarded_batch::{
     FORWARDED_BYTES_MAX, ForwardedCommand, ForwardedItem, ForwardedKeyspace, ForwardedWork, UnpackError,
 };
 use self::hot_keys::HotKeys;
-use self::liveness::AvoidedHomes;
 use self::outbound::Outbound;
 use self::queue_entry::{LatchName, QueueEntry};
 pub(in crate::api) use self::response::CommandResponse;
@@ -75,6 +73,7 @@ pub(in crate::api) use self::shard_counts::CountGuard;
 use self::shard_counts::ShardCounts;
 pub(in crate::api) use self::workers::{is_outage, retry_in_outage};
 use super::service::Service;
+use crate::types::{NodeId, ShardId};
 
 /// What the writes of all connections share, in both dialects.
 pub(crate) struct Executor {
@@ -83,7 +82,6 @@ pub(crate) struct Executor {
     schedule: Mutex<LatchTable<LatchName, QueueEntry>>,
     hot_keys: Mutex<HotKeys>,
     outbound: Outbound,
-    avoided_homes: AvoidedHomes,
     /// Counts, per shard, the commands that are first in their batch and are computing on another thread.
     long_commands: Arc<ShardCounts>,
     /// Counts, per shard, the connections that are [`workers`].
@@ -101,6 +99,11 @@ impl fmt::Debug for Executor {
 }
 
 impl Executor {
+    /// The shard's home among the replicas that answer, unless that is this node.
+    fn home(&self, shard: &ShardId) -> Option<NodeId> {
+        self.service.peers.get()?.liveness().best_replica(shard, &[])
+    }
+
     /// From now on the node also runs commands that other nodes forward to it.
     pub(in crate::api) fn start(service: &Arc<Service>, dialect: Weak<dyn DialectHooks>) -> Arc<Self> {
         let executor = Arc::new(Self {
@@ -109,7 +112,6 @@ impl Executor {
             schedule: Mutex::default(),
             hot_keys: Mutex::default(),
             outbound: Outbound::default(),
-            avoided_homes: AvoidedHomes::default(),
             long_commands: Arc::default(),
             workers: Arc::default(),
             batches_awaiting_majority: Arc::default(),

@@ -13,10 +13,10 @@ use tokio::sync::oneshot;
 use super::command::{QueuedCommand, missing_outcome_error};
 use super::forwarded_batch::FORWARDED_BYTES_MAX;
 use super::forwarder::Forwarder;
-use super::liveness::HEARTBEAT;
 use super::outbound::OutboundBatch;
 use super::queue_entry::EntrySource;
 use super::state::RunningBatch;
+use crate::timers::HOME_PATIENCE;
 use crate::traces;
 use crate::types::Key;
 
@@ -71,7 +71,7 @@ pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
     if let Some(span) = &mut span
         && let Some(home) = batch.executor.home(&batch.shard)
     {
-        span.set_text("outrigger.replica", home.node.to_string());
+        span.set_text("outrigger.replica", home.to_string());
     }
     // Queue them for a forwarder task, starting one if needed, and wait for the results.
     let (count, (result_tx, mut result_rx)) = (commands.len(), oneshot::channel());
@@ -81,7 +81,7 @@ pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
     if outbound.push(&batch.shard, OutboundBatch { commands, bytes, hot_keys: hot, result_tx }, may_wait) {
         tokio::spawn(forwarder(batch).start());
     }
-    let early = if may_wait { tokio::time::timeout(HEARTBEAT, &mut result_rx).await.ok() } else { None };
+    let early = if may_wait { tokio::time::timeout(HOME_PATIENCE.heartbeat, &mut result_rx).await.ok() } else { None };
     if may_wait && early.is_none() && outbound.add_forwarder(&batch.shard) {
         tokio::spawn(forwarder(batch).start());
     }

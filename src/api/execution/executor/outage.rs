@@ -15,10 +15,11 @@ use std::time::Duration;
 use super::command::CommandKind;
 use super::queue_entry::{EntrySource, QueueEntry};
 use super::state::RunningBatch;
-use super::workers::{OUTAGE_BACK_OFF, is_outage};
+use super::workers::is_outage;
 use crate::api::error::ApiError;
 use crate::api::execution::attempts::{Attempts, OutageGrace};
 use crate::api::listening::presence::client_disconnected;
+use crate::timers::OUTAGE_BACK_OFF;
 
 /// The longest that the batch's commands may wait for an outage to end. `None` if they have to fail at once, as without workers.
 fn wait_max(batch: &RunningBatch) -> Option<Duration> {

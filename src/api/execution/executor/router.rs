@@ -15,10 +15,10 @@ use crate::api::admission::budget::Deadline;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, ClientGet, Consistency, ReadConsistency, Write};
-use crate::api::execution::service::REPLICATOR_TIMEOUT_MARGIN;
 use crate::replication::register::{Contended, OnConflict};
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
+use crate::timers::REPLICATOR_TIMEOUT_MARGIN;
 use crate::traces;
 use crate::types::ShardId;
 

@@ -8,12 +8,9 @@ use super::Executor;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::service::Service;
 use crate::api::listening::presence::{ClientProbe, client_disconnected};
+use crate::timers::OUTAGE_BACK_OFF;
+use crate::timers::OUTAGE_WAIT;
 use crate::types::ShardId;
-
-/// The longest that a command waits for a majority. It is shorter than the time for which other commands may queue for the same keys.
-const OUTAGE_WAIT: Duration = Duration::from_secs(30);
-/// The pause between two attempts to reach a majority.
-pub(super) const OUTAGE_BACK_OFF: Duration = Duration::from_millis(50);
 
 impl Executor {
     /// How long a command in this shard waits for a majority. `None` if the shard has no workers, or the node is shutting down.

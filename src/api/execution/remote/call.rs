@@ -1,57 +1,48 @@
 //! A call to a replica of a remote shard. If that fails or falls silent, the next replica is asked.
 
-use std::time::Duration;
-
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use serde::de::DeserializeOwned;
-use tokio::sync::mpsc;
 
-use super::messages::{HEARTBEAT, LAST_PART, ReplicaQuery};
+use super::messages::{LAST_PART, ReplicaQuery};
 use crate::api::error::ApiError;
-use crate::api::execution::peers::CallKind;
 use crate::api::execution::service::Service;
 use crate::messagepack;
+use crate::replication::peer_protocol::PeerMessage;
+use crate::replication::quorum::{NoAnswer, WatchedCall};
 use crate::store::Rejection;
-use crate::transport::{CallError, MESSAGE_BYTES_MAX};
+use crate::timers::{POLL_PATIENCE, REPLICA_PATIENCE};
+use crate::transport::MESSAGE_BYTES_MAX;
 use crate::types::{NodeId, ShardId};
 
-/// A replica is silent after so many missed heartbeats. They are counted, so that a pause of this node is not blamed on it.
-const MISSED_HEARTBEATS_MAX: u32 = 10;
-/// The same for a subscription, whose loss makes watchers start over.
-const POLL_MISSED_HEARTBEATS_MAX: u32 = 30;
-/// For how long a replica that has failed is asked last.
-const AVOIDED_FOR: Duration = Duration::from_secs(5);
-
-pub(super) struct ReplicaCall {
-    pub(super) replica: NodeId,
-    parts: mpsc::Receiver<Result<Bytes, CallError>>,
-    missed_max: u32,
-}
+pub(super) struct ReplicaCall(WatchedCall);
 
 impl ReplicaCall {
+    pub(super) fn replica(&self) -> &NodeId {
+        self.0.node()
+    }
+
     pub(super) async fn next<T: DeserializeOwned>(&mut self) -> Result<T, Rejection> {
         let mut encoded = BytesMut::new();
-        while encoded.len() < MESSAGE_BYTES_MAX
-            && let Some(Some(Ok(part))) = unless_silent(self.missed_max, self.parts.recv()).await
-            && let Some((mark, content)) = part.split_last()
-        {
+        let answer = loop {
+            let part = match self.0.next().await {
+                Ok(part) => part,
+                Err(NoAnswer::Silent) => return Err(no_answer(self.replica())),
+                Err(NoAnswer::Ended) => break None,
+            };
+            let Some((mark, content)) = part.split_last().filter(|_| encoded.len() < MESSAGE_BYTES_MAX) else {
+                break None;
+            };
             encoded.extend_from_slice(content);
             if *mark == LAST_PART {
-                return messagepack::decode(&encoded).map_err(|_| no_answer(&self.replica))?;
+                break messagepack::decode(&encoded).ok();
             }
+        };
+        let answer = answer.unwrap_or_else(|| Err(no_answer(self.replica())));
+        if matches!(answer, Err(Rejection::NoQuorum(_))) {
+            self.0.on_unfit();
         }
-        Err(no_answer(&self.replica))
+        answer
     }
-}
-
-async fn unless_silent<T>(missed_max: u32, awaited: impl Future<Output = T>) -> Option<T> {
-    let mut awaited = std::pin::pin!(awaited);
-    for _ in 0..missed_max {
-        if let Ok(output) = tokio::time::timeout(HEARTBEAT, &mut awaited).await {
-            return Some(output);
-        }
-    }
-    None
 }
 
 fn no_answer(replica: &NodeId) -> Rejection {
@@ -71,27 +62,28 @@ impl Service {
         shard: &ShardId,
         query: &ReplicaQuery,
     ) -> Result<(T, ReplicaCall), Rejection> {
-        let is_poll = matches!(query, ReplicaQuery::Poll(_));
-        let missed_max = if is_poll { POLL_MISSED_HEARTBEATS_MAX } else { MISSED_HEARTBEATS_MAX };
-        let answered = async {
-            let open = async { self.peers.get()?.call(CallKind::REMOTE, replica, &(shard, query)).await.ok() };
-            let parts = unless_silent(missed_max, open).await.flatten().ok_or_else(|| no_answer(replica))?;
-            let mut call = ReplicaCall { replica: replica.clone(), parts, missed_max };
-            Ok((call.next().await?, call))
-        };
-        answered.await.inspect_err(|why| self.on_replica_failed(replica, why))
+        let patience = if matches!(query, ReplicaQuery::Poll(_)) { POLL_PATIENCE } else { REPLICA_PATIENCE };
+        let peers = self.peers.get().ok_or_else(|| no_answer(replica))?;
+        let call = peers.call_watched(&PeerMessage::RemoteShard, replica, patience, &(shard, query)).await;
+        let mut call = ReplicaCall(call.map_err(|_| no_answer(replica))?);
+        Ok((call.next().await?, call))
     }
 
-    /// Asks the connected replicas in turn. All nodes begin with the shard's home, so that a scan's cursors stay with one file.
+    /// Asks the connected replicas in turn, the best live one first.
     pub(super) async fn call_any_replica<T: DeserializeOwned>(
         &self,
         shard: &ShardId,
         query: &ReplicaQuery,
     ) -> Result<(T, ReplicaCall), ApiError> {
         let (mut asked, mut failure) = (Vec::new(), Rejection::NoQuorum("no replica is connected".to_owned()));
-        while let Some(replica) = self.next_replica(shard, &asked) {
+        while let Some(replica) = self.next_replica(shard, query, &asked) {
             match self.call_replica(&replica, shard, query).await {
-                Ok(answer) => return Ok(answer),
+                Ok(answer) => {
+                    if matches!(query, ReplicaQuery::Scan { .. }) {
+                        self.remote.note_scan(shard, replica);
+                    }
+                    return Ok(answer);
+                }
                 Err(why) => failure = why,
             }
             asked.push(replica);
@@ -102,16 +94,12 @@ impl Service {
         })
     }
 
-    fn next_replica(&self, shard: &ShardId, asked: &[NodeId]) -> Option<NodeId> {
-        let (peers, mut failed_at) = (self.peers.get()?, self.remote.failed_at.lock());
-        failed_at.retain(|_, at| self.monotonic() < *at + AVOIDED_FOR);
-        let best = peers.home(shard, |node| !asked.contains(node) && !failed_at.contains_key(node));
-        Some(best.or_else(|| peers.home(shard, |node| !asked.contains(node)))?.node)
-    }
-
-    pub(super) fn on_replica_failed(&self, replica: &NodeId, why: &Rejection) {
-        if matches!(why, Rejection::NoQuorum(_)) {
-            self.remote.failed_at.lock().insert(replica.clone(), self.monotonic());
-        }
+    fn next_replica(&self, shard: &ShardId, query: &ReplicaQuery, asked: &[NodeId]) -> Option<NodeId> {
+        let liveness = self.peers.get()?.liveness();
+        // A cursor is cheap only on the file that gave it. So a scan goes on there, even if another caller has found that replica silent.
+        let has_cursor = matches!(query, ReplicaQuery::Scan { cursor: 1.., .. });
+        let scanned = self.remote.scanned_on.lock().get(shard).filter(|_| has_cursor && asked.is_empty()).cloned();
+        let best = scanned.or_else(|| liveness.best_replica(shard, asked));
+        best.or_else(|| liveness.home(shard, |node| !asked.contains(node)))
     }
 }

@@ -20,12 +20,10 @@ use crate::api::error::ApiError;
 use crate::api::execution::service::Service;
 use crate::store::feed::{Event, EventId, WatchEnd};
 use crate::store::{Frame, ListQuery, Subscriber};
+use crate::timers::POLL_EVERY;
+use crate::timers::POLL_RETRY;
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
-/// The longest pause between two polls.
-const POLL_EVERY: Duration = Duration::from_secs(1);
-/// The pause after no replica has answered.
-const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// A subscription outlasts its last watcher by this long, since a worker blocks again after each job.
 const LINGER: Duration = Duration::from_secs(5);
 /// If the prefixes are longer than this together, the whole shard is followed instead.
@@ -200,7 +198,7 @@ impl Poller {
                 self.service.feed().reset_watchers(&self.shard);
             }
             self.follower.progress.send_replace(PollProgress { ended, ..PollProgress::default() });
-            tokio::time::sleep(RETRY_AFTER).await;
+            tokio::time::sleep(POLL_RETRY).await;
         }
     }
 
@@ -254,7 +252,8 @@ impl Poller {
         if has_more {
             follower.poll_due.notify_one();
         }
-        let (ended, subscription) = (follower.interest.lock().on_answer(), Some((call.replica, subscription)));
+        let (ended, subscription) =
+            (follower.interest.lock().on_answer(), Some((call.replica().clone(), subscription)));
         follower.progress.send_replace(PollProgress { ended, subscription: subscription.clone(), upto });
         (self.subscription, self.prefixes, self.has_gap) = (subscription, prefixes, false);
         true

@@ -45,7 +45,7 @@ impl RemoteRows {
                     return Ok(self.call.is_some().then_some(items));
                 }
                 Err(why) if self.is_of_watch => return Err(why.into()),
-                Err(why) => self.service.on_replica_failed(&call.replica, &why),
+                Err(_) => {}
             }
             (_, *call) = self.service.call_any_replica::<u64>(&self.shard, &rows_query(&self.query)).await?;
         }

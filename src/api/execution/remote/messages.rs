@@ -3,8 +3,6 @@
 //! An answer is a `Result<T, Rejection>`, sent in *parts* so that a large one is not taken for silence. Each part ends with one byte
 //! that says whether it is the answer's last. A heartbeat is a part with nothing else.
 
-use std::time::Duration;
-
 use serde::{Deserialize, Serialize};
 
 use crate::store::Item;
@@ -13,7 +11,6 @@ use crate::types::{Ballot, Key, ShardId, Value, ValueType};
 
 pub(super) const MORE_PARTS: u8 = 0;
 pub(super) const LAST_PART: u8 = 1;
-pub(super) const HEARTBEAT: Duration = Duration::from_millis(100);
 
 pub(super) type ReplicaRequest = (ShardId, ReplicaQuery);
 

@@ -7,13 +7,14 @@ use bytes::Bytes;
 use serde::Serialize;
 use tokio::sync::mpsc::Sender;
 
-use super::messages::{HEARTBEAT, LAST_PART, MORE_PARTS, ReplicaQuery, ReplicaRequest, SentRow};
+use super::messages::{LAST_PART, MORE_PARTS, ReplicaQuery, ReplicaRequest, SentRow};
 use crate::api::error::ApiError;
 use crate::api::execution::list::PAGE_KEYS_MAX;
-use crate::api::execution::peers::{CallKind, Peers};
+use crate::api::execution::peers::Peers;
 use crate::api::execution::service::Service;
 use crate::messagepack;
 use crate::store::{FreeSpace, ListQuery, PageQuery, Rejection};
+use crate::timers::REPLICA_PATIENCE;
 use crate::transport::Call;
 use crate::types::{NodeId, ShardId};
 
@@ -23,7 +24,7 @@ impl Service {
     /// From now on the node answers the calls of `call.rs`.
     pub(in crate::api) fn serve_remote_shards(&self, peers: &Peers) {
         let service = Weak::clone(&self.this);
-        peers.set_handler(CallKind::REMOTE, move |call| {
+        peers.handlers().remote_shard.set(move |call| {
             if let Some(service) = service.upgrade() {
                 tokio::spawn(service.serve_remote_call(call));
             }
@@ -34,7 +35,7 @@ impl Service {
         let Ok((shard, query)) = messagepack::decode::<ReplicaRequest>(&request) else { return };
         let heartbeats = async {
             loop {
-                tokio::time::sleep(HEARTBEAT).await;
+                tokio::time::sleep(REPLICA_PATIENCE.heartbeat).await;
                 let _ = answers.try_send(Bytes::from_static(&[MORE_PARTS]));
             }
         };

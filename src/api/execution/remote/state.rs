@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -12,14 +11,27 @@ use crate::api::admission::pool::Reservation;
 use crate::store::feed::Watch;
 use crate::types::{NodeId, ShardId};
 
+/// Beyond so many shards, it is forgotten where all of them were scanned.
+const SCANNED_SHARDS_MAX: usize = 4_096;
+
 #[derive(Default)]
 pub(in crate::api) struct RemoteState {
-    /// When a replica last failed to answer, by the monotonic clock.
-    pub(super) failed_at: Mutex<BTreeMap<NodeId, Duration>>,
+    /// The replica that answered each shard's last `SCAN`.
+    pub(super) scanned_on: Mutex<BTreeMap<ShardId, NodeId>>,
     /// The feed bounds these, as it does the watched shards.
     pub(super) followers: Mutex<BTreeMap<ShardId, Arc<ShardFollower>>>,
     /// Those of other nodes, by a random id. Each is a watcher of the feed, which bounds them.
     pub(super) subscriptions: Mutex<BTreeMap<u64, Arc<PeerSubscription>>>,
+}
+
+impl RemoteState {
+    pub(super) fn note_scan(&self, shard: &ShardId, replica: NodeId) {
+        let mut scanned_on = self.scanned_on.lock();
+        if scanned_on.len() >= SCANNED_SHARDS_MAX {
+            scanned_on.clear();
+        }
+        scanned_on.insert(shard.clone(), replica);
+    }
 }
 
 /// What a remote shard's watchers share with the task that polls for them.

@@ -4,7 +4,6 @@
 //! once after each poll, when there is something to take.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -13,13 +12,12 @@ use super::interest::key_weight;
 use super::messages::{ChangesPoll, PolledChange, PolledChanges, ReplicaQuery};
 use super::state::PeerSubscription;
 use crate::api::error::{ApiError, Written};
-use crate::api::execution::peers::CallKind;
 use crate::api::execution::service::Service;
+use crate::replication::peer_protocol::PeerMessage;
 use crate::store::feed::Event;
+use crate::timers::UNPOLLED_MAX;
 use crate::types::{Key, NodeId, ShardId};
 
-/// A subscription ends if it is not polled for this long.
-const UNPOLLED_MAX: Duration = Duration::from_secs(10);
 /// The subscriptions share the memory for tracking, divided by this, for their keys.
 const KEYS_MEMORY_DIVISOR: usize = 2;
 /// An answer takes no further changes once it has this many, or this many bytes.
@@ -79,7 +77,8 @@ impl Service {
         while let Some((subscription, peers)) = find().zip(self.peers.get()) {
             let wake = async {
                 subscription.watch.changed().await;
-                if let Ok(mut call) = peers.call(CallKind::REMOTE, &node, &(&shard, ReplicaQuery::Wake)).await {
+                if let Ok(mut call) = peers.call(&PeerMessage::RemoteShard, &node, &(&shard, ReplicaQuery::Wake)).await
+                {
                     call.recv().await;
                 }
                 if !self.is_draining() {

@@ -75,7 +75,8 @@ pub struct PeerClocks {
     pub majority: usize,
     /// How far the ballots on the voters' disks have advanced, in nanoseconds. It is ahead of the clocks if they once were ahead.
     pub horizon: i64,
-    /// A node of an older version is connected, which numbers its ballots by the date. The cluster's time is then the date.
+    /// A node of an older version is connected, which numbers its ballots by the date. The cluster's time is then the date. Nodes from
+    /// 0.5.0 on refuse such peers, and never set this.
     pub has_older_node: bool,
 }
 

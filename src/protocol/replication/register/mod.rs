@@ -71,7 +71,9 @@ pub use checks::{
 };
 pub use contention::{OnConflict, REFUSED_AS_AHEAD, contention_error, no_answer_error};
 pub use gaps::{GapSet, GapTracker};
-pub use leases::{GRANTOR_TERM, HOLDER_TERM, HolderId, KeyHash, LeaseGrantor, LeaseHolder, LeaseMessage};
+pub use leases::{
+    GRANTOR_TERM, HOLDER_TERM, HolderId, KeyHash, LeaseGrantor, LeaseHolder, LeaseMessage, LeaseNotice, LeaseRequest,
+};
 pub(super) use lost::ALL_BALLOTS;
 pub use message::{Address, Body, Message, Refusal};
 pub(super) use packed::PackedReader;

@@ -13,17 +13,16 @@ use super::rows::{RowFetcher, own_digest};
 use super::snapshot;
 use crate::clock::Clock as _;
 use crate::replication::catch_up::{FetchPurpose, Unfinished};
+use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::copies::FollowMode;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::replication::repair::{Comparison, ComparisonStatus};
-use crate::replication::wire::Request;
 use crate::telemetry;
+use crate::timers::COMPARISON_RETRY;
 use crate::types::{Ballot, NodeId, ShardId};
 
-/// How long after a failed comparison the next is tried.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Pause between two passes of one comparison, so that commits in flight can arrive.
 const RECHECK_PAUSE: Duration = Duration::from_millis(300);
 
@@ -66,7 +65,7 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
             }
         }
         drop(permit);
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(COMPARISON_RETRY).await;
     }
 }
 
@@ -218,7 +217,7 @@ impl<'a, P: Fn() -> FetchPurpose> Comparer<'a, P> {
     /// Records which buckets of one shard still differ, and fetches nothing.
     async fn recheck(&mut self, shard: &ShardId) -> Result<(), HelperError> {
         let mine_before = own_digest(self.handles, shard).await?;
-        let theirs = self.peer.ask_digest(&Request::Digest(shard.clone())).await?;
+        let theirs = self.peer.ask_digest(&PeerMessage::Digest(shard.clone())).await?;
         let mine = own_digest(self.handles, shard).await?;
         self.comparison.buckets(shard, &mine, &theirs);
         // Ignore the buckets that changed here while the peer was asked: they are being written, so their difference proves nothing.

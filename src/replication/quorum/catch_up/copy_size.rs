@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use serde::{Deserialize, Serialize};
 
 use super::on_demand::ask_majority;
 use crate::cluster::hello::VERSION_WITH_REMOTE_SHARDS;
+use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::copies::CopyState;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
@@ -21,15 +21,6 @@ use crate::types::{NodeId, ShardId};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A remote shard is copied if this many times its size is allowed.
 pub(super) const RETURN_FACTOR: u64 = 2;
-
-/// For peers with `VERSION_WITH_REMOTE_SHARDS`.
-#[derive(Debug, Serialize, Deserialize)]
-pub(in crate::replication::quorum) enum CopySizeRequest {
-    /// Answered with the shard's bytes.
-    SizeOf(ShardId),
-    /// The sender wants no more commits of the shard.
-    Unfollow(ShardId),
-}
 
 /// Whether the shard must be copied whatever its size: this node is or becomes its replica, or may have to back it up, or a replica
 /// is too old to serve it.
@@ -48,7 +39,7 @@ pub(super) async fn should_copy(handles: &Handles, shard: &ShardId, factor: u64)
         return Ok(needs_copy(handles, shard));
     }
     let ask = |peer: NodeId| {
-        let (handles, request) = (handles.clone(), CopySizeRequest::SizeOf(shard.clone()));
+        let (handles, request) = (handles.clone(), PeerMessage::SizeOf(shard.clone()));
         let size = async move {
             let mut answers = PeerClient::new(&peer, &handles).ask(&request).await?;
             answers.next_of::<(u64,)>().await?.ok_or(HelperError::UnexpectedAnswer)
@@ -64,7 +55,8 @@ pub(super) async fn should_copy(handles: &Handles, shard: &ShardId, factor: u64)
 /// Makes those of these shards remote whose copies are too large. If the disk fills up, also the largest copy of all. Returns whether
 /// there were any.
 pub(super) async fn give_up_large_copies(handles: &Handles, mut shards: Vec<ShardId>) -> bool {
-    let without_room = handles.store.take_shard_without_room().filter(|refused| handles.copies.may_give_up(&refused.id));
+    let without_room =
+        handles.store.take_shard_without_room().filter(|refused| handles.copies.may_give_up(&refused.id));
     // The room of a copy that was given up before is about to be free.
     let is_short =
         (without_room.is_some() || handles.store.is_short_of_room_for_copies()) && !has_files_to_discard(handles);
@@ -108,6 +100,6 @@ pub(super) fn has_files_to_discard(handles: &Handles) -> bool {
 /// A peer that misses this is told at the next comparison of rows.
 async fn unfollow(handles: Handles, peer: NodeId, shard: ShardId) {
     if handles.handshake.peer_speaks(&peer, VERSION_WITH_REMOTE_SHARDS) {
-        let _ = PeerClient::new(&peer, &handles).send_acked(&CopySizeRequest::Unfollow(shard)).await;
+        let _ = PeerClient::new(&peer, &handles).send_acked(&PeerMessage::Unfollow(shard)).await;
     }
 }

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::recent::{self, ChangesRequest};
+use super::recent;
 use super::rows::RowFetcher;
 use super::{disputes, snapshot};
 use crate::replication::catch_up::{
     Compared, CopyMark, FetchEnd, FetchPurpose, FetchStep, Priority, ShardFetch, Situation,
 };
+use crate::replication::peer_protocol::ChangesRequest;
 use crate::replication::quorum::garbage::floors;
 use crate::replication::quorum::handles::{Handles, HelperError};
 use crate::replication::quorum::peer_client::PeerClient;

@@ -8,17 +8,14 @@
 //! accepted the row. That replica settles what it had accepted, and then sends its rows.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use super::fetch::fetch_once_loaded;
 use crate::replication::catch_up::FetchPurpose;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::{AvailableVoters, RecoveryRequest};
+use crate::timers::RESTORE_RETRY;
 use crate::types::ShardId;
-
-/// Delay before a failed attempt is retried.
-const RETRY: Duration = Duration::from_secs(1);
 
 /// Restores the lost shards one after the other. Ends with the driver.
 pub(in crate::replication::quorum) async fn restore_lost_shards(handles: Handles) {
@@ -43,7 +40,7 @@ pub(in crate::replication::quorum) async fn restore_lost_shards(handles: Handles
             changed = lost.changed() => if changed.is_err() {
                 return;
             },
-            () = tokio::time::sleep(RETRY), if !is_done => {}
+            () = tokio::time::sleep(RESTORE_RETRY), if !is_done => {}
         }
     }
 }

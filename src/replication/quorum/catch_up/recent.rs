@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 use super::rows::own_digest;
 use crate::messagepack::at_most;
 use crate::replication::catch_up::{CopyMark, LISTED_ROWS_MAX, ShardFileId};
+use crate::replication::peer_protocol::{ChangesRequest, PeerMessage};
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::peer_client::{PeerAnswers, PeerClient};
-use crate::replication::wire::{GcRound, PAIRS_PER_ANSWER_MAX, Request};
+use crate::replication::wire::PAIRS_PER_ANSWER_MAX;
 use crate::store::ChangeList;
 use crate::store::digest::{Buckets, Digest, Summary};
 use crate::store::recent::{Checksums, Difference, SummedRow};
@@ -19,26 +20,7 @@ use crate::types::{Ballot, Key, KeyMap, ShardId};
 /// This node goes back this many times as far as the peer, because it takes further commits while the list travels.
 const OWN_DEPTH_FACTOR: usize = 8;
 
-/// The requests of peers with `VERSION_WITH_RECENT_CHANGES`.
-#[derive(Debug, Serialize, Deserialize)]
-pub(in crate::replication::quorum) enum RepairRequest {
-    /// Answered by one [`ChangesAnswer::Head`], and then by [`ChangesAnswer::Changed`].
-    Changes(ChangesRequest),
-    /// Step 2 of a garbage collection. Acknowledged once the peer has every row that the sender has, or a newer one.
-    CatchUp(GcRound),
-}
-
-/// The arguments of `Shard::list_changes`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(in crate::replication::quorum) struct ChangesRequest {
-    pub(in crate::replication::quorum) shard: ShardId,
-    /// The peer first settles its open votes on the shard.
-    pub(in crate::replication::quorum) settle: bool,
-    pub(super) since: Option<Summary>,
-    pub(super) depth: usize,
-    pub(in crate::replication::quorum) buckets: Option<Buckets>,
-}
-
+/// The answer to `ListChanges`: one `Head`, and then the rows that have changed.
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::replication::quorum) enum ChangesAnswer {
     Head(ChangesHead),
@@ -146,11 +128,11 @@ async fn ask(
 ) -> Result<(ChangesHead, Option<PeerAnswers>), HelperError> {
     if !peer.lists_changes() {
         if request.settle {
-            peer.send_acked(&Request::Settle(request.shard.clone())).await?;
+            peer.send_acked(&PeerMessage::Settle(request.shard.clone())).await?;
         }
-        return Ok((ChangesHead::of_digest(peer.ask_digest(&Request::Digest(request.shard.clone())).await?), None));
+        return Ok((ChangesHead::of_digest(peer.ask_digest(&PeerMessage::Digest(request.shard.clone())).await?), None));
     }
-    let mut answers = peer.ask(&RepairRequest::Changes(request.clone())).await?;
+    let mut answers = peer.ask(&PeerMessage::ListChanges(request.clone())).await?;
     match answers.next_of().await? {
         Some(ChangesAnswer::Head(head)) => Ok((head, Some(answers))),
         Some(ChangesAnswer::Loading) => Err(HelperError::PeerIsLoading),

@@ -11,6 +11,7 @@ use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::digest::{Root, Summary};
+use crate::timers::ROOT_CALL_TIMEOUT;
 use crate::types::{NodeId, ShardId};
 
 /// At each tick of this interval, a node asks some of its peers. A voter asks all other voters.
@@ -19,8 +20,6 @@ const TICK_INTERVAL: Duration = Duration::from_secs(2);
 const OBSERVERS_PER_TICK: usize = 4;
 /// However many observers there are, each asks one of the voters at least once in this many ticks.
 const TICKS_BETWEEN_VOTER_POLLS_MAX: usize = 5;
-/// Timeout for a peer's answer.
-const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The root of the shards that both this node and the peer hold, as far as this node knows.
 pub(in crate::replication::quorum) async fn common_root(handles: &Handles, peer: &NodeId) -> Result<Root, HelperError> {
@@ -88,7 +87,7 @@ fn peers_for_tick(peers: Vec<NodeId>, period: usize, tick: usize) -> impl Iterat
 /// Asks the peer for its root of the shards that both hold, and passes both roots to the driver, which decides whether to compare rows.
 async fn compare_with(handles: &Handles, shards: &BTreeMap<ShardId, Summary>, peer: &NodeId) {
     let mine = common_root_of(shards, handles, peer);
-    match tokio::time::timeout(ASK_TIMEOUT, PeerClient::new(peer, handles).root()).await {
+    match tokio::time::timeout(ROOT_CALL_TIMEOUT, PeerClient::new(peer, handles).root()).await {
         Ok(Ok(theirs)) => {
             // The send fails only during shutdown.
             let _ = handles.inputs.send(Input::CommonRoots { peer: peer.clone(), mine, theirs }).await;

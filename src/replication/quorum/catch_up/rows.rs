@@ -7,12 +7,13 @@ use tokio::sync::oneshot;
 
 use super::listing::DifferingPairs;
 use crate::replication::catch_up::is_deleted_below;
+use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::replication::register::{Address, Record};
 use crate::replication::repair::{KEYS_PER_REQUEST_MAX, split_into_requests};
-use crate::replication::wire::{Answer, Request};
+use crate::replication::wire::Answer;
 use crate::store::compare::{PAIRS_PER_SCAN_MAX, ScanPosition, VERSION_BYTES, Versions};
 use crate::store::digest::{Buckets, Digest};
 use crate::store::{self, Shard, should_fetch};
@@ -132,7 +133,7 @@ impl<'a> RowFetcher<'a> {
     /// Fetches the peer's rows of these keys, and passes them to the driver. They may not be durable yet on return.
     async fn fetch(&mut self, keys: Vec<Key>) -> Result<(), HelperError> {
         for keys in split_into_requests(keys) {
-            let mut answers = self.peer.ask(&Request::Rows(self.shard.clone(), keys)).await?;
+            let mut answers = self.peer.ask(&PeerMessage::Rows(self.shard.clone(), keys)).await?;
             while let Some(answer) = answers.next().await? {
                 let Answer::Rows(rows) = answer else { return Err(HelperError::UnexpectedAnswer) };
                 self.fetched += rows.len() as u64;

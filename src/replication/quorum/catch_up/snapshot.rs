@@ -10,6 +10,7 @@ use futures_util::future::join;
 use serde::{Deserialize, Serialize};
 
 use crate::messagepack::at_most;
+use crate::replication::peer_protocol::{PeerMessage, RangeRequest};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
@@ -28,25 +29,6 @@ const RANGE_ROWS_MAX: usize = 30_720;
 const ROW_OVERHEAD_BYTES: usize = 160;
 
 type RowChunk = Vec<(Key, Record)>;
-
-/// Asks a peer with `VERSION_WITH_RECENT_CHANGES` for a range.
-#[derive(Debug, Serialize, Deserialize)]
-pub(in crate::replication::quorum) struct RangeRequest {
-    snapshot_of: ShardId,
-    after: Option<Key>,
-    range_bytes: usize,
-    /// A peer whose file is smaller declines, by an answer without parts.
-    file_bytes_min: u64,
-    /// A peer that has not caught up since its start, or has not indexed its last snapshot, declines too.
-    #[serde(default)]
-    if_caught_up: bool,
-}
-
-impl RangeRequest {
-    fn empty(shard: &ShardId) -> Self {
-        Self { snapshot_of: shard.clone(), after: None, range_bytes: 0, file_bytes_min: 0, if_caught_up: false }
-    }
-}
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::replication::quorum) enum RangeAnswer {
@@ -82,11 +64,7 @@ pub(in crate::replication::quorum) async fn read_range<F: Future<Output = Result
     send: impl Fn(RangeAnswer) -> F,
 ) -> Result<(), HelperError> {
     let shard = &request.snapshot_of;
-    let is_behind = || {
-        !handles.copies.is_caught_up.load(Ordering::Relaxed)
-            || handles.store.loaded_shard(shard).is_some_and(|copy| copy.lacks_expiry_index())
-    };
-    if is_unsynced(handles, shard) || handles.store.is_missing_rows(shard) || request.if_caught_up && is_behind() {
+    if is_unsynced(handles, shard) || handles.store.is_missing_rows(shard) {
         return Ok(());
     }
     let Some(copy) = handles.store.find(shard).await? else { return Ok(()) };
@@ -112,13 +90,10 @@ async fn used_bytes(copy: Arc<Shard>) -> Result<u64, HelperError> {
     blocking(move || copy.used_bytes()).await
 }
 
-/// Whether the peer says that it is still fetching the shard's rows. One of an earlier release cannot say.
-pub(in crate::replication::quorum) async fn lacks_rows(
-    peer: &PeerClient<'_>,
-    shard: &ShardId,
-) -> Result<bool, HelperError> {
-    let probe = RangeRequest { if_caught_up: true, ..RangeRequest::empty(shard) };
-    Ok(peer.lists_changes() && fetch_range(peer, probe).await?.is_none())
+/// Whether this node has caught up since its start, and has indexed its last snapshot of the shard.
+pub(in crate::replication::quorum) fn is_caught_up(handles: &Handles, shard: &ShardId) -> bool {
+    handles.copies.is_caught_up.load(Ordering::Relaxed)
+        && !handles.store.loaded_shard(shard).is_some_and(|copy| copy.lacks_expiry_index())
 }
 
 /// The peer if it can send a snapshot. Otherwise a replica that can, so that an observer's rows do not come key by key.
@@ -229,7 +204,8 @@ struct FetchedRange {
 
 /// `None` if the peer declines.
 async fn fetch_range(peer: &PeerClient<'_>, request: RangeRequest) -> Result<Option<FetchedRange>, HelperError> {
-    let (mut answers, mut room, mut chunks) = (peer.ask(&request).await?, RangeRoom::of(&request), Vec::new());
+    let (mut answers, mut room, mut chunks) =
+        (peer.ask(&PeerMessage::SnapshotRange(request.clone())).await?, RangeRoom::of(&request), Vec::new());
     loop {
         match answers.next_of().await? {
             Some(RangeAnswer::Chunk(chunk)) if room.is_left() && !chunk.is_empty() => {

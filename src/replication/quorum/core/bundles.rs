@@ -19,9 +19,9 @@ use std::collections::BTreeSet;
 
 use super::{Core, Effect, Task, block_in_place_if_costly};
 use crate::clock::Now;
+use crate::replication::peer_protocol::PeerBatch;
 use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, OpId, Refusal, Sealed};
-use crate::replication::wire::Batch;
 use crate::store::transaction::TransactionOutcome;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key, NodeId};
@@ -56,8 +56,8 @@ impl Core {
         for to in recipients {
             let (message, patched) = match &short_learn {
                 _ if self.members.me() == Some(to) => (message, None),
-                Some(short_learn) if self.members.knows_learn_by_id(to) => (short_learn, None),
-                _ => (message, patch.get_or_insert_with(|| self.patch_bundle(message)).clone()),
+                Some(short_learn) => (short_learn, None),
+                None => (message, patch.get_or_insert_with(|| self.patch_bundle(message)).clone()),
             };
             let effect = Effect::SendBundle { epoch, to, message: message.clone(), patched };
             // The request leaves only once the ceiling on disk covers its ballot, so that a restart cannot use the ballot again.
@@ -72,15 +72,17 @@ impl Core {
         rounds.recipients(request, |replica| me == Some(replica) || members.takes_conditional_accepts(now, replica))
     }
 
-    /// What a conditional Accept is to this node: an `Accept` whose ballot it has promised by now, or else a `Prepare`.
-    pub(super) fn accept_or_prepare(&mut self, now: Now, bundle: &Bundle) -> BundleMessage {
-        let (shard, keys) = (bundle.shard.clone(), bundle.keys().cloned().collect::<Vec<_>>());
-        let prepare = BundleMessage { shard, body: BundleBody::Prepare { ballot: bundle.ballot, keys: keys.clone() } };
-        if self.bundle_refusal(&prepare, &keys).is_none()
+    /// What a conditional Accept is to this node: the `accept` if it has promised that ballot by now, or else a `Prepare`.
+    pub(super) fn accept_or_prepare(&mut self, now: Now, accept: BundleMessage) -> BundleMessage {
+        let (shard, keys) = (accept.shard.clone(), accept.keys());
+        let prepare =
+            BundleMessage { shard, body: BundleBody::Prepare { ballot: accept.ballot(), keys: keys.clone() } };
+        if let BundleBody::Accept(bundle) = &accept.body
+            && self.bundle_refusal(&prepare, &keys).is_none()
             && let Ok(Some(stored)) = self.rounds.read_rows(&bundle.shard, &keys, &mut self.files)
             && self.rounds.promise_if_nothing_newer(now, bundle, &stored)
         {
-            return BundleMessage { body: BundleBody::Accept(bundle.clone()), ..prepare };
+            return accept;
         }
         prepare
     }
@@ -140,14 +142,22 @@ impl Core {
 
     /// Handles a batch that was so large that it came in chunks. Its clock reading is ignored, because it was in transit for too long. From
     /// another epoch, only announcements count.
-    pub(super) fn on_chunked_batch(&mut self, now: Now, from: &NodeId, batch: Batch) {
-        let Some(from) = self.members.slot_of(from) else { return };
-        let is_same_epoch = batch.epoch == self.members.epoch();
-        for message in batch.bundles {
-            let is_part_of_vote = message.requires_same_epoch();
-            if is_same_epoch || !is_part_of_vote {
-                self.receive_bundle(now, from, message);
-            }
+    pub(super) fn on_chunked_batch(&mut self, now: Now, node: &NodeId, batch: PeerBatch) {
+        let (slot, is_same_epoch) = (self.members.slot_of(node), batch.header.epoch == self.members.epoch());
+        for message in batch.others.into_iter().filter(|message| is_same_epoch || !message.requires_same_epoch()) {
+            self.receive_from(now, node, slot, message);
+        }
+    }
+
+    /// Handles a member's conditional Accept, once the rows of its keys are at hand.
+    pub(super) fn on_conditional_accept(&mut self, now: Now, from: usize, bundle: Bundle) {
+        let Some(first_key) = bundle.keys().next() else { return };
+        let address = Address { shard: bundle.shard.clone(), key: first_key.clone() };
+        let accept = BundleMessage { shard: bundle.shard.clone(), body: BundleBody::Accept(bundle) };
+        if accept.is_well_formed() {
+            self.rounds.observe_ballot(now, accept.ballot());
+            let (epoch, is_conditional) = (self.members.epoch(), true);
+            self.run_task(now, Task::Bundle { from, epoch, address, message: accept, is_conditional });
         }
     }
 
@@ -173,17 +183,18 @@ impl Core {
                 let Some(bundle) = self.rounds.unsettled_bundle(shard, *id).cloned() else { return };
                 return self.on_bundle_announced(now, from, bundle);
             }
-            body => match body.as_conditional_accept() {
-                Some(bundle) => bundle.keys().next(),
-                None => return self.on_bundle_answer(now, from, message),
-            },
+            BundleBody::Promised { .. }
+            | BundleBody::Accepted(_)
+            | BundleBody::Noted(_)
+            | BundleBody::Held { .. }
+            | BundleBody::Refused { .. } => return self.on_bundle_answer(now, from, message),
         };
         let Some(first_key) = first_key else { return };
         let address = Address { shard: shard.clone(), key: first_key.clone() };
         if !matches!(message.body, BundleBody::Read { .. }) {
             self.rounds.observe_ballot(now, message.ballot());
         }
-        self.run_task(now, Task::Bundle { from, epoch: self.members.epoch(), address, message });
+        self.run_task(now, Task::Bundle { from, epoch: self.members.epoch(), address, message, is_conditional: false });
     }
 
     /// Passes a replica's answer to the proposer.
@@ -191,13 +202,6 @@ impl Core {
         self.trace_vote(from, || RoundMessage::of_bundle(&message));
         if let BundleBody::Held { votes, .. } = &message.body {
             self.note_remote_gc_floor(&message.shard, votes);
-        }
-        // Release the round's claim if its own node refuses it. A refusal that names a higher ballot only outbids it, and the claim stays.
-        if let BundleBody::Refused { ballot, above: NO_HIGHER_BALLOT, .. } = message.body {
-            let proposers_slot = ballot.slot().replica();
-            if from == proposers_slot {
-                self.rounds.release_claim(message.ballot());
-            }
         }
         let voted_ballot = match message.body {
             BundleBody::Promised { ballot, .. } | BundleBody::Accepted(ballot) => Some(ballot),
@@ -233,7 +237,7 @@ impl Core {
         let stored = match self.rounds.read_rows(shard, &keys, &mut self.files) {
             Ok(Some(stored)) => stored,
             // The first key is in memory, but another one needs the closed file.
-            Ok(None) => return self.park(now, Task::Bundle { from, epoch, address, message }),
+            Ok(None) => return self.park(now, Task::Bundle { from, epoch, address, message, is_conditional: false }),
             // Treat the message as lost. The sender will retry.
             Err(_) => return,
         };
@@ -241,7 +245,8 @@ impl Core {
             let records = bundle.records.iter().zip(&stored).map(|((key, record), stored)| (key, record, stored));
             if let Some(awaited) = self.leases.grantor.on_accept(now.monotonic, shard, records) {
                 let bytes = message.transfer_cost();
-                return self.hold_accept(now, awaited, bytes, Task::Bundle { from, epoch, address, message });
+                let task = Task::Bundle { from, epoch, address, message, is_conditional: false };
+                return self.hold_accept(now, awaited, bytes, task);
             }
         }
         let patched_keys = self.keys_to_patch(from, &message);

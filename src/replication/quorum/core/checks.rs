@@ -1,6 +1,6 @@
 //! Drives checked reads (rule 19 of docs/protocol.md): this node's own, and its answers to those of others.
 //!
-//! Their messages bypass the peers' queues, which delay and pace. Each leaves at once, behind an empty batch.
+//! Their messages bypass the peers' queues, which delay and pace. Each leaves at once, in a batch of its own.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,9 +11,8 @@ use tokio::sync::oneshot;
 use super::{Core, Task};
 use crate::clock::Now;
 use crate::cluster::hello::VERSION_WITH_CHECKS;
-use crate::replication::register::{
-    Address, Check, CheckAction, CheckAnswer, CheckMessage, CheckOutcome, CheckTargets,
-};
+use crate::replication::peer_protocol::PeerMessage;
+use crate::replication::register::{Address, Check, CheckAction, CheckAnswer, CheckOutcome, CheckTargets};
 use crate::telemetry;
 use crate::types::NodeId;
 
@@ -74,7 +73,7 @@ impl Core {
                 CheckAnswer::Abstains => self.checker.skip_replica(now.monotonic, to, check.id),
                 answer => self.checker.on_answer(now.monotonic, to, check.id, &answer),
             }
-        } else if !self.members.send_trailer(now, to, &CheckMessage::Check(Arc::clone(check))) {
+        } else if !self.members.send_at_once(now, to, PeerMessage::Check(Arc::clone(check))) {
             self.checker.skip_replica(now.monotonic, to, check.id);
         }
     }
@@ -98,34 +97,30 @@ impl Core {
     }
 
     /// A node that has just joined may ask before this one has heard of its slot. Vouching promises nothing, so it is answered too.
-    pub(super) fn on_check_message(&mut self, now: Now, from: &NodeId, message: CheckMessage) {
-        match message {
-            CheckMessage::Check(check) => {
-                // The task waits for the file if it lacks the row of its address. So that is a key whose row is not at hand, if any.
-                let keys = || check.versions.iter().map(|read| read.key());
-                match self.files.first_in_closed_file(&check.shard, keys()).or(keys().next()).cloned() {
-                    Some(key) => {
-                        let address = Address { shard: check.shard.clone(), key };
-                        self.run_task(now, Task::Check { from: from.clone(), address, check });
-                    }
-                    None => self.answer_check(now, from, &check),
-                }
+    pub(super) fn on_check(&mut self, now: Now, from: &NodeId, check: Arc<Check>) {
+        // The task waits for the file if it lacks the row of its address. So that is a key whose row is not at hand, if any.
+        let keys = || check.versions.iter().map(|read| read.key());
+        match self.files.first_in_closed_file(&check.shard, keys()).or(keys().next()).cloned() {
+            Some(key) => {
+                let address = Address { shard: check.shard.clone(), key };
+                self.run_task(now, Task::Check { from: from.clone(), address, check });
             }
-            CheckMessage::Checked(id, answer) => {
-                let Some(from) = self.members.slot_of(from) else { return };
-                let counts = self.members.accept_answer(now, from, None);
-                self.checker.on_answer(now.monotonic, from, id, if counts { &answer } else { &CheckAnswer::Abstains });
-            }
+            None => self.answer_check(now, from, &check),
         }
     }
 
+    pub(super) fn on_checked(&mut self, now: Now, from: usize, id: u64, answer: &CheckAnswer) {
+        let counts = self.members.accept_answer(now, from, None);
+        self.checker.on_answer(now.monotonic, from, id, if counts { answer } else { &CheckAnswer::Abstains });
+    }
+
     pub(super) fn answer_check(&mut self, now: Now, to: &NodeId, check: &Check) {
-        self.members.send_trailer_to_node(now, to, &CheckMessage::Checked(check.id, self.vouch(check)));
+        self.members.send_at_once_to_node(now, to, PeerMessage::Checked(check.id, self.vouch(check)));
     }
 
     /// Answers a check whose rows cannot be read, so that its sender asks another replica at once.
     pub(super) fn abstain_from_check(&mut self, now: Now, to: &NodeId, check: &Check) {
-        self.members.send_trailer_to_node(now, to, &CheckMessage::Checked(check.id, CheckAnswer::Abstains));
+        self.members.send_at_once_to_node(now, to, PeerMessage::Checked(check.id, CheckAnswer::Abstains));
     }
 
     /// Abstains rather than wait for a slow file.

@@ -13,6 +13,7 @@ use super::{Core, Effect, block_in_place_if_costly};
 use crate::clock::Now;
 use crate::cluster::membership::Membership;
 use crate::replication::Decision;
+use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::register::{Address, Body, Commit, Learned, Message, Record, Sealed};
 use crate::store::Stored;
 use crate::store::transaction::KEY_COST_BYTES;
@@ -68,7 +69,10 @@ impl Core {
                 Err(broken) => self.on_rule_violation(&broken),
             },
             Effect::SendBundle { to, message, patched, .. } => match self.rounds.check_outgoing_bundle(&message) {
-                Ok(()) => self.members.send_patched_bundle(now, to, message, patched.as_ref()),
+                Ok(()) => {
+                    let message = PeerMessage::of_bundle(message, self.members.me());
+                    self.members.send_patched_bundle(now, to, message, patched.as_ref());
+                }
                 Err(broken) => self.on_rule_violation(&broken),
             },
             Effect::Commit(commit) => {
@@ -136,7 +140,7 @@ impl Core {
         for (node, batch) in members.finish_switch(now, &former, rounds, files) {
             // The sender may have got its slot with this configuration.
             if let Some(from) = self.members.slot_of(&node) {
-                self.on_batch(now, from, batch);
+                self.on_batch(now, &node, from, batch);
             }
         }
         self.members.spread_configuration(now, &former);

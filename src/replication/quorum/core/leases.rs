@@ -11,8 +11,12 @@ use crate::clock::Now;
 use crate::cluster::hello::VERSION_WITH_LEASES;
 use crate::cluster::placement::ReplicaLookup;
 use crate::replication::quorum::handles::Handles;
-use crate::replication::register::{KeyHash, LeaseGrantor, LeaseMessage};
+use crate::replication::register::{GRANTOR_TERM, KeyHash, LeaseGrantor, LeaseMessage};
 use crate::telemetry;
+use crate::timers::VOTE_STALE_AFTER;
+
+// An Accept that waits for a dead reader's lease is not taken for an abandoned round.
+const _: () = assert!(GRANTOR_TERM.as_nanos() < VOTE_STALE_AFTER.as_nanos());
 
 /// The most Accepts that wait for recalls. Further ones count as lost.
 const HELD_MAX: usize = 16_384;
@@ -136,7 +140,7 @@ impl Core {
         if self.members.me() == Some(to) {
             self.on_lease_message(now, to, message);
         } else if self.members.peer_speaks(to, VERSION_WITH_LEASES) {
-            self.members.send_trailer(now, to, &message);
+            self.members.send_at_once(now, to, message.into());
         }
     }
 

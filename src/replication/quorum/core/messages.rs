@@ -1,8 +1,8 @@
 //! Routes transport events and single-key messages: answers to the proposer, requests to the acceptor, chosen records to the code that
 //! commits them, and forwarded updates to `requests`.
 //!
-//! A peer's batch goes from `on_event` to `on_batch`, and each of its messages to `receive`. All but answers then wait for their key's row
-//! (`stored`), and continue in `on_message_with_row`. `send_request` is the other direction.
+//! A peer's batch goes from `on_event` to `on_batch`, and each of its messages through `dispatch` to `receive`.
+//! All but answers then wait for their key's row (`stored`), and continue in `on_message_with_row`. `send_request` is the other direction.
 //!
 //! - `from` and `to` are slots.
 //! - To *observe* a ballot is to show it to this node's proposer, so that its own ballots are higher.
@@ -12,14 +12,12 @@
 
 use bytes::Bytes;
 
-use super::members::{BACKLOG_NOTICE, DISK_FULL_NOTICE};
-use super::{Core, Effect, Task};
+use super::{Arrival, Core, Effect, Task, dispatch};
 use crate::clock::Now;
-use crate::messagepack;
 use crate::replication::patch;
+use crate::replication::peer_protocol::{PeerBatch, PeerMessage};
 use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Body, Learned, Message, OpId, Record, Refusal};
-use crate::replication::wire::Batch;
 use crate::store::Stored;
 use crate::store::update::Op;
 use crate::transport::Event;
@@ -31,7 +29,6 @@ impl Core {
             Event::Up { node, hello } => self.members.on_up(&node, &hello, &mut self.rounds, &mut self.files),
             Event::Down { node, reason } => {
                 tracing::debug!(peer = %node, reason, "peer lost");
-                self.rounds.on_peer_down(&node);
                 let Some(slot) = self.members.on_down(&node) else { return };
                 // Updates that were forwarded to this peer end as unknown. Commits that it was sending may be lost.
                 self.requests.on_home_lost(now, slot, &mut self.members, &mut self.rounds, &mut self.files);
@@ -43,52 +40,31 @@ impl Core {
         }
     }
 
-    /// Decodes and handles what a peer has sent: a batch, with optional patches (delta-compressed messages) or an optional trailer.
+    /// Decodes and handles what a peer has sent: a batch, perhaps with patches (delta-compressed messages).
     fn on_peer_message(&mut self, now: Now, node: &NodeId, bytes: &Bytes) {
-        let (patches, mut batch) = match patch::decode_batch(bytes) {
+        let slot = self.members.slot_of(node);
+        let (patches, mut batch) = match patch::decode_batch(bytes, slot) {
             Ok(decoded) => decoded,
             Err(malformed) => {
                 self.metrics.malformed.increment(1);
                 return tracing::warn!(peer = %node, %malformed, "a batch was dropped");
             }
         };
-        let may_have_trailer = batch.messages.is_empty() && batch.bundles.is_empty() && patches.is_none();
-        match self.members.slot_of(node) {
-            Some(from) => {
-                if let Some(patches) = &patches {
-                    self.expand_patches(now, from, patches, &mut batch);
-                }
-                self.on_batch(now, from, batch);
-            }
-            None => self.on_non_member(now, node, batch),
+        let Some(from) = slot else { return self.on_non_member(now, node, batch) };
+        if let Some(patches) = &patches {
+            self.expand_patches(now, from, patches, &mut batch);
         }
-        if may_have_trailer {
-            self.on_trailer(now, node, bytes);
-        }
+        self.on_batch(now, node, from, batch);
     }
 
-    /// Handles a *trailer*, a second value that may follow an empty batch. It is an observer's announcements of commits, which this
-    /// node relays to the shard's other subscribers, or a message of checks or leases, or a clock reading.
-    fn on_trailer(&mut self, now: Now, node: &NodeId, bytes: &[u8]) {
-        if let Some(message) = messagepack::decode_second(bytes) {
-            self.on_check_message(now, node, message);
-        } else if let Some(message) = messagepack::decode_second(bytes) {
-            if let Some(from) = self.members.slot_of(node) {
-                self.on_lease_message(now, from, message);
-            }
-        } else if let Some(to_relay) = messagepack::decode_second::<Batch>(bytes)
-            && let Some(from) = self.members.slot_of(node)
-        {
-            self.members.relay_for_observer(now, from, to_relay);
-        } else {
-            self.members.on_clock_reading(node, bytes, &mut self.rounds);
-        }
-    }
-
-    pub(super) fn on_batch(&mut self, now: Now, from: usize, mut batch: Batch) {
-        self.has_received_messages |= !batch.messages.is_empty() || !batch.bundles.is_empty();
+    pub(super) fn on_batch(&mut self, now: Now, node: &NodeId, from: usize, mut batch: PeerBatch) {
+        // A node is busy while rounds reach it, and while a peer's notices have to expire in time.
+        let is_activity = |message: &PeerMessage| {
+            message.shard().is_some() || matches!(message, PeerMessage::DiskFull | PeerMessage::Backlog)
+        };
+        self.has_received_messages |= !batch.messages.is_empty() || batch.others.iter().any(is_activity);
         self.members.on_batch_header(now, from, &batch, &mut self.rounds);
-        if batch.epoch != self.members.epoch() {
+        if batch.header.epoch != self.members.epoch() {
             // Votes count only within one epoch. The rest of the batch is valid in any.
             let Some(rest) = self.members.on_other_epoch(now, from, batch) else { return };
             batch = rest;
@@ -96,28 +72,38 @@ impl Core {
         self.members.update_lagging(from, &batch.messages, &self.rounds);
         let may_end_steps =
             batch.messages.iter().any(|message| matches!(message.body, Body::Held { .. } | Body::Promised { .. }));
-        let mut bundles = batch.bundles.into_iter().peekable();
+        let mut others = batch.others.into_iter().peekable();
         for message in batch.messages {
-            // A batch has separate lists for single keys and for bundles. Take the bundles with lower ballots before a chosen record: it
-            // may build on them, and would otherwise leave the copy with part of a transaction.
+            // A batch has a list of its own for single keys. Take the bundles with lower ballots before a chosen record: it may build on
+            // them, and would otherwise leave the copy with part of a transaction.
             while let Body::Chosen { record } = &message.body
-                && let Some(earlier) = bundles.next_if(|bundle| bundle.ballot() < record.ballot)
+                && let Some(earlier) = others.next_if(|other| other.bundle_ballot() < Some(record.ballot))
             {
-                self.receive_bundle(now, from, earlier);
+                self.receive_from(now, node, Some(from), earlier);
             }
-            self.receive(now, from, message);
+            self.receive_from(now, node, Some(from), PeerMessage::Key(message));
         }
-        for message in bundles {
-            self.receive_bundle(now, from, message);
+        for message in others {
+            self.receive_from(now, node, Some(from), message);
         }
         if may_end_steps {
             self.members.drop_obsolete_requests(&self.rounds);
         }
     }
 
+    /// Handles a message of `node`, which has this `slot` if it is a member.
+    pub(super) fn receive_from(&mut self, now: Now, node: &NodeId, slot: Option<usize>, message: PeerMessage) {
+        if dispatch(message, Arrival::InBatch { core: self, now, node, slot }).is_none() {
+            self.metrics.malformed.increment(1);
+        }
+    }
+
     /// Handles a batch from a node that is not a known member. It may carry the configuration that makes the sender one.
-    fn on_non_member(&mut self, now: Now, node: &NodeId, batch: Batch) {
-        self.members.reconcile_epoch(now, node, batch.epoch);
+    fn on_non_member(&mut self, now: Now, node: &NodeId, batch: PeerBatch) {
+        self.members.reconcile_epoch(now, node, batch.header.epoch);
+        for message in batch.others {
+            self.receive_from(now, node, None, message);
+        }
         for Message { address, body } in batch.messages {
             if let Body::Chosen { record } = body
                 && self.members.is_configuration(&address)
@@ -179,9 +165,6 @@ impl Core {
             self.rounds.observe_ballot(now, ballot);
         }
         let voted_ballot = match message.body {
-            // A special refusal, which answers no round: the peer announces that its disk is full.
-            Body::Refused { .. } if message.body == DISK_FULL_NOTICE => return self.members.on_peer_full(now, from),
-            Body::Refused { .. } if message.body == BACKLOG_NOTICE => return self.members.on_peer_backlog(now, from),
             Body::Promised { ballot, .. } | Body::Accepted { ballot, .. } => Some(ballot),
             Body::Refused { .. } => {
                 // After a refusal every replica's vote may be needed, so no request is delayed any more.
@@ -312,8 +295,6 @@ impl Core {
         if !self.wants_records(&address) {
             return;
         }
-        // Observers are not connected to each other, so this node may have to pass an observer's commit on to the others.
-        self.members.relay_commit_as_home(now, from, &address, ballot);
         match self.rounds.on_commit(&address, ballot, stored) {
             Learned::Known => {}
             Learned::Commit(commit) => self.commit_when_durable(now, commit, stored),

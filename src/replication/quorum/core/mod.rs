@@ -15,7 +15,7 @@
 //!   files      the journal, the shard files, tasks that wait for a file
 //! ```
 //!
-//! [`Core`] routes between the parts: `inputs` handles this node's requests, `messages` and `bundles` the members' messages,
+//! [`Core`] routes between the parts: `inputs` handles this node's requests, `dispatch`, `messages` and `bundles` the peers' messages,
 //! `tasks` work that needs a stored row, and `commits` chosen records and effects that waited for the journal. `patches`
 //! delta-encodes messages, `checks` and `leases` serve reads of a copy, and `traces` only observes.
 //!
@@ -29,6 +29,7 @@
 mod bundles;
 mod checks;
 mod commits;
+mod dispatch;
 mod effect;
 mod files;
 mod inputs;
@@ -48,6 +49,7 @@ use std::time::Duration;
 use metrics::{Counter, Gauge, Histogram};
 
 use self::checks::{CheckClient, CheckMetrics};
+pub(super) use self::dispatch::{Arrival, dispatch};
 use self::effect::Effect;
 pub(super) use self::files::Appender;
 use self::files::{Files, Task};
@@ -57,7 +59,6 @@ pub(super) use self::members::Time;
 use self::requests::Requests;
 use self::rounds::Rounds;
 use super::handles::Handles;
-use super::idle::{OBSERVER_IDLE_TICK, VOTER_IDLE_TICK};
 use super::traced::TracedRounds;
 use super::{InstalledMembership, QuorumConfig, QuorumStatus};
 use crate::clock::{Clock, Now};
@@ -69,6 +70,7 @@ use crate::replication::register::{
 };
 use crate::store::Rejection;
 use crate::telemetry;
+use crate::timers::{OBSERVER_IDLE_TICK, VOTER_IDLE_TICK};
 use crate::types::{Ballot, ShardId};
 
 /// The numbers of frames (`files`), updates (`requests`) and checks must keep rising across restarts. So they start at the node's boot count,
@@ -207,6 +209,8 @@ impl Core {
             && status.ready().is_ok()
             && status.pending + status.outbox.entries == 0
             && !self.rounds.has_inconsistent_copy()
+            // It has to repeat its notice of that on each tick.
+            && !self.handles.store.is_nearly_overloaded()
     }
 
     /// Whether announcements of commits to observers wait for [`Core::flush_paced`].
@@ -375,7 +379,7 @@ impl Core {
                 self.receive(now, me, message);
             }
             while let Some((me, message)) = self.members.take_bundle_to_self() {
-                self.receive_bundle(now, me, message);
+                self.receive_from(now, &self.members.name(), Some(me), message);
             }
         }
         self.end_answered_traces();

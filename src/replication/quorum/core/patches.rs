@@ -10,11 +10,9 @@ use std::sync::Arc;
 
 use super::Core;
 use crate::clock::Now;
-use crate::replication::patch::{
-    AnyMessage, PATCHED_BYTES_MAX, PATCHED_BYTES_MIN, PatchBase, PatchPrefix, PatchedMessage,
-};
+use crate::replication::patch::{PATCHED_BYTES_MAX, PATCHED_BYTES_MIN, PatchBase, PatchPrefix, PatchedMessage};
+use crate::replication::peer_protocol::{PeerBatch, PeerMessage};
 use crate::replication::register::{Address, Body, Bundle, BundleBody, BundleMessage, Message, Vote};
-use crate::replication::wire::Batch;
 use crate::store::Stored;
 use crate::types::{Key, ShardId, Value};
 
@@ -41,10 +39,10 @@ impl Core {
         // Use the row only if the record builds directly on it. Otherwise the row is outdated, and the others no longer have that row.
         let row = row.filter(|row| record.follows(row.ballot))?;
         let base = PatchBase::new(&address.key, row.upd, &row.op)?;
-        self.patcher.patch(|| AnyMessage::SingleKey(request.clone()), &[base]).map(Arc::new)
+        self.patcher.patch(self.members.oldest_version(), || PeerMessage::Key(request.clone()), &[base]).map(Arc::new)
     }
 
-    /// Patches a bundle for the replicas. An `Accept` is patched against the rows that it replaces. `Learn` and `Chosen` are patched
+    /// Patches a bundle for the replicas. An `Accept` is patched against the rows that it replaces. `Chosen` is patched
     /// against the bundle's own records, which the replicas hold since the `Accept`.
     pub(super) fn patch_bundle(&mut self, message: &BundleMessage) -> Option<Arc<PatchedMessage>> {
         if message.transfer_cost() > PATCHED_BYTES_MAX || !self.any_replica_supports_patches(&message.shard) {
@@ -53,7 +51,7 @@ impl Core {
         if let Some(bundle) = message.body.proposed_bundle() {
             return self.patch_against_rows(message, bundle, |_| true);
         }
-        let (BundleBody::Learn(bundle) | BundleBody::Chosen(bundle)) = &message.body else { return None };
+        let BundleBody::Chosen(bundle) = &message.body else { return None };
         let bases = bundle.records.iter().filter_map(|(key, record)| PatchBase::new(key, record.upd, &record.op));
         self.patch_against_bases(message, &bases.collect::<Vec<_>>())
     }
@@ -116,7 +114,8 @@ impl Core {
         if !has_pages && bases.iter().map(PatchBase::bytes).sum::<usize>() < BUNDLE_BASES_BYTES_MIN {
             return None;
         }
-        self.patcher.patch(|| AnyMessage::Bundle(message.clone()), bases).map(Arc::new)
+        let name = || PeerMessage::of_bundle(message.clone(), self.members.me());
+        self.patcher.patch(self.members.oldest_version(), name, bases).map(Arc::new)
     }
 
     /// The keys of a member's request, if the answer may be sent as a patch. Only replicas are sure to have the shard.
@@ -136,7 +135,7 @@ impl Core {
 
     /// Handles the `prefix` that precedes a member's batch. It holds the member's patches, which are expanded into `batch`. It also lists
     /// the patches of this node that the member could not expand, whose messages are resent in full.
-    pub(super) fn expand_patches(&mut self, now: Now, from: usize, prefix: &PatchPrefix, batch: &mut Batch) {
+    pub(super) fn expand_patches(&mut self, now: Now, from: usize, prefix: &PatchPrefix, batch: &mut PeerBatch) {
         let Self { patcher, rounds, files, members, .. } = self;
         let has_journal_backlog = rounds.acceptor().entries_bytes() >= JOURNAL_BACKLOG_BYTES_MAX;
         // Finds a base among this node's votes and rows.

@@ -45,10 +45,10 @@ impl Core {
             }
             Task::Check { from, check, .. } => self.answer_check(now, &from, &check),
             Task::Bundle { epoch, .. } if epoch != self.members.epoch() => {}
-            Task::Bundle { from, address, message, .. } => {
+            Task::Bundle { from, address, message, is_conditional, .. } => {
                 block_in_place_if_costly(message.processing_cost(), || {
-                    let plain = message.body.as_conditional_accept().map(|bundle| self.accept_or_prepare(now, bundle));
-                    self.on_bundle_request(now, from, address, plain.unwrap_or(message));
+                    let message = if is_conditional { self.accept_or_prepare(now, message) } else { message };
+                    self.on_bundle_request(now, from, address, message);
                 });
             }
             Task::CommitBundle { bundle, completed, .. } => {

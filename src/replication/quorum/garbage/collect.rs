@@ -29,8 +29,8 @@ use tokio::sync::Notify;
 use super::floors;
 use crate::clock::{Clock as _, nanos};
 use crate::replication::catch_up::FetchPurpose;
+use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::catch_up::fetch::fetch;
-use crate::replication::quorum::catch_up::recent::RepairRequest;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::Replicas;
 use crate::replication::quorum::peer_client::PeerClient;
@@ -241,7 +241,7 @@ async fn exchange_changes(handles: &Handles, gc_round: &GcRound, peers: &[PeerCl
     for peer in peers {
         fetch(handles, peer.node, &gc_round.shard, FetchPurpose::Collection).await?;
     }
-    let request = RepairRequest::CatchUp(gc_round.clone());
+    let request = PeerMessage::CatchUp(gc_round.clone());
     try_join_all(peers.iter().map(|peer| peer.send_acked(&request))).await.map(drop)
 }
 

@@ -1,20 +1,19 @@
-//! Which replica deletes a key's garbage: its *home* among those that are connected and have the shard's rows.
+//! Which replica deletes a key's garbage: its *home* among those that answer and have the shard's rows.
 //!
 //! A replica that is still fetching rows finds no garbage. If it stayed a home, its share would pile up until writers are throttled.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 
 use crate::cluster::membership::{Member, Membership};
-use crate::replication::quorum::catch_up::snapshot;
+use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::handles::{Handles, connected};
+use crate::replication::quorum::liveness::NoAnswer;
 use crate::replication::quorum::peer_client::PeerClient;
+use crate::replication::wire::{self, Answer};
+use crate::timers::GARBAGE_PATIENCE;
 use crate::types::{Key, ShardId};
-
-/// A replica that does not answer in this time stays a home, until its connection ends.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub(super) struct Homes {
@@ -25,15 +24,12 @@ pub(super) struct Homes {
 }
 
 impl Homes {
-    /// All connected replicas.
+    /// All connected replicas that are not silent.
     pub(super) async fn of(handles: &Handles, shard: &ShardId) -> Self {
-        let eligible = connected(handles).await;
-        Self {
-            membership: handles.handshake.membership(),
-            shard: shard.clone(),
-            own_slot: handles.own_slot(),
-            eligible,
-        }
+        let (mut eligible, membership) = (connected(handles).await, handles.handshake.membership());
+        eligible
+            .retain(|slot| membership.member(*slot).is_some_and(|member| !handles.liveness.is_silent(&member.node)));
+        Self { membership, shard: shard.clone(), own_slot: handles.own_slot(), eligible }
     }
 
     pub(super) fn is_own(&self, key: &Key) -> bool {
@@ -41,7 +37,7 @@ impl Homes {
         home.is_some_and(|home| Some(home.slot_index()) == self.own_slot)
     }
 
-    /// Asks the other replicas, and leaves out those that lack rows. Returns whether there are any.
+    /// Asks the other replicas, and leaves out those that lack rows or fall silent. Returns whether there are any.
     pub(super) async fn exclude_incomplete(&mut self, handles: &Handles) -> bool {
         let Self { membership, shard, own_slot, eligible } = &*self;
         let Some(me) = own_slot.filter(|me| membership.is_replica(shard, *me)) else { return false };
@@ -55,7 +51,15 @@ impl Homes {
 }
 
 async fn slot_if_incomplete(handles: &Handles, member: &Member, shard: &ShardId) -> Option<usize> {
-    let peer = PeerClient::new(&member.node, handles);
-    let lacks_rows = tokio::time::timeout(ANSWER_TIMEOUT, snapshot::lacks_rows(&peer, shard)).await.ok()?.ok()?;
-    lacks_rows.then(|| member.slot_index())
+    // A replica of release 0.3.0 cannot say.
+    if !PeerClient::new(&member.node, handles).lists_changes() {
+        return None;
+    }
+    let question = PeerMessage::HasAllRows(shard.clone());
+    let ask = async { handles.liveness.call(&member.node, GARBAGE_PATIENCE, &question, &[]).await?.next().await };
+    let is_incomplete = match ask.await {
+        Ok(first_part) => matches!(wire::decode(&first_part), Ok(Answer::Done)),
+        Err(why) => why == NoAnswer::Silent,
+    };
+    is_incomplete.then(|| member.slot_index())
 }

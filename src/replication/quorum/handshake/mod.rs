@@ -225,7 +225,7 @@ impl NodeHandshake {
     }
 
     /// Stores this node's reading of the cluster's time, taken at `monotonic`, to be sent along with each hello.
-    pub(super) fn set_time_reading(&self, reading: ClockReading, monotonic: Duration, _max_skew: Duration) {
+    pub(super) fn set_time_reading(&self, reading: ClockReading, monotonic: Duration) {
         self.state.lock().reading = Some((reading, monotonic));
     }
 

@@ -48,7 +48,12 @@ impl NodeHandshake {
 
     /// Whether the peer is connected, and speaks this version.
     pub(in crate::replication::quorum) fn peer_speaks(&self, peer: &NodeId, version: u16) -> bool {
-        self.state.lock().connected.get(peer).is_some_and(|peer| peer.version.version() >= version)
+        self.version_of(peer).is_some_and(|spoken| spoken >= version)
+    }
+
+    /// The newest version that the peer speaks, if it is connected.
+    pub(in crate::replication::quorum) fn version_of(&self, peer: &NodeId) -> Option<u16> {
+        self.state.lock().connected.get(peer).map(|peer| peer.version.version())
     }
 
     /// The disk and protocol version in the last hello of each voter and each connected observer, and this node's own.

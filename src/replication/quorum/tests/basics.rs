@@ -195,7 +195,7 @@ async fn malformed_messages_from_a_peer_do_no_harm() {
     // Node b sends two bad messages to node a: bytes that do not decode, and a batch from an epoch (7) that does not exist.
     let garbage = Bytes::from_static(b"\xc1 this is no batch");
     cluster.nodes[1].transport.send(&node("a"), garbage).unwrap();
-    let batch = wire::encode(&empty_batch(7, 0)).unwrap();
+    let batch = encode_batch(7, 0, []);
     cluster.nodes[1].transport.send(&node("a"), batch).unwrap();
     cluster.nodes[1].update_ok("k", put("v")).await;
     cluster.nodes[0].wait_for_value("k", "v").await;

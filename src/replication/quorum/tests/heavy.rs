@@ -4,7 +4,6 @@ use futures_util::future::join_all;
 
 use super::*;
 use crate::replication::register::Bundle;
-use crate::transport::memory::Words;
 use crate::types::Slot;
 
 fn megabyte() -> Value {
@@ -72,24 +71,6 @@ async fn a_heavy_bundle_is_completed_on_a_slow_link() {
         }
     }
     Cluster::with_abandoned_bundle(Network::with_model(Arc::new(Slow)), 4, &[2]).await.assert_bundle_completed().await;
-}
-
-/// A large message is sent as several calls, its *chunks*. The network turns every large request, and so every such chunk, into one of an
-/// unknown kind, as a node without chunking would see it.
-#[tokio::test(start_paused = true)]
-async fn a_node_that_refuses_chunks_gets_large_messages_in_one_piece() {
-    struct Unknown;
-
-    impl NetworkModel for Unknown {
-        fn said(&self, _: &NodeId, words: Words, bytes: Bytes) -> Bytes {
-            // Replace a request of over 512 KiB with the MessagePack string "Unknown", which names no kind of request.
-            if words == Words::Request && bytes.len() > 1 << 19 { Bytes::from_static(b"\xa7Unknown") } else { bytes }
-        }
-    }
-    Cluster::with_abandoned_bundle(Network::with_model(Arc::new(Unknown)), 9, &[1, 2])
-        .await
-        .assert_bundle_completed()
-        .await;
 }
 
 #[tokio::test(start_paused = true)]

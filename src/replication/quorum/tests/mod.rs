@@ -48,8 +48,9 @@ use crate::disk::{Disk, OsDisk};
 use crate::memory::MemoryBounds;
 use crate::replication::journal::{Durability, Journal, JournalConfig};
 use crate::replication::outbox::OutboxBounds;
+use crate::replication::peer_protocol::{BatchHeader, PeerBatch, PeerMessage};
 use crate::replication::register::{Address, Entry, Lineage, LocalWrite, Lsn, Record};
-use crate::replication::wire::{self, Batch};
+use crate::replication::wire;
 use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict};
 use crate::store::{Frame, Shard, Store, StoreConfig, StoredRow, feed};
 use crate::transport::memory::{MemoryTransport, MessageOutcome, Network, NetworkModel};
@@ -106,8 +107,20 @@ fn frame(name: &str, op: Op, upd: Ballot) -> Frame {
     Frame { shard: shard(), seq: 1, key: key(name), op, upd, ballot: upd }
 }
 
-fn empty_batch(epoch: u64, wall: i64) -> Batch {
-    Batch { epoch, wall, correction: 0, messages: Vec::new(), bundles: Vec::new() }
+/// A batch as a node of this release sends it.
+fn encode_batch(epoch: u64, wall: i64, messages: impl IntoIterator<Item = PeerMessage>) -> Bytes {
+    PeerBatch::new(BatchHeader { epoch, wall, correction: 0 }, messages)
+        .encode(PROTOCOL_VERSIONS.max, Vec::new())
+        .unwrap()
+}
+
+fn encode_call(message: &PeerMessage) -> Bytes {
+    message.encode_call(PROTOCOL_VERSIONS.max).unwrap().into()
+}
+
+/// `None` if the bytes are no call.
+fn decode_call(bytes: &Bytes) -> Option<PeerMessage> {
+    PeerMessage::decode_call(&mut bytes.clone()).ok()
 }
 
 /// The test's clock, with a wall clock that can be set by hand.

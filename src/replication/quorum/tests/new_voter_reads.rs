@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use super::changes::add;
 use super::placement::{FIVE, opts};
 use super::*;
-use crate::replication::wire::Request;
 use crate::transport::memory::Words;
 
 /// How many times a test checks that a state does not change.
@@ -35,7 +34,10 @@ impl CatchUpBlocker {
 impl NetworkModel for CatchUpBlocker {
     fn said(&self, sender: &NodeId, kind: Words, bytes: Bytes) -> Bytes {
         let is_comparison = |bytes: &Bytes| {
-            matches!(wire::decode(bytes), Ok(Request::Shards | Request::Digest(_) | Request::Settle(_)))
+            matches!(
+                decode_call(bytes),
+                Some(PeerMessage::ListShards | PeerMessage::Digest(_) | PeerMessage::Settle(_))
+            )
         };
         let is_blocked = kind == Words::Request && self.0.lock().contains(sender) && is_comparison(&bytes);
         // The receiver cannot decode this, and answers with an error.

@@ -102,15 +102,15 @@ async fn a_new_cluster_and_a_single_node_begin_at_level_10() {
 #[tokio::test(start_paused = true)]
 async fn an_earlier_cluster_rises_by_itself_and_nodes_that_were_away_learn_it() {
     let (mut cluster, dir) = (Cluster::start_at_base_level(Network::new()).await, tempfile::tempdir().unwrap());
-    let start_observer = async |cluster: &Cluster| {
-        let observer = Node::start(&cluster.network, dir.path(), "d", &NAMES).await;
+    let start_observer = async |cluster: &Cluster, versions| {
+        let observer = Node::start_as(&cluster.network, dir.path(), "d", speaking(versions)).await;
         observer.dial(&cluster.nodes);
         observer
     };
-    let observer = start_observer(&cluster).await;
+    let observer = start_observer(&cluster, OF_0_4_0).await;
     observer.wait_ready().await;
     tokio::time::sleep(TEST_TIMEOUT).await;
-    assert_eq!(observer.replicator.protocol_level(), ProtocolLevel::BASE, "only voters raise it unasked");
+    assert_eq!(observer.replicator.protocol_level(), ProtocolLevel::BASE);
     observer.stop().await;
     cluster.stop(2).await;
 
@@ -118,7 +118,7 @@ async fn an_earlier_cluster_rises_by_itself_and_nodes_that_were_away_learn_it() 
     cluster.nodes[1].wait_for_level(ProtocolLevel::STREAMS).await;
     // The hellos of this build begin at version 10 whatever level it knows, so they do not show that these two have missed the raise.
     cluster.start_node(2).await;
-    let observer = start_observer(&cluster).await;
+    let observer = start_observer(&cluster, PROTOCOL_VERSIONS).await;
     for node in [&cluster.nodes[2], &observer] {
         node.wait_for_level(ProtocolLevel::STREAMS).await;
         assert_eq!(node.replicator.membership().borrow().epoch(), 1);
@@ -127,6 +127,17 @@ async fn an_earlier_cluster_rises_by_itself_and_nodes_that_were_away_learn_it() 
     cluster.restart_speaking(0, OF_0_3_0).await;
     cluster.nodes[0].wait_reachable(NAMES.len()).await;
     cluster.put_everywhere("k", "v").await;
+}
+
+/// Pods may be upgraded before the voters, and need the level to forward their commands.
+#[tokio::test(start_paused = true)]
+async fn an_observer_raises_the_level_of_earlier_voters() {
+    let (cluster, dir) = (Cluster::start_at_base_level(Network::new()).await, tempfile::tempdir().unwrap());
+    let observer = Node::start(&cluster.network, dir.path(), "d", &NAMES).await;
+    observer.dial(&cluster.nodes);
+    for node in cluster.nodes.iter().chain([&observer]) {
+        node.wait_for_level(ProtocolLevel::STREAMS).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -188,12 +199,11 @@ async fn a_stopped_voters_version_is_learned_from_peers_even_after_their_restart
     // The observer d has never met the stopped voter c. Only a and b, which have restarted, can tell it c's version.
     let d = cluster.join("d", &NAMES).await;
     cluster.nodes[d].wait_ready().await;
-    assert_eq!(cluster.nodes[d].replicator.protocol_level(), ProtocolLevel::BASE, "not before it is needed");
-    cluster.nodes[d].replicator.raise_protocol(LEVEL).await.unwrap();
+    cluster.nodes[d].wait_for_level(ProtocolLevel::STREAMS).await;
     // Start c again. All nodes learn the level, and raising it has begun no new epoch.
     cluster.start_node(2).await;
     for node in &cluster.nodes {
-        node.wait_for_level(LEVEL).await;
+        node.wait_for_level(ProtocolLevel::STREAMS).await;
         assert_eq!(node.replicator.membership().borrow().epoch(), 1);
     }
 }
@@ -275,14 +285,14 @@ impl NetworkModel for Race {
     }
 
     fn said(&self, _: &NodeId, _: TrafficKind, bytes: Bytes) -> Bytes {
-        let Ok(mut batch) = wire::decode::<Batch>(&bytes) else { return bytes };
+        let Ok(mut batch) = PeerBatch::decode(&bytes, None) else { return bytes };
         let [Message { body: Body::Chosen { record }, .. }] = batch.messages.as_mut_slice() else { return bytes };
         let membership = Membership::decode(record.op.value().unwrap().as_bytes()).unwrap();
         let lineage = std::mem::take(&mut record.lineage);
         if membership.protocol_level() > ProtocolLevel::BASE && lineage == Lineage::default() {
             self.sent_without_lineage.fetch_add(1, Ordering::Relaxed);
         }
-        if self.drops_lineages { wire::encode(&batch).unwrap() } else { bytes }
+        if self.drops_lineages { batch.encode(PROTOCOL_VERSIONS.max, Vec::new()).unwrap() } else { bytes }
     }
 }
 

@@ -5,7 +5,7 @@
 //! to `wait_until` only labels the wait if it times out.
 
 use super::*;
-use crate::replication::wire::{Answer, Request};
+use crate::replication::wire::Answer;
 use crate::store::digest::{Buckets, Root};
 use crate::transport::CALL_ANSWERS_MAX;
 
@@ -133,7 +133,7 @@ async fn a_peer_that_lacks_a_row_is_not_called_in_step() {
     cluster.wait_for_value_everywhere("k", "here alone").await;
 }
 
-/// A *listing* is a call for a shard's keys and versions (`Request::Pairs`), and a peer fetches rows while it is still reading one.
+/// A *listing* is a call for a shard's keys and versions (`PeerMessage::ListVersions`), and a peer fetches rows while it is still reading one.
 /// Regression: sixteen listings held all permits for serving calls, so the calls for their rows waited for ever.
 #[tokio::test(start_paused = true)]
 async fn rows_are_served_while_listings_wait_for_their_readers() {
@@ -146,15 +146,15 @@ async fn rows_are_served_while_listings_wait_for_their_readers() {
     }
     cluster.nodes[0].store.sync_all().unwrap();
     // Calls `a` from `b`, and reads only the first answer. The call stays open as long as the returned receiver is kept.
-    let call = async |request: Request| {
-        let mut answers = cluster.nodes[1].transport.call(&server, wire::encode(&request).unwrap()).await.unwrap();
+    let call = async |request: PeerMessage| {
+        let mut answers = cluster.nodes[1].transport.call(&server, encode_call(&request)).await.unwrap();
         let first = tokio::time::timeout(TEST_TIMEOUT, answers.recv()).await.expect("an answer");
         (wire::decode::<Answer>(&first.unwrap().unwrap()).unwrap(), answers)
     };
     let mut listings = Vec::new();
     for _ in 0..16 {
-        listings.push(call(Request::Pairs(shard(), Buckets::all())).await);
+        listings.push(call(PeerMessage::ListVersions(shard(), Buckets::all())).await);
     }
-    let (answer, _) = call(Request::Rows(shard(), vec![key("0")])).await;
+    let (answer, _) = call(PeerMessage::Rows(shard(), vec![key("0")])).await;
     assert!(matches!(answer, Answer::Rows(rows) if rows.len() == 1));
 }

@@ -270,7 +270,7 @@ struct BeforeFetch(parking_lot::Mutex<Option<Box<dyn FnOnce() + Send>>>);
 
 impl NetworkModel for BeforeFetch {
     fn said(&self, _: &NodeId, _: crate::transport::memory::TrafficKind, bytes: Bytes) -> Bytes {
-        if let Some(run) = self.0.lock().take_if(|_| matches!(wire::decode(&bytes), Ok(wire::Request::Rows(..)))) {
+        if let Some(run) = self.0.lock().take_if(|_| matches!(decode_call(&bytes), Some(PeerMessage::Rows(..)))) {
             run();
         }
         bytes

@@ -292,7 +292,7 @@ async fn a_clock_is_corrected_once_however_many_say_that_it_is_wrong() {
     // Stop the real events, and queue twenty messages whose senders' clocks are 70 s ahead.
     forwarder.unwrap().abort();
     let wall = now() + 70_000_000_000;
-    let message = wire::encode(&empty_batch(1, wall)).unwrap();
+    let message = encode_batch(1, wall, []);
     for name in NAMES[1..].iter().cycle().take(20) {
         event_tx.try_send(Event::Message { node: node(name), message: message.clone() }).unwrap();
     }

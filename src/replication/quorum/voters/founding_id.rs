@@ -4,17 +4,15 @@
 //! replicate this register like any other, so they can run beside newer nodes and after them.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::installed::FOUNDING_KEY;
-use super::register::REGISTER_TIMEOUT;
 use crate::cluster::identity::FoundingId;
 use crate::replication::quorum::QuorumReplicator;
 use crate::replication::{Proposal, Replicator as _};
 use crate::store::update::{Change, Condition, Update};
+use crate::timers::CONFIGURATION_ROUND_TIMEOUT;
+use crate::timers::FOUNDING_ID_RETRY;
 use crate::types::{Key, ShardId, Value};
-
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 impl QuorumReplicator {
     /// Once this node votes under a stored configuration, proposes an id unless the cluster has one.
@@ -28,9 +26,9 @@ impl QuorumReplicator {
             let id = Value::from(FoundingId(rand::random()).to_string().into_bytes());
             let update = Update { condition: Condition::Absent, change: Change::Put(id) };
             // Whichever node's id is chosen, the driver passes it to the handshake.
-            let timeout = Some(REGISTER_TIMEOUT);
+            let timeout = Some(CONFIGURATION_ROUND_TIMEOUT);
             let _ = self.propose(Proposal { shard: ShardId::system(), key: key.clone(), update, timeout }).await;
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(FOUNDING_ID_RETRY).await;
         }
     }
 }

@@ -11,9 +11,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
-use super::register::{REGISTER_TIMEOUT, install_without_vote, unavailable};
+use super::register::{install_without_vote, unavailable};
 use super::registrar::{self, Registrar};
-use super::scan::ASK_TIMEOUT;
 use crate::cluster::change::ChangeError;
 use crate::cluster::founding::Founding;
 use crate::cluster::hello::Refusal;
@@ -22,6 +21,7 @@ use crate::cluster::observers::MemberChange;
 use crate::replication::quorum::catch_up::comparison::fetch_all;
 use crate::replication::quorum::handles::Handles;
 use crate::replication::quorum::peer_client::PeerClient;
+use crate::timers::{CONFIGURATION_ROUND_TIMEOUT, VOTER_CALL_TIMEOUT};
 use crate::types::{NodeId, ShardId, StorageId};
 
 /// Timeout for asking a voter with which disk a node is connected. The node that asked for a slot waits meanwhile.
@@ -43,7 +43,8 @@ pub(super) async fn found_cluster(handles: &Handles, membership: &Membership) {
         _ => connected_voters(handles, membership).into_iter().filter(|peer| membership.has_vote(peer)).collect(),
     };
     let fetches = voters.into_iter().map(async |peer| {
-        let error = match tokio::time::timeout(ASK_TIMEOUT, fetch_all(handles, &peer, ShardId::is_system)).await {
+        let error = match tokio::time::timeout(VOTER_CALL_TIMEOUT, fetch_all(handles, &peer, ShardId::is_system)).await
+        {
             Ok(Ok(())) => return true,
             Ok(Err(error)) => error.to_string(),
             Err(timed_out) => timed_out.to_string(),
@@ -75,12 +76,14 @@ fn connected_voters(handles: &Handles, membership: &Membership) -> Vec<NodeId> {
 pub(super) async fn request_slot(handles: &Handles, membership: &Membership) {
     let disk = handles.handshake.disk_id();
     let ask = async |peer: NodeId| {
-        let why = match tokio::time::timeout(REGISTER_TIMEOUT, PeerClient::new(&peer, handles).request_slot(disk)).await
-        {
-            Ok(Ok(())) => return Some(peer),
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => "it took too long".to_owned(),
-        };
+        let why =
+            match tokio::time::timeout(CONFIGURATION_ROUND_TIMEOUT, PeerClient::new(&peer, handles).request_slot(disk))
+                .await
+            {
+                Ok(Ok(())) => return Some(peer),
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => "it took too long".to_owned(),
+            };
         tracing::debug!(%peer, why, "registering as a member");
         handles.handshake.set_why_no_slot(Some(format!("{peer} was asked: {why}")));
         None

@@ -1,4 +1,4 @@
-//! Raises the *protocol level*, the oldest protocol version that a member may speak (docs/protocol.md, *The protocol level*). Voters raise
+//! Raises the *protocol level*, the oldest protocol version that a member may speak (docs/protocol.md, *The protocol level*). Members raise
 //! it to the baseline by themselves (`rise_to_baseline`). A request that needs a level before that, or a higher one, asks for it.
 //!
 //! The level may rise only if every member's build supports it. A node announces its versions in its *hello*, the first message on a
@@ -11,7 +11,6 @@
 //! `request_raise` queues a request, and the task `serve` carries it out.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt};
@@ -23,27 +22,20 @@ use crate::cluster::membership::{MEMBERS_MAX, Membership};
 use crate::cluster::protocol::{ProtocolLevel, SeenVersion, VersionSurvey};
 use crate::cluster::recovery::format_names;
 use crate::messagepack::at_most;
+use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::handles::Handles;
 use crate::replication::quorum::input::Input;
-use crate::replication::wire;
+use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::Rejection;
+use crate::timers::RAISE_LEVEL_RETRY;
+use crate::timers::SURVEY_TIMEOUT;
 use crate::types::{NodeId, StorageId};
 
 /// The most requests that may wait: as many as the driver's inbox holds.
 pub(in crate::replication::quorum) const QUEUED_MAX: usize = 16_384;
-/// Timeout for a voter to report the hellos that it has seen. A client waits meanwhile.
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause after an attempt that found no majority. No event says when one would succeed.
-const RETRY_WITHOUT_MAJORITY_AFTER: Duration = Duration::from_secs(5);
 
 /// The level to raise to, and the channel for the answer.
 pub(in crate::replication::quorum) type RaiseRequest = (ProtocolLevel, oneshot::Sender<Result<(), Rejection>>);
-
-/// Asks a peer for the hellos that it has seen. Answered by one [`HellosSeen`].
-#[derive(Debug, Serialize, Deserialize)]
-pub(in crate::replication::quorum) enum SurveyRequest {
-    HellosSeen,
-}
 
 /// The last hello that a node has seen of each member.
 #[derive(Debug, Serialize, Deserialize)]
@@ -59,8 +51,7 @@ impl HellosSeen {
 
     /// Asks `voter` for the hellos that it has seen. `None` if the call fails.
     async fn fetch_from(voter: &NodeId, handles: &Handles) -> Option<Self> {
-        let mut answers = handles.transport.call(voter, wire::encode(&SurveyRequest::HellosSeen).ok()?).await.ok()?;
-        wire::decode(&answers.recv().await?.ok()?).ok()
+        PeerClient::new(voter, handles).ask(&PeerMessage::HellosSeen).await.ok()?.next_of().await.ok()?
     }
 
     /// Adds these hellos to the survey. The survey finds a node's latest hello by its disk's boot counter. Counters of different disks
@@ -87,21 +78,20 @@ pub(in crate::replication::quorum) async fn request_raise(
 
 /// Raises the level of a cluster that an earlier release has founded, once all members can. Ends when the baseline is reached.
 ///
-/// A member that holds the level back has to be upgraded or removed. So the next attempt follows a connection or a new configuration.
+/// A member that holds the level back has to be upgraded or removed. So a connection or a new configuration starts the next attempt at once.
 pub(in crate::replication::quorum) async fn rise_to_baseline(queue: mpsc::Sender<RaiseRequest>, handles: Handles) {
     let (level, mut logged) = (handles.handshake.baseline_level(), None);
     let (mut installed, mut connections) = (handles.membership.subscribe(), handles.handshake.connections());
     while handles.handshake.protocol_level() < level {
-        let mut needs_retry = false;
-        if may_raise_unasked(&handles) {
+        let may_raise = may_raise_unasked(&handles);
+        if may_raise {
             match request_raise(&queue, level).await {
                 Ok(()) => return,
-                Err(Rejection::Refused(why)) if logged.as_ref() == Some(&why) => {}
-                Err(Rejection::Refused(why)) => {
+                Err(Rejection::Refused(why)) if logged.as_ref() != Some(&why) => {
                     tracing::info!("the protocol level cannot rise to {level} yet: {why}");
                     logged = Some(why);
                 }
-                Err(_) => needs_retry = true,
+                Err(_) => {}
             }
         }
         // Neither fails, because `handles` keeps the senders.
@@ -109,17 +99,17 @@ pub(in crate::replication::quorum) async fn rise_to_baseline(queue: mpsc::Sender
             biased;
             _ = installed.changed() => {}
             _ = connections.changed() => {}
-            () = tokio::time::sleep(RETRY_WITHOUT_MAJORITY_AFTER), if needs_retry => {}
+            () = tokio::time::sleep(RAISE_LEVEL_RETRY), if may_raise => {}
         }
     }
 }
 
-/// Whether this node is a voter, and not cut off from all other members. A sole voter whose observers are all refused may have been
+/// Whether this node is a member, and not cut off from all other members. A sole voter whose observers are all refused may have been
 /// upgraded by mistake, and keeps its way back.
 fn may_raise_unasked(handles: &Handles) -> bool {
     let (membership, me) = (handles.handshake.membership(), handles.handshake.node());
     let mut others = membership.members().iter().filter(|member| member.node != me).peekable();
-    handles.own_slot().is_some_and(|slot| membership.is_voter(slot))
+    handles.own_slot().is_some()
         && (others.peek().is_none() || others.any(|member| handles.handshake.connected_disk(&member.node).is_some()))
 }
 

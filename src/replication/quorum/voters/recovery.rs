@@ -16,22 +16,23 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use serde::{Deserialize, Serialize};
 
 use super::progress::report_step;
 use super::register::{install_without_vote, unavailable, update_membership};
-use super::scan::{self, ASK_TIMEOUT};
+use super::scan;
 use crate::clock::Clock as _;
 use crate::cluster::change::ChangeError;
 use crate::cluster::membership::{Member, Membership};
 use crate::cluster::recovery::format_names;
 use crate::cluster::status::RECOVER;
+use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::catch_up::comparison::fetch_all;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
 use crate::replication::quorum::input::{AvailableVoters, RecoveryRequest};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::{self, Rejection};
+use crate::timers::VOTER_CALL_TIMEOUT;
 use crate::types::{NodeId, ShardId, StorageId};
 
 /// Poll interval while a step is waited for.
@@ -50,21 +51,14 @@ const SEEN_BY_OTHERS: &str = "a voter that this node does not reach is connected
 const FENCED: &str = "this node's disk must not vote any more; restart the node, which makes it another disk with the same rows, \
     and ask it again";
 
-/// A request that tells a peer that in this joint epoch the old voters with these slots will never answer. Nodes of earlier versions
-/// refuse it.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(in crate::replication::quorum) struct LostVoters {
+/// Tells the local driver that in this joint epoch the old voters with these slots will never answer.
+pub(in crate::replication::quorum) async fn note_lost_voters(
+    handles: &Handles,
     epoch: u64,
-    #[serde(rename = "given_up")]
     slots: BTreeSet<usize>,
-}
-
-impl LostVoters {
-    /// Passes this on to the local driver.
-    pub(in crate::replication::quorum) async fn pass_to_driver(self, handles: &Handles) -> Result<(), HelperError> {
-        let input = Input::Recovery(RecoveryRequest::VotersLost { epoch: self.epoch, slots: self.slots });
-        handles.inputs.send(input).await.map_err(|_| HelperError::Stopping)
-    }
+) -> Result<(), HelperError> {
+    let input = Input::Recovery(RecoveryRequest::VotersLost { epoch, slots });
+    handles.inputs.send(input).await.map_err(|_| HelperError::Stopping)
 }
 
 /// Whether the configuration gives the voter's slot to this disk.
@@ -260,7 +254,8 @@ impl Recovery<'_> {
             }
             for (_, peer) in &voters.peers {
                 let asked =
-                    tokio::time::timeout(ASK_TIMEOUT, PeerClient::new(peer, self.handles).disk_of(&absent.node)).await;
+                    tokio::time::timeout(VOTER_CALL_TIMEOUT, PeerClient::new(peer, self.handles).disk_of(&absent.node))
+                        .await;
                 let Ok(Ok(disk)) = asked else {
                     return Err(unavailable(format!("{peer} does not answer; no vote was taken away, try again")));
                 };
@@ -293,7 +288,7 @@ impl Recovery<'_> {
         lost_slots: &BTreeSet<usize>,
     ) -> Result<(), ChangeError> {
         let (handles, epoch) = (self.handles, joint.epoch());
-        let lost_voters = LostVoters { epoch, slots: lost_slots.clone() };
+        let lost_voters = PeerMessage::VotersLost { epoch, slots: lost_slots.clone() };
         loop {
             let current = self.voters().await?;
             if current.membership.epoch() > epoch && !current.membership.is_joint() {
@@ -305,9 +300,9 @@ impl Recovery<'_> {
             }
             self.resume_lost_shards(&current).await?;
             // Announce the lost voters on every iteration, because a peer may not have installed the epoch yet, or may have restarted.
-            lost_voters.clone().pass_to_driver(handles).await.map_err(unavailable)?;
+            note_lost_voters(handles, epoch, lost_slots.clone()).await.map_err(unavailable)?;
             let send_acked = async |peer| {
-                tokio::time::timeout(ASK_TIMEOUT, PeerClient::new(peer, handles).send_acked(&lost_voters)).await
+                tokio::time::timeout(VOTER_CALL_TIMEOUT, PeerClient::new(peer, handles).send_acked(&lost_voters)).await
             };
             join_all(current.peers.iter().map(|(_, peer)| send_acked(peer))).await;
             let caught_up_with = scan::ask_progress(handles, joint).await;

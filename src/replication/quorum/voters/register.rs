@@ -1,7 +1,5 @@
 //! Reads and writes the *register*, the Paxos key whose value is the cluster's configuration.
 
-use std::time::Duration;
-
 use super::installed::configuration_address;
 use crate::clock::Clock as _;
 use crate::cluster::change::{ChangeError, Refused, VoterChange};
@@ -12,10 +10,9 @@ use crate::replication::quorum::reply::DecisionSender;
 use crate::replication::register::{Address, Lineage, Record};
 use crate::replication::{Decision, Proposal};
 use crate::store::update::{self, Condition, Op, Update, Verdict};
+use crate::timers::CONFIGURATION_ROUND_TIMEOUT;
 use crate::types::{Ballot, Value};
 
-/// How long one read or write of the register may take.
-pub(super) const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a write is tried if concurrent writes get in first.
 const ATTEMPTS_MAX: usize = 8;
 
@@ -92,7 +89,7 @@ async fn compare_and_swap(
     change: &(dyn Fn(&Membership) -> Result<Option<Membership>, ChangeError> + Sync),
     maybe_written: &mut Vec<Membership>,
 ) -> Result<Membership, ChangeError> {
-    let deadline = handles.clock.monotonic() + REGISTER_TIMEOUT;
+    let deadline = handles.clock.monotonic() + CONFIGURATION_ROUND_TIMEOUT;
     for _ in 0..ATTEMPTS_MAX {
         let VersionedMembership { membership, upd } = read_membership(handles).await?;
         if maybe_written.contains(&membership) {
@@ -130,7 +127,7 @@ pub(super) fn unavailable(why: impl std::fmt::Display) -> ChangeError {
 /// `None` if the outcome is unknown.
 async fn propose(handles: &Handles, update: Update) -> Result<Option<update::Outcome>, ChangeError> {
     let Address { shard, key } = configuration_address();
-    let proposal = Proposal { shard, key, update, timeout: Some(REGISTER_TIMEOUT) };
+    let proposal = Proposal { shard, key, update, timeout: Some(CONFIGURATION_ROUND_TIMEOUT) };
     // A round that loses to a concurrent one is retried until the timeout.
     let decision = handles
         .ask(|reply| Input::Propose { proposal, reply: DecisionSender::Retrying(reply) })

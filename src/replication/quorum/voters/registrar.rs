@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
 use super::register::{unavailable, update_membership};
@@ -18,33 +17,22 @@ use crate::clock::Clock as _;
 use crate::cluster::change::ChangeError;
 use crate::cluster::membership::{MEMBERS_MAX, Member, Membership};
 use crate::cluster::observers::{Absences, MemberChange};
+use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::handles::{Handles, connected};
 use crate::replication::quorum::peer_client::PeerClient;
-use crate::replication::wire;
-use crate::types::{NodeId, StorageId};
+use crate::timers::ASK_NEXT_VOTER_AFTER;
+use crate::timers::REGISTRAR_CALL_TIMEOUT;
+use crate::types::NodeId;
 
 /// Capacity of the request queue: one for each member.
 pub(in crate::replication::quorum) const QUEUED_MAX: usize = MEMBERS_MAX;
 /// How often a voter looks for observers that have vanished.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
-/// How long a voter may take to answer.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after a write, per member. The cost of a write grows with the length of the list.
 const PAUSE_PER_MEMBER: Duration = Duration::from_micros(500);
-/// How long a voter has for a request, beyond that pause, before the next is asked too. Voters that write at once get in each other's way.
-const ASK_NEXT_AFTER: Duration = Duration::from_millis(200);
 
 pub(in crate::replication::quorum) type Registrar = mpsc::Sender<QueuedChange>;
 type QueuedChange = (MemberChange, oneshot::Sender<Result<(), ChangeError>>);
-
-/// A request to a voter, sent as a call. Nodes whose protocol version is below 9 refuse it.
-#[derive(Debug, Serialize, Deserialize)]
-pub(in crate::replication::quorum) enum MemberRequest {
-    /// Removes the sender, which has this disk, from the member list.
-    Leave(StorageId),
-    /// Answered by the slots of the connected members.
-    Present,
-}
 
 /// Asks one of the `voters` after the other, until `ask` yields something. A slow voter's request stays open while the next is asked.
 pub(super) async fn ask_any_voter<T, F: Future<Output = Option<T>>>(
@@ -52,7 +40,7 @@ pub(super) async fn ask_any_voter<T, F: Future<Output = Option<T>>>(
     voters: impl Fn() -> Vec<NodeId>,
     ask: impl Fn(NodeId) -> F,
 ) -> Option<T> {
-    let ask_next_after = ASK_NEXT_AFTER + pause_after_write(membership);
+    let ask_next_after = ASK_NEXT_VOTER_AFTER + pause_after_write(membership);
     let (mut asked, mut pending) = (BTreeSet::new(), FuturesUnordered::new());
     loop {
         pending.extend(voters().into_iter().find(|voter| asked.insert(voter.clone())).map(&ask));
@@ -139,7 +127,7 @@ async fn present_anywhere(handles: &Handles, membership: &Membership) -> Option<
     let mut present = connected(handles).await;
     let is_other =
         |voter: &&Member| present.contains(&voter.slot_index()) && handles.own_slot() != Some(voter.slot_index());
-    let ask = |voter: &Member| tokio::time::timeout(ASK_TIMEOUT, present_at(voter.node.clone(), handles));
+    let ask = |voter: &Member| tokio::time::timeout(REGISTRAR_CALL_TIMEOUT, present_at(voter.node.clone(), handles));
     let asked: Vec<_> = membership.voters().filter(is_other).map(ask).collect();
     for slots in join_all(asked).await {
         present.extend(slots.ok()??);
@@ -149,8 +137,7 @@ async fn present_anywhere(handles: &Handles, membership: &Membership) -> Option<
 
 /// The slots of the members that `voter` is connected to. `None` if it does not answer.
 async fn present_at(voter: NodeId, handles: &Handles) -> Option<Vec<usize>> {
-    let mut answers = handles.transport.call(&voter, wire::encode(&MemberRequest::Present).ok()?).await.ok()?;
-    wire::decode(&answers.recv().await?.ok()?).ok()
+    PeerClient::new(&voter, handles).ask(&PeerMessage::ListConnected).await.ok()?.next_of().await.ok()?
 }
 
 /// Waits for the `shutdown` signal, and then deregisters this node, unless it has a vote. Dropping `_done` lets the shutdown go on.
@@ -161,9 +148,12 @@ pub(in crate::replication::quorum) async fn leave(mut shutdown: mpsc::Receiver<o
     if membership.has_vote(&handles.handshake.node()) || handles.own_slot().is_none() {
         return;
     }
-    let request = MemberRequest::Leave(handles.handshake.disk_id());
+    let request = PeerMessage::Leave(handles.handshake.disk_id());
     let ask = async |voter: NodeId| {
-        tokio::time::timeout(ASK_TIMEOUT, PeerClient::new(&voter, &handles).send_acked(&request)).await.ok()?.ok()
+        tokio::time::timeout(REGISTRAR_CALL_TIMEOUT, PeerClient::new(&voter, &handles).send_acked(&request))
+            .await
+            .ok()?
+            .ok()
     };
     if ask_any_voter(&membership, || membership.voter_names(), ask).await.is_some() {
         tracing::info!("this observer has left the list of members");

@@ -15,7 +15,6 @@
 //! for its progress. Progress is kept only in memory, so after a restart a voter compares again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
@@ -24,12 +23,9 @@ use crate::replication::quorum::Input;
 use crate::replication::quorum::catch_up::comparison::fetch_from_old_voter;
 use crate::replication::quorum::handles::{CaughtUpWith, Handles, HelperError};
 use crate::replication::quorum::peer_client::PeerClient;
+use crate::timers::VOTER_CALL_TIMEOUT;
+use crate::timers::VOTER_CHANGE_RETRY;
 use crate::types::{Ballot, ShardId};
-
-/// How long after a failed comparison the next is tried.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How long a peer may take to say how far it is.
-pub(super) const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Compares in every joint epoch in which this node is among the new voters. Ends with the driver.
 pub(in crate::replication::quorum) async fn compare_in_joint_epochs(handles: Handles) {
@@ -87,7 +83,7 @@ async fn compare_until_done(old: &Member, membership: &Membership, me: usize, ha
                 tracing::debug!(peer = %old.node, epoch, %error, "comparing for a change of voters failed; it is tried again");
             }
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(VOTER_CHANGE_RETRY).await;
     }
 }
 
@@ -142,7 +138,7 @@ async fn progress_of(handles: &Handles, new: &Member) -> Option<(usize, CaughtUp
     if is_this_node {
         return Some((slot, handles.caught_up_with.lock().clone()));
     }
-    match tokio::time::timeout(ASK_TIMEOUT, PeerClient::new(&new.node, handles).caught_up_with()).await {
+    match tokio::time::timeout(VOTER_CALL_TIMEOUT, PeerClient::new(&new.node, handles).caught_up_with()).await {
         Ok(Ok(progress)) => return Some((slot, progress)),
         Ok(Err(error)) => tracing::debug!(peer = %new.node, %error, "asking how far a new voter is"),
         Err(_) => tracing::debug!(peer = %new.node, "asking how far a new voter is took too long"),

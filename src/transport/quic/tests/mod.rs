@@ -19,10 +19,11 @@ use tokio::runtime::Runtime;
 use super::handshake_limiter::HANDSHAKES_PER_HOST_MAX;
 use super::link::QuicLink;
 use super::{Config, Error, QuicTransport};
+use crate::timers::KEEP_ALIVE;
 use crate::transport::tests::{
     Harness, OverQuic, QuicPeer, TEST_TIMEOUT, default_handshake, node, step_the_clock, until, with_timeout,
 };
-use crate::transport::{Event, INBOX_EVENTS_MAX, KEEP_ALIVE, PEERS_MAX, Transport as _, tls};
+use crate::transport::{Event, INBOX_EVENTS_MAX, PEERS_MAX, Transport as _, tls};
 
 /// Settings for node `name`, with `key` as the shared secret in its key file.
 fn with_key(harness: &OverQuic, name: &str, key: &str) -> Config {

@@ -21,6 +21,7 @@ fn append(journal: &mut Journal, ceiling: i64) -> Result<(), JournalError> {
 
 /// A write that found no room poisoned the journal.
 #[test]
+#[expect(deprecated, reason = "`set_level` is public under this name alone")]
 fn a_batch_that_found_no_room_is_written_again() {
     for seed in 0..24 {
         let world = World::new(seed);

@@ -30,8 +30,9 @@ pub(crate) enum Task {
     Chosen { address: Address, record: Record, decisions: Vec<(OpId, Decision)> },
     /// A row from a peer that this node had missed.
     Install(Address, Record),
-    /// A message to this node's acceptor about several keys; the address is that of the first.
-    Bundle { from: usize, epoch: u64, address: Address, message: BundleMessage },
+    /// A message to this node's acceptor about several keys; the address is that of the first. An `Accept` that `is_conditional` has had
+    /// no Prepare (rule 21 of docs/protocol.md).
+    Bundle { from: usize, epoch: u64, address: Address, message: BundleMessage, is_conditional: bool },
     /// A peer's check of the versions that it has read; the address is that of one of its keys.
     Check { from: NodeId, address: Address, check: Arc<Check> },
     /// A settled bundle to commit. If it is a transaction of this node, `completed` has the id and the result for its client.

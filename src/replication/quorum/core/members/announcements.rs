@@ -11,8 +11,8 @@
 //! enough for them. Peers are named by their slots (`from`, `to`).
 //!
 //! Observers are not connected to each other, so their writes need a relay. Normally the observer picks one (`send_to_relay`,
-//! `relay_for_observer`). If it cannot, the shard's *home*, one replica that all nodes agree on, relays unasked (`relay_commit_as_home`,
-//! `relay_bundle_as_home`).
+//! `relay_for_observer`). A bundle that is sent in chunks is too large to be sent again for that. The shard's *home*, one replica that all
+//! nodes agree on, relays it unasked (`relay_bundle_as_home`).
 //!
 //! A packet costs far more than a record in it. So announcements to observers are *paced*: after one batch to each observer comes a pause
 //! that grows with their number. Lost announcements are made up for by comparing rows.
@@ -20,26 +20,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::batch_queue::without_record;
 use super::peer::PeerState;
 use super::{Members, Rounds};
 use crate::clock::Now;
-use crate::cluster::hello::VERSION_WITH_RELAYS;
-use crate::replication::patch::{AnyMessage, PatchedMessage};
+use crate::replication::patch::PatchedMessage;
+use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::chunked::CHUNKED_BYTES_MIN;
 use crate::replication::register::{Address, Body, Bundle, BundleBody, BundleMessage, Message, Record};
-use crate::replication::wire::Batch;
-use crate::types::{Ballot, ShardId};
+use crate::timers::ANNOUNCEMENT_PAUSE_MAX;
+use crate::timers::ANSWERED_LATELY;
+use crate::types::ShardId;
 
 /// The largest record that is pushed to a subscriber. A subscriber pulls a larger one when it is ready for it.
 const PUSHED_BYTES_MAX: usize = 32 << 10;
 /// Limits a node to a thousand batches a second, for up to a hundred observers.
 const PAUSE_PER_OBSERVER: Duration = Duration::from_millis(1);
-/// A subscriber that lacks part of a transaction fetches the shard after `ARRIVAL_WAIT` (`rounds/gaps.rs`). The longest pause is half of
-/// that.
-const PAUSE_MAX: Duration = Duration::from_millis(100);
-/// A replica that has been silent for this long may be dead, and is avoided as a relay.
-const RELAY_SILENCE_MAX: Duration = Duration::from_millis(100);
 /// An older connection is preferred for relaying, up to this age. Beyond it all rank equally, as the other observers have connected to the
 /// replica by then too.
 const RELAY_AGE_MIN: Duration = Duration::from_secs(15);
@@ -63,7 +58,7 @@ impl Members {
             ..=PUSHED_BYTES_MAX => Message { address: address.clone(), body: Body::Chosen { record: record.clone() } },
             _ => commit(),
         };
-        self.send_to_relay(now, &address.shard, || AnyMessage::SingleKey(for_subscribers()));
+        self.send_to_relay(now, &address.shard, || PeerMessage::Key(for_subscribers()));
         let replicas = &rounds.replica_set(&address.shard).replicas;
         for to in self.announcement_targets(&address.shard, rounds) {
             if replicas.contains(&to) {
@@ -75,11 +70,10 @@ impl Members {
         }
     }
 
-    /// Queues an announcement for a subscriber. A peer of an older version gets only the ballot, and pulls the record.
+    /// Queues an announcement for a subscriber.
     fn announce_to(&mut self, now: Now, to: usize, message: Message) {
         let Some(peer) = self.peers.get_mut(&to) else { return };
         peer.queue.announcements += 1;
-        let message = if peer.version < VERSION_WITH_RELAYS { without_record(message) } else { message };
         self.send(now, to, message);
     }
 
@@ -93,25 +87,25 @@ impl Members {
     ) {
         let Some(peer) = self.peers.get_mut(&to) else { return };
         peer.queue.announcements += 1;
-        self.send_patched_bundle(now, to, message, patched);
+        self.send_patched_bundle(now, to, PeerMessage::Bundle(message), patched);
     }
 
     /// Hands a settled bundle to a relay. Call it before announcing the bundle to the replicas.
     pub(crate) fn send_bundle_to_relay(&mut self, now: Now, bundle: &Bundle) {
         if !is_chunked(bundle) {
-            self.send_to_relay(now, &bundle.shard, || AnyMessage::Bundle(chosen_message(bundle)));
+            self.send_to_relay(now, &bundle.shard, || PeerMessage::Bundle(chosen_message(bundle)));
         }
     }
 
     /// If this node is an observer, hands its announcement to a replica, which relays it to the other observers.
-    fn send_to_relay(&mut self, now: Now, shard: &ShardId, message: impl FnOnce() -> AnyMessage) {
+    fn send_to_relay(&mut self, now: Now, shard: &ShardId, message: impl FnOnce() -> PeerMessage) {
         if shard.is_system() || !self.is_observer() {
             return;
         }
         // Prefer a replica that answered lately, then one that is not leaving, then the one that has been connected longest.
         let rank = |slot: usize| {
-            let peer = self.peers.get(&slot).filter(|peer| peer.can_vote() && peer.version >= VERSION_WITH_RELAYS)?;
-            let has_answered_lately = peer.answered_at.is_some_and(|at| at + RELAY_SILENCE_MAX >= now.monotonic);
+            let peer = self.peers.get(&slot).filter(|peer| peer.can_vote())?;
+            let has_answered_lately = peer.answered_at.is_some_and(|at| at + ANSWERED_LATELY >= now.monotonic);
             let connected_for = now.monotonic.saturating_sub(peer.connected_at);
             Some((has_answered_lately, !peer.is_leaving, connected_for.min(RELAY_AGE_MIN)))
         };
@@ -125,43 +119,35 @@ impl Members {
     }
 
     /// Sends the other observers what `from` has handed to this node.
-    pub(crate) fn relay_for_observer(&mut self, now: Now, from: usize, batch: Batch) {
-        self.note_writes(now, from, &batch);
+    pub(crate) fn relay_for_observer(
+        &mut self,
+        now: Now,
+        from: usize,
+        messages: &[Message],
+        bundles: Vec<BundleMessage>,
+    ) {
         for message in
-            batch.messages.iter().filter(|message| matches!(message.body, Body::Commit { .. } | Body::Chosen { .. }))
+            messages.iter().filter(|message| matches!(message.body, Body::Commit { .. } | Body::Chosen { .. }))
         {
             for to in self.other_subscribers(from, &message.address.shard) {
                 self.announce_to(now, to, message.clone());
             }
         }
-        for message in batch.bundles.into_iter().filter(|message| matches!(message.body, BundleBody::Chosen(_))) {
+        for message in bundles.into_iter().filter(|message| matches!(message.body, BundleBody::Chosen(_))) {
             for to in self.other_subscribers(from, &message.shard) {
                 self.announce_bundle_to(now, to, message.clone(), None);
             }
         }
     }
 
-    /// As the shard's home, relays the commit of an observer whose protocol version is too old to ask for a relay.
-    pub(crate) fn relay_commit_as_home(&mut self, now: Now, from: usize, address: &Address, ballot: Ballot) {
-        for to in self.home_relay_targets(from, &address.shard, || false) {
-            self.announce_to(now, to, Message { address: address.clone(), body: Body::Commit { ballot } });
-        }
-    }
-
-    /// The same for a bundle. The home also relays a bundle that is too large for the observer to send a second time.
+    /// As the shard's home, relays an observer's bundle that is too large for the observer to send a second time.
     pub(crate) fn relay_bundle_as_home(&mut self, now: Now, from: usize, bundle: &Bundle) {
-        for to in self.home_relay_targets(from, &bundle.shard, || is_chunked(bundle)) {
-            self.announce_bundle_to(now, to, chosen_message(bundle), None);
+        let is_of_observer = self.peers.get(&from).is_some_and(|peer| peer.is_observer);
+        if is_of_observer && is_chunked(bundle) && self.is_shard_home(&bundle.shard, PeerState::can_vote) {
+            for to in self.other_subscribers(from, &bundle.shard) {
+                self.announce_bundle_to(now, to, chosen_message(bundle), None);
+            }
         }
-    }
-
-    /// The observers to which this node, as the shard's home, has to relay a commit of `from`. Empty if that is not its job.
-    fn home_relay_targets(&self, from: usize, shard: &ShardId, is_too_large: impl FnOnce() -> bool) -> Vec<usize> {
-        let cannot_ask_for_relay =
-            |peer: &PeerState| peer.is_observer && (peer.version < VERSION_WITH_RELAYS || is_too_large());
-        let is_due =
-            self.peers.get(&from).is_some_and(cannot_ask_for_relay) && self.is_shard_home(shard, PeerState::can_vote);
-        if is_due { self.other_subscribers(from, shard) } else { Vec::new() }
     }
 
     /// The connected observers, except `from`, that have subscribed to the shard's commits.
@@ -184,7 +170,7 @@ impl Members {
             peer.queue.flush(batch_header, &*self.handles.transport);
             pause += PAUSE_PER_OBSERVER;
         }
-        pause.min(PAUSE_MAX)
+        pause.min(ANNOUNCEMENT_PAUSE_MAX)
     }
 }
 

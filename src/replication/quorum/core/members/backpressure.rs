@@ -3,17 +3,13 @@
 //! An overloaded replica refuses to vote, and writes then time out. So a node that is nearly overloaded keeps announcing it. A shard that
 //! is written meanwhile gets a [`Throttle`](crate::store::Throttle), with enough credit for clients that write little.
 
-use std::time::Duration;
-
 use super::peer::PeerState;
 use super::{Members, Rounds};
 use crate::clock::Now;
-use crate::replication::register::{Address, Body, Message, Refusal};
-use crate::types::{Ballot, Key, ShardId};
+use crate::replication::peer_protocol::PeerMessage;
+use crate::timers::BACKLOG_VALID_FOR;
+use crate::types::ShardId;
 
-/// The announcement: a refusal of a round that does not exist. Older nodes ignore it.
-pub(crate) const BACKLOG_NOTICE: Body = Body::Refused { ballot: Ballot::ZERO, above: Ballot(1), why: Refusal::Full };
-const NOTICE_VALID_FOR: Duration = Duration::from_millis(300);
 /// What the writers of a throttled shard may add in each slow tick.
 const CREDIT_BYTES: u64 = 8 * 1024;
 const THROTTLED_SHARDS_MAX: usize = 4_096;
@@ -25,10 +21,7 @@ impl Members {
             peer.backlog_until.take_if(|until| *until <= now.monotonic);
         }
         if self.handles.store.is_nearly_overloaded() {
-            let address = Address { shard: ShardId::system(), key: Key::configuration() };
-            for to in self.connected_slots().collect::<Vec<_>>() {
-                self.send(now, to, Message { address: address.clone(), body: BACKLOG_NOTICE });
-            }
+            self.connected_slots().for_each(|to| _ = self.send_at_once(now, to, PeerMessage::Backlog));
         }
         for (shard, throttle) in std::mem::take(&mut self.throttles) {
             if self.must_throttle(&shard, rounds) {
@@ -40,7 +33,7 @@ impl Members {
 
     pub(crate) fn on_peer_backlog(&mut self, now: Now, from: usize) {
         if let Some(peer) = self.peers.get_mut(&from) {
-            peer.backlog_until = Some(now.monotonic + NOTICE_VALID_FOR);
+            peer.backlog_until = Some(now.monotonic + BACKLOG_VALID_FOR);
         }
     }
 

@@ -19,10 +19,11 @@ use std::time::Duration;
 
 use metrics::{Counter, Histogram};
 
-use crate::replication::patch::{AnyMessage, PatchLink, PatchedMessage};
+use crate::replication::patch::{PatchLink, PatchedMessage};
+use crate::replication::peer_protocol::{BatchHeader, PeerBatch, PeerMessage};
 use crate::replication::quorum::chunked::{CHUNKED_BYTES_MIN, ChunkSender};
-use crate::replication::register::{Body, BundleMessage, Message};
-use crate::replication::wire::{self, Batch};
+use crate::replication::register::{Body, Message};
+use crate::replication::wire;
 use crate::telemetry;
 use crate::transport::Transport;
 use crate::types::NodeId;
@@ -52,22 +53,6 @@ const SHORT_DELAY: Duration = Duration::from_millis(2);
 const LONG_DELAY_MESSAGES_MIN: usize = 4;
 const LONG_DELAY: Duration = Duration::from_millis(6);
 
-/// The fields that every batch carries besides its messages.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct BatchHeader {
-    pub(super) epoch: u64,
-    /// The sender's wall clock, in nanoseconds, with the correction included.
-    pub(super) wall: i64,
-    /// What the sender adds to its system clock because a majority contradicts it, in nanoseconds.
-    pub(super) correction: i64,
-}
-
-impl BatchHeader {
-    pub(super) fn batch(self, messages: Vec<Message>) -> Batch {
-        Batch { epoch: self.epoch, wall: self.wall, correction: self.correction, messages, bundles: Vec::new() }
-    }
-}
-
 #[derive(Debug)]
 pub(super) struct BatchQueue {
     peer: NodeId,
@@ -78,13 +63,13 @@ pub(super) struct BatchQueue {
     /// The queued messages about single keys.
     messages: Vec<Message>,
     /// The queued messages about multi-key transactions.
-    bundles: Vec<BundleMessage>,
+    bundles: Vec<PeerMessage>,
     /// How many of the messages in those two lists are announcements. `announcements.rs` counts each one that it pushes.
     pub(super) announcements: usize,
     /// The estimated size of the next batch.
     queued_bytes: usize,
     /// The messages that the peer is to relay to other observers.
-    for_relay: Vec<AnyMessage>,
+    for_relay: Vec<PeerMessage>,
     for_relay_bytes: usize,
     /// The IDs of updates that were to be forwarded to the peer, as their key's home, but were dropped before they left this node.
     dropped_forwards: Vec<u64>,
@@ -200,16 +185,15 @@ impl BatchQueue {
     /// Puts a message about several keys into the next batch; a large one leaves in chunks.
     pub(super) fn push_bundle(
         &mut self,
-        message: BundleMessage,
+        message: PeerMessage,
         patched: Option<&Arc<PatchedMessage>>,
         header: BatchHeader,
         transport: &Arc<dyn Transport>,
     ) {
-        let bytes = message.transfer_cost();
+        let bytes = message.weight();
         if bytes >= CHUNKED_BYTES_MIN {
-            let chunk_sender =
-                self.chunk_sender.get_or_insert_with(|| ChunkSender::start(self.peer.clone(), Arc::clone(transport)));
-            return chunk_sender.send(Batch { bundles: vec![message], ..header.batch(Vec::new()) });
+            let start = || ChunkSender::start(self.peer.clone(), self.patches.peer_version(), Arc::clone(transport));
+            return self.chunk_sender.get_or_insert_with(start).send(PeerBatch::new(header, [message]));
         }
         let was_full =
             self.bundles.len() >= self.kept_max() || self.queued_bytes >= KEPT_BUNDLES_BYTES_MAX / self.shares;
@@ -254,7 +238,7 @@ impl BatchQueue {
     }
 
     /// Queues a message for the peer to relay. It is sent after the next batch.
-    pub(super) fn push_for_relay(&mut self, message: AnyMessage) {
+    pub(super) fn push_for_relay(&mut self, message: PeerMessage) {
         if self.for_relay_bytes >= FOR_RELAY_BYTES_MAX || self.for_relay.len() >= FOR_RELAY_MESSAGES_MAX {
             return self.dropped.increment(1);
         }
@@ -264,15 +248,18 @@ impl BatchQueue {
     }
 
     fn flush_for_relay(&mut self, header: BatchHeader, transport: &dyn Transport) {
-        let mut batch = header.batch(Vec::new());
-        for message in self.for_relay.iter().cloned() {
+        let (mut messages, mut bundles) = (Vec::new(), Vec::new());
+        for message in &self.for_relay {
             match message {
-                AnyMessage::SingleKey(message) => batch.messages.push(message),
-                AnyMessage::Bundle(message) => batch.bundles.push(message),
+                PeerMessage::Key(message) => messages.push(message.clone()),
+                PeerMessage::Bundle(message) => bundles.push(message.clone()),
+                _ => {}
             }
         }
+        let encoded = PeerBatch::new(header, [PeerMessage::Relay(messages, bundles)])
+            .encode(self.patches.peer_version(), Vec::new());
         // If the send fails, they are sent after the next batch.
-        if batch.encode_for_relay().is_ok_and(|bytes| transport.send(&self.peer, bytes).is_ok()) {
+        if encoded.is_ok_and(|bytes| transport.send(&self.peer, bytes).is_ok()) {
             self.clear_for_relay();
         }
     }
@@ -343,9 +330,9 @@ impl BatchQueue {
         }
         let messages = std::mem::take(&mut self.messages);
         let estimated_bytes = self.queued_bytes + (messages.len() + 1) * LINEAGE_BYTES;
-        let batch = Batch { bundles: std::mem::take(&mut self.bundles), ..header.batch(messages) };
+        let mut batch = PeerBatch { header, messages, others: std::mem::take(&mut self.bundles) };
         (self.queued_bytes, self.delayed_since, self.announcements) = (0, None, 0);
-        if let Err(reason) = self.send(&batch, estimated_bytes, transport) {
+        if let Err(reason) = self.send(&mut batch, estimated_bytes, transport) {
             return self.block(batch, &reason);
         }
         // Reuse the allocation.
@@ -357,7 +344,7 @@ impl BatchQueue {
         }
     }
 
-    fn send(&mut self, batch: &Batch, estimated_bytes: usize, transport: &dyn Transport) -> Result<(), String> {
+    fn send(&mut self, batch: &mut PeerBatch, estimated_bytes: usize, transport: &dyn Transport) -> Result<(), String> {
         let (encoded, patch_count) = self.patches.encode(batch, estimated_bytes).map_err(|error| error.to_string())?;
         transport.send_sharing(&self.peer, encoded, self.shares).map_err(|error| error.to_string())?;
         self.patches.on_sent();
@@ -367,7 +354,7 @@ impl BatchQueue {
     }
 
     /// Blocks the queue after a failed send, and puts the commits and chosen bundles of the `unsent` batch back into it.
-    fn block(&mut self, unsent: Batch, reason: &str) {
+    fn block(&mut self, unsent: PeerBatch, reason: &str) {
         self.dropped_forwards.extend(unsent.messages.iter().filter_map(forward_id));
         let unsent_count = unsent.messages.len();
         self.messages = unsent.messages.into_iter().map(without_record).filter(is_commit).collect();
@@ -378,9 +365,9 @@ impl BatchQueue {
         let dropped = unsent_count - self.messages.len();
         self.dropped.increment(dropped as u64);
         tracing::debug!(peer = %self.peer, dropped, reason, "messages dropped");
-        self.bundles = unsent.bundles;
+        self.bundles = unsent.others;
         self.bundles.retain(|message| !message.requires_same_epoch());
-        self.queued_bytes = self.bundles.iter().map(BundleMessage::transfer_cost).sum();
+        self.queued_bytes = self.bundles.iter().map(PeerMessage::weight).sum();
         self.is_blocked = true;
     }
 }
@@ -394,7 +381,7 @@ fn forward_id(message: &Message) -> Option<u64> {
 }
 
 /// Reduces a chosen record to a commit of its ballot. The peer pulls the record if it lacks it.
-pub(super) fn without_record(message: Message) -> Message {
+fn without_record(message: Message) -> Message {
     match message.body {
         Body::Chosen { record } => Message { address: message.address, body: Body::Commit { ballot: record.ballot } },
         _ => message,
@@ -408,7 +395,7 @@ fn is_commit(message: &Message) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replication::register::{Address, Bundle, BundleBody, Lineage, Record};
+    use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, Lineage, Record};
     use crate::store::update::Op;
     use crate::transport::Handshake;
     use crate::transport::memory::Network;
@@ -466,10 +453,11 @@ mod tests {
         let records = vec![(key, Record { ballot, upd: ballot, op, lineage: Lineage::default() })];
         let body = BundleBody::Chosen(Bundle { shard: shard.clone(), id: ballot, ballot, records });
         for _ in 0..20 {
-            queue.push_bundle(BundleMessage { shard: shard.clone(), body: body.clone() }, None, HEADER, &transport);
+            let message = PeerMessage::Bundle(BundleMessage { shard: shard.clone(), body: body.clone() });
+            queue.push_bundle(message, None, HEADER, &transport);
             queue.unblock();
         }
-        let kept: usize = queue.bundles.iter().map(BundleMessage::transfer_cost).sum();
+        let kept: usize = queue.bundles.iter().map(PeerMessage::weight).sum();
         assert!(
             (1..crate::transport::MESSAGE_BYTES_MAX / 2).contains(&kept),
             "the kept bundles must fit into a message, but have {kept} bytes"

@@ -22,15 +22,14 @@ use super::{Files, Members};
 use crate::clock::Now;
 use crate::cluster::hello::VERSION_WITH_VOTER_REPAIR;
 use crate::cluster::membership::Member;
+use crate::replication::peer_protocol::{PeerBatch, PeerMessage};
 use crate::replication::quorum::catch_up::comparison::catch_up;
-use crate::replication::register::{Body, BundleBody, BundleMessage, Message};
+use crate::replication::register::{Body, Message};
 use crate::replication::repair::RootVerdict;
-use crate::replication::wire::Batch;
 use crate::store::digest::Root;
+use crate::timers::DISCONNECT_NOTICED_WITHIN;
 use crate::types::NodeId;
 
-/// A connection that has fallen silent ends well within this time.
-const DISCONNECT_NOTICED_WITHIN: Duration = Duration::from_secs(10);
 /// The least time between two comparisons with one peer that missed commits cause.
 const REPAIR_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
@@ -61,18 +60,17 @@ impl Members {
     }
 
     /// Notes whether the peer's batch is about writes.
-    pub(super) fn note_writes(&mut self, now: Now, from: usize, batch: &Batch) {
+    pub(super) fn note_writes(&mut self, now: Now, from: usize, batch: &PeerBatch) {
         let is_write = |message: &Message| match message.body {
             Body::Accept { .. } | Body::Commit { .. } => true,
             // Every node passes the configuration on.
             Body::Chosen { .. } => !self.is_configuration(&message.address),
             _ => false,
         };
-        let is_bundle_write = |message: &BundleMessage| {
-            message.body.proposed_bundle().is_some()
-                || matches!(message.body, BundleBody::Learn(_) | BundleBody::Settled(_) | BundleBody::Chosen(_))
+        let is_other_write = |message: &PeerMessage| {
+            message.bundle().is_some() || message.announces_bundle() || matches!(message, PeerMessage::Relay(..))
         };
-        if (batch.bundles.iter().any(is_bundle_write) || batch.messages.iter().any(is_write))
+        if (batch.others.iter().any(is_other_write) || batch.messages.iter().any(is_write))
             && let Some(peer) = self.peers.get_mut(&from)
         {
             peer.wrote_at = Some(now.monotonic);

@@ -17,9 +17,9 @@ use super::peer::{CaughtUp, LinkCause, LinkState, PeerState};
 use super::{Files, Members, Rounds};
 use crate::clock::Now;
 use crate::cluster::membership::Membership;
+use crate::replication::peer_protocol::{PeerBatch, PeerMessage};
 use crate::replication::quorum::voters::installed::{FOUNDING_KEY, configuration_address, founding_id_in};
 use crate::replication::register::{Address, Body, Lineage, Message, Record};
-use crate::replication::wire::{self, Batch};
 use crate::store::StoredRow;
 use crate::types::{Ballot, NodeId, Slot, StorageId};
 
@@ -45,7 +45,7 @@ pub(super) struct Configuration {
     /// It keeps its lineage, because it reaches peers ahead of the commit. A writer that lost to it learns that from the lineage alone.
     row: Option<Record>,
     /// Batches of later epochs, with their senders.
-    early: Vec<(NodeId, Batch)>,
+    early: Vec<(NodeId, PeerBatch)>,
     /// For each node, the ballot of the configuration row last sent to it (zero if it was asked for its own), and when.
     last_sent: BTreeMap<NodeId, (Ballot, Duration)>,
     /// The observers that have yet to be sent the configuration.
@@ -86,8 +86,8 @@ impl Configuration {
     }
 
     /// Buffers a batch of a later epoch, unless the buffer is full.
-    fn buffer_early_batch(&mut self, node: NodeId, batch: Batch) {
-        let batch_bytes = |batch: &Batch| batch.messages.iter().map(Message::estimated_bytes).sum::<usize>();
+    fn buffer_early_batch(&mut self, node: NodeId, batch: PeerBatch) {
+        let batch_bytes = |batch: &PeerBatch| batch.messages.iter().map(Message::estimated_bytes).sum::<usize>();
         let bytes: usize = self.early.iter().map(|(_, early)| batch_bytes(early)).sum();
         if self.early.len() < EARLY_BATCHES_MAX && bytes + batch_bytes(&batch) <= EARLY_BYTES_MAX {
             self.early.push((node, batch));
@@ -212,7 +212,7 @@ impl Members {
         former: &FormerConfiguration,
         rounds: &mut Rounds,
         files: &mut Files,
-    ) -> Vec<(NodeId, Batch)> {
+    ) -> Vec<(NodeId, PeerBatch)> {
         let epoch = self.epoch();
         let is_new_epoch = epoch != former.membership.epoch();
         let former_slot = self.me;
@@ -240,7 +240,7 @@ impl Members {
         }
         // A lone node has no peer to compare with.
         self.check_caught_up(files);
-        self.configuration.early.extract_if(.., |(_, batch)| batch.epoch <= epoch).collect()
+        self.configuration.early.extract_if(.., |(_, batch)| batch.header.epoch <= epoch).collect()
     }
 
     /// Finds out whether this node may have gained shards. If so, it no longer counts as caught up, until it has compared rows again. A
@@ -289,17 +289,17 @@ impl Members {
     }
 
     /// Handles a replica's batch of another epoch. Returns the part of it that does not concern votes.
-    pub(crate) fn on_other_epoch(&mut self, now: Now, from: usize, mut batch: Batch) -> Option<Batch> {
+    pub(crate) fn on_other_epoch(&mut self, now: Now, from: usize, mut batch: PeerBatch) -> Option<PeerBatch> {
         let node = self.peers.get(&from)?.node.clone();
-        self.reconcile_epoch(now, &node, batch.epoch);
+        self.reconcile_epoch(now, &node, batch.header.epoch);
         let votes: Vec<Message> = batch.messages.extract_if(.., |message| message.body.requires_same_epoch()).collect();
-        let is_early = batch.epoch > self.membership().epoch();
+        let is_early = batch.header.epoch > self.membership().epoch();
         if is_early && !votes.is_empty() {
-            let early = Batch { messages: votes, bundles: Vec::new(), ..batch };
+            let early = PeerBatch { header: batch.header, messages: votes, others: Vec::new() };
             self.configuration.buffer_early_batch(node, early);
         }
         // Multi-key votes are not buffered. Their proposer retries.
-        batch.bundles.retain(|message| !message.requires_same_epoch());
+        batch.others.retain(|message| !message.requires_same_epoch());
         Some(batch)
     }
 
@@ -310,7 +310,7 @@ impl Members {
         if their_epoch < own_epoch {
             self.send_configuration(now, node);
         } else if their_epoch > own_epoch && self.configuration.should_send(now.monotonic, node, Ballot::ZERO) {
-            self.send_directly(node, &self.batch_header(now).batch(Vec::new()));
+            self.send_at_once_to_node(now, node, None);
         }
     }
 
@@ -358,15 +358,8 @@ impl Members {
             return;
         }
         let message = Message { address: self.configuration.address.clone(), body: Body::Chosen { record } };
-        self.send_directly(node, &self.batch_header(now).batch(vec![message]));
-    }
-
-    /// Sends a batch directly, bypassing the per-member queues.
-    fn send_directly(&self, node: &NodeId, batch: &Batch) {
-        if let Ok(bytes) = wire::encode(batch) {
-            // If the queue is full, the next batch with a different epoch triggers this again.
-            let _ = self.handles.transport.send(node, bytes);
-        }
+        // If the queue is full, the next batch with a different epoch triggers this again.
+        self.send_at_once_to_node(now, node, PeerMessage::Key(message));
     }
 }
 
@@ -402,18 +395,12 @@ mod tests {
         let big = || Message { address: address.clone(), body: Body::Accept { record: record.clone(), next: None } };
         let small = || Message { address: address.clone(), body: Body::Commit { ballot: Ballot(1) } };
         for _ in 0..5 {
-            configuration.buffer_early_batch(
-                b.clone(),
-                Batch { epoch: 9, wall: 0, correction: 0, messages: vec![big()], bundles: Vec::new() },
-            );
+            configuration.buffer_early_batch(b.clone(), PeerBatch { messages: vec![big()], ..PeerBatch::default() });
         }
         // Each value is a third of the byte limit, so with the messages' overhead only two fit. Small batches then reach the count limit.
         assert_eq!(configuration.early.len(), 2);
         for _ in 0..2 * EARLY_BATCHES_MAX {
-            configuration.buffer_early_batch(
-                b.clone(),
-                Batch { epoch: 9, wall: 0, correction: 0, messages: vec![small()], bundles: Vec::new() },
-            );
+            configuration.buffer_early_batch(b.clone(), PeerBatch { messages: vec![small()], ..PeerBatch::default() });
         }
         assert_eq!(configuration.early.len(), EARLY_BATCHES_MAX);
     }

@@ -7,21 +7,14 @@
 //! An Accept with a value can still reach a full node: it was already in flight, or a read or a deletion is settling an earlier vote. The
 //! node accepts it if no quorum could form otherwise, so that the key is not blocked.
 
-use std::time::Duration;
-
 use super::peer::PeerState;
 use super::{Files, Members, Rounds};
 use crate::clock::Now;
-use crate::replication::register::{Address, Body, Message, Refusal};
+use crate::replication::peer_protocol::PeerMessage;
 use crate::store::update::Op;
 use crate::store::{DISK_FULL_MESSAGE, Rejection};
-use crate::types::{Ballot, Key, ShardId};
-
-/// For how long a peer counts as full after it last said so.
-const FULL_NOTICE_VALID_FOR: Duration = Duration::from_millis(500);
-/// The "disk full" announcement: a refusal of a round that does not exist. Nodes of 0.1.0 ignore it.
-pub(crate) const DISK_FULL_NOTICE: Body =
-    Body::Refused { ballot: Ballot::ZERO, above: Ballot::ZERO, why: Refusal::Full };
+use crate::timers::DISK_FULL_VALID_FOR;
+use crate::types::ShardId;
 
 impl Members {
     /// At each slow tick: expires the peers' old "disk full" announcements, and sends one if this disk is full.
@@ -30,18 +23,14 @@ impl Members {
             peer.disk_full_until.take_if(|until| *until <= now.monotonic);
         }
         if files.refuses_client_values() {
-            let address = Address { shard: ShardId::system(), key: Key::configuration() };
-            let connected: Vec<_> = self.connected_slots().collect();
-            connected
-                .into_iter()
-                .for_each(|to| self.send(now, to, Message { address: address.clone(), body: DISK_FULL_NOTICE }));
+            self.connected_slots().for_each(|to| _ = self.send_at_once(now, to, PeerMessage::DiskFull));
         }
     }
 
     /// Handles the announcement of the member in slot `from`.
     pub(crate) fn on_peer_full(&mut self, now: Now, from: usize) {
         if let Some(peer) = self.peers.get_mut(&from) {
-            peer.disk_full_until = Some(now.monotonic + FULL_NOTICE_VALID_FOR);
+            peer.disk_full_until = Some(now.monotonic + DISK_FULL_VALID_FOR);
         }
     }
 

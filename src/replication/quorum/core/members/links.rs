@@ -14,9 +14,10 @@ use tokio::sync::oneshot;
 use super::peer::{LinkCause, LinkState};
 use super::{Files, Members, Rounds};
 use crate::clock::Now;
-use crate::cluster::hello::{Hello, VERSION_WITH_PATCHES};
+use crate::cluster::hello::Hello;
 use crate::cluster::memory::VoteEligibility;
-use crate::replication::wire::Batch;
+use crate::messagepack;
+use crate::replication::peer_protocol::PeerBatch;
 use crate::types::{Ballot, NodeId, StorageId};
 
 /// How often the peers' ceilings and journal positions are saved. Each save costs two syncs of the node header.
@@ -30,8 +31,10 @@ impl Members {
         self.record_peer_votes();
         // Cannot fail: the transport decoded the hello before it reported the connection.
         let Ok(hello) = Hello::decode(hello_bytes) else { return };
-        self.record_hello(node, &hello, rounds, files);
-        self.on_clock_reading(node, hello_bytes, rounds);
+        self.record_hello(node, &hello, files);
+        if let Some(reading) = messagepack::decode_second(hello_bytes) {
+            self.on_clock_reading(node, reading, rounds);
+        }
         let now = self.now(rounds);
         self.exchange_configuration(now, node, &hello);
         self.link_peer(
@@ -64,13 +67,11 @@ impl Members {
     }
 
     /// Records a connected node's disk and protocol versions, whether or not it is a member.
-    fn record_hello(&mut self, node: &NodeId, hello: &Hello, rounds: &mut Rounds, files: &mut Files) {
+    fn record_hello(&mut self, node: &NodeId, hello: &Hello, files: &mut Files) {
         self.connected.insert(node.clone(), hello.storage_id);
         self.versions.insert(node.clone(), hello.versions.max);
         self.handles.handshake.on_connected(node, hello);
         self.enforce_protocol_level(files);
-        rounds.on_peer_up(node, hello.versions);
-        self.time.on_peer_up(node, hello.versions);
     }
 
     /// Sends this node's configuration if the hello shows that the peer's is older, and asks for the peer's if it is newer.
@@ -79,6 +80,7 @@ impl Members {
         self.reconcile_epoch(now, node, hello.epoch);
         // Slots and the protocol level can change within an epoch, so equal epochs are not enough.
         let knows_its_slot = hello.slot.is_some() && hello.slot == self.membership().slot_of(node, hello.storage_id);
+        // From 0.5.0 on, a hello does not show a level up to 10. Such a node gets the configuration when it compares rows.
         let knows_protocol_level = hello.versions.min >= self.membership().protocol_level().0;
         if !knows_its_slot || !knows_protocol_level {
             self.send_configuration(now, node);
@@ -119,7 +121,7 @@ impl Members {
         let Some(peer) = self.peers.get_mut(&slot) else { return };
         peer.storage_id = Some(disk);
         (peer.version, peer.connected_at) = (self.versions.get(node).copied().unwrap_or(0), now.monotonic);
-        peer.queue.patches.set_peer_supports_patches(peer.version >= VERSION_WITH_PATCHES);
+        peer.queue.patches.set_peer_version(peer.version);
         peer.label_metrics(&self.handles.handshake);
         match cause {
             LinkCause::NewConnection { peer_wall_time } => {
@@ -181,10 +183,14 @@ impl Members {
     }
 
     /// Learns a peer's wall-clock time and epoch from the header of its batch of messages.
-    pub(crate) fn on_batch_header(&mut self, now: Now, from: usize, batch: &Batch, rounds: &mut Rounds) {
+    pub(crate) fn on_batch_header(&mut self, now: Now, from: usize, batch: &PeerBatch, rounds: &mut Rounds) {
         if let Some(peer) = self.peers.get_mut(&from) {
-            peer.clock.record_reading(self.time.wall_clock.at(now.monotonic), batch.wall, batch.correction);
-            peer.epoch = batch.epoch;
+            peer.clock.record_reading(
+                self.time.wall_clock.at(now.monotonic),
+                batch.header.wall,
+                batch.header.correction,
+            );
+            peer.epoch = batch.header.epoch;
         }
         self.note_writes(now, from, batch);
         self.correct_wall_time(now, rounds);

@@ -24,9 +24,7 @@ use std::time::Duration;
 use metrics::Gauge;
 use tokio::sync::oneshot;
 
-pub(super) use self::backpressure::BACKLOG_NOTICE;
 use self::configuration::Configuration;
-pub(super) use self::free_space::DISK_FULL_NOTICE;
 use self::peer::PeerState;
 pub(in crate::replication::quorum) use self::time::Time;
 use super::files::Files;
@@ -34,9 +32,10 @@ use super::rounds::Rounds;
 use crate::clock::Now;
 use crate::cluster::membership::{Member, Membership};
 use crate::cluster::memory::PeerDiskRecords;
+use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::handles::Handles;
 use crate::replication::quorum::{InstalledMembership, QuorumConfig};
-use crate::replication::register::{BundleMessage, Message};
+use crate::replication::register::Message;
 use crate::store::Throttle;
 use crate::telemetry;
 use crate::types::{NodeId, ShardId, Slot, StorageId};
@@ -61,7 +60,7 @@ pub(super) struct Members {
     calls_awaiting_connection: Vec<(NodeId, oneshot::Sender<()>)>,
     /// Messages of this node to itself.
     messages_to_self: VecDeque<Message>,
-    bundles_to_self: VecDeque<BundleMessage>,
+    bundles_to_self: VecDeque<PeerMessage>,
     /// The epoch since which this node is caught up, according to the node header.
     caught_up_epoch: Option<u64>,
     /// The record of the peers' disks that the periodic save wrote last (`links.rs`), and when the next save is due.

@@ -7,10 +7,10 @@
 use std::sync::Arc;
 
 use super::Members;
-use super::batch_queue::BatchHeader;
 use crate::clock::Now;
 use crate::cluster::hello::VERSION_WITH_CHECKS;
-use crate::replication::patch::{AnyMessage, PatchedMessage};
+use crate::replication::patch::PatchedMessage;
+use crate::replication::peer_protocol::{BatchHeader, PeerBatch, PeerMessage};
 use crate::replication::register::{BundleMessage, Message, Record};
 use crate::store::update::Op;
 use crate::store::{Stored, StoredRow};
@@ -22,7 +22,7 @@ impl Members {
         self.send_patched(now, to, message, None);
     }
 
-    /// Sends the message as its patch, if it has one and the member supports patches.
+    /// Sends the message as its patch, if it has one.
     pub(crate) fn send_patched(
         &mut self,
         now: Now,
@@ -41,14 +41,14 @@ impl Members {
     }
 
     pub(crate) fn send_bundle(&mut self, now: Now, to: usize, message: BundleMessage) {
-        self.send_patched_bundle(now, to, message, None);
+        self.send_patched_bundle(now, to, PeerMessage::Bundle(message), None);
     }
 
     pub(crate) fn send_patched_bundle(
         &mut self,
         now: Now,
         to: usize,
-        message: BundleMessage,
+        message: PeerMessage,
         patched: Option<&Arc<PatchedMessage>>,
     ) {
         let batch_header = self.batch_header(now);
@@ -71,19 +71,23 @@ impl Members {
         self.peers.get(&member).is_some_and(|peer| peer.is_connected() && peer.version >= version)
     }
 
-    /// Sends a message of checks or leases at once, behind an empty batch. Returns false if it has not left.
-    pub(crate) fn send_trailer(&self, now: Now, to: usize, message: &impl serde::Serialize) -> bool {
-        self.peers.get(&to).is_some_and(|peer| self.send_trailer_to_node(now, &peer.node, message))
+    /// The oldest version of the protocol that a connected node speaks.
+    pub(crate) fn oldest_version(&self) -> u16 {
+        self.versions.values().copied().min().unwrap_or_default()
     }
 
-    /// [`Members::send_trailer`] to any connected node.
-    pub(crate) fn send_trailer_to_node(&self, now: Now, to: &NodeId, message: &impl serde::Serialize) -> bool {
+    /// Sends a message in a batch of its own, past the peer's queue. Returns false if it has not left.
+    pub(crate) fn send_at_once(&self, now: Now, to: usize, message: PeerMessage) -> bool {
+        self.peers.get(&to).is_some_and(|peer| self.send_at_once_to_node(now, &peer.node, message))
+    }
+
+    /// [`Members::send_at_once`] to any connected node. Without a message, the batch tells only this node's epoch and time.
+    pub(crate) fn send_at_once_to_node(&self, now: Now, to: &NodeId, message: impl Into<Option<PeerMessage>>) -> bool {
         const USUAL_BYTES: usize = 256;
-        let Ok(mut bytes) = self.batch_header(now).batch(Vec::new()).encode(USUAL_BYTES).map(Vec::from) else {
-            return false;
-        };
-        rmp_serde::encode::write_named(&mut bytes, message).is_ok()
-            && self.handles.transport.send(to, bytes.into()).is_ok()
+        let Some(version) = self.versions.get(to) else { return false };
+        let encoded =
+            PeerBatch::new(self.batch_header(now), message.into()).encode(*version, Vec::with_capacity(USUAL_BYTES));
+        encoded.is_ok_and(|bytes| self.handles.transport.send(to, bytes).is_ok())
     }
 
     pub(crate) fn supports_patches(&self, member: usize) -> bool {
@@ -103,8 +107,8 @@ impl Members {
         peer.queue.patches_resent.increment(numbers.len() as u64);
         for message in peer.queue.patches.on_unrestored(numbers) {
             match message {
-                AnyMessage::SingleKey(message) => self.send(now, member, message),
-                AnyMessage::Bundle(message) => self.send_bundle(now, member, message),
+                PeerMessage::Key(message) => self.send(now, member, message),
+                message => self.send_patched_bundle(now, member, message, None),
             }
         }
     }
@@ -124,12 +128,16 @@ impl Members {
         self.me.is_some() && !(self.messages_to_self.is_empty() && self.bundles_to_self.is_empty())
     }
 
+    pub(crate) fn name(&self) -> NodeId {
+        self.config.node.clone()
+    }
+
     /// This node's slot, and its next message to itself.
     pub(crate) fn take_message_to_self(&mut self) -> Option<(usize, Message)> {
         Some((self.me?, self.messages_to_self.pop_front()?))
     }
 
-    pub(crate) fn take_bundle_to_self(&mut self) -> Option<(usize, BundleMessage)> {
+    pub(crate) fn take_bundle_to_self(&mut self) -> Option<(usize, PeerMessage)> {
         Some((self.me?, self.bundles_to_self.pop_front()?))
     }
 

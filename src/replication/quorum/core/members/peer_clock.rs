@@ -8,9 +8,7 @@ use std::time::Duration;
 use metrics::Gauge;
 
 use crate::clock::Now;
-
-/// How long a reading of a peer's clock stays valid. The clock may have been set since.
-pub(super) const READING_VALID_FOR: Duration = Duration::from_secs(5);
+use crate::timers::READING_VALID_FOR;
 
 #[derive(Debug)]
 pub(super) struct PeerClock {

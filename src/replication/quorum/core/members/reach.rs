@@ -13,19 +13,16 @@ use std::time::Duration;
 use super::peer::{CaughtUp, LinkState, PeerState};
 use super::{Members, Rounds};
 use crate::clock::Now;
-use crate::cluster::hello::{VERSION_WITH_CONDITIONAL_ACCEPTS, VERSION_WITH_PROMISES_BELOW_FLOOR};
+use crate::cluster::hello::VERSION_WITH_CONDITIONAL_ACCEPTS;
 use crate::cluster::membership::{FIRST_EPOCH, Member, NO_EPOCH};
-use crate::cluster::protocol::ProtocolLevel;
+use crate::replication::peer_protocol::older;
 use crate::replication::quorum::input::{AvailableVoters, Replicas};
+use crate::replication::quorum::liveness;
 use crate::replication::quorum::status::PeerStatus;
 use crate::replication::register::Address;
 use crate::store::Rejection;
-use crate::types::{Key, NodeId, ShardId, StorageId};
-
-/// The key that stands for a whole shard when the shard's home is computed. The text has no meaning, but all nodes must use the same.
-const SHARD_HOME_KEY: &str = "tombstones";
-/// After a longer silence, a round begins with a Prepare. If the peers are gone, its client is then told for sure that nothing was written.
-const VOTED_LATELY: Duration = Duration::from_millis(100);
+use crate::timers::ANSWERED_LATELY;
+use crate::types::{NodeId, ShardId, StorageId};
 
 impl Members {
     /// Tells the proposer which replicas it can ask: none if this node is fenced, has no slot, or its time is too far ahead. Also has the
@@ -54,23 +51,9 @@ impl Members {
 
     /// Whether the peer knows conditional Accepts, and has voted lately.
     pub(crate) fn takes_conditional_accepts(&self, now: Now, slot: usize) -> bool {
-        let has_voted = |peer: &PeerState| peer.voted_at.is_some_and(|at| now.monotonic <= at + VOTED_LATELY);
+        let has_voted = |peer: &PeerState| peer.voted_at.is_some_and(|at| now.monotonic <= at + ANSWERED_LATELY);
         let peer = self.peers.get(&slot).filter(|peer| peer.version >= VERSION_WITH_CONDITIONAL_ACCEPTS);
         peer.is_some_and(|peer| peer.can_vote() && has_voted(peer))
-    }
-
-    /// Whether the peer reads a `Learn` that has no records.
-    pub(crate) fn knows_learn_by_id(&self, slot: usize) -> bool {
-        self.peers.get(&slot).is_some_and(|peer| peer.version >= ProtocolLevel::LARGE_TRANSACTIONS.0)
-    }
-
-    /// Whether the peer's version lets other nodes settle its undecided votes.
-    ///
-    /// A peer whose clock was ahead has a promise floor in the future, so it refuses the other nodes' Prepares. Newer versions make an
-    /// exception for a key on which they have an undecided vote.
-    pub(crate) fn can_settle_votes_of(&self, slot: usize) -> bool {
-        let older_peers = self.handles.handshake.older_than(VERSION_WITH_PROMISES_BELOW_FLOOR);
-        self.peers.get(&slot).is_some_and(|peer| !older_peers.contains(&peer.node))
     }
 
     /// The slots of the connected peers.
@@ -117,7 +100,13 @@ impl Members {
 
     /// The slot of the shard's home among the replicas that pass `is_eligible`.
     pub(super) fn shard_home(&self, shard: &ShardId, is_eligible: impl Fn(&Member) -> bool) -> Option<usize> {
-        self.membership().home(shard, &Key::parse(SHARD_HOME_KEY).ok()?, is_eligible).map(Member::slot_index)
+        // The voters have to agree on it, or none might collect the shard's tombstones.
+        let home = if self.other_voters().any(|(_, voter)| voter.is_connected() && older::is_needed(voter.version)) {
+            older::shard_home(self.membership(), shard, is_eligible)
+        } else {
+            liveness::shard_home(self.membership(), shard, is_eligible)
+        };
+        home.map(Member::slot_index)
     }
 
     /// The slot of the key's best replica among the peers that are reachable and not leaving.

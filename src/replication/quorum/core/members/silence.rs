@@ -10,15 +10,9 @@ use super::peer::LinkState;
 use super::{Files, Members};
 use crate::clock::Now;
 use crate::cluster::membership::Member;
-use crate::replication::register::{Address, Body, Message};
-use crate::types::{Ballot, Key, ShardId};
-
-/// A voter is silent after this long, plus the usual round trip to it.
-const SILENT_AFTER: Duration = Duration::from_millis(500);
-/// Of the time between two updates, only this much counts. In a longer gap this node itself has stood still, and answers may be waiting.
-const GAP_MAX: Duration = Duration::from_millis(50);
-/// A probe is a read of this key of the cluster's own shard, which nodes of every version answer.
-const PROBE_KEY: &str = "probe";
+use crate::replication::peer_protocol::PeerMessage;
+use crate::timers::COUNTED_GAP_MAX;
+use crate::timers::VOTER_SILENT_AFTER;
 
 /// A voter that is waited for.
 pub(super) struct AwaitedVoter {
@@ -41,7 +35,7 @@ impl Members {
         let others = self.other_voters().map(|(slot, _)| slot);
         for slot in others.filter(|slot| !self.awaited_voters.contains_key(slot)).collect::<Vec<_>>() {
             self.awaited_voters.insert(slot, AwaitedVoter::new(now, Some(now.monotonic)));
-            self.send_probe(now, slot);
+            self.send_at_once(now, slot, PeerMessage::Probe);
         }
     }
 
@@ -49,15 +43,15 @@ impl Members {
     pub(crate) fn repeat_probes(&mut self, now: Now) {
         self.update_silence(now);
         let probed = self.awaited_voters.iter().filter(|(_, voter)| voter.probed_at.is_some());
-        for slot in probed.map(|(slot, _)| *slot).collect::<Vec<_>>() {
-            self.send_probe(now, slot);
+        for (slot, _) in probed {
+            self.send_at_once(now, *slot, PeerMessage::Probe);
         }
     }
 
-    fn send_probe(&mut self, now: Now, to: usize) {
-        let Ok(key) = Key::parse(PROBE_KEY) else { return };
-        let address = Address { shard: ShardId::system(), key };
-        self.send(now, to, Message { address, body: Body::Read { round: Ballot::ZERO, holds: None } });
+    pub(crate) fn on_probe(&self, now: Now, from: usize) {
+        if self.active_slot().is_some() {
+            self.send_at_once(now, from, PeerMessage::ProbeAnswer);
+        }
     }
 
     /// Whether a voter is about to become silent, so that the fast timer is needed.
@@ -100,11 +94,11 @@ impl Members {
             } else {
                 AwaitedVoter { probed_at: None, ..voter.unwrap_or_else(|| AwaitedVoter::new(now, None)) }
             };
-            voter.waited += now.monotonic.saturating_sub(voter.updated_at).min(GAP_MAX);
+            voter.waited += now.monotonic.saturating_sub(voter.updated_at).min(COUNTED_GAP_MAX);
             voter.updated_at = now.monotonic;
-            if !voter.is_silent && voter.waited >= SILENT_AFTER {
+            if !voter.is_silent && voter.waited >= VOTER_SILENT_AFTER {
                 let link = self.handles.transport.links().into_iter().find(|link| link.node == member.node);
-                voter.is_silent = link.is_none_or(|link| voter.waited >= SILENT_AFTER + link.round_trip);
+                voter.is_silent = link.is_none_or(|link| voter.waited >= VOTER_SILENT_AFTER + link.round_trip);
             }
             Some((slot, voter))
         };

@@ -11,7 +11,7 @@
 //!
 //! Both times have the type `Now`, which pairs a time in nanoseconds (`wall`) with a reading of the monotonic clock (`monotonic`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,23 +19,18 @@ use metrics::Gauge;
 use tokio::sync::watch;
 
 use super::peer::PeerState;
-use super::peer_clock::READING_VALID_FOR;
 use super::wall_time::CorrectedWallClock;
 use super::{Members, Rounds};
 use crate::clock::{Clock, ClockOffset, Now, nanos};
-use crate::cluster::hello::{VERSION_WITH_STEADY_TIME, Versions};
 use crate::cluster::horizon::{Horizon, VoterCeiling};
 use crate::cluster::membership::{Member, majority};
 use crate::cluster::timekeeping::{ClockReading, PeerClocks, Timekeeper};
-use crate::messagepack;
-use crate::replication::wire;
+use crate::replication::peer_protocol::PeerMessage;
 use crate::telemetry;
+use crate::timers::CLOCK_EVERY;
+use crate::timers::OBSERVER_CLOCK_EVERY;
+use crate::timers::READING_VALID_FOR;
 use crate::types::{Ballot, NodeId};
-
-/// How often each peer is sent this node's time, however idle the cluster is.
-const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
-/// The same between a voter and an observer. Less than [`READING_VALID_FOR`] even if it is done a tick late.
-const ANNOUNCE_TO_OBSERVERS_EVERY: Duration = Duration::from_millis(2_500);
 
 /// What the driver knows of time.
 pub(in crate::replication::quorum) struct Time {
@@ -44,8 +39,6 @@ pub(in crate::replication::quorum) struct Time {
     horizon: Horizon,
     /// The last reading of each node that is connected, and when it came.
     readings: BTreeMap<NodeId, (ClockReading, Duration)>,
-    /// The connected nodes of older versions, which use the plain wall time.
-    older_nodes: BTreeSet<NodeId>,
     /// The reading that was last sent to peers, and when.
     last_sent: Option<(ClockReading, Duration)>,
     /// When a reading was last sent to all peers, observers included.
@@ -68,13 +61,12 @@ impl Time {
     ) -> Self {
         let wall_clock = CorrectedWallClock::new(system);
         let timekeeper = Timekeeper::new(wall_clock.now(), *clock_offset.borrow(), max_skew);
-        let (horizon, readings, older_nodes) = Default::default();
+        let (horizon, readings) = Default::default();
         Self {
             wall_clock,
             timekeeper,
             horizon,
             readings,
-            older_nodes,
             last_sent: None,
             last_broadcast: Duration::ZERO,
             clock_offset,
@@ -86,18 +78,9 @@ impl Time {
         }
     }
 
-    /// Notes that a node has connected, and whether its version still uses the plain wall time.
-    pub(super) fn on_peer_up(&mut self, node: &NodeId, versions: Versions) {
-        self.on_peer_down(node);
-        if versions.max < VERSION_WITH_STEADY_TIME {
-            self.older_nodes.insert(node.clone());
-        }
-    }
-
     /// Forgets a node that has disconnected.
     pub(super) fn on_peer_down(&mut self, node: &NodeId) {
         self.readings.remove(node);
-        self.older_nodes.remove(node);
     }
 }
 
@@ -110,9 +93,8 @@ impl Members {
         self.time.is_too_far_ahead
     }
 
-    /// Takes the reading, if any, that is appended to `message`: a peer's hello (its first message), or an empty batch.
-    pub(crate) fn on_clock_reading(&mut self, node: &NodeId, message: &[u8], rounds: &mut Rounds) {
-        let Some(reading) = messagepack::decode_second::<ClockReading>(message) else { return };
+    /// Takes a peer's reading, which comes with its hello and then at intervals.
+    pub(crate) fn on_clock_reading(&mut self, node: &NodeId, reading: ClockReading, rounds: &mut Rounds) {
         // Read the clock after the message has arrived. With an earlier timestamp, the sender would seem ahead.
         let previous = self.time.readings.insert(node.clone(), (reading, self.time.wall_clock.now().monotonic));
         if previous.is_none_or(|(previous, _)| has_changed(previous, reading)) {
@@ -135,16 +117,15 @@ impl Members {
         let reading = self.time.timekeeper.reading(wall_time);
         let is_too_far_ahead = self.time.timekeeper.is_too_far_ahead(wall_time, &evidence);
 
-        // The time is in doubt until the peers agree on it. Nodes of older versions use the plain wall time, so with them there is nothing
-        // to agree on.
-        let is_in_doubt = !reading.is_synchronized && !evidence.has_older_node;
+        // The time is in doubt until the peers agree on it.
+        let is_in_doubt = !reading.is_synchronized;
         self.handles.clock.set(cluster_time, reading.clock_offset, is_in_doubt);
         rounds.set_time_in_doubt(is_in_doubt);
         if self.time.is_too_far_ahead != is_too_far_ahead {
             self.time.is_too_far_ahead = is_too_far_ahead;
             self.update_reachable(rounds);
         }
-        self.handles.handshake.set_time_reading(reading, cluster_time.monotonic, self.config.max_skew);
+        self.handles.handshake.set_time_reading(reading, cluster_time.monotonic);
         let highest_ballot_of_voters = Ballot(evidence.horizon);
         self.set_expiry_time(cluster_time, highest_ballot_of_voters, rounds);
         self.publish_clock_offset(reading.clock_offset, highest_ballot_of_voters.0.saturating_sub(wall_time.wall));
@@ -165,9 +146,8 @@ impl Members {
     /// Sends a changed reading to all peers at once. An unchanged one is repeated, more often between voters.
     fn announce_time_if_due(&mut self, cluster_time: Now, reading: ClockReading) {
         let is_new = self.time.last_sent.is_none_or(|(last_sent, _)| has_changed(last_sent, reading));
-        let is_due = self.time.last_sent.is_some_and(|(_, sent_at)| cluster_time.monotonic >= sent_at + ANNOUNCE_EVERY);
-        let is_due_for_observers =
-            is_due && cluster_time.monotonic >= self.time.last_broadcast + ANNOUNCE_TO_OBSERVERS_EVERY;
+        let is_due = self.time.last_sent.is_some_and(|(_, sent_at)| cluster_time.monotonic >= sent_at + CLOCK_EVERY);
+        let is_due_for_observers = is_due && cluster_time.monotonic >= self.time.last_broadcast + OBSERVER_CLOCK_EVERY;
         if is_new || is_due_for_observers {
             self.announce_time();
         } else if is_due && self.membership().has_vote(&self.config.node) {
@@ -184,7 +164,6 @@ impl Members {
             majority: majority(self.membership().voters().count()),
             // A ceiling is `ceiling_lead` ahead of the ballots in use. The timekeeper needs the ballots, so subtract that.
             horizon: horizon.nanos().saturating_sub(nanos(self.config.ceiling_lead)),
-            has_older_node: !self.time.older_nodes.is_empty(),
             ..PeerClocks::default()
         };
         for (node, (reading, at)) in &self.time.readings {
@@ -209,15 +188,13 @@ impl Members {
         self.announce_time_to(self.connected.keys());
     }
 
-    /// Sends this node's reading to these nodes, attached to an empty batch.
+    /// Sends this node's reading to these nodes.
     pub(super) fn announce_time_to<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) {
         let wall_time = self.time.wall_clock.now();
         let reading = self.time.timekeeper.reading(wall_time);
-        let Ok(batch) = wire::encode(&self.batch_header(wall_time).batch(Vec::new())) else { return };
-        let message = wire::with_reading(&batch, reading);
         for node in nodes {
             // A peer whose queue is full hears the next one.
-            let _ = self.handles.transport.send(node, message.clone());
+            self.send_at_once_to_node(wall_time, node, PeerMessage::Clock(reading));
         }
     }
 

@@ -119,10 +119,8 @@ impl Requests {
             return answer_peer(now, from, number, address, Decision::Reject(rejection), Ballot::ZERO, members);
         }
         let timeout = Duration::from_millis(u64::from(within_ms));
-        // The sender may ask to have its vote settled. If its version is too old for that, the request runs as an ordinary read.
-        if let Some(vote) = vote_to_settle(&update)
-            && members.can_settle_votes_of(from)
-        {
+        // The sender may ask to have its vote settled.
+        if let Some(vote) = vote_to_settle(&update) {
             // No reply is needed: the sender gets the commit like any replica, and asks again while its vote is undecided.
             return rounds.settle_vote_of_peer(now, from, (address, vote), self.next_op_id(), now.monotonic + timeout);
         }

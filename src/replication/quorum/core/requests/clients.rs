@@ -6,10 +6,8 @@ use crate::replication::quorum::reply::DecisionSender;
 use crate::replication::register::{Address, OpId};
 use crate::store::transaction::TransactionOutcome;
 use crate::store::update::{Outcome, Update};
+use crate::timers::PROPOSAL_GRACE;
 use crate::types::KeyMap;
-
-/// How long after its deadline a client is answered "unknown", whatever is delaying the decision.
-const GRACE: Duration = Duration::from_millis(100);
 
 /// Updates in flight at once, peers' included.
 pub(super) const CLIENTS_MAX: usize = 65_536;
@@ -91,6 +89,6 @@ impl Requesters {
     /// The updates that are past their deadline. The proposer's own deadlines miss those whose record is chosen but not
     /// yet visible here, and those whose shard file is slow to open.
     pub(super) fn overdue(&self, now: Duration) -> Vec<OpId> {
-        self.0.iter().filter(|(_, client)| client.deadline + GRACE <= now).map(|(id, _)| *id).collect()
+        self.0.iter().filter(|(_, client)| client.deadline + PROPOSAL_GRACE <= now).map(|(id, _)| *id).collect()
     }
 }

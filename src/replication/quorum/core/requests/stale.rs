@@ -1,24 +1,20 @@
 //! Settles stale votes (rule 7 of docs/protocol.md). If this node voted for a record and has not learned the outcome, it runs a round
 //! itself to find out.
 
-use std::time::Duration;
-
 use super::ahead::forward_target;
 use super::{Members, Requests, Rounds};
 use crate::clock::Now;
 use crate::replication::register::Address;
 use crate::store::update::Update;
+use crate::timers::SETTLE_ROUND_TIMEOUT;
+use crate::timers::VOTE_STALE_AFTER;
 use crate::types::Ballot;
 
 /// The most single-key votes that one call begins to settle.
 const SETTLE_AT_ONCE: usize = 256;
-/// How old an undecided vote gets before this node settles it.
-const STALE_AFTER: Duration = Duration::from_secs(1);
-/// How long one such round may take.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Requests {
-    /// Starts a round for each vote that has been undecided for `STALE_AFTER`: first for single keys, then for bundles. Does nothing if
+    /// Starts a round for each vote that has been undecided for `VOTE_STALE_AFTER`: first for single keys, then for bundles. Does nothing if
     /// this node has no slot or has stopped voting.
     pub(crate) fn settle_stale_votes(&mut self, now: Now, members: &mut Members, rounds: &mut Rounds) {
         if members.active_slot().is_none() {
@@ -26,7 +22,7 @@ impl Requests {
         }
         // Votes cast before `before` are stale. Those that a restart left undecided are dated at time zero, so they are settled at once:
         // local reads of their keys wait for them.
-        let (before, deadline) = (now.monotonic.saturating_sub(STALE_AFTER), now.monotonic + SETTLE_TIMEOUT);
+        let (before, deadline) = (now.monotonic.saturating_sub(VOTE_STALE_AFTER), now.monotonic + SETTLE_ROUND_TIMEOUT);
         for (address, ballot) in rounds.stale_votes(before, SETTLE_AT_ONCE) {
             // This node does not vote on a shard whose file it has lost.
             if rounds.acceptor().has_lost(&address.shard) {
@@ -64,7 +60,7 @@ impl Requests {
         };
         let id = self.next_op_id();
         // This read completes only once a ballot at least as high as the vote's is chosen, which settles the vote.
-        let request = self.mark_forwarded(peer, address.clone(), id, Update::read_above(ballot), SETTLE_TIMEOUT);
+        let request = self.mark_forwarded(peer, address.clone(), id, Update::read_above(ballot), SETTLE_ROUND_TIMEOUT);
         members.send(now, peer, request);
         true
     }

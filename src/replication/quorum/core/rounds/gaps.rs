@@ -7,7 +7,7 @@
 //!
 //! Gaps are detected by ballots: every fourth ballot is reserved for bundles, so a record's lineage shows which bundles it builds on. A gap
 //! waits for those ballots. A bundle may have been voted on in several rounds, and its arrival closes the gaps that wait for the ballot of
-//! any of them: its `bundle_ballots`.
+//! any of them: its `bundle_ballots`. The cluster's own shard has no transactions, and so no gaps.
 //!
 //! Commits become visible in *groups*: a bundle, or a single record. Each group is checked twice:
 //!
@@ -22,7 +22,6 @@ use tokio::task::JoinSet;
 
 use super::Rounds;
 use crate::clock::Now;
-use crate::cluster::hello::{VERSION_WITH_GAPS, Versions};
 use crate::replication::quorum::catch_up::inconsistent::repair;
 use crate::replication::quorum::core::effect::{Effect, Group};
 use crate::replication::quorum::core::files::Files;
@@ -30,13 +29,11 @@ use crate::replication::quorum::handles::Handles;
 use crate::replication::quorum::input::RepairProgress;
 use crate::replication::register::{Bundle, Commit, Entry, GapSet, GapTracker, Lsn, Record, Sealed};
 use crate::store::{InconsistencyFlag, Stored};
-use crate::types::{Ballot, NodeId, ShardId};
+use crate::timers::GAP_ARRIVAL_WAIT;
+use crate::timers::GAP_RETRY_MAX;
+use crate::timers::GAP_RETRY_MIN;
+use crate::types::{Ballot, ShardId};
 
-/// How long to wait for a gap's missing bundles to arrive by themselves before fetching.
-const ARRIVAL_WAIT: Duration = Duration::from_millis(200);
-/// How long after a failed fetch the next one begins, at first and at most.
-const RETRY_MIN: Duration = Duration::from_millis(100);
-const RETRY_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of shards that are fetched at once. As many again may be fetched if a reader waits for them.
 const FETCHES_MAX: usize = 2;
 
@@ -52,9 +49,6 @@ pub(super) struct InconsistentCopies {
     tasks: JoinSet<()>,
     /// The number of fetches that have not reported their end.
     fetches_running: usize,
-    /// Connected nodes of an older version, which reserve no ballots for bundles. Every fourth write of theirs would look like part of a
-    /// transaction.
-    older_peers: BTreeSet<NodeId>,
 }
 
 #[derive(Debug)]
@@ -87,7 +81,7 @@ impl InconsistentCopy {
         if self.gaps.has_unknown() && !had_unknown {
             self.fetch_after = now.monotonic;
         } else if !was_inconsistent {
-            self.fetch_after = now.monotonic + ARRIVAL_WAIT;
+            self.fetch_after = now.monotonic + GAP_ARRIVAL_WAIT;
         }
         self.notify_store();
     }
@@ -102,27 +96,8 @@ impl InconsistentCopy {
 }
 
 impl Rounds {
-    /// Notes whether the peer is too old to mark its transactions in its ballots.
-    pub(crate) fn on_peer_up(&mut self, node: &NodeId, versions: Versions) {
-        if versions.max < VERSION_WITH_GAPS {
-            self.inconsistent.older_peers.insert(node.clone());
-        } else {
-            self.inconsistent.older_peers.remove(node);
-        }
-    }
-
-    pub(crate) fn on_peer_down(&mut self, node: &NodeId) {
-        self.inconsistent.older_peers.remove(node);
-    }
-
     pub(crate) fn has_inconsistent_copy(&self) -> bool {
         !self.inconsistent.by_shard.is_empty()
-    }
-
-    /// Whether gaps are tracked for the shard. The cluster's own shard has no transactions, and with an older node
-    /// connected, copies would look inconsistent all the time.
-    fn tracks_gaps(&self, shard: &ShardId) -> bool {
-        !shard.is_system() && self.inconsistent.older_peers.is_empty()
     }
 
     /// Turns the sealed commit of one record into its effect. `stored` is the row that it replaces. If that may leave a gap, the effect
@@ -131,7 +106,7 @@ impl Rounds {
         // A sealed value can be read only inside `map`, so the closure passes out what it has found.
         let mut shard_with_gap = None;
         let effect = commit.map(|commit| {
-            if GapSet::left_by(&commit.record, stored, &[]).is_empty() || !self.tracks_gaps(&commit.address.shard) {
+            if GapSet::left_by(&commit.record, stored, &[]).is_empty() || commit.address.shard.is_system() {
                 return Effect::Commit(commit);
             }
             let shard = commit.address.shard.clone();
@@ -159,7 +134,7 @@ impl Rounds {
         let later_vote = self.unsettled_bundle(&shard, bundle.id).filter(|vote| vote.ballot > bundle.ballot);
         let bundle_ballots: Vec<Ballot> = later_vote.into_iter().chain([&bundle]).flat_map(Bundle::rounds).collect();
         let mut records_and_rows = bundle.records.iter().zip(stored);
-        let may_leave_gap = self.tracks_gaps(&shard)
+        let may_leave_gap = !shard.is_system()
             && records_and_rows
                 .any(|((_, record), stored)| !GapSet::left_by(record, stored, &bundle_ballots).is_empty());
         // The acceptor returns the commits, sealed, or `None` if none of the records is new here.
@@ -251,14 +226,14 @@ impl Rounds {
         match progress {
             RepairProgress::Begins => return copy.gaps.begin_fetch(),
             RepairProgress::Done => copy.gaps.end_fetch(),
-            RepairProgress::Failed => copy.back_off = (copy.back_off * 2).clamp(RETRY_MIN, RETRY_MAX),
+            RepairProgress::Failed => copy.back_off = (copy.back_off * 2).clamp(GAP_RETRY_MIN, GAP_RETRY_MAX),
         }
         copy.notify_store();
         copy.is_fetching = false;
         copy.fetch_after = match progress {
             RepairProgress::Failed => now.monotonic + copy.back_off,
             _ if copy.gaps.has_unknown() => now.monotonic,
-            _ => now.monotonic + ARRIVAL_WAIT,
+            _ => now.monotonic + GAP_ARRIVAL_WAIT,
         };
         self.inconsistent.fetches_running -= 1;
         self.begin_fetches(now, FETCHES_MAX, |_| true, reachable, handles);

@@ -12,18 +12,18 @@ fn gc_floor(time: i64) -> Ballot {
 }
 
 /// Step 1 of a garbage collection: refuse all ballots up to `floor`.
-fn refuse_up_to(floor: Ballot, epoch: u64) -> Request {
-    Request::Refuse(GcRound { shard: shard(), floor, epoch })
+fn refuse_up_to(floor: Ballot, epoch: u64) -> PeerMessage {
+    PeerMessage::RefuseOldBallots(GcRound { shard: shard(), floor, epoch })
 }
 
 /// Step 2: report a digest of the rows up to `floor`.
-fn digest_up_to(floor: Ballot, epoch: u64) -> Request {
-    Request::Old(GcRound { shard: shard(), floor, epoch }, Ballot::ZERO)
+fn digest_up_to(floor: Ballot, epoch: u64) -> PeerMessage {
+    PeerMessage::OldRowsDigest(GcRound { shard: shard(), floor, epoch }, Ballot::ZERO)
 }
 
 /// Step 3, in epoch 1: raise the GC floor and drop the tombstones, if the node still has this disk.
-fn raise_floor(floor: Ballot, disk: StorageId) -> Request {
-    Request::Forget(GcRound { shard: shard(), floor, epoch: 1 }, disk)
+fn raise_floor(floor: Ballot, disk: StorageId) -> PeerMessage {
+    PeerMessage::RaiseGcFloor(GcRound { shard: shard(), floor, epoch: 1 }, disk)
 }
 
 /// Regression: tombstones were collected although one replica had missed a deletion, or a local write that was still in the outbox was
@@ -102,7 +102,7 @@ async fn a_deleted_row_that_arrives_while_a_floor_is_adopted_is_removed() {
     // The first listing looks for newer rows, and the second for deleted ones.
     b.behavior.pauses_after_second_listing.store(true, Ordering::SeqCst);
     b.behavior.is_slow.store(false, Ordering::SeqCst);
-    let listings = || b.behavior.count_requests(|request| matches!(request, Request::Pairs(..)));
+    let listings = || b.behavior.count_requests(|request| matches!(request, PeerMessage::ListVersions(..)));
     wait_until("the deleted rows are listed", async || listings() == 2).await;
     b.let_node_run().await;
     let copy = real.node.open_shard().await;
@@ -133,10 +133,11 @@ async fn no_row_is_removed_for_a_peer_that_loses_its_file_during_the_comparison(
 /// Regression: a deletion that one replica had not heard of was garbage-collected by the others, and brought back by that one.
 #[tokio::test(start_paused = true)]
 async fn tombstones_are_not_collected_while_a_replica_differs() {
-    // The home of the key "tombstones" coordinates a shard's garbage collection. Find a shard where that is the real node.
+    // A shard's home coordinates its garbage collection. Find a shard where that is the real node.
     // It has a tombstone there that b and c lack.
     let is_coordinated_here = |candidate: &ShardId| {
-        epoch_one().home(candidate, &key("tombstones"), |_| true).is_some_and(|home| home.slot_index() == 0)
+        crate::replication::quorum::liveness::shard_home(&epoch_one(), candidate, |_| true)
+            .is_some_and(|home| home.slot_index() == 0)
     };
     let coordinated =
         (0..).map(|n| ShardId::parse("acme", &format!("s{n}")).unwrap()).find(is_coordinated_here).unwrap();
@@ -148,8 +149,8 @@ async fn tombstones_are_not_collected_while_a_replica_differs() {
     let _c = ScriptedPeer::join(&real, C).await;
     // The node keeps asking b for its digest, which differs from its own. So it must never tell b to drop tombstones.
     // On the wire, step 2 of a collection is `Old`, and step 3 is `Forget`.
-    let is_digest_request = |request: &Request| matches!(request, Request::Old(..));
-    let is_raise_request = |request: &Request| matches!(request, Request::Forget(..));
+    let is_digest_request = |request: &PeerMessage| matches!(request, PeerMessage::OldRowsDigest(..));
+    let is_raise_request = |request: &PeerMessage| matches!(request, PeerMessage::RaiseGcFloor(..));
     wait_until("b is asked for its digest repeatedly", async || {
         b.behavior.count_requests(is_digest_request) > 3 || b.behavior.count_requests(is_raise_request) > 0
     })

@@ -34,8 +34,8 @@ impl ScriptedPeer {
     /// Announces the bundle to the real node as chosen.
     fn announce(&self, bundle: &Bundle) {
         let bundles = vec![BundleMessage { shard: shard(), body: BundleBody::Chosen(bundle.clone()) }];
-        let batch = Batch { bundles, ..empty_batch(self.epoch, now()) };
-        self.transport.send(&node("a"), wire::encode(&batch).unwrap()).unwrap();
+        let batch = encode_batch(self.epoch, now(), bundles.into_iter().map(PeerMessage::Bundle));
+        self.transport.send(&node("a"), batch).unwrap();
     }
 }
 

@@ -1,8 +1,7 @@
 //! Tests of how a voter treats `d`, a node that it does not know as a member.
 
 use super::*;
-use crate::messagepack;
-use crate::replication::register::{Check, CheckAnswer, CheckMessage};
+use crate::replication::register::{Check, CheckAnswer};
 
 /// Regression: an observer got its slot from one voter, the others dropped its check, and its first read waited for a second.
 #[tokio::test(start_paused = true)]
@@ -10,13 +9,11 @@ async fn a_check_is_answered_before_its_sender_is_known_as_a_member() {
     let real = RealNode::start(epoch_one(), Vec::new()).await;
     let mut d = ScriptedPeer::join(&real, D).await;
     let check = Check { id: 7, epoch: d.epoch, shard: shard(), versions: Vec::new() };
-    let mut message = Vec::from(wire::encode(&empty_batch(d.epoch, now())).unwrap());
-    rmp_serde::encode::write_named(&mut message, &CheckMessage::Check(Arc::new(check))).unwrap();
-    d.transport.send(&node("a"), message.into()).unwrap();
+    d.transport.send(&node("a"), encode_batch(d.epoch, now(), [PeerMessage::Check(Arc::new(check))])).unwrap();
     let answer = async {
         loop {
             if let Event::Message { message, .. } = d.events.recv().await.unwrap()
-                && let Some(CheckMessage::Checked(id, answer)) = messagepack::decode_second(&message)
+                && let Some(PeerMessage::Checked(id, answer)) = PeerBatch::decode(&message, None).unwrap().others.pop()
             {
                 return (id, answer);
             }
@@ -33,11 +30,11 @@ async fn a_voter_that_fails_is_no_part_of_the_majority_that_is_asked_for_a_twin(
     let (c, d) = (ScriptedPeer::join_as(&real, C, script).await, ScriptedPeer::join(&real, D).await);
     b.behavior.fails_calls.store(true, Ordering::SeqCst);
     let answer_last = async {
-        let is_asked = |request: &Request| matches!(request, Request::DiskOf(_));
+        let is_asked = |request: &PeerMessage| matches!(request, PeerMessage::DiskOf(_));
         wait_until("b is asked", async || b.behavior.count_requests(is_asked) > 0).await;
         b.let_node_run().await;
         c.behavior.is_slow.store(false, Ordering::SeqCst);
     };
-    let (granted, ()) = tokio::join!(d.call(Request::Register(StorageId(4))), answer_last);
+    let (granted, ()) = tokio::join!(d.call(PeerMessage::Register(StorageId(4))), answer_last);
     assert!(granted.as_ref().is_err_and(|why| why.contains("is connected to c already")), "{granted:?}");
 }

@@ -19,7 +19,7 @@ async fn catching_up_waits_for_this_nodes_own_undecided_votes() {
         real.node.replicator.catch_up(&shard()).await.unwrap();
         assert_eq!(real.node.stored("k").await.map(|row| row.upd), Some(undecided.upd));
         assert!(
-            b.behavior.count_requests(|request| matches!(request, Request::Settle(_))) > 0,
+            b.behavior.count_requests(|request| matches!(request, PeerMessage::Settle(_))) > 0,
             "b must be asked to settle its votes too"
         );
     };
@@ -76,7 +76,7 @@ async fn a_cluster_is_founded_only_after_every_voter_reports_no_configuration() 
     let from_settings = Membership::epoch_one(NAMES.map(node).to_vec()).unwrap();
     let real = RealNode::start_on(tempfile::tempdir().unwrap(), from_settings, NodeOptions::default()).await;
     // The configuration is a row of a system shard. So the node asks a peer for it by fetching that shard, which begins with a listing.
-    let is_shard_listing = |request: &Request| matches!(request, Request::Shards);
+    let is_shard_listing = |request: &PeerMessage| matches!(request, PeerMessage::ListShards);
     let on_new_disk = PeerScript { is_new: true, ..PeerScript::default() };
     // b delays its answer. Meanwhile c connects, and fails every call. The cluster must not be founded until c answers too.
     let b = ScriptedPeer::join_as(&real, B, PeerScript { is_slow: true, ..on_new_disk.clone() }).await;

@@ -12,6 +12,7 @@
 mod gc_floors;
 mod inconsistent;
 mod joining;
+mod liveness;
 mod majorities;
 mod turns;
 mod visibility;
@@ -30,11 +31,11 @@ use super::*;
 use crate::cluster::change::VoterChange;
 use crate::cluster::hello::Hello;
 use crate::cluster::memory::{LastSeenDisk, PeerDiskRecords};
-use crate::replication::quorum::catch_up::recent::{ChangesAnswer, ChangesHead, ChangesRequest, RepairRequest};
-use crate::replication::quorum::catch_up::snapshot::RangeRequest;
+use crate::replication::peer_protocol::ChangesRequest;
+use crate::replication::quorum::catch_up::recent::{ChangesAnswer, ChangesHead};
 use crate::replication::quorum::voters::installed::configuration_address;
 use crate::replication::register::{Body, Message};
-use crate::replication::wire::{Answer, Refused, Request};
+use crate::replication::wire::{Answer, Refused};
 use crate::store::digest::{Digest, Sum, bucket_of};
 use crate::types::{Slot, StorageId};
 
@@ -171,7 +172,7 @@ struct ScriptedPeer {
 #[derive(Default)]
 struct PeerBehavior {
     /// What it was asked for.
-    requests: Mutex<Vec<Request>>,
+    requests: Mutex<Vec<PeerMessage>>,
     /// It fails every call until this is cleared.
     fails_calls: AtomicBool,
     /// It delays its answers until this is cleared.
@@ -186,26 +187,29 @@ struct PeerBehavior {
 
 impl PeerBehavior {
     async fn answer(self: Arc<Self>, call: Call, script: Arc<PeerScript>) {
+        let request = decode_call(&call.request).unwrap();
         // It declines to send a snapshot.
-        if wire::decode::<RangeRequest>(&call.request).is_ok() {
+        if matches!(request, PeerMessage::SnapshotRange(_) | PeerMessage::HasAllRows(_)) {
             return drop(call.answers.send(wire::encode(&Answer::Done).unwrap()).await);
         }
-        let is_listing = |request: &Request| matches!(request, Request::Pairs(..));
-        let asks_for_keys = wire::decode(&call.request).is_ok_and(|request| is_listing(&request));
+        let is_listing = |request: &PeerMessage| matches!(request, PeerMessage::ListVersions(..));
+        let asks_for_keys = is_listing(&request);
         let has_lost_file =
             self.loses_file_at_listing.load(Ordering::SeqCst) && (asks_for_keys || self.count_requests(is_listing) > 0);
         let script = if has_lost_file { Arc::default() } else { script };
-        let (request, answer) = match wire::decode(&call.request) {
+        let (request, answer) = match request {
             // A scripted peer remembers no changes, so it answers with its digest alone.
-            Ok(RepairRequest::Changes(ChangesRequest { shard: asked, settle, .. })) => {
+            PeerMessage::ListChanges(ChangesRequest { shard: asked, settle, .. }) => {
                 let digest = if asked == shard() { script.digest() } else { Digest::new(Ballot::ZERO) };
                 let is_behind = script.behind_in.as_ref() == Some(&asked);
                 let head = ChangesAnswer::Head(ChangesHead { is_behind, ..ChangesHead::of_digest(digest) });
-                (if settle { Request::Settle(asked) } else { Request::Digest(asked) }, Some(wire::encode(&head)))
+                (
+                    if settle { PeerMessage::Settle(asked) } else { PeerMessage::Digest(asked) },
+                    Some(wire::encode(&head)),
+                )
             }
-            Ok(_) => return,
-            Err(_) => {
-                let request = wire::decode(&call.request).unwrap();
+            PeerMessage::CatchUp(_) => return,
+            request => {
                 let answer = script.answer(&request);
                 (request, answer.as_ref().map(wire::encode))
             }
@@ -229,7 +233,7 @@ impl PeerBehavior {
     }
 
     /// How many matching requests have arrived.
-    fn count_requests(&self, matches: impl Fn(&Request) -> bool) -> usize {
+    fn count_requests(&self, matches: impl Fn(&PeerMessage) -> bool) -> usize {
         self.requests.lock().iter().filter(|request| matches(request)).count()
     }
 }
@@ -259,35 +263,37 @@ impl PeerScript {
     }
 
     /// The answer to a call, computed from this peer's rows. `None` if the call is only acknowledged.
-    fn answer(&self, request: &Request) -> Option<Answer> {
+    fn answer(&self, request: &PeerMessage) -> Option<Answer> {
         let keys_with = |ballot_of: fn(&Record) -> Ballot| {
             Answer::Pairs(self.rows.iter().map(|(key, record)| (key.clone(), ballot_of(record))).collect())
         };
         match request {
             // A comparison asks for a checksum of each shard, a shard's digest, its keys with their versions, and then rows.
-            Request::Shards => {
+            PeerMessage::ListShards => {
                 let empty = self.behind_in.clone().map(|second| (second, Digest::new(Ballot::ZERO).summary()));
                 Some(Answer::Shards(empty.into_iter().chain([(shard(), self.digest().summary())]).collect()))
             }
-            Request::Digest(asked) if *asked == shard() => Some(Answer::Digest(self.digest())),
-            Request::Digest(_) => Some(Answer::Digest(Digest::new(Ballot::ZERO))),
-            Request::Pairs(asked, _) if *asked == shard() => Some(keys_with(|record| record.upd)),
-            Request::Rows(..) => Some(Answer::Rows(self.rows.clone())),
+            PeerMessage::Digest(asked) if *asked == shard() => Some(Answer::Digest(self.digest())),
+            PeerMessage::Digest(_) => Some(Answer::Digest(Digest::new(Ballot::ZERO))),
+            PeerMessage::ListVersions(asked, _) if *asked == shard() => Some(keys_with(|record| record.upd)),
+            PeerMessage::Rows(..) => Some(Answer::Rows(self.rows.clone())),
 
             // Before a node gets a slot: "Is a process of that name connected to you?"
-            Request::DiskOf(_) => Some(Answer::Disk(self.connected_disk)),
+            PeerMessage::DiskOf(_) => Some(Answer::Disk(self.connected_disk)),
 
             // In a change of voters: "Settle your votes from before the joint epoch, and report your ceiling."
-            Request::Inherited { .. } => Some(Answer::Ceiling(self.ceiling)),
+            PeerMessage::AwaitOldVotes { .. } => Some(Answer::Ceiling(self.ceiling)),
             // "List your keys with the ballots at which they were last chosen."
-            Request::Raised(asked) if *asked == shard() => Some(keys_with(|record| record.ballot)),
+            PeerMessage::ListRaisedBallots(asked) if *asked == shard() => Some(keys_with(|record| record.ballot)),
             // "With which old voters have you compared rows?" The answer is none.
-            Request::Scanned => Some(Answer::Scanned(0, BTreeSet::new())),
+            PeerMessage::CaughtUpWith => Some(Answer::Scanned(0, BTreeSet::new())),
 
             // In a collection of tombstones: "Refuse all ballots up to the new GC floor."
-            Request::Refuse(_) => Some(Answer::Refused(Refused { floor: Ballot::ZERO, storage_id: UNKNOWN_DISK })),
+            PeerMessage::RefuseOldBallots(_) => {
+                Some(Answer::Refused(Refused { floor: Ballot::ZERO, storage_id: UNKNOWN_DISK }))
+            }
             // "Report a digest of your rows up to that floor." The answer is that of no rows.
-            Request::Old(..) => Some(Answer::Digest(Digest::new(Ballot::ZERO))),
+            PeerMessage::OldRowsDigest(..) => Some(Answer::Digest(Digest::new(Ballot::ZERO))),
             _ => None,
         }
     }
@@ -353,8 +359,9 @@ impl ScriptedPeer {
     }
 
     fn send_in_epoch(&self, epoch: u64, address: Address, body: Body) {
-        let batch = Batch { messages: vec![Message { address, body }], ..empty_batch(epoch, now()) };
-        self.transport.send(&node("a"), wire::encode(&batch).unwrap()).unwrap();
+        self.transport
+            .send(&node("a"), encode_batch(epoch, now(), [PeerMessage::Key(Message { address, body })]))
+            .unwrap();
     }
 
     /// Sends a `Prepare` with a fresh ballot for the key `name`.
@@ -372,7 +379,7 @@ impl ScriptedPeer {
                     }
                 }
                 if let Event::Message { message, .. } = self.events.recv().await.unwrap() {
-                    self.unread.extend(wire::decode::<Batch>(&message).unwrap().messages);
+                    self.unread.extend(PeerBatch::decode(&message, None).unwrap().messages);
                 }
             }
         });
@@ -414,13 +421,13 @@ impl ScriptedPeer {
         tokio::time::sleep(Duration::from_millis(10)).await;
         // Each call is a round trip through the node's driver. There are several, since a request may need more than one such step.
         for _ in 0..3 {
-            self.call(Request::Settle(other_shard())).await.unwrap();
+            self.call(PeerMessage::Settle(other_shard())).await.unwrap();
         }
     }
 
     /// Makes a request as a peer that compares rows would. Returns an error if it is refused.
-    async fn call(&self, request: Request) -> Result<Vec<Answer>, String> {
-        let mut parts = self.transport.call(&node("a"), wire::encode(&request).unwrap()).await.unwrap();
+    async fn call(&self, request: PeerMessage) -> Result<Vec<Answer>, String> {
+        let mut parts = self.transport.call(&node("a"), encode_call(&request)).await.unwrap();
         let mut answers = Vec::new();
         loop {
             let part =

@@ -10,7 +10,7 @@ async fn join_and_stall_listing(real: &RealNode, n: usize, name: &str) -> Script
     let peer = ScriptedPeer::join_as(real, n, PeerScript { rows, is_slow: true, ..PeerScript::default() }).await;
     peer.behavior.stalls_listings.store(true, Ordering::SeqCst);
     peer.behavior.is_slow.store(false, Ordering::SeqCst);
-    let is_listing = |request: &Request| matches!(request, Request::Pairs(..));
+    let is_listing = |request: &PeerMessage| matches!(request, PeerMessage::ListVersions(..));
     wait_until("it is asked for its keys", async || peer.behavior.count_requests(is_listing) > 0).await;
     peer
 }
@@ -40,7 +40,7 @@ async fn a_clients_list_does_not_wait_for_a_listing_in_the_background() {
     copy.mark_snapshot_synced();
     let caught_up = tokio::time::timeout(AT_ONCE, real.node.replicator.catch_up(&shard())).await;
     assert_eq!(caught_up, Ok(Ok(())));
-    assert!(b.behavior.count_requests(|request| matches!(request, Request::Pairs(..))) > 0);
+    assert!(b.behavior.count_requests(|request| matches!(request, PeerMessage::ListVersions(..))) > 0);
 }
 
 #[tokio::test(start_paused = true)]

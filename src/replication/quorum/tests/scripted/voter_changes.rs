@@ -12,27 +12,27 @@ use crate::replication::register::Refusal;
 const REAL_NODE_SLOT: usize = 0;
 
 /// A new voter's request to the real node: settle your votes from before this joint epoch, and report your ceiling.
-fn settle_old_votes(epoch: u64) -> Request {
-    Request::Inherited { epoch, slot: REAL_NODE_SLOT }
+fn settle_old_votes(epoch: u64) -> PeerMessage {
+    PeerMessage::AwaitOldVotes { epoch, slot: REAL_NODE_SLOT }
 }
 
-fn is_settle_old_votes(request: &Request) -> bool {
-    matches!(request, Request::Inherited { .. })
+fn is_settle_old_votes(request: &PeerMessage) -> bool {
+    matches!(request, PeerMessage::AwaitOldVotes { .. })
 }
 
 /// Whether the request asks for the rows that were chosen again at a higher ballot.
-fn is_higher_ballots_request(request: &Request) -> bool {
-    matches!(request, Request::Raised(_))
+fn is_higher_ballots_request(request: &PeerMessage) -> bool {
+    matches!(request, PeerMessage::ListRaisedBallots(_))
 }
 
 /// Whether the request asks with which old voters the peer has compared rows.
-fn is_progress_request(request: &Request) -> bool {
-    matches!(request, Request::Scanned)
+fn is_progress_request(request: &PeerMessage) -> bool {
+    matches!(request, PeerMessage::CaughtUpWith)
 }
 
 /// Asks the real node with which old voters it has compared rows in the joint epoch 2. Returns their slots.
 async fn compared_voters(peer: &ScriptedPeer) -> BTreeSet<usize> {
-    match &peer.call(Request::Scanned).await.unwrap()[..] {
+    match &peer.call(PeerMessage::CaughtUpWith).await.unwrap()[..] {
         [Answer::Scanned(2, slots)] => slots.clone(),
         [Answer::Scanned(..)] => BTreeSet::new(),
         other => panic!("expected a report of progress, got {other:?}"),

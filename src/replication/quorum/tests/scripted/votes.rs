@@ -45,7 +45,7 @@ async fn a_node_that_learns_its_disk_lost_promises_is_fenced_durably() {
     assert!(is_refusal_to_vote(&answer), "{name}: {answer:?}");
     b.send(address_of("k"), accept(record(b.ballot(), "v")));
     assert!(is_refusal_to_vote(&b.next_answer().await.1));
-    assert!(b.call(Request::Inherited { epoch: 2, slot: 0 }).await.is_err());
+    assert!(b.call(PeerMessage::AwaitOldVotes { epoch: 2, slot: 0 }).await.is_err());
     let copy = real.node.open_shard().await;
     assert!(copy.write_local(&key("own"), put("v"), None).await.is_err());
     drop(copy);

@@ -3,20 +3,22 @@
 //! One real node, `a`, talks to a scripted peer, `b`. `disk.hold_syncs()` stalls the real node's syncs until its guard is dropped.
 
 use super::*;
-use crate::replication::patch::{self, AnyMessage, PatchBase, PatchLink, Patcher};
+use crate::replication::patch::{self, PatchBase, PatchLink, Patcher};
 use crate::replication::register::Refusal;
 
 impl ScriptedPeer {
     /// Sends the message as this peer's first patch, which has number 0. `base` is an earlier record of the message's key.
     fn send_as_patch(&self, message: Message, base: &Record) {
         let bases = Vec::from_iter(PatchBase::new(&message.address.key, base.upd, &base.op));
-        let patched = Patcher::default().patch(|| AnyMessage::SingleKey(message.clone()), &bases).map(Arc::new);
+        let patched =
+            Patcher::default().patch(PROTOCOL_VERSIONS.max, || PeerMessage::Key(message.clone()), &bases).map(Arc::new);
         let mut link = PatchLink::default();
-        link.set_peer_supports_patches(true);
+        link.set_peer_version(PROTOCOL_VERSIONS.max);
         let index_in_batch = 0;
         link.offer(index_in_batch, patched.as_ref());
-        let batch = Batch { messages: vec![message], ..empty_batch(self.epoch, now()) };
-        let (bytes, _) = link.encode(&batch, 0).unwrap();
+        let header = BatchHeader { epoch: self.epoch, wall: now(), correction: 0 };
+        let mut batch = PeerBatch::new(header, [PeerMessage::Key(message)]);
+        let (bytes, _) = link.encode(&mut batch, 0).unwrap();
         self.transport.send(&node("a"), bytes).unwrap();
     }
 
@@ -26,7 +28,7 @@ impl ScriptedPeer {
             loop {
                 // Such a report comes in a prefix before a batch.
                 if let Some(Event::Message { message, .. }) = self.events.recv().await
-                    && let (Some(prefix), _) = patch::decode_batch(&message).unwrap()
+                    && let (Some(prefix), _) = patch::decode_batch(&message, None).unwrap()
                 {
                     break prefix.unrestored;
                 }
@@ -111,10 +113,7 @@ async fn writers_are_slowed_while_no_quorum_keeps_up() {
     let peers = [ScriptedPeer::join(&real, B).await, ScriptedPeer::join(&real, C).await];
     let throttles = real.node.store.throttles();
     for (peer, is_slowed) in peers.iter().zip([false, true]) {
-        peer.send(
-            configuration_address(),
-            Body::Refused { ballot: Ballot::ZERO, above: Ballot(1), why: Refusal::Full },
-        );
+        peer.transport.send(&node("a"), encode_batch(peer.epoch, now(), [PeerMessage::Backlog])).unwrap();
         tokio::time::sleep(Duration::from_millis(20)).await;
         let _unanswered = tokio::time::timeout(Duration::from_millis(20), real.node.update("k", put("v"))).await;
         throttles.spend(&shard(), 100);

@@ -1,0 +1,74 @@
+//! The bytes of batches and calls, from version 14 on.
+//!
+//! - A batch is two MessagePack values. The first is the list of the messages that are not about one key. The second is a `wire::Batch`
+//!   without bundles: the header, and the messages about one key. Those are by far the most, and its encoder is written by hand.
+//! - A call's request is the byte `MARKER`, and then the message. What follows is its *payload*, which only `api/` reads.
+
+use bytes::{Buf, Bytes};
+use serde::Deserialize;
+
+use super::{BatchHeader, PeerBatch, PeerMessage, older};
+use crate::messagepack::{self, at_most};
+use crate::replication::wire::{BATCH_MESSAGES_MAX, Batch, Malformed};
+
+/// No MessagePack value begins with this byte, so no request of an older peer does.
+const MARKER: u8 = 0xc1;
+
+#[derive(Deserialize)]
+#[serde(transparent)]
+struct OtherMessages(#[serde(deserialize_with = "at_most::<_, _, BATCH_MESSAGES_MAX>")] Vec<PeerMessage>);
+
+impl PeerBatch {
+    /// Appends the batch to `encoded`, in the form that a peer of this protocol `version` reads. The batch stays as it is.
+    pub(in crate::replication) fn encode(&mut self, version: u16, mut encoded: Vec<u8>) -> Result<Bytes, Malformed> {
+        if older::is_needed(version) {
+            return older::encode_batch(self, encoded);
+        }
+        rmp_serde::encode::write_named(&mut encoded, &self.others).map_err(Malformed::because)?;
+        let BatchHeader { epoch, wall, correction } = self.header;
+        // `Batch` has to own the messages, so they are lent to it.
+        let batch =
+            Batch { epoch, wall, correction, messages: std::mem::take(&mut self.messages), bundles: Vec::new() };
+        let encoded = batch.append_to(encoded);
+        self.messages = batch.messages;
+        encoded
+    }
+
+    /// Reads a batch of any version, from the member in slot `sender` if it is one.
+    pub(in crate::replication) fn decode(mut bytes: &[u8], sender: Option<usize>) -> Result<Self, Malformed> {
+        let others = match bytes {
+            // MessagePack's empty list, and the first bytes of the other lists. Older peers begin with a map.
+            [0x90, rest @ ..] => {
+                bytes = rest;
+                Vec::new()
+            }
+            [0x91..=0x9f | 0xdc | 0xdd, ..] => {
+                messagepack::decode_next::<OtherMessages>(&mut bytes).map_err(Malformed::because)?.0
+            }
+            _ => return older::decode_batch(bytes, sender),
+        };
+        let Batch { epoch, wall, correction, messages, .. } = Batch::decode(bytes)?;
+        Ok(Self { header: BatchHeader { epoch, wall, correction }, messages, others })
+    }
+}
+
+impl PeerMessage {
+    /// The request, in the form that a peer of this protocol `version` reads. `None` if it has no such form. Whether the peer
+    /// knows a request of the driver is for the caller to check.
+    pub(in crate::replication) fn encode_call(&self, version: u16) -> Option<Vec<u8>> {
+        if older::is_needed(version) {
+            return older::encode_call(self, version);
+        }
+        let mut encoded = vec![MARKER];
+        rmp_serde::encode::write_named(&mut encoded, self).ok()?;
+        Some(encoded)
+    }
+
+    /// Reads a request of any version, and leaves its payload in `request`.
+    pub(in crate::replication) fn decode_call(request: &mut Bytes) -> Result<Self, Malformed> {
+        let Some(mut rest) = request.strip_prefix(&[MARKER]) else { return older::decode_call(request) };
+        let message = messagepack::decode_next(&mut rest).map_err(Malformed::because)?;
+        request.advance(request.len() - rest.len());
+        Ok(message)
+    }
+}

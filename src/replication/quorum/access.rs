@@ -1,0 +1,54 @@
+//! What `api/` needs of the driver beyond [`Replicator`](crate::replication::Replicator). That trait is released, and so is each method that
+//! it gains. New needs go here.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+
+use super::QuorumReplicator;
+use super::calls::{AnswerParts, ApiHandlers};
+use super::handshake::NodeHandshake;
+use super::liveness::Liveness;
+use crate::replication::peer_protocol::PeerMessage;
+use crate::transport::{CallError, Link};
+use crate::types::NodeId;
+
+#[async_trait]
+pub(crate) trait DriverAccess: Send + Sync {
+    /// Sends `message` as a call, and behind it the `payload`. Returns the stream of its answers.
+    async fn call(&self, to: &NodeId, message: &PeerMessage, payload: &[u8]) -> Result<AnswerParts, CallError>;
+
+    /// The handlers of other nodes' calls.
+    fn handlers(&self) -> &ApiHandlers;
+
+    /// Knows which peers answer.
+    fn liveness(&self) -> &Arc<Liveness>;
+
+    /// Knows this node's identity, the configuration, and the peers' versions.
+    fn handshake(&self) -> &NodeHandshake;
+
+    fn links(&self) -> Vec<Link>;
+}
+
+#[async_trait]
+impl DriverAccess for QuorumReplicator {
+    async fn call(&self, to: &NodeId, message: &PeerMessage, payload: &[u8]) -> Result<AnswerParts, CallError> {
+        self.caller.call(to, message, payload).await
+    }
+
+    fn handlers(&self) -> &ApiHandlers {
+        &self.api_handlers
+    }
+
+    fn liveness(&self) -> &Arc<Liveness> {
+        &self.liveness
+    }
+
+    fn handshake(&self) -> &NodeHandshake {
+        &self.handshake
+    }
+
+    fn links(&self) -> Vec<Link> {
+        self.caller.links()
+    }
+}

@@ -1,0 +1,78 @@
+//! Makes a call to a peer in the version of the protocol that it speaks, and keeps the handlers of the calls that `api/` serves.
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use parking_lot::RwLock;
+use tokio::sync::mpsc;
+
+use super::handshake::NodeHandshake;
+use crate::cluster::hello::VERSION_WITH_REMOTE_SHARDS;
+use crate::replication::peer_protocol::PeerMessage;
+use crate::transport::{Call, CallError, Link, Transport};
+use crate::types::NodeId;
+
+/// The parts of a call's answer. Dropping this ends the call.
+pub(crate) type AnswerParts = mpsc::Receiver<Result<Bytes, CallError>>;
+
+/// Makes calls. It does not keep the transport alive, so that the handle of a stopped replicator holds no port.
+#[derive(Clone)]
+pub(super) struct PeerCaller {
+    transport: Weak<dyn Transport>,
+    pub(super) handshake: Arc<NodeHandshake>,
+}
+
+impl PeerCaller {
+    pub(super) fn new(transport: &Arc<dyn Transport>, handshake: Arc<NodeHandshake>) -> Self {
+        Self { transport: Arc::downgrade(transport), handshake }
+    }
+
+    /// Sends `message`, and behind it the `payload` that only the calls of `api/` have.
+    pub(super) async fn call(
+        &self,
+        to: &NodeId,
+        message: &PeerMessage,
+        payload: &[u8],
+    ) -> Result<AnswerParts, CallError> {
+        let transport = self.transport.upgrade().ok_or_else(|| CallError::NotConnected(to.clone()))?;
+        // A connection can be a moment older than the record of its hello. The forms of this version are read by all that know the message.
+        let version = self.handshake.version_of(to).unwrap_or(VERSION_WITH_REMOTE_SHARDS);
+        let unknown = || CallError::Broken(to.clone(), "its release does not know the request".to_owned());
+        let mut request = message.encode_call(version).ok_or_else(unknown)?;
+        request.extend_from_slice(payload);
+        transport.call(to, request.into()).await
+    }
+
+    pub(super) fn links(&self) -> Vec<Link> {
+        self.transport.upgrade().map(|transport| transport.links()).unwrap_or_default()
+    }
+}
+
+/// A handler for each kind of call that `api/` serves.
+#[derive(Default)]
+pub(crate) struct ApiHandlers {
+    pub(crate) commands: ApiHandler,
+    pub(crate) remote_shard: ApiHandler,
+    pub(crate) query: ApiHandler,
+    pub(crate) access_times: ApiHandler,
+    pub(crate) publications: ApiHandler,
+}
+
+type HandleCall = Box<dyn Fn(Call) + Send + Sync>;
+
+/// A call that comes before its handler is set ends without an answer.
+#[derive(Default)]
+pub(crate) struct ApiHandler(RwLock<Option<HandleCall>>);
+
+impl ApiHandler {
+    /// `handle` gets each call with its payload as the request. It must not wait.
+    pub(crate) fn set(&self, handle: impl Fn(Call) + Send + Sync + 'static) {
+        *self.0.write() = Some(Box::new(handle));
+    }
+
+    pub(super) fn handle(&self, call: Call) {
+        if let Some(handle) = &*self.0.read() {
+            handle(call);
+        }
+    }
+}

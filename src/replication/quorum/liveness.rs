@@ -1,0 +1,161 @@
+//! Judges whether a peer answers calls, and so which replica is the best to call. Forwarded commands, nodes without a copy and the homes
+//! of garbage share this judge, so a dead replica is found once. Its verdict is only a hint: two homes at once merely collide.
+//!
+//! - A peer is *silent* once it has sent nothing on a call for as long as the caller's [`Patience`]. It stays so exactly until it answers
+//!   a ping, or its connection ends. So after a pause all nodes return to it at the same moment.
+//! - A peer is *unfit* for a fixed time after it has said that it cannot serve, or has broken a call off.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::calls::{AnswerParts, PeerCaller};
+use crate::cluster::membership::{Member, Membership};
+use crate::replication::peer_protocol::PeerMessage;
+use crate::timers::{Patience, UNFIT_FOR};
+use crate::types::{Key, NodeId, ShardId};
+
+/// The shard's *home* among the replicas that are eligible: the one that does the work which any of them could do.
+pub(super) fn shard_home<'a>(
+    membership: &'a Membership,
+    shard: &ShardId,
+    is_eligible: impl Fn(&Member) -> bool,
+) -> Option<&'a Member> {
+    // `Membership::home` ranks the replicas for one key. A fixed key gives the whole shard one home.
+    membership.home(shard, &Key::internal(format_args!("home")), is_eligible)
+}
+
+/// Why a call has no further part.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NoAnswer {
+    Silent,
+    /// The peer or the connection has ended the call.
+    Ended,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum PeerFault {
+    Silent,
+    Unfit,
+}
+
+pub(crate) struct Liveness {
+    caller: PeerCaller,
+    faults: Mutex<BTreeSet<(NodeId, PeerFault)>>,
+}
+
+impl Liveness {
+    pub(super) fn new(caller: PeerCaller) -> Arc<Self> {
+        Arc::new(Self { caller, faults: Mutex::default() })
+    }
+
+    /// Makes a call on which the peer must not fall silent.
+    pub(crate) async fn call(
+        self: &Arc<Self>,
+        node: &NodeId,
+        patience: Patience,
+        message: &PeerMessage,
+        payload: &[u8],
+    ) -> Result<WatchedCall, NoAnswer> {
+        let opened = self.caller.call(node, message, payload);
+        let parts = self.unless_silent(node, patience, opened).await?.map_err(|_| NoAnswer::Ended)?;
+        Ok(WatchedCall { liveness: Arc::clone(self), node: node.clone(), patience, parts })
+    }
+
+    /// The shard's home among the replicas that are connected and `is_eligible`. `None` if that is this node, or there is none.
+    pub(crate) fn home(&self, shard: &ShardId, is_eligible: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
+        let (membership, links, me) =
+            (self.caller.handshake.membership(), self.caller.links(), self.caller.handshake.node());
+        let is_candidate =
+            |node: &NodeId| *node == me || (links.iter().any(|link| link.node == *node) && is_eligible(node));
+        shard_home(&membership, shard, |member| is_candidate(&member.node))
+            .map(|home| home.node.clone())
+            .filter(|home| *home != me)
+    }
+
+    /// The same among those that are neither silent nor unfit, and not in `except`.
+    pub(crate) fn best_replica(&self, shard: &ShardId, except: &[NodeId]) -> Option<NodeId> {
+        let faults = self.faults.lock().clone();
+        self.home(shard, |node| !except.contains(node) && faults.iter().all(|(faulty, _)| faulty != node))
+    }
+
+    pub(super) fn is_silent(&self, node: &NodeId) -> bool {
+        self.faults.lock().contains(&(node.clone(), PeerFault::Silent))
+    }
+
+    pub(crate) fn on_unfit(self: &Arc<Self>, node: &NodeId) {
+        self.avoid_until(node, PeerFault::Unfit, tokio::time::sleep(UNFIT_FOR));
+    }
+
+    pub(crate) fn round_trip(&self, node: &NodeId) -> Option<Duration> {
+        self.caller.links().iter().find(|link| link.node == *node).map(|link| link.round_trip)
+    }
+
+    /// Waits for as long as the node may say nothing, and judges nothing.
+    pub(crate) async fn outwait(&self, node: &NodeId, Patience { heartbeat, missed_max }: Patience) {
+        // Heartbeats are counted, not time, so that a pause of this node is not blamed on the other.
+        for _ in 1..missed_max {
+            tokio::time::sleep(heartbeat).await;
+        }
+        tokio::time::sleep(heartbeat + 2 * self.round_trip(node).unwrap_or_default()).await;
+    }
+
+    async fn unless_silent<T>(
+        self: &Arc<Self>,
+        node: &NodeId,
+        patience: Patience,
+        awaited: impl Future<Output = T>,
+    ) -> Result<T, NoAnswer> {
+        tokio::select! {
+            biased;
+            output = awaited => return Ok(output),
+            () = self.outwait(node, patience) => {}
+        }
+        let (caller, to) = (self.caller.clone(), node.clone());
+        let pong = async move { caller.call(&to, &PeerMessage::Ping, &[]).await.ok()?.recv().await };
+        self.avoid_until(node, PeerFault::Silent, pong);
+        Err(NoAnswer::Silent)
+    }
+
+    fn avoid_until(self: &Arc<Self>, node: &NodeId, fault: PeerFault, end: impl Future + Send + 'static) {
+        let (this, entry) = (Arc::downgrade(self), (node.clone(), fault));
+        if self.faults.lock().insert(entry.clone()) {
+            tokio::spawn(async move {
+                end.await;
+                this.upgrade().map(|this| this.faults.lock().remove(&entry))
+            });
+        }
+    }
+}
+
+/// A call whose peer is judged by how promptly it answers. Dropping it ends the call.
+pub(crate) struct WatchedCall {
+    liveness: Arc<Liveness>,
+    node: NodeId,
+    patience: Patience,
+    parts: AnswerParts,
+}
+
+impl WatchedCall {
+    /// The next part of the answer. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> Result<Bytes, NoAnswer> {
+        let part = self.liveness.unless_silent(&self.node, self.patience, self.parts.recv()).await?;
+        part.and_then(Result::ok).ok_or(NoAnswer::Ended)
+    }
+
+    pub(crate) fn node(&self) -> &NodeId {
+        &self.node
+    }
+
+    /// The peer has answered that it cannot serve.
+    pub(crate) fn on_unfit(&self) {
+        self.liveness.on_unfit(&self.node);
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.parts.is_closed()
+    }
+}
