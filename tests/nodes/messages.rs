@@ -93,11 +93,17 @@ async fn a_node_that_starts_learns_of_a_hundred_thousand_subscriptions() {
     let channels: Vec<_> = (0..100_000).map(|n| format!("user-{n}")).collect();
     let mut listener = Listener::on(&cluster.nodes[0], &channels);
     cluster.nodes[1].start_ready().await;
-    counts(&cluster.nodes[1], "user-99999", 1).await;
+    // Channels along the way, in the order of their names, so that a slow machine has its time for each part of the work.
+    let all_count = async |count| {
+        for channel in channels.iter().skip(19_999).step_by(10_000) {
+            counts(&cluster.nodes[1], channel, count).await;
+        }
+    };
+    all_count(1).await;
     assert_eq!(raw(&cluster.nodes[1], "PUBLISH user-5 hello\r\n"), ":1\r\n");
     assert_eq!(listener.message(), "hello");
     drop(listener);
-    counts(&cluster.nodes[1], "user-99999", 0).await;
+    all_count(0).await;
     assert_eq!(raw(&cluster.nodes[1], "PUBSUB CHANNELS\r\n"), "*0\r\n");
 }
 
