@@ -39,7 +39,8 @@ want 404 code "$upload?key=jobs&length=301" -X PUT
 want '.*"length":301.*' http 'kv/acme/shop?prefix=jobs'
 
 want '[0-9]+' o lock report --ttl 5m -- printenv OUTRIGGER_LOCK_TOKEN
-want '.*"protocol_level":6.*' o status --json
+# From 0.5.0 on, every cluster rises to level 10.
+want '.*"protocol_level":(6|10),.*' o status --json
 want '.*"versions":\{"node":"[0-9].*' http cluster
 want '.*"vitals":.*' http cluster
 want '.*<html.*' curl --silent --noproxy '*' "http://127.0.0.1:$PORT/"
