@@ -167,17 +167,23 @@ pub(crate) const COMPARISON_RETRY: Duration = secs(1);
 pub(crate) const ROOT_CALL_TIMEOUT: Duration = secs(5);
 /// The pause after an attempt to restore a lost file has failed.
 pub(crate) const RESTORE_RETRY: Duration = secs(1);
+/// How long replicas may take to tell a shard's size, and a peer to note which shards this node follows.
+pub(crate) const COPY_CALL_TIMEOUT: Duration = secs(10);
+/// How long one attempt at a first copy may take, so that it cannot keep others waiting for ever. The next keeps the rows fetched so far.
+pub(crate) const FIRST_COPY_TIMEOUT: Duration = secs(600);
 
+// A peer that has vanished loses its connection first, and that error names the cause.
+shorter!(KEEP_ALIVE + IDLE_TIMEOUT < COPY_CALL_TIMEOUT);
 shorter!(ANNOUNCEMENT_PAUSE_MAX < GAP_ARRIVAL_WAIT);
 shorter!(GAP_RETRY_MIN < GAP_RETRY_MAX);
 
 // The configuration, and changes of voters.
 
-/// How long one read or write of the configuration may take, and a request for a slot.
+/// How long one read or write of the configuration may take, a request for a slot, and the wait for a configuration that a peer has.
 pub(crate) const CONFIGURATION_ROUND_TIMEOUT: Duration = secs(5);
 /// How long a voter may take to answer a node that joins, changes the voters or recovers the cluster.
 pub(crate) const VOTER_CALL_TIMEOUT: Duration = secs(5);
-/// How long it may take to say who is connected, or to remove an observer that leaves.
+/// How long it may take to say who is connected and with which disk, or to remove an observer that leaves.
 pub(crate) const REGISTRAR_CALL_TIMEOUT: Duration = secs(1);
 /// How long it has for an observer's request before the next voter is asked too. Voters that write at once get in each other's way.
 pub(crate) const ASK_NEXT_VOTER_AFTER: Duration = millis(200);
@@ -198,6 +204,10 @@ shorter!(ASK_NEXT_VOTER_AFTER < REGISTRAR_CALL_TIMEOUT);
 pub(crate) const PROPOSAL_GRACE: Duration = millis(100);
 /// How long after that deadline `api/` stops waiting for the driver.
 pub(crate) const REPLICATOR_TIMEOUT_MARGIN: Duration = millis(500);
+/// The pause before a read asks a majority again. A node that has just started reaches none for a moment.
+pub(crate) const MAJORITY_RETRY: Duration = millis(10);
+/// How long one proposal of a local write may take. Its client has been answered, so the write is simply proposed again.
+pub(crate) const OUTBOX_PROPOSAL_TIMEOUT: Duration = secs(2);
 /// The longest that a command of a queue's worker waits for a majority. Other commands may queue for the same keys for longer.
 pub(crate) const OUTAGE_WAIT: Duration = secs(30);
 /// The pause between two of its attempts.
@@ -205,5 +215,6 @@ pub(crate) const OUTAGE_BACK_OFF: Duration = millis(50);
 
 // The driver answers first, because it knows whether anything was written.
 shorter!(PROPOSAL_GRACE + SLOW_TICK < REPLICATOR_TIMEOUT_MARGIN);
+shorter!(MAJORITY_RETRY < CONNECT_WITHIN);
 // Workers outlast a voter that vanishes and is dialled again.
 shorter!(KEEP_ALIVE + IDLE_TIMEOUT + REDIAL_MAX + HANDSHAKE_TIMEOUT + HELLO_TIMEOUT < OUTAGE_WAIT);

@@ -12,10 +12,9 @@ use super::service::Service;
 use crate::api::error::ApiError;
 use crate::store::Shard;
 use crate::store::update::Row;
+use crate::timers::MAJORITY_RETRY;
 use crate::types::ShardId;
 
-/// The pause before a majority is asked again. A node that has just started reaches none for a moment.
-pub(super) const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// How long the read that begins a first copy waits for it.
 const FIRST_COPY_WAIT: Duration = Duration::from_millis(100);
 
@@ -137,7 +136,7 @@ impl Service {
             loop {
                 match request(deadline.left()).await {
                     Ok(answer) => return Ok(Some(answer)),
-                    Err(_) if deadline.left() > 2 * RETRY_DELAY => tokio::time::sleep(RETRY_DELAY).await,
+                    Err(_) if deadline.left() > 2 * MAJORITY_RETRY => tokio::time::sleep(MAJORITY_RETRY).await,
                     Err(why @ ApiError::Busy(_)) => return Err(why),
                     Err(_) => return Ok(None),
                 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use super::behind::RETRY_DELAY;
 use super::checked::{ReadSet, SnapshotRead};
 use super::command::{ClientGet, Consistency, ReadConsistency};
 use super::service::Service;
 use crate::api::error::ApiError;
 use crate::store::update::Row;
+use crate::timers::MAJORITY_RETRY;
 use crate::types::{Key, ShardId};
 
 /// A shorter default timeout would end a read before it can fall back.
@@ -117,7 +117,7 @@ impl Service {
                 if fresh_reads.on_refused(shard) {
                     return Ok(None);
                 }
-                tokio::time::sleep(RETRY_DELAY).await;
+                tokio::time::sleep(MAJORITY_RETRY).await;
             }
         };
         let answer = tokio::select! {

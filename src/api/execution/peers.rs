@@ -3,7 +3,6 @@
 //! about their clients (`resp/peer_queries.rs`) and the keys that those have used (`quota/recency.rs`).
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde::Serialize;
 
@@ -69,10 +68,6 @@ impl Peers {
 
     pub(in crate::api) fn connected(&self) -> impl Iterator<Item = NodeId> {
         self.driver.links().into_iter().map(|link| link.node)
-    }
-
-    pub(in crate::api) fn round_trip(&self, node: &NodeId) -> Option<Duration> {
-        self.liveness().round_trip(node)
     }
 
     /// Whether this node votes on the shard, as far as it knows. Only a replica can be a home, so forwarded batches never wait in a cycle.

@@ -11,14 +11,6 @@ use crate::store::Rejection;
 use crate::store::update::Change;
 use crate::types::{Key, Value, ValueType};
 
-/// Part of each refusal by the gate.
-const NEEDS_LEVEL: &str = "needs protocol level";
-
-/// Whether the gate has refused the request, and not the replicas.
-pub(in crate::api) fn is_level_refusal(error: &ApiError) -> bool {
-    matches!(error, ApiError::Rejected(why) if why.contains(NEEDS_LEVEL))
-}
-
 /// The level that a change needs, and how errors name its feature. `None` for a string under a client's key.
 fn level_needed_by(key: &Key, change: &Change) -> Option<(ProtocolLevel, &'static str)> {
     match change.value().map(Value::value_type) {
@@ -36,7 +28,7 @@ impl Service {
             return Ok(());
         }
         let raising = Box::pin(tokio::time::timeout(self.timeout(None), self.replicator.raise_protocol(level)));
-        let needs = |why: &str| format!("{what} {NEEDS_LEVEL} {level}: {why}");
+        let needs = |why: &str| format!("{what} needs protocol level {level}: {why}");
         match raising.await {
             Ok(Err(Rejection::Refused(why))) => Err(ApiError::Rejected(needs(&why))),
             Ok(raised) => Ok(raised?),

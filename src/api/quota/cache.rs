@@ -188,7 +188,7 @@ impl CacheTask {
     /// Whether this node is a replica and reaches all others. Only then can tombstones be garbage-collected promptly.
     fn reaches_replicas(&self) -> bool {
         let Some(peers) = self.service.peers.get() else { return true };
-        let is_connected = |node: &NodeId| peers.round_trip(node).is_some();
+        let is_connected = |node: &NodeId| peers.liveness().round_trip(node).is_some();
         peers.is_replica(&self.shard) && peers.other_replicas(&self.shard).iter().all(is_connected)
     }
 

@@ -25,19 +25,25 @@ const ROLLS_FROM: OldestRelease = OldestRelease { name: "0.3.0", version: 10, st
 pub const PROTOCOL_VERSIONS: Versions = Versions { min: ROLLS_FROM.version, max: VERSION_WITH_NAMED_MESSAGES };
 /// From this version on, a ballot shows the kind of its round and a row comes with its lineage, so a copy can detect a *gap*, a part of a
 /// transaction that it lacks (rule 17).
+#[deprecated = "every peer that can connect has this"]
 pub const VERSION_WITH_GAPS: u16 = 2;
 /// From this version on a node keeps the cluster's time. It appends its clock reading to its hello, and to each batch without messages.
+#[deprecated = "every peer that can connect has this"]
 pub const VERSION_WITH_STEADY_TIME: u16 = 3;
 /// From this version on a node decodes delta-compressed messages (*patches*).
+#[deprecated = "every peer that can connect has this"]
 pub const VERSION_WITH_PATCHES: u16 = 7;
 /// From this version on a node forwards commands on hot keys to their home, and can be a home (rule 18).
+#[deprecated = "every peer that can connect has this"]
 pub const VERSION_WITH_FORWARDING: u16 = 8;
 /// From this version on, a voter that is told to compare rows stays ready meanwhile (rule 8).
 pub const VERSION_WITH_VOTER_REPAIR: u16 = 11;
 /// From this version on, a node whose promise floor is ahead of the clock still answers Prepares on keys with undecided votes (rule 7).
+#[deprecated = "every peer that can connect has this"]
 pub const VERSION_WITH_PROMISES_BELOW_FLOOR: u16 = 8;
 /// From this version on an observer that subscribes to a shard is sent its small records without asking for them, and an observer chooses
 /// the replica that relays its writes.
+#[deprecated = "every peer that can connect has this"]
 pub const VERSION_WITH_RELAYS: u16 = 9;
 /// From this version on a node lists its recent changes of a shard (rule 22), and sends snapshots.
 pub const VERSION_WITH_RECENT_CHANGES: u16 = 12;

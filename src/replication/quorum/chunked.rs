@@ -14,10 +14,11 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::calls::PeerCaller;
 use crate::replication::peer_protocol::{MessageChunk, PeerBatch, PeerMessage};
 use crate::replication::wire::{self, Answer};
 use crate::timers::CHUNK_TIMEOUT;
-use crate::transport::{REQUEST_BYTES_MAX, Transport};
+use crate::transport::REQUEST_BYTES_MAX;
 use crate::types::NodeId;
 
 /// A message of at least this size is sent in chunks. It is more than a small transaction writes.
@@ -45,7 +46,7 @@ struct ChunkedMessageQueue {
 
 impl ChunkSender {
     /// `version` is the peer's version of the protocol.
-    pub(super) fn start(to: NodeId, version: u16, transport: Arc<dyn Transport>) -> Self {
+    pub(super) fn start(to: NodeId, version: u16, caller: PeerCaller) -> Self {
         let queue = Arc::<ChunkedMessageQueue>::default();
         let task_queue = Arc::clone(&queue);
         let task = tokio::spawn(async move {
@@ -55,7 +56,7 @@ impl ChunkSender {
                     task_queue.not_empty.notified().await;
                     continue;
                 };
-                if let Err(why) = deliver(message, &to, version, &*transport).await {
+                if let Err(why) = deliver(message, &to, version, &caller).await {
                     tracing::debug!(peer = %to, why, "a large message was dropped");
                 }
             }
@@ -75,19 +76,13 @@ impl ChunkSender {
 
 type DeliveryError = Box<dyn std::error::Error + Send + Sync>;
 
-async fn deliver(
-    mut batch: PeerBatch,
-    to: &NodeId,
-    version: u16,
-    transport: &dyn Transport,
-) -> Result<(), DeliveryError> {
+async fn deliver(mut batch: PeerBatch, to: &NodeId, version: u16, caller: &PeerCaller) -> Result<(), DeliveryError> {
     let encode = move || batch.encode(version, Vec::new()).map(|encoded| (crc32c::crc32c(&encoded), encoded));
     let (checksum, encoded) = crate::blocking::run(encode).await??;
     for offset in (0..encoded.len()).step_by(CHUNK_BYTES) {
         let end = encoded.len().min(offset + CHUNK_BYTES);
         let chunk = MessageChunk { checksum, offset, is_last: end == encoded.len(), bytes: encoded.slice(offset..end) };
-        let request = PeerMessage::Chunk(chunk).encode_call(version).ok_or("it cannot be encoded")?;
-        match tokio::time::timeout(CHUNK_TIMEOUT, send_chunk(request, to, transport)).await?? {
+        match tokio::time::timeout(CHUNK_TIMEOUT, send_chunk(chunk, to, caller)).await?? {
             Answer::Done => {}
             refused => return Err(format!("{refused:?}").into()),
         }
@@ -95,8 +90,8 @@ async fn deliver(
     Ok(())
 }
 
-async fn send_chunk(request: Vec<u8>, to: &NodeId, transport: &dyn Transport) -> Result<Answer, DeliveryError> {
-    let mut answers = transport.call(to, request.into()).await?;
+async fn send_chunk(chunk: MessageChunk, to: &NodeId, caller: &PeerCaller) -> Result<Answer, DeliveryError> {
+    let mut answers = caller.call(to, &PeerMessage::Chunk(chunk), &[]).await?;
     Ok(wire::decode(&answers.recv().await.ok_or("no answer")??)?)
 }
 

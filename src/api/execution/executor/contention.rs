@@ -131,7 +131,8 @@ impl Executor {
 /// would outbid that round in turn, and neither would end.
 pub(super) async fn let_winner_finish(batch: &RunningBatch) {
     if let Some(peers) = batch.service.peers.get().filter(|_| batch.executor.home(&batch.shard).is_none()) {
-        let round_trips = peers.other_replicas(&batch.shard).into_iter().filter_map(|node| peers.round_trip(&node));
+        let round_trips =
+            peers.other_replicas(&batch.shard).into_iter().filter_map(|node| peers.liveness().round_trip(&node));
         // Two round trips, and half of one for their syncs.
         tokio::time::sleep(round_trips.min().unwrap_or_default() * 5 / 2).await;
     }

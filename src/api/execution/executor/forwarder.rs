@@ -72,9 +72,7 @@ enum CallEnd {
     Sent(EndedBatch<RecordedReply>, Vec<Key>),
     /// The home's last answer. It is `Working` if a client has left while its pop still waits at the home.
     Answered(HomeAnswer),
-    Silent,
-    /// The call has ended without a last answer.
-    Lost,
+    Unanswered(NoAnswer),
 }
 
 impl Forwarder {
@@ -173,7 +171,8 @@ impl Forwarder {
         };
         let end = self.call_with_scripts_if_asked(&home, batch, commands, receipt).await;
         let now = self.service.monotonic();
-        if let CallEnd::Lost | CallEnd::Answered(HomeAnswer::CannotBeHome | HomeAnswer::ReceiptUnusable) = end
+        if let CallEnd::Unanswered(NoAnswer::Ended)
+        | CallEnd::Answered(HomeAnswer::CannotBeHome | HomeAnswer::ReceiptUnusable) = end
             && let Some(peers) = self.service.peers.get()
         {
             peers.liveness().on_unfit(&home);
@@ -188,7 +187,7 @@ impl Forwarder {
             }
             CallEnd::Received(ended) => Ok(ended),
             CallEnd::Answered(answer) => Err(receipt.on_call_end(Some(answer))),
-            CallEnd::Silent | CallEnd::Lost => Err(receipt.on_call_end(None)),
+            CallEnd::Unanswered(_) => Err(receipt.on_call_end(None)),
         };
         let ended = match received {
             Ok(ended) => ended,
@@ -282,11 +281,10 @@ impl Forwarder {
         receipt: &ReceiptHandle,
     ) -> CallEnd {
         let receipt_watch = self.executor.outbound.receipt_watches.listen(receipt.key());
-        let Some(peers) = self.service.peers.get() else { return CallEnd::Lost };
+        let Some(peers) = self.service.peers.get() else { return CallEnd::Unanswered(NoAnswer::Ended) };
         let mut call = match peers.call_watched(&PeerMessage::Commands, home, HOME_PATIENCE, request).await {
             Ok(call) => call,
-            Err(NoAnswer::Ended) => return CallEnd::Lost,
-            Err(NoAnswer::Silent) => return CallEnd::Silent,
+            Err(why) => return CallEnd::Unanswered(why),
         };
         // The home keeps sending heartbeats for as long as it has the request, so the wait needs a deadline of its own.
         let deadline = self.service.deadline(3 * self.service.config().timeout_max);
@@ -305,8 +303,7 @@ impl Forwarder {
                 answer = call.next(), if !is_receipt_due => {
                     let answer = match answer {
                         Ok(answer) => answer,
-                        Err(NoAnswer::Ended) => break,
-                        Err(NoAnswer::Silent) => return CallEnd::Silent,
+                        Err(why) => return CallEnd::Unanswered(why),
                     };
                     if let Some((row, written)) = messagepack::decode_second::<SentReceipt>(&answer)
                         && let Some(ended) = receipt.end_in(&row)
@@ -325,7 +322,7 @@ impl Forwarder {
                 () = peers.liveness().outwait(home, HOME_PATIENCE), if is_receipt_due => break,
             }
         }
-        if is_receipt_due { CallEnd::Answered(HomeAnswer::SeeReceipt) } else { CallEnd::Lost }
+        if is_receipt_due { CallEnd::Answered(HomeAnswer::SeeReceipt) } else { CallEnd::Unanswered(NoAnswer::Ended) }
     }
 
     /// Cancels a request, unless the home has already ended it. The resulting receipt lists exactly what took effect.

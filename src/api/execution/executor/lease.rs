@@ -32,7 +32,7 @@ impl HomeLease {
         let RunningBatch { service, shard, executor, .. } = batch;
         let (peers, home) = (service.peers.get()?, executor.home(shard)?);
         keys.truncate(KEYS_MAX);
-        let period = HOME_PATIENCE.total() + peers.round_trip(&home)?.saturating_mul(2) + ATTEMPTS * attempt;
+        let period = HOME_PATIENCE.total() + peers.liveness().round_trip(&home)?.saturating_mul(2) + ATTEMPTS * attempt;
         let request = PeerRequest::Lease(shard.clone(), keys, period);
         let granted = async {
             let mut call = peers.call_watched(&PeerMessage::Commands, &home, HOME_PATIENCE, &request).await?;

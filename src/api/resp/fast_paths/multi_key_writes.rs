@@ -10,11 +10,11 @@ use super::FAN_OUT_MAX;
 use crate::api::admission::budget::{ITEM_STEPS, TimeSlice};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Consistency;
-use crate::api::execution::protocol_levels::is_level_refusal;
 use crate::api::resp::atomic::AtomicGroup;
 use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::operation::MultiKeyOp;
 use crate::api::resp::watched::Watched;
+use crate::cluster::protocol::ProtocolLevel;
 use crate::store::transaction::{SMALL_BYTES_MAX, SMALL_KEYS_MAX, TRANSACTION_KEYS_MAX};
 use crate::store::update::{Change, Condition, Update, Verdict};
 use crate::types::{Key, Value};
@@ -36,7 +36,7 @@ impl Context {
         {
             let result = self.try_atomically(MultiKeyOp::PutEach(pairs.clone())).await;
             // A small `MSET` never gives up its atomicity: it gets the error.
-            if (pairs.len() <= SMALL_KEYS_MAX && bytes <= SMALL_BYTES_MAX) || !is_too_large(&result) {
+            if (pairs.len() <= SMALL_KEYS_MAX && bytes <= SMALL_BYTES_MAX) || !self.is_too_large(&result) {
                 return result;
             }
         }
@@ -55,7 +55,7 @@ impl Context {
         self.caller.prepay(&self.keyspace.shard, keys.len())?;
         if self.fits_transaction(keys.iter()) {
             let result = self.try_atomically(MultiKeyOp::DeleteEach(keys.clone())).await;
-            if !is_too_large(&result) {
+            if !self.is_too_large(&result) {
                 return result;
             }
         }
@@ -67,6 +67,13 @@ impl Context {
     fn fits_transaction<'a>(&self, keys: impl ExactSizeIterator<Item = &'a Key>) -> bool {
         keys.len() <= TRANSACTION_KEYS_MAX
             && self.shard_and_keys(keys.collect(), false).and_then(|(shard, _)| self.check_edit(&shard)).is_ok()
+    }
+
+    /// Whether the keys hold too much for one transaction, although each of them may get through. The replicas reject values that are
+    /// too large to be read together. Below the level of large transactions, the rejection names the member to upgrade, and stands.
+    fn is_too_large(&self, result: &Result<CommandResponse, ApiError>) -> bool {
+        let has_level = || self.caller.service().replicator.protocol_level() >= ProtocolLevel::LARGE_TRANSACTIONS;
+        matches!(result, Err(ApiError::TooLarge(_))) || (matches!(result, Err(ApiError::Rejected(_))) && has_level())
     }
 
     async fn try_atomically(&self, multi_key_op: MultiKeyOp) -> Result<CommandResponse, ApiError> {
@@ -118,10 +125,4 @@ impl Context {
             }),
         }
     }
-}
-
-/// Whether the keys hold too much for one transaction, although each of them may get through. The replicas reject values that are
-/// too large to be read together.
-fn is_too_large(result: &Result<CommandResponse, ApiError>) -> bool {
-    matches!(result, Err(why @ (ApiError::TooLarge(_) | ApiError::Rejected(_))) if !is_level_refusal(why))
 }

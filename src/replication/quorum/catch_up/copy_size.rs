@@ -4,7 +4,6 @@
 //! copied once twice its size would be allowed, so that one near the bound does not flap.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use futures_util::FutureExt;
 
@@ -15,10 +14,9 @@ use crate::replication::quorum::copies::CopyState;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::Rejection;
+use crate::timers::COPY_CALL_TIMEOUT;
 use crate::types::{NodeId, ShardId};
 
-/// How long replicas may take to tell a size, and peers to take note that a shard is no longer followed.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A remote shard is copied if this many times its size is allowed.
 pub(super) const RETURN_FACTOR: u64 = 2;
 
@@ -46,8 +44,8 @@ pub(super) async fn should_copy(handles: &Handles, shard: &ShardId, factor: u64)
         };
         size.boxed()
     };
-    let sizes = tokio::time::timeout(ANSWER_TIMEOUT, ask_majority(handles, Some(shard), ask)).await;
-    let sizes = sizes.map_err(|_| Rejection::no_copy_within(shard, ANSWER_TIMEOUT))??;
+    let sizes = tokio::time::timeout(COPY_CALL_TIMEOUT, ask_majority(handles, Some(shard), ask)).await;
+    let sizes = sizes.map_err(|_| Rejection::no_copy_within(shard, COPY_CALL_TIMEOUT))??;
     let bytes = sizes.into_iter().map(|(bytes,)| bytes).max().unwrap_or(0).saturating_mul(factor);
     Ok(bytes <= bytes_max && handles.store.has_room_for_copy(bytes))
 }
@@ -86,7 +84,7 @@ pub(super) async fn give_up_large_copies(handles: &Handles, mut shards: Vec<Shar
         handles.copies.set_remote(shard);
         handles.store.feed().reset_watchers(shard);
         for link in handles.transport.links() {
-            tokio::spawn(tokio::time::timeout(ANSWER_TIMEOUT, unfollow(handles.clone(), link.node, shard.clone())));
+            tokio::spawn(tokio::time::timeout(COPY_CALL_TIMEOUT, unfollow(handles.clone(), link.node, shard.clone())));
         }
     }
     !given_up.is_empty()

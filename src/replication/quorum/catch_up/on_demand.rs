@@ -11,7 +11,6 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all, try_join};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -27,6 +26,7 @@ use crate::replication::quorum::handles::{Handles, HelperError};
 use crate::replication::quorum::input::AvailableVoters;
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::Rejection;
+use crate::timers::CONFIGURATION_ROUND_TIMEOUT;
 use crate::types::{NodeId, ShardId};
 
 /// The most requests that wait. Further ones are refused as busy.
@@ -34,8 +34,6 @@ pub(in crate::replication::quorum) const QUEUED_MAX: usize = 4_096;
 /// The most requests that run at once, and the most of one org.
 const RUNNING_MAX: usize = 8;
 const ORG_RUNNING_MAX: usize = 3;
-/// How long this node waits for a configuration that a peer has already.
-const CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 type CatchUpReply<T> = oneshot::Sender<Result<T, Rejection>>;
 
@@ -158,7 +156,7 @@ pub(super) async fn fetch_shard(shard: &ShardId, handles: &Handles) -> Result<Ve
         // The replicas of a later epoch may have acknowledged writes without those that were asked.
         let installed = membership.wait_for(|membership| membership.epoch() >= later).map(drop);
         let outdated = |_| Rejection::NoQuorum(format!("this node has not learned the voters of epoch {later} yet"));
-        tokio::time::timeout(CONFIGURATION_TIMEOUT, installed).await.map_err(outdated)?;
+        tokio::time::timeout(CONFIGURATION_ROUND_TIMEOUT, installed).await.map_err(outdated)?;
     }
 }
 

@@ -20,6 +20,7 @@ use crate::replication::quorum::handles::{Handles, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::Rejection;
 use crate::telemetry;
+use crate::timers::{COPY_CALL_TIMEOUT, FIRST_COPY_TIMEOUT};
 use crate::types::{NodeId, ShardId};
 
 /// Maximum number of queued requests for a first copy.
@@ -28,8 +29,6 @@ pub(in crate::replication::quorum) const QUEUED_MAX: usize = 4096;
 const FETCHES_MAX: usize = 8;
 /// How long a reader waits for a first copy.
 const READER_WAIT_MAX: Duration = Duration::from_secs(30);
-/// Timeout for one fetch, so that it cannot keep others waiting for ever. A retry keeps the rows fetched so far.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Interval between attempts to drop unneeded copies.
 const RECHECK_PAUSE: Duration = Duration::from_secs(5);
@@ -37,8 +36,6 @@ const RECHECK_PAUSE: Duration = Duration::from_secs(5);
 const MEASURE_EVERY: Duration = Duration::from_millis(200);
 /// How often the replicas are asked whether a remote shard has shrunk.
 const RETURN_CHECK_EVERY: Duration = Duration::from_secs(60);
-/// Timeout for telling a peer which shards this node follows.
-const FOLLOW_TIMEOUT: Duration = Duration::from_secs(10);
 
 type CopyReply = oneshot::Sender<Result<(), Rejection>>;
 
@@ -250,7 +247,7 @@ fn update_gauges(handles: &Handles) {
     }
 }
 
-/// Marks the shard as used, and makes its copy complete within `FETCH_TIMEOUT`, unless the shard is or becomes remote.
+/// Marks the shard as used, and makes its copy complete within `FIRST_COPY_TIMEOUT`, unless the shard is or becomes remote.
 async fn fetch_first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
     // Mark the shard before asking any peer, so that a configuration change in the meantime asks the peers again.
     if !handles.copies.try_mark_used(shard) {
@@ -268,9 +265,9 @@ async fn fetch_first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Reje
     let fetched = tokio::select! {
         biased;
         () = handles.copies.wait_for(shard, |state| state == CopyState::Remote) => return Err(Rejection::needs_copy(shard)),
-        fetched = tokio::time::timeout(FETCH_TIMEOUT, make_complete(shard, handles)) => fetched,
+        fetched = tokio::time::timeout(FIRST_COPY_TIMEOUT, make_complete(shard, handles)) => fetched,
     };
-    fetched.map_err(|_| Rejection::no_copy_within(shard, FETCH_TIMEOUT))??;
+    fetched.map_err(|_| Rejection::no_copy_within(shard, FIRST_COPY_TIMEOUT))??;
     handles.copies.set_complete(shard);
     Ok(())
 }
@@ -314,7 +311,8 @@ async fn follow_on_all_peers(handles: &Handles, shards: &[ShardId]) {
     let peers: Vec<NodeId> =
         handles.transport.links().into_iter().map(|link| link.node).filter(|node| members.contains(node)).collect();
     let calls = peers.iter().map(async |peer| {
-        match tokio::time::timeout(FOLLOW_TIMEOUT, PeerClient::new(peer, handles).follow(shards, FollowMode::Add)).await
+        match tokio::time::timeout(COPY_CALL_TIMEOUT, PeerClient::new(peer, handles).follow(shards, FollowMode::Add))
+            .await
         {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {

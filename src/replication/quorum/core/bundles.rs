@@ -121,7 +121,7 @@ impl Core {
                 continue;
             }
             let message = BundleMessage { shard, body: BundleBody::Chosen(bundle.clone()) };
-            let patched = if !self.members.supports_patches(to) {
+            let patched = if !self.members.accepts_patches(to) {
                 &None
             } else if self.rounds.is_replica(Some(to), &bundle.shard) {
                 for_replicas.get_or_insert_with(|| self.patch_bundle(&message))

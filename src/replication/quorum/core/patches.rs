@@ -28,7 +28,7 @@ impl Core {
     pub(super) fn patch_accept(&mut self, request: &Message, stored: Option<&Stored>) -> Option<Arc<PatchedMessage>> {
         let Message { address, body: Body::Accept { record, .. } } = request else { return None };
         let is_large_collection = |value: &Value| value.is_collection() && value.as_bytes().len() >= PATCHED_BYTES_MIN;
-        if !record.op.value().is_some_and(is_large_collection) || !self.any_replica_supports_patches(&address.shard) {
+        if !record.op.value().is_some_and(is_large_collection) || !self.any_replica_accepts_patches(&address.shard) {
             return None;
         }
         let row = match stored {
@@ -45,7 +45,7 @@ impl Core {
     /// Patches a bundle for the replicas. An `Accept` is patched against the rows that it replaces. `Chosen` is patched
     /// against the bundle's own records, which the replicas hold since the `Accept`.
     pub(super) fn patch_bundle(&mut self, message: &BundleMessage) -> Option<Arc<PatchedMessage>> {
-        if message.transfer_cost() > PATCHED_BYTES_MAX || !self.any_replica_supports_patches(&message.shard) {
+        if message.transfer_cost() > PATCHED_BYTES_MAX || !self.any_replica_accepts_patches(&message.shard) {
             return None;
         }
         if let Some(bundle) = message.body.proposed_bundle() {
@@ -123,14 +123,14 @@ impl Core {
         // A request's cost is its size, but at least a fixed number of bytes for each key.
         let may_be_patched = matches!(request.body, BundleBody::Prepare { .. } | BundleBody::Read { .. })
             && request.processing_cost() <= PATCHED_BYTES_MAX
-            && self.members.supports_patches(member)
+            && self.members.accepts_patches(member)
             && self.rounds.is_replica(Some(member), &request.shard);
         may_be_patched.then(|| request.keys())
     }
 
     /// Whether any other replica of the shard accepts patches.
-    fn any_replica_supports_patches(&self, shard: &ShardId) -> bool {
-        self.rounds.replica_set(shard).replicas.iter().any(|replica| self.members.supports_patches(*replica))
+    fn any_replica_accepts_patches(&self, shard: &ShardId) -> bool {
+        self.rounds.replica_set(shard).replicas.iter().any(|replica| self.members.accepts_patches(*replica))
     }
 
     /// Handles the `prefix` that precedes a member's batch. It holds the member's patches, which are expanded into `batch`. It also lists

@@ -234,3 +234,13 @@ async fn one_node_alone_agrees_with_itself() {
     let late = again.update("k", put("late")).await;
     assert!(matches!(late, Decision::Reject(Rejection::Busy(_))), "{late:?}");
 }
+
+/// A program that embeds a node may keep the handle, and start another node on the same port.
+#[tokio::test(start_paused = true)]
+async fn the_handle_of_a_stopped_replicator_does_not_keep_the_transport() {
+    let dir = tempfile::tempdir().unwrap();
+    let only = Node::ready_alone(dir.path()).await;
+    let (_handle, transport) = (only.replicator.clone(), Arc::downgrade(&only.transport));
+    only.stop().await;
+    wait_until("the transport is dropped", async || transport.strong_count() == 0).await;
+}

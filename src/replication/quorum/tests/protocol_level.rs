@@ -129,6 +129,28 @@ async fn an_earlier_cluster_rises_by_itself_and_nodes_that_were_away_learn_it() 
     cluster.put_everywhere("k", "v").await;
 }
 
+/// Loses all batches while it is set, but keeps the connections.
+#[derive(Default)]
+struct LostBatches(std::sync::atomic::AtomicBool);
+
+impl NetworkModel for LostBatches {
+    fn message(&self, _: &NodeId, _: &NodeId, _: Lane, _: usize) -> MessageOutcome {
+        if self.0.load(Ordering::SeqCst) { MessageOutcome::Lost } else { MessageOutcome::Arrives(Duration::ZERO) }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_raise_whose_messages_are_lost_is_tried_again() {
+    let model = Arc::new(LostBatches::default());
+    let mut cluster = Cluster::start_at_base_level(Network::with_model(model.clone())).await;
+    model.0.store(true, Ordering::SeqCst);
+    cluster.restart_speaking(0, PROTOCOL_VERSIONS).await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert_eq!(cluster.nodes[0].replicator.protocol_level(), ProtocolLevel::BASE);
+    model.0.store(false, Ordering::SeqCst);
+    cluster.nodes[0].wait_for_level(ProtocolLevel::STREAMS).await;
+}
+
 /// Pods may be upgraded before the voters, and need the level to forward their commands.
 #[tokio::test(start_paused = true)]
 async fn an_observer_raises_the_level_of_earlier_voters() {

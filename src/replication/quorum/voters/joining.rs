@@ -6,7 +6,6 @@
 //! The configuration is the value of a Paxos register, which `register.rs` reads and writes. A disk that it lists is *registered*.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -21,11 +20,9 @@ use crate::cluster::observers::MemberChange;
 use crate::replication::quorum::catch_up::comparison::fetch_all;
 use crate::replication::quorum::handles::Handles;
 use crate::replication::quorum::peer_client::PeerClient;
-use crate::timers::{CONFIGURATION_ROUND_TIMEOUT, VOTER_CALL_TIMEOUT};
+use crate::timers::{CONFIGURATION_ROUND_TIMEOUT, REGISTRAR_CALL_TIMEOUT, VOTER_CALL_TIMEOUT};
 use crate::types::{NodeId, ShardId, StorageId};
 
-/// Timeout for asking a voter with which disk a node is connected. The node that asked for a slot waits meanwhile.
-const DUPLICATE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time in the ballot of the first configuration. Every later write is above it.
 const FOUNDING_TIME: i64 = 0;
 
@@ -118,8 +115,7 @@ async fn refuse_duplicate(handles: &Handles, node: &NodeId, disk: StorageId) -> 
     };
     let voters = connected_voters(handles, &membership).into_iter().filter(|voter| voter != node);
     let requests = voters.map(async |voter| {
-        let answer =
-            tokio::time::timeout(DUPLICATE_CHECK_TIMEOUT, PeerClient::new(&voter, handles).disk_of(node)).await;
+        let answer = tokio::time::timeout(REGISTRAR_CALL_TIMEOUT, PeerClient::new(&voter, handles).disk_of(node)).await;
         Some((voter, answer.ok()?.ok()?))
     });
     let others_needed =

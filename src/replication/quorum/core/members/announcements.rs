@@ -10,7 +10,7 @@
 //! A *subscriber* holds a copy of the shard without being its replica. Replicas were sent the record for their vote, so its ballot is
 //! enough for them. Peers are named by their slots (`from`, `to`).
 //!
-//! Observers are not connected to each other, so their writes need a relay. Normally the observer picks one (`send_to_relay`,
+//! Observers are not connected to each other, so their writes need a relay. Normally the observer picks one (`relay`,
 //! `relay_for_observer`). A bundle that is sent in chunks is too large to be sent again for that. The shard's *home*, one replica that all
 //! nodes agree on, relays it unasked (`relay_bundle_as_home`).
 //!
@@ -58,7 +58,12 @@ impl Members {
             ..=PUSHED_BYTES_MAX => Message { address: address.clone(), body: Body::Chosen { record: record.clone() } },
             _ => commit(),
         };
-        self.send_to_relay(now, &address.shard, || PeerMessage::Key(for_subscribers()));
+        if let Some(relay) = self.relay(now, &address.shard) {
+            let message = for_subscribers();
+            if let Some(room) = relay.queue.room_for_relay(message.estimated_bytes()) {
+                room.messages.push(message);
+            }
+        }
         let replicas = &rounds.replica_set(&address.shard).replicas;
         for to in self.announcement_targets(&address.shard, rounds) {
             if replicas.contains(&to) {
@@ -92,15 +97,20 @@ impl Members {
 
     /// Hands a settled bundle to a relay. Call it before announcing the bundle to the replicas.
     pub(crate) fn send_bundle_to_relay(&mut self, now: Now, bundle: &Bundle) {
-        if !is_chunked(bundle) {
-            self.send_to_relay(now, &bundle.shard, || PeerMessage::Bundle(chosen_message(bundle)));
+        if !is_chunked(bundle)
+            && let Some(relay) = self.relay(now, &bundle.shard)
+        {
+            let message = chosen_message(bundle);
+            if let Some(room) = relay.queue.room_for_relay(message.transfer_cost()) {
+                room.bundles.push(message);
+            }
         }
     }
 
-    /// If this node is an observer, hands its announcement to a replica, which relays it to the other observers.
-    fn send_to_relay(&mut self, now: Now, shard: &ShardId, message: impl FnOnce() -> PeerMessage) {
+    /// If this node is an observer, the replica that relays its announcements to the other observers.
+    fn relay(&mut self, now: Now, shard: &ShardId) -> Option<&mut PeerState> {
         if shard.is_system() || !self.is_observer() {
-            return;
+            return None;
         }
         // Prefer a replica that answered lately, then one that is not leaving, then the one that has been connected longest.
         let rank = |slot: usize| {
@@ -110,12 +120,10 @@ impl Members {
             Some((has_answered_lately, !peer.is_leaving, connected_for.min(RELAY_AGE_MIN)))
         };
         let replicas = self.other_voters().filter(|(slot, _)| self.membership().is_replica(shard, *slot));
-        let Some(best) = replicas.filter_map(|(slot, _)| rank(slot)).max() else { return };
+        let best = replicas.filter_map(|(slot, _)| rank(slot)).max()?;
         // Usually all observers choose the same relay, so their writes share its batches and keep their order.
         let relay = self.shard_home(shard, |member| rank(member.slot_index()) == Some(best));
-        if let Some(peer) = relay.and_then(|relay| self.peers.get_mut(&relay)) {
-            peer.queue.push_for_relay(message());
-        }
+        self.peers.get_mut(&relay?)
     }
 
     /// Sends the other observers what `from` has handed to this node.

@@ -21,8 +21,9 @@ use metrics::{Counter, Histogram};
 
 use crate::replication::patch::{PatchLink, PatchedMessage};
 use crate::replication::peer_protocol::{BatchHeader, PeerBatch, PeerMessage};
+use crate::replication::quorum::calls::PeerCaller;
 use crate::replication::quorum::chunked::{CHUNKED_BYTES_MIN, ChunkSender};
-use crate::replication::register::{Body, Message};
+use crate::replication::register::{Body, BundleMessage, Message};
 use crate::replication::wire;
 use crate::telemetry;
 use crate::transport::Transport;
@@ -53,6 +54,20 @@ const SHORT_DELAY: Duration = Duration::from_millis(2);
 const LONG_DELAY_MESSAGES_MIN: usize = 4;
 const LONG_DELAY: Duration = Duration::from_millis(6);
 
+/// The announcements that the peer is to relay to other observers.
+#[derive(Debug, Default)]
+pub(super) struct ForRelay {
+    pub(super) messages: Vec<Message>,
+    pub(super) bundles: Vec<BundleMessage>,
+    bytes: usize,
+}
+
+impl ForRelay {
+    fn len(&self) -> usize {
+        self.messages.len() + self.bundles.len()
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct BatchQueue {
     peer: NodeId,
@@ -68,9 +83,7 @@ pub(super) struct BatchQueue {
     pub(super) announcements: usize,
     /// The estimated size of the next batch.
     queued_bytes: usize,
-    /// The messages that the peer is to relay to other observers.
-    for_relay: Vec<PeerMessage>,
-    for_relay_bytes: usize,
+    for_relay: ForRelay,
     /// The IDs of updates that were to be forwarded to the peer, as their key's home, but were dropped before they left this node.
     dropped_forwards: Vec<u64>,
 
@@ -106,8 +119,7 @@ impl BatchQueue {
             bundles: Vec::new(),
             announcements: 0,
             queued_bytes: 0,
-            for_relay: Vec::new(),
-            for_relay_bytes: 0,
+            for_relay: ForRelay::default(),
             dropped_forwards: Vec::new(),
             is_lagging: false,
             late_batches: 0,
@@ -136,7 +148,7 @@ impl BatchQueue {
         self.bundles.clear();
         self.announcements = 0;
         self.queued_bytes = 0;
-        self.clear_for_relay();
+        self.for_relay = ForRelay::default();
         self.patches = PatchLink::default();
         self.chunk_sender = None;
         self.delayed_since = None;
@@ -145,7 +157,7 @@ impl BatchQueue {
 
     /// Drops the next batch if it has only such messages, which must have no patches.
     pub(super) fn clear_if_all(&mut self, is_obsolete: impl Fn(&Message) -> bool) {
-        if self.bundles.is_empty() && self.for_relay.is_empty() && self.messages.iter().all(is_obsolete) {
+        if self.bundles.is_empty() && self.for_relay.len() == 0 && self.messages.iter().all(is_obsolete) {
             self.messages.clear();
             (self.queued_bytes, self.delayed_since) = (0, None);
         }
@@ -182,24 +194,20 @@ impl BatchQueue {
         }
     }
 
-    /// Puts a message about several keys into the next batch; a large one leaves in chunks.
+    /// Puts a message about several keys into the next batch.
     pub(super) fn push_bundle(
         &mut self,
         message: PeerMessage,
         patched: Option<&Arc<PatchedMessage>>,
         header: BatchHeader,
-        transport: &Arc<dyn Transport>,
+        transport: &dyn Transport,
     ) {
         let bytes = message.weight();
-        if bytes >= CHUNKED_BYTES_MIN {
-            let start = || ChunkSender::start(self.peer.clone(), self.patches.peer_version(), Arc::clone(transport));
-            return self.chunk_sender.get_or_insert_with(start).send(PeerBatch::new(header, [message]));
-        }
         let was_full =
             self.bundles.len() >= self.kept_max() || self.queued_bytes >= KEPT_BUNDLES_BYTES_MAX / self.shares;
         if was_full {
             // This either empties the queue, or leaves it blocked.
-            self.flush(header, &**transport);
+            self.flush(header, transport);
         }
         // A blocked queue takes no votes or vote requests, and chosen bundles only if it was not full.
         let is_part_of_vote = message.requires_same_epoch();
@@ -214,8 +222,14 @@ impl BatchQueue {
         self.patches.offer(index_in_batch, patched);
         self.bundles.push(message);
         if self.queued_bytes >= self.batch_bytes_max() {
-            self.flush(header, &**transport);
+            self.flush(header, transport);
         }
+    }
+
+    /// Sends a message that is too large for a batch.
+    pub(super) fn send_in_chunks(&mut self, message: PeerMessage, header: BatchHeader, caller: &PeerCaller) {
+        let start = || ChunkSender::start(self.peer.clone(), self.patches.peer_version(), caller.clone());
+        self.chunk_sender.get_or_insert_with(start).send(PeerBatch::new(header, [message]));
     }
 
     /// The size at which a batch is sent at once. It is smaller for observers: the transport buffers at least one batch per peer, whatever
@@ -237,36 +251,24 @@ impl BatchQueue {
         }
     }
 
-    /// Queues a message for the peer to relay. It is sent after the next batch.
-    pub(super) fn push_for_relay(&mut self, message: PeerMessage) {
-        if self.for_relay_bytes >= FOR_RELAY_BYTES_MAX || self.for_relay.len() >= FOR_RELAY_MESSAGES_MAX {
-            return self.dropped.increment(1);
+    /// Makes room for an announcement of this size that the peer is to relay, unless too many wait. They are sent after the next batch.
+    pub(super) fn room_for_relay(&mut self, bytes: usize) -> Option<&mut ForRelay> {
+        if self.for_relay.bytes >= FOR_RELAY_BYTES_MAX || self.for_relay.len() >= FOR_RELAY_MESSAGES_MAX {
+            self.dropped.increment(1);
+            return None;
         }
-        self.for_relay_bytes += message.weight();
-        self.queued_bytes += message.weight();
-        self.for_relay.push(message);
+        self.for_relay.bytes += bytes;
+        self.queued_bytes += bytes;
+        Some(&mut self.for_relay)
     }
 
     fn flush_for_relay(&mut self, header: BatchHeader, transport: &dyn Transport) {
-        let (mut messages, mut bundles) = (Vec::new(), Vec::new());
-        for message in &self.for_relay {
-            match message {
-                PeerMessage::Key(message) => messages.push(message.clone()),
-                PeerMessage::Bundle(message) => bundles.push(message.clone()),
-                _ => {}
-            }
-        }
-        let encoded = PeerBatch::new(header, [PeerMessage::Relay(messages, bundles)])
-            .encode(self.patches.peer_version(), Vec::new());
+        let relay = PeerMessage::Relay(self.for_relay.messages.clone(), self.for_relay.bundles.clone());
+        let encoded = PeerBatch::new(header, [relay]).encode(self.patches.peer_version(), Vec::new());
         // If the send fails, they are sent after the next batch.
         if encoded.is_ok_and(|bytes| transport.send(&self.peer, bytes).is_ok()) {
-            self.clear_for_relay();
+            self.for_relay = ForRelay::default();
         }
-    }
-
-    fn clear_for_relay(&mut self) {
-        self.for_relay = Vec::new();
-        self.for_relay_bytes = 0;
     }
 
     /// Whether this is an observer's queue that holds announcements, and nothing else.
@@ -339,7 +341,7 @@ impl BatchQueue {
         self.messages = batch.messages;
         self.messages.clear();
         self.messages.shrink_to(REUSED_CAPACITY_MAX);
-        if !self.for_relay.is_empty() {
+        if self.for_relay.len() > 0 {
             self.flush_for_relay(header, transport);
         }
     }
@@ -454,7 +456,7 @@ mod tests {
         let body = BundleBody::Chosen(Bundle { shard: shard.clone(), id: ballot, ballot, records });
         for _ in 0..20 {
             let message = PeerMessage::Bundle(BundleMessage { shard: shard.clone(), body: body.clone() });
-            queue.push_bundle(message, None, HEADER, &transport);
+            queue.push_bundle(message, None, HEADER, &*transport);
             queue.unblock();
         }
         let kept: usize = queue.bundles.iter().map(PeerMessage::weight).sum();

@@ -91,7 +91,7 @@ impl Members {
         // Observers are many, and earlier writes were relayed to them.
         let is_recent = wrote_at + DISCONNECT_NOTICED_WITHIN >= now.monotonic;
         for peer in self.peers.values_mut().filter(|peer| peer.is_connected()) {
-            let is_told = if peer.is_observer { is_recent } else { peer.version >= VERSION_WITH_VOTER_REPAIR };
+            let is_told = if peer.is_observer { is_recent } else { peer.version() >= VERSION_WITH_VOTER_REPAIR };
             if is_told {
                 peer.queue.patches.require_row_comparison();
             }

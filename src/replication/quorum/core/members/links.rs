@@ -120,8 +120,8 @@ impl Members {
         let disk_check = self.handles.handshake.vote_eligibility(node);
         let Some(peer) = self.peers.get_mut(&slot) else { return };
         peer.storage_id = Some(disk);
-        (peer.version, peer.connected_at) = (self.versions.get(node).copied().unwrap_or(0), now.monotonic);
-        peer.queue.patches.set_peer_version(peer.version);
+        peer.connected_at = now.monotonic;
+        peer.queue.patches.set_peer_version(self.versions.get(node).copied().unwrap_or(0));
         peer.label_metrics(&self.handles.handshake);
         match cause {
             LinkCause::NewConnection { peer_wall_time } => {

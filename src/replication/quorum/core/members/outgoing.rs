@@ -11,6 +11,7 @@ use crate::clock::Now;
 use crate::cluster::hello::VERSION_WITH_CHECKS;
 use crate::replication::patch::PatchedMessage;
 use crate::replication::peer_protocol::{BatchHeader, PeerBatch, PeerMessage};
+use crate::replication::quorum::chunked::CHUNKED_BYTES_MIN;
 use crate::replication::register::{BundleMessage, Message, Record};
 use crate::store::update::Op;
 use crate::store::{Stored, StoredRow};
@@ -54,7 +55,10 @@ impl Members {
         let batch_header = self.batch_header(now);
         match self.peers.get_mut(&to) {
             Some(peer) if !peer.is_connected() => {}
-            Some(peer) => peer.queue.push_bundle(message, patched, batch_header, &self.handles.transport),
+            Some(peer) if message.weight() >= CHUNKED_BYTES_MIN => {
+                peer.queue.send_in_chunks(message, batch_header, &self.handles.caller);
+            }
+            Some(peer) => peer.queue.push_bundle(message, patched, batch_header, &*self.handles.transport),
             None if self.me == Some(to) => self.bundles_to_self.push_back(message),
             // The member was removed in the meantime.
             None => {}
@@ -64,11 +68,11 @@ impl Members {
     /// Whether the member, which may be this node, can vote now and knows checks.
     pub(crate) fn answers_checks(&self, member: usize) -> bool {
         self.active_slot() == Some(member)
-            || self.peers.get(&member).is_some_and(|peer| peer.can_vote() && peer.version >= VERSION_WITH_CHECKS)
+            || self.peers.get(&member).is_some_and(|peer| peer.can_vote() && peer.version() >= VERSION_WITH_CHECKS)
     }
 
     pub(crate) fn peer_speaks(&self, member: usize, version: u16) -> bool {
-        self.peers.get(&member).is_some_and(|peer| peer.is_connected() && peer.version >= version)
+        self.peers.get(&member).is_some_and(|peer| peer.is_connected() && peer.version() >= version)
     }
 
     /// The oldest version of the protocol that a connected node speaks.
@@ -90,7 +94,7 @@ impl Members {
         encoded.is_ok_and(|bytes| self.handles.transport.send(to, bytes).is_ok())
     }
 
-    pub(crate) fn supports_patches(&self, member: usize) -> bool {
+    pub(crate) fn accepts_patches(&self, member: usize) -> bool {
         self.peers.get(&member).is_some_and(|peer| peer.queue.patches.accepts_patches())
     }
 

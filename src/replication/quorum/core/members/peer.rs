@@ -21,8 +21,6 @@ pub(super) struct PeerState {
     pub(super) is_observer: bool,
     /// The ID of the peer's disk. `None` until it has connected.
     pub(super) storage_id: Option<StorageId>,
-    /// The newest protocol version that the peer speaks.
-    pub(super) version: u16,
     /// The peer's last known epoch.
     pub(super) epoch: u64,
     /// The peer is leaving or silent in the gossip. Nothing is forwarded to it, because it might never process it.
@@ -98,7 +96,6 @@ impl PeerState {
         Self {
             is_observer: false,
             storage_id: None,
-            version: 0,
             epoch: 0,
             is_leaving: false,
             unrecorded_vote: None,
@@ -140,6 +137,11 @@ impl PeerState {
             ),
             None => (Gauge::noop(), metrics::counter!(telemetry::MESSAGES_DROPPED)),
         };
+    }
+
+    /// The newest protocol version that the peer speaks, or 0 while it is not connected.
+    pub(super) fn version(&self) -> u16 {
+        self.queue.patches.peer_version()
     }
 
     pub(super) fn is_connected(&self) -> bool {

@@ -52,7 +52,7 @@ impl Members {
     /// Whether the peer knows conditional Accepts, and has voted lately.
     pub(crate) fn takes_conditional_accepts(&self, now: Now, slot: usize) -> bool {
         let has_voted = |peer: &PeerState| peer.voted_at.is_some_and(|at| now.monotonic <= at + ANSWERED_LATELY);
-        let peer = self.peers.get(&slot).filter(|peer| peer.version >= VERSION_WITH_CONDITIONAL_ACCEPTS);
+        let peer = self.peers.get(&slot).filter(|peer| peer.version() >= VERSION_WITH_CONDITIONAL_ACCEPTS);
         peer.is_some_and(|peer| peer.can_vote() && has_voted(peer))
     }
 
@@ -101,7 +101,7 @@ impl Members {
     /// The slot of the shard's home among the replicas that pass `is_eligible`.
     pub(super) fn shard_home(&self, shard: &ShardId, is_eligible: impl Fn(&Member) -> bool) -> Option<usize> {
         // The voters have to agree on it, or none might collect the shard's tombstones.
-        let home = if self.other_voters().any(|(_, voter)| voter.is_connected() && older::is_needed(voter.version)) {
+        let home = if self.other_voters().any(|(_, voter)| voter.is_connected() && older::is_needed(voter.version())) {
             older::shard_home(self.membership(), shard, is_eligible)
         } else {
             liveness::shard_home(self.membership(), shard, is_eligible)

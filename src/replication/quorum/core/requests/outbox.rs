@@ -26,10 +26,8 @@ use crate::replication::register::{Address, Commit, LocalWrite, OpId, Sealed};
 use crate::replication::{Decision, Proposal};
 use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict};
 use crate::store::{Rejection, Stored, StoredRow};
+use crate::timers::OUTBOX_PROPOSAL_TIMEOUT;
 use crate::types::Ballot;
-
-/// How long one proposal of such a write may take.
-const OUTBOX_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Requests {
     /// Admits a local write. Returns the task that continues it, unless it is rejected.

@@ -123,3 +123,22 @@ async fn writers_are_slowed_while_no_quorum_keeps_up() {
     }
     wait_until("the notices have expired", async || !throttles.is_exhausted(&shard())).await;
 }
+
+/// An idle voter ticks too seldom to renew the notice, so writers would run at full speed in between.
+#[tokio::test(start_paused = true)]
+async fn a_voter_with_a_backlog_renews_its_notice_although_nobody_writes() {
+    // Even an empty backlog is two thirds of this.
+    let opts = NodeOptions { memory: MemoryBounds { overlay: 1, ..MemoryBounds::UNLIMITED }, ..NodeOptions::default() };
+    let real = RealNode::start_as(epoch_one(), Vec::new(), PeerDiskRecords::default(), opts).await;
+    let mut b = ScriptedPeer::join(&real, B).await;
+    real.node.wait_ready().await;
+    for _ in 0..300 {
+        let notice = async {
+            while !matches!(b.events.recv().await.unwrap(), Event::Message { message, .. }
+                if matches!(PeerBatch::decode(&message, None).unwrap().others[..], [PeerMessage::Backlog]))
+            {
+            }
+        };
+        tokio::time::timeout(crate::timers::BACKLOG_VALID_FOR, notice).await.expect("the notice has lapsed");
+    }
+}
