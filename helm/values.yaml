@@ -92,6 +92,8 @@ observers:
   # No observer copies a larger shard than this, as in 16MiB: it asks the voters instead. 0: no copies. Empty: all that fit.
   # An earlier image, without store.copy_size_max, does not start with it.
   copySizeMax: ""
+  # These shards are copied whatever copySizeMax says, as in [shop/flags*]. An image before 0.5.0 does not start with it.
+  copyShards: []
   # Of every observer: in that Deployment, in your own chart, or injected.
   sidecar:
     # As sidecar.startApplicationWhen. A new observer has nothing to read until it has joined.

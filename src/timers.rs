@@ -80,10 +80,12 @@ impl Patience {
     }
 }
 
-/// For forwarded commands: twice the period for which a container's CPU limit can stop the home.
+/// For forwarded commands and reads: twice the period for which a container's CPU limit can stop the home.
 pub(crate) const HOME_PATIENCE: Patience = Patience { heartbeat: millis(25), missed_max: 8 };
 /// For the lists and counts that a node without a copy asks of a replica.
 pub(crate) const REPLICA_PATIENCE: Patience = Patience { heartbeat: millis(100), missed_max: 10 };
+/// For the pops that wait at a home. Idle workers cost these heartbeats and nothing else.
+pub(crate) const STANDING_PATIENCE: Patience = Patience { heartbeat: millis(500), missed_max: 2 };
 /// For its subscription to changes, whose loss makes watchers start over.
 pub(crate) const POLL_PATIENCE: Patience = Patience { missed_max: 30, ..REPLICA_PATIENCE };
 /// For the question whether another replica can delete its share of the garbage. The answer has no heartbeats.
@@ -96,6 +98,10 @@ pub(crate) const POLL_EVERY: Duration = secs(1);
 pub(crate) const POLL_RETRY: Duration = millis(100);
 /// A replica ends a subscription that is not polled for this long.
 pub(crate) const UNPOLLED_MAX: Duration = secs(10);
+/// How long a node may take to catch up before a subscription begins or moves.
+pub(crate) const EVENTS_CATCH_UP_TIMEOUT: Duration = secs(2);
+/// How long a replica that stops waits for its subscriptions to move to another.
+pub(crate) const HANDOVER_WITHIN: Duration = secs(5);
 /// How long a call's request may take to arrive.
 pub(crate) const CALL_REQUEST_TIMEOUT: Duration = secs(10);
 /// How long one chunk of a large message may take.
@@ -107,6 +113,9 @@ const POLL_SILENT_AFTER: Duration = POLL_PATIENCE.total();
 // Callers turn to another replica well before the connection to a dead one ends.
 shorter!(HOME_SILENT_AFTER < REPLICA_SILENT_AFTER);
 shorter!(REPLICA_SILENT_AFTER < IDLE_TIMEOUT);
+// Both replicas of a handover catch up.
+shorter!(EVENTS_CATCH_UP_TIMEOUT + EVENTS_CATCH_UP_TIMEOUT < HANDOVER_WITHIN);
+shorter!(HANDOVER_WITHIN < UNPOLLED_MAX);
 // A subscription outlasts the slowest poll that still counts as answered.
 shorter!(POLL_EVERY + POLL_SILENT_AFTER < UNPOLLED_MAX);
 

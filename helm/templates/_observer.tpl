@@ -76,6 +76,10 @@ has to wait as the voters do. The path is never opened. */ -}}
 {{- if and $size (not (include "outrigger.hasVariable" (list $ownEnv "OUTRIGGER__STORE__COPY_SIZE_MAX"))) -}}
 {{- $ownEnv = append $ownEnv (dict "name" "OUTRIGGER__STORE__COPY_SIZE_MAX" "value" $size) -}}
 {{- end -}}
+{{- $shards := ($values.observers).copyShards -}}
+{{- if and $shards (not (include "outrigger.hasVariable" (list $ownEnv "OUTRIGGER__STORE__COPY_SHARDS"))) -}}
+{{- $ownEnv = append $ownEnv (dict "name" "OUTRIGGER__STORE__COPY_SHARDS" "value" (join "," $shards)) -}}
+{{- end -}}
 {{- $env := list -}}
 {{- range $values.sidecar.env -}}
 {{- if and (regexMatch "^OUTRIGGER__(ACCESS|LIMITS|STORE|TIMEOUTS|CLUSTER)__" .name) (not (include "outrigger.hasVariable" (list $ownEnv .name))) -}}

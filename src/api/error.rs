@@ -53,6 +53,11 @@ pub(super) const LABELS: &[&str] = &[
     "lock-lost",
 ];
 
+/// The label that has arrived from another node as this text.
+pub(super) fn known_label(text: &str) -> Option<&'static str> {
+    LABELS.iter().copied().find(|known| *known == text)
+}
+
 /// Whether a failed request may have changed something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]

@@ -60,6 +60,7 @@ pub(super) struct FreshReadMetrics {
     pub(super) by_lease: Counter,
     pub(super) by_majority: Counter,
     pub(super) by_fallback: Counter,
+    pub(super) refused: Counter,
 }
 
 /// All metrics of the socket.
@@ -80,6 +81,7 @@ impl Metrics {
                 by_lease: counter!(telemetry::FRESH_READS, "by" => "lease"),
                 by_majority: counter!(telemetry::FRESH_READS, "by" => "majority"),
                 by_fallback: counter!(telemetry::FRESH_READS, "by" => "fallback"),
+                refused: counter!(telemetry::REFUSED_READS),
             },
         }
     }

@@ -80,6 +80,7 @@ pub const KEYS: &[KeySpec] = &[
     text("store.idle_evict_after", None),
     text("store.cache_size", None),
     text("store.copy_size_max", None),
+    list("store.copy_shards", None),
     text("store.unused_drop_after", None),
     text("store.tombstone_grace", None),
     text("store.scrub_every", None),

@@ -118,6 +118,8 @@ pub struct Setup {
     pub disk_max: Option<u64>,
     /// `store.copy_size_max` in bytes: for `Node::builder`.
     pub copy_size_max: Option<u64>,
+    /// `store.copy_shards`, the shards that are copied whatever `copy_size_max` says: for `Node::builder`.
+    pub copy_shards: Vec<ShardPattern>,
     /// The Kubernetes StatefulSet that the environment variable `OUTRIGGER_STATEFUL_SET` names.
     pub(crate) stateful_set: Option<StatefulSet>,
     /// `[traces]`, if tracing is enabled.
@@ -140,6 +142,7 @@ impl From<Config> for Setup {
             memory_max: None,
             disk_max: None,
             copy_size_max: None,
+            copy_shards: Vec::new(),
             stateful_set: None,
             traces: None,
             backup: None,
@@ -163,6 +166,7 @@ impl Setup {
             memory_max,
             disk_max: validate::disk_max(&layers, environment)?,
             copy_size_max: validate::optional_size(&layers, "store.copy_size_max", 0)?,
+            copy_shards: validate::shard_patterns(&layers, "store.copy_shards")?,
             listen: validate::port(&layers, &config.access)?,
             quorum_reads: validate::shard_patterns(&layers, "socket.quorum_reads")?,
             local_reads: validate::shard_patterns(&layers, "socket.local_reads")?,

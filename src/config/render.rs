@@ -25,6 +25,7 @@ pub(super) fn to_toml(
         memory_max,
         disk_max,
         copy_size_max,
+        copy_shards,
         traces,
         backup,
         stateful_set: _,
@@ -90,10 +91,9 @@ pub(super) fn to_toml(
     let mut admin = vec![("listen", text(config.admin.listen))];
     admin.extend((*org_metrics_max > 0).then(|| ("org_metrics_max", org_metrics_max.to_string())));
     section("admin", &admin);
-    section(
-        "store",
-        &store(config).into_iter().chain(optional_size("copy_size_max", copy_size_max)).collect::<Vec<_>>(),
-    );
+    let mut store: Vec<_> = store(config).into_iter().chain(optional_size("copy_size_max", copy_size_max)).collect();
+    store.extend((!copy_shards.is_empty()).then(|| ("copy_shards", list(copy_shards))));
+    section("store", &store);
     section("timeouts", &[("propose", duration(config.timeouts.propose))]);
     if let Some(traces) = traces {
         section("traces", &show_traces(traces));

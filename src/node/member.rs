@@ -33,7 +33,7 @@ use crate::config::{Config, Setup};
 use crate::disk::{self, Disk, OsDisk};
 use crate::memory::MemoryBounds;
 use crate::replication::journal::{self, Journal, JournalConfig};
-use crate::replication::quorum::{DriverParts, InstalledMembership, NodeHandshake, QuorumStatus};
+use crate::replication::quorum::{CopyLimit, DriverParts, InstalledMembership, NodeHandshake, QuorumStatus};
 use crate::replication::{QuorumReplicator, Replicator};
 use crate::store::{Store, free_space_to_start};
 use crate::transport::{Inbox, Transport, alone, memory, quic};
@@ -104,7 +104,7 @@ impl Member {
         Self::start_as(StartKind::First, &Setup::from(config.clone()), MemoryBounds::UNLIMITED, environment).await
     }
 
-    /// Like [`Member::start`], within the setup's `memory_max`, `disk_max` and `copy_size_max`.
+    /// Like [`Member::start`], within the setup's `memory_max`, `disk_max`, `copy_size_max` and `copy_shards`.
     pub async fn start_with(setup: &Setup, environment: NodeEnvironment) -> Result<Self, Error> {
         Self::start_as(StartKind::First, setup, setup.memory_bounds(), environment).await
     }
@@ -113,7 +113,7 @@ impl Member {
     /// `stateful_set` are the voters.
     pub(super) async fn start_as(
         start_kind: StartKind,
-        Setup { config, stateful_set, disk_max, copy_size_max, .. }: &Setup,
+        Setup { config, stateful_set, disk_max, copy_size_max, copy_shards, .. }: &Setup,
         memory: MemoryBounds,
         environment: NodeEnvironment,
     ) -> Result<Self, Error> {
@@ -161,8 +161,11 @@ impl Member {
             recovered,
             installed,
         };
+        let (size_max, named) = (*copy_size_max, copy_shards.clone());
+        let copy_limit =
+            CopyLimit::new(move |shard| size_max.filter(|_| !named.iter().any(|pattern| pattern.matches(shard))));
         let replicator =
-            QuorumReplicator::start_with_copy_limit(driver_config(config), driver_parts, *copy_size_max).await?;
+            QuorumReplicator::start_with_copy_limit(driver_config(config), driver_parts, copy_limit).await?;
 
         // 4. The view, from which the status is built, and gossip.
         let advertise = if is_in_process || config.is_alone() {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::limits::{Buckets, DEBT_SECONDS_MAX, OrgLimit, limit_of};
@@ -26,6 +27,8 @@ const LOG_EVERY: Duration = Duration::from_secs(10);
 /// Enforces the access rules and org limits of one socket. Shared by all of its connections.
 pub struct Authorizer {
     policy: RwLock<Policy>,
+    /// Notified when that is replaced or gets other tokens.
+    pub(super) policy_changed: Notify,
     /// The token buckets of the orgs' rate limits. Unrelated to access tokens.
     buckets: Mutex<Buckets>,
     log: Mutex<Log>,
@@ -93,12 +96,14 @@ impl Authorizer {
         }
         let tokens = tokens_of(&rules)?;
         *self.policy.write() = Policy { rules, limits, tokens };
+        self.policy_changed.notify_waiters();
         Ok(true)
     }
 
     fn of(rules: Vec<Rule>, limits: Vec<OrgLimit>, tokens: Tokens) -> Self {
         Self {
             policy: RwLock::new(Policy { rules, limits, tokens }),
+            policy_changed: Notify::new(),
             buckets: Mutex::default(),
             log: Mutex::default(),
             quorum_reads: Vec::new(),
@@ -263,6 +268,7 @@ impl Authorizer {
             if tokens != policy.tokens && files == files_of(&policy.rules) {
                 tracing::info!("the tokens of [access] have changed");
                 policy.tokens = tokens;
+                self.policy_changed.notify_waiters();
             }
         }
     }

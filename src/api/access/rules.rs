@@ -105,7 +105,7 @@ impl ShardPattern {
         self.0.covers(&other.0) && self.1.covers(&other.1)
     }
 
-    pub(in crate::api) fn matches(&self, shard: &ShardId) -> bool {
+    pub(crate) fn matches(&self, shard: &ShardId) -> bool {
         self.0.matches(shard.org.as_str()) && self.1.matches(shard.namespace.as_str())
     }
 }

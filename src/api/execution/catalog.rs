@@ -4,7 +4,6 @@
 //! `is_still_wanted` turns false once the caller has gone, and the remaining shards are then skipped.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::service::Service;
 use crate::api::admission::budget::CancelToken;
@@ -60,11 +59,16 @@ impl Service {
 
     /// The shards of `org` stored on any node, sorted. Asks a majority if this node is behind or does not hold every shard.
     pub(super) async fn every_shard_of(&self, org: Org) -> Result<Vec<ShardId>, ApiError> {
-        let ask = |_| async { Ok(self.replicator.shards().await?) };
-        // `others` are the shards that a majority knows of. `ask_majority_while_behind` gives `None` if this node has caught up, or no majority answers.
-        let others = match self.replicator.holds_every_shard() {
-            true => self.ask_majority_while_behind(self.timeout(None), ask).await?.unwrap_or_default(),
-            false => ask(Duration::MAX).await?,
+        // Those that a majority knows of.
+        let ask = || async { Ok(self.replicator.shards().await?) };
+        let others = if self.replicator.holds_every_shard() {
+            // The cluster's own shard is on all voters, and is current once this node has caught up.
+            let system = ShardId::system();
+            self.unless_copy_is_current(&system, self.unless_majority_lost(&system, 1, None, ask))
+                .await?
+                .unwrap_or_default()
+        } else {
+            ask().await?
         };
         let mut shards = self.shards_of(org.clone()).await?;
         shards.extend(others.into_iter().filter(|shard| shard.org == org));
@@ -81,7 +85,7 @@ impl Service {
         names.extend((shards.len() > NAMED_MAX).then(|| format!("and {} more", shards.len() - NAMED_MAX)));
         (!names.is_empty()).then(|| {
             format!(
-                "used without a copy, beyond store.copy_size_max or the disk: {}. `outrigger shards` lists the copies",
+                "used without a copy, beyond store.copy_size_max and not in store.copy_shards, or beyond the disk: {}. `outrigger shards` lists the copies",
                 names.join(", ")
             )
         })

@@ -63,9 +63,30 @@ impl ReadSet {
         }
     }
 
+    /// Takes the rows for confirmed if they have these `versions`, which another node has found current during the read. The row of a single
+    /// key may also be newer, since it has become current later.
+    pub(in crate::api) fn confirm_by(&mut self, keys: &[Key], versions: &[Option<Ballot>]) {
+        let is_one_key = keys.iter().all(|key| Some(key) == keys.first());
+        let first = self.rows.first().and_then(|row| Some(row.as_ref()?.upd));
+        let is_current = |(row, found): (&Option<Row>, &Option<Ballot>)| match (row, found) {
+            (Some(row), Some(found)) if is_one_key => row.upd >= *found && Some(row.upd) == first,
+            _ => row.as_ref().map(|row| row.upd) == *found,
+        };
+        if self.uncheckable.is_empty()
+            && self.rows.len() == versions.len()
+            && self.rows.iter().zip(versions).all(is_current)
+        {
+            self.versions.clear();
+        }
+    }
+
     /// How many rows still need a check or a round.
     pub(in crate::api) fn unconfirmed(&self) -> usize {
         self.versions.len() + self.uncheckable.len()
+    }
+
+    pub(in crate::api) fn rows(&self) -> &[Option<Row>] {
+        &self.rows
     }
 
     pub(in crate::api) fn into_rows(self) -> FoundRows {
@@ -78,7 +99,7 @@ impl ReadSet {
     }
 
     /// Adds a key of which nothing is known here.
-    fn add_unknown(&mut self) {
+    pub(in crate::api) fn add_unknown(&mut self) {
         self.uncheckable.push(self.rows.len());
         self.rows.push(None);
     }
@@ -184,6 +205,10 @@ impl Service {
             let Some(mut set) = at_hand.take() else { break };
             needs_round.extend(&set.uncheckable);
             if !needs_round.is_empty() {
+                // Without a copy, rows are often outdated, and a check after the round would be a third round trip.
+                if keys.len() <= TRANSACTION_KEYS_MAX && self.replicator.is_remote(shard) {
+                    break;
+                }
                 set.versions.retain(|(position, _)| !needs_round.contains(position));
                 let wanted: Vec<_> = needs_round.iter().filter_map(|at: &usize| keys.get(*at)).cloned().collect();
                 if wanted.len() > TRANSACTION_KEYS_MAX && self.replicator.is_remote(shard) {
@@ -256,7 +281,12 @@ impl Service {
     }
 
     /// `None` if the rows are too many or too large, or cannot be read in time. Also during a first copy, when a check would only fail.
-    pub(super) async fn read_copy(&self, shard: &ShardId, keys: &[Key], deadline: &Deadline) -> Option<ReadSet> {
+    pub(in crate::api) async fn read_copy(
+        &self,
+        shard: &ShardId,
+        keys: &[Key],
+        deadline: &Deadline,
+    ) -> Option<ReadSet> {
         let is_remote = self.replicator.is_remote(shard);
         if keys.len() > TRANSACTION_KEYS_MAX || !(self.replicator.has_copy(shard) || is_remote) {
             return None;

@@ -1,11 +1,14 @@
 //! Fresh reads: checked reads that use leases, show this node's local writes, and fall back to its copy while no majority answers.
+//!
+//! A local read takes the same way while this node has no current copy: it [is behind](crate::replication::Replicator::is_behind), it
+//! is fetching its first copy of the shard, or the shard is remote.
 
 use std::time::Duration;
 
 use futures_util::FutureExt;
 
 use super::checked::{ReadSet, SnapshotRead};
-use super::command::{ClientGet, Consistency, ReadConsistency};
+use super::command::{Address, ClientGet, Consistency, Get, ReadConsistency};
 use super::service::Service;
 use crate::api::error::ApiError;
 use crate::store::update::Row;
@@ -14,6 +17,8 @@ use crate::types::{Key, ShardId};
 
 /// A shorter default timeout would end a read before it can fall back.
 const DEFAULT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+/// How long the read that begins a first copy waits for it.
+const FIRST_COPY_WAIT: Duration = Duration::from_millis(100);
 
 impl Service {
     /// Reads one key for a client. It retries lost rounds until the timeout.
@@ -34,17 +39,80 @@ impl Service {
         get: &ClientGet,
         read_contended: impl Fn() -> F,
     ) -> Result<Option<Row>, ApiError> {
-        let (shard, keys) = (&get.at.shard, std::slice::from_ref(&get.at.key));
-        let row = match self.read_fresh(shard, keys, None, get.timeout).await? {
-            Some(SnapshotRead::Found(mut rows)) => rows.pop(),
-            Some(SnapshotRead::Contended) => {
-                Box::pin(self.unless_majority_lost(shard, 1, get.timeout, read_contended)).await?
-            }
-            Some(SnapshotRead::KeyByKey) | None => None,
-        };
-        match row {
+        match self.read_key_fresh(&get.at, get.timeout, read_contended).await? {
             Some(row) => Ok(row),
-            None => Box::pin(self.get(get.clone().with(Consistency::Local))).await,
+            None => Box::pin(self.read_here(&get.at, get.timeout)).await,
+        }
+    }
+
+    /// A local read. It ends as soon as the copy is current, and shows only rows that were stored.
+    pub(super) async fn get_without_current_copy(
+        &self,
+        Get { at, timeout, .. }: &Get,
+    ) -> Result<Option<Row>, ApiError> {
+        if let Some(row) = self.read_local_write(at) {
+            return Ok(row);
+        }
+        let deadline = self.deadline(self.timeout(*timeout));
+        self.begin_first_copy(&at.shard).await;
+        let by_round = || self.read_stored_row_by_quorum(at, *timeout);
+        let fresh = async {
+            match self.read_key_fresh(at, *timeout, by_round).await? {
+                Some(Some(row)) if row.upd.is_overwritten() => by_round().await.map(Some),
+                found => Ok(found),
+            }
+        };
+        match self.unless_copy_is_current(&at.shard, fresh).await? {
+            Some(row) => Ok(row),
+            None => self.read_here(at, Some(deadline.replication_timeout())).await,
+        }
+    }
+
+    /// `None` if the caller has to read what this node has.
+    async fn read_key_fresh<F: Future<Output = Result<Option<Row>, ApiError>>>(
+        &self,
+        at: &Address,
+        timeout: Option<Duration>,
+        read_contended: impl Fn() -> F,
+    ) -> Result<Option<Option<Row>>, ApiError> {
+        match self.read_fresh(&at.shard, std::slice::from_ref(&at.key), None, timeout).await? {
+            Some(SnapshotRead::Found(mut rows)) => Ok(rows.pop()),
+            Some(SnapshotRead::Contended) => {
+                Box::pin(self.unless_majority_lost(&at.shard, 1, timeout, read_contended)).await
+            }
+            Some(SnapshotRead::KeyByKey) | None => Ok(None),
+        }
+    }
+
+    /// Waits for a majority on behalf of a local read. `None` once this node's copy is current. A copy also stands in for a majority that
+    /// is too slow, since the client has not asked for one.
+    pub(super) async fn unless_copy_is_current<T>(
+        &self,
+        shard: &ShardId,
+        asking: impl Future<Output = Result<Option<T>, ApiError>>,
+    ) -> Result<Option<T>, ApiError> {
+        let current = async {
+            if !self.replicator.has_copy(shard) {
+                return self.fetch_copy(shard).await;
+            }
+            self.replicator.caught_up().await;
+            Ok(())
+        };
+        tokio::select! {
+            biased;
+            Ok(()) = current => Ok(None),
+            answer = asking => match answer {
+                Err(why) if !matches!(why, ApiError::Busy(_)) && !self.replicator.is_remote(shard) => Ok(None),
+                answer => answer,
+            },
+        }
+    }
+
+    /// The read that starts a shard's first copy waits briefly. A small shard is then complete after one read, and stays readable in an
+    /// outage.
+    pub(in crate::api) async fn begin_first_copy(&self, shard: &ShardId) {
+        if !self.replicator.is_remote(shard) && !self.replicator.has_or_is_fetching_copy(shard) {
+            let _ = Box::pin(tokio::time::timeout(FIRST_COPY_WAIT, self.fetch_copy(shard))).await;
         }
     }
 
@@ -105,7 +173,10 @@ impl Service {
         timeout: Option<Duration>,
         mut attempt: impl FnMut() -> F,
     ) -> Result<Option<T>, ApiError> {
-        let Some(fresh_reads) = self.replicator.fresh_reads() else { return Ok(None) };
+        // A replicator that cannot tell who is silent is asked once, if its copy is behind.
+        let Some(fresh_reads) = self.replicator.fresh_reads() else {
+            return Ok(if self.replicator.is_behind() { attempt().await.ok() } else { None });
+        };
         let deadline = self.deadline(timeout.unwrap_or(self.timeout(None).max(DEFAULT_TIMEOUT_MIN)));
         let asking = async {
             loop {
@@ -125,7 +196,8 @@ impl Service {
             () = fresh_reads.majority_lost(shard) => None,
             answer = asking => answer?,
         };
-        if answer.is_none() {
+        // Without a copy, each key is counted as it is answered or refused.
+        if answer.is_none() && !self.replicator.is_remote(shard) {
             self.metrics.fresh_reads.by_fallback.increment(keys as u64);
         }
         Ok(answer)

@@ -5,12 +5,12 @@
 //! | --- | --- |
 //! | the way of a write | `executor/`: batches, hot keys and their home |
 //! | one key | `reads.rs`, `writes.rs` |
-//! | linearizable reads without a round | `checked.rs`; `fresh.rs` falls back to the copy |
+//! | linearizable reads without a round | `checked.rs`; `fresh.rs` adds leases and the fallback, and serves a node whose copy is not current |
 //! | transactions | `transact.rs` commits one. `attempts/` runs commands on a `transaction_buffer/`, again if their rows have changed |
 //! | many keys, not atomically | `batch.rs`, `list/`, `scan.rs`, `clear.rs` |
 //! | waiting for changes | `watch.rs`; `locks.rs`, whose waiters queue in `key_locks.rs` |
 //! | large collections | `pages/` |
-//! | reads of this node's copy | `behind.rs` while the node catches up, `local_copy.rs` for scripts |
+//! | the keys that a script has not declared | `local_copy.rs` |
 //! | shards of which this node has no copy | `remote/` |
 //! | whole shards | `shards.rs`, `catalog.rs`, `backup.rs` |
 //! | features that older nodes lack | `protocol_levels.rs` |
@@ -19,7 +19,6 @@
 pub(super) mod attempts;
 pub(super) mod backup;
 pub(super) mod batch;
-mod behind;
 mod catalog;
 pub(super) mod checked;
 mod clear;
@@ -31,6 +30,7 @@ pub mod list;
 pub(super) mod local_copy;
 pub(super) mod locks;
 pub(super) mod pages;
+mod parts;
 pub(super) mod peers;
 pub(super) mod protocol_levels;
 mod reads;

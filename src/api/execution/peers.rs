@@ -4,14 +4,16 @@
 
 use std::sync::Arc;
 
+use parking_lot::MutexGuard;
 use serde::Serialize;
 
-use crate::cluster::hello::VERSION_WITH_QUERIES;
+use crate::cluster::hello::{VERSION_WITH_NAMED_MESSAGES, VERSION_WITH_QUERIES};
 use crate::cluster::membership::majority;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::{
     AnswerParts, ApiHandlers, DriverAccess, Liveness, NoAnswer, NodeHandshake, WatchedCall,
 };
+use crate::replication::register::LeaseHolder;
 use crate::timers::Patience;
 use crate::transport::CallError;
 use crate::types::{Ballot, NodeId, ShardId, Slot};
@@ -27,6 +29,21 @@ impl Peers {
 
     pub(in crate::api) fn liveness(&self) -> &Arc<Liveness> {
         self.driver.liveness()
+    }
+
+    pub(in crate::api) fn leases(&self) -> MutexGuard<'_, LeaseHolder> {
+        self.driver.leases().lock()
+    }
+
+    /// Whether the node is connected, and runs commands for others as this release does: reads, waiting pops, and batches without a receipt.
+    pub(in crate::api) fn is_current(&self, node: &NodeId) -> bool {
+        self.handshake().peer_speaks(node, VERSION_WITH_NAMED_MESSAGES)
+    }
+
+    /// Whether a replica of the shard is connected that is not [current](Self::is_current).
+    pub(in crate::api) fn has_older_replica(&self, shard: &ShardId) -> bool {
+        let older = self.handshake().older_than(VERSION_WITH_NAMED_MESSAGES);
+        !older.is_empty() && self.other_replicas(shard).iter().any(|replica| older.contains(replica))
     }
 
     /// For the calls of other nodes.

@@ -1,13 +1,13 @@
 //! Reads of one key.
 //!
-//! - `get` is a client's read, local or by a quorum. The latter tries a check first (`checked.rs`).
+//! - `get` is a client's read, local or by a quorum. The latter tries a check first (`checked.rs`). The former is a fresh read
+//!   unless this node has a current copy (`fresh.rs`).
 //! - The `read_quorum…` methods ask a majority. They differ in whether they wait for *admission*, the limit on the bytes that are being
 //!   replicated (`admission/load.rs`), and in what they do after a lost round.
 //! - The `peek_row…` methods return whatever this node has at hand, as a guess that a transaction checks later.
 
 use std::time::Duration;
 
-use super::behind::BehindRead;
 use super::command::{Address, Consistency, Get};
 use super::service::Service;
 use super::writes::demand;
@@ -33,29 +33,27 @@ impl Service {
             }
             return Box::pin(self.read_quorum_within(get.at, get.timeout, &deadline)).await;
         }
-        if self.replicator.is_remote(&get.at.shard) {
-            return Box::pin(self.get_remote(&get)).await;
+        if self.replicator.has_copy(&get.at.shard) && !self.replicator.is_behind() {
+            let read = self.read_here(&get.at, get.timeout).await;
+            // Otherwise the copy was given up meanwhile.
+            if !self.replicator.is_remote(&get.at.shard) {
+                return read;
+            }
         }
-        // A node that is behind asks a majority first.
-        if self.replicator.is_behind()
-            && let BehindRead::FromQuorum(row) = Box::pin(self.read_while_behind(&get)).await?
-        {
-            return Ok(row);
-        }
+        Box::pin(self.get_without_current_copy(&get)).await
+    }
+
+    /// Reads what this node has of the key, however old that is. Without a copy, most keys are refused.
+    pub(super) async fn read_here(&self, at: &Address, timeout: Option<Duration>) -> Result<Option<Row>, ApiError> {
         let _token = self.track_request();
-        let read = self.read_local(&get.at, self.timeout(get.timeout));
-        // Without a copy, the local read has to wait for the shard to be fetched, so it is raced against a quorum read.
-        let has_copy = self.replicator.has_copy(&get.at.shard);
-        let result =
-            if has_copy { read.await } else { Box::pin(self.race_first_copy_with_quorum_read(&get, read)).await };
-        match result {
-            // The copy was given up meanwhile, or has turned out to be too large.
-            _ if self.replicator.is_remote(&get.at.shard) => Box::pin(self.get_remote(&get)).await,
+        match self.read_local(at, self.timeout(timeout)).await {
+            // The copy may also have been given up during the read.
+            _ if self.replicator.is_remote(&at.shard) => self.read_remembered(at),
             Ok(row) => Ok(row),
             // A restart left the key's last write undecided; a quorum read settles it.
-            Err(StoreError::Unsettled) => Box::pin(self.read_stored_row_by_quorum(&get.at, get.timeout))
-                .await
-                .map_err(ApiError::timeout_as_no_quorum),
+            Err(StoreError::Unsettled) => {
+                Box::pin(self.read_stored_row_by_quorum(at, timeout)).await.map_err(ApiError::timeout_as_no_quorum)
+            }
             Err(error) => Err(ApiError::from_store(error, Written::No)),
         }
     }
@@ -72,6 +70,48 @@ impl Service {
         }
         let Some(shard) = self.store().find(&at.shard).await? else { return Ok(None) };
         shard.read_without_blocking(&at.key).await
+    }
+
+    /// A quorum read in place of a local one. Like a local read, it returns only rows that were stored.
+    ///
+    /// A quorum read that shares its round with writes may see an intermediate value, which a later write of that round overwrites. In that
+    /// case the row is read from this node's store, which has the round's result by then.
+    pub(super) async fn read_stored_row_by_quorum(
+        &self,
+        address: &Address,
+        timeout: Option<Duration>,
+    ) -> Result<Option<Row>, ApiError> {
+        let deadline = self.deadline(self.timeout(timeout));
+        loop {
+            let row = self.read_quorum(address.clone(), Some(deadline.left())).await?;
+            // The version of an intermediate value is marked as overwritten.
+            let is_intermediate = row.as_ref().is_some_and(|row| row.upd.is_overwritten());
+            if !is_intermediate {
+                return Ok(row);
+            }
+            // This fails while the shard's file is lost, or if the row was not remembered. The loop then tries another quorum read.
+            if let Some(stored) = self.last_found(address).await.and_then(|stored| stored.row)
+                && row.is_some_and(|row| stored.upd > row.upd)
+            {
+                return Ok(stored.into_row().filter(|row| !row.value.has_expired(self.store().time())));
+            }
+            if deadline.left().is_zero() {
+                return Err(ApiError::Busy(format!(
+                    "this node's copy of {} cannot be read yet; try again",
+                    address.shard
+                )));
+            }
+        }
+    }
+
+    /// Whether the key has a local write: one that this node has acknowledged, and that the replicas have not agreed on yet.
+    pub(in crate::api) fn has_local_write(&self, at: &Address) -> bool {
+        self.store().loaded_shard(&at.shard).is_some_and(|shard| shard.has_local_write(&at.key))
+    }
+
+    /// What the key's local write shows, if it has one.
+    pub(super) fn read_local_write(&self, at: &Address) -> Option<Option<Row>> {
+        self.store().loaded_shard(&at.shard)?.read_local_write(&at.key)
     }
 
     /// `read_quorum` in the time that a check has left of the `deadline`. `requested` is the client's own timeout, if it has named one.

@@ -41,6 +41,8 @@ const COMPUTATIONS_MAX: usize = 8;
 pub(super) const COPIES_MAX: usize = 2;
 /// How many lists are read from replicas at once: half of the calls that may be open to one peer. One org gets half of them.
 const REMOTE_LISTS_MAX: usize = 16;
+/// How many requests with reads are at replicas at once. One org gets half of them.
+const REMOTE_READS_MAX: usize = 24;
 /// How many large bodies are parsed at once. One org gets half of them.
 const PARSERS_MAX: usize = 4;
 
@@ -114,6 +116,8 @@ pub(in crate::api) struct ServicePermits {
     pub(super) wide_commands: FairSemaphore,
     /// To read a list from a replica.
     pub(super) remote_lists: FairSemaphore,
+    /// To have a replica run reads.
+    pub(super) remote_reads: FairSemaphore,
     /// To hold the full list of an org in memory.
     pub(super) org_lists: Arc<Semaphore>,
     /// To keep a temporary copy of a shard on disk, for a backup.
@@ -130,6 +134,7 @@ impl ServicePermits {
             long_computations: pools.permits("long_computations", COMPUTATIONS_MAX),
             wide_commands: pools.permits("wide_commands", COMPUTATIONS_MAX),
             remote_lists: pools.permits("remote_lists", REMOTE_LISTS_MAX),
+            remote_reads: pools.permits("remote_reads", REMOTE_READS_MAX),
             org_lists: Arc::new(Semaphore::new(ORG_LISTS_MAX)),
             backup_copies: Arc::new(Semaphore::new(COPIES_MAX)),
         }
@@ -144,6 +149,8 @@ struct ServiceLifecycle {
     /// Cancelled once Redis clients may be served. If it is unset, they are served from the start.
     warm_up: OnceLock<CancellationToken>,
     is_draining: AtomicBool,
+    /// Cancelled when that is set.
+    drain_begun: CancellationToken,
     /// The requests that a drain waits for.
     in_flight: TaskTracker,
 }
@@ -219,7 +226,9 @@ impl Service {
     pub fn drain(&self) {
         self.lifecycle.is_draining.store(true, Ordering::SeqCst);
         self.feed().close();
+        self.lifecycle.drain_begun.cancel();
         self.lifecycle.in_flight.close();
+        self.remote.subscription_tasks.close();
     }
 
     /// While a new cluster restores itself from its backups, callers cannot access any shard.
@@ -249,9 +258,14 @@ impl Service {
         self.lifecycle.in_flight.len()
     }
 
-    /// After [`Service::drain`]: waits until no request is under way.
+    /// After [`Service::drain`]: waits until no request is under way, and nodes without a copy get their changes from another replica.
     pub async fn drained(&self) {
+        self.remote.subscription_tasks.wait().await;
         self.lifecycle.in_flight.wait().await;
+    }
+
+    pub(super) async fn drain_begun(&self) {
+        self.lifecycle.drain_begun.cancelled().await;
     }
 
     /// The bounds that requests are held to.

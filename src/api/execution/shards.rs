@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::command::Scope;
+use super::command::{Consistency, Scope};
 use super::service::Service;
 use crate::api::error::{ApiError, Written};
 use crate::store::error::Error as StoreError;
@@ -33,6 +33,25 @@ impl Service {
         self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
         let found = self.find_here(shard).await?;
         self.check_copy_is_kept(shard).map(|()| found)
+    }
+
+    /// Opens the shard for reading many keys. If the node is behind, it first tries to catch up on the shard.
+    pub(in crate::api) async fn open_after_catch_up(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
+        // A first copy is fetched from a majority anyway.
+        if self.replicator.is_behind() && self.replicator.has_copy(shard) {
+            let catching_up = self.unless_majority_lost(shard, 1, None, || self.catch_up_before_listing(shard));
+            Box::pin(self.unless_copy_is_current(shard, catching_up)).await?;
+            self.check_copy_is_kept(shard)?;
+        }
+        self.open_or_fetch_shard(shard).await
+    }
+
+    /// Waits until this node's copy has every write that any node has acknowledged.
+    pub(in crate::api) async fn catch_up_before_listing(&self, shard: &ShardId) -> Result<(), ApiError> {
+        let timeout = self.config().timeout_max;
+        let timed_out =
+            |_| ApiError::Busy(format!("this node is still fetching what it has missed of {shard}; try again"));
+        tokio::time::timeout(timeout, self.catch_up(shard, Consistency::Quorum)).await.map_err(timed_out)?
     }
 
     /// For a request that has begun with a copy, and has waited since.

@@ -12,6 +12,7 @@
 use super::args::{Args, Limits, Refusal};
 use super::commands::{EXEC, Parsed, Spec, parse, parse_alone, spec_of};
 use super::inline::OwnedArgs;
+use super::replica_reads::named_read_keys;
 use super::request::{Exclusive, Queue, Request};
 use crate::store::transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
 
@@ -35,7 +36,8 @@ impl Queue {
     fn add(&mut self, args: Args<'_>, limits: Limits<'_>) -> Result<&'static Spec, Refusal> {
         let spec = spec_of(args)?;
         // An error in the command's arguments is reported by EXEC, as that command's reply.
-        if (spec.parse)(args, limits).is_ok_and(|request| !request.fits_transaction()) {
+        let request = (spec.parse)(args, limits).ok();
+        if request.as_ref().is_some_and(|request| !request.fits_transaction()) {
             let name = spec.name.replace('|', " ").to_uppercase();
             return Err(Refusal::new(format!(
                 "ERR {name} cannot be part of a transaction: only commands on keys that they name can, scripts, and questions \
@@ -50,6 +52,9 @@ impl Queue {
             )));
         }
         self.commands.push(words);
+        if let Some(keys) = request.as_ref().and_then(|request| named_read_keys(request, args)) {
+            self.reads = (self.reads.0 + 1, self.reads.1 + keys.len());
+        }
         self.has_select |= spec.name == "select";
         Ok(spec)
     }

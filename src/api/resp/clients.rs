@@ -64,6 +64,8 @@ pub(super) struct Client {
     /// The client's address and the node's, if the connection is over TCP.
     addresses: Option<[String; 2]>,
     killed: CancellationToken,
+    /// Other connections' pops that its last command has ended. The reply waits until their homes know that.
+    pub(super) ended_pops: Mutex<Vec<CancellationToken>>,
     /// A copy of the connection's settings and activity, which the connection updates with `update_session` and `update_activity`.
     published: Mutex<(Session, Activity)>,
     /// The state of `CLIENT TRACKING` (client-side caching), if it is on.
@@ -194,13 +196,11 @@ impl Clients {
         }
     }
 
-    /// Kills the matching connections at once, whatever they are doing. Returns their number, and whether `me` is among them. `me` is
-    /// not killed here: it has to close itself.
-    pub(super) fn kill(&self, filter: &ClientFilter, me: &Client, caller: &Caller) -> (usize, bool) {
+    /// Kills the matching connections at once, whatever they are doing. Returns their ids. `me` is not killed here: it has to close itself.
+    pub(super) fn kill(&self, filter: &ClientFilter, me: &Client, caller: &Caller) -> BTreeSet<i64> {
         let found = self.find(filter, me.id, |session| caller.may(Permission::Write(&session.keyspace.base_shard())));
-        let others = found.iter().filter(|client| client.id != me.id);
-        others.clone().for_each(|client| client.killed.cancel());
-        (found.len(), others.count() < found.len())
+        found.iter().filter(|client| client.id != me.id).for_each(|client| client.killed.cancel());
+        found.iter().map(|client| client.id).collect()
     }
 
     /// The line that Redis 7.2 reports for a connection. A field that has no counterpart here shows Redis' empty value.
@@ -256,8 +256,8 @@ impl Clients {
 impl Client {
     pub(super) fn new(id: i64, now: Duration, addresses: Option<[String; 2]>) -> Self {
         let published = Mutex::new((Session::new(id), Activity { last: now, ..Activity::default() }));
-        let (killed, tracking, invalidations) = Default::default();
-        Self { id, opened: now, addresses, killed, published, tracking, invalidations }
+        let (killed, ended_pops, tracking, invalidations) = Default::default();
+        Self { id, opened: now, addresses, killed, ended_pops, published, tracking, invalidations }
     }
 
     /// The connection's current settings.

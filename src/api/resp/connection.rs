@@ -106,6 +106,8 @@ pub(super) struct Connection {
     pub(super) has_protocol_error: bool,
     /// Input is read although no command can start, to notice if a TCP client leaves during its blocking pop. Cleared if memory is short.
     pub(super) reads_ahead: bool,
+    /// A command is held back for one more read.
+    pub(super) gathers_input: bool,
     /// Why the command being read is discarded, if the reason is not its size.
     pub(super) discard_reason: Option<ApiError>,
 
@@ -137,8 +139,9 @@ pub(super) struct Connection {
     pub(super) subscriptions: Option<Box<Subscriptions>>,
     /// The connection has to wait until the peers have processed what it has subscribed to or published.
     pub(super) waits_for_peers: bool,
-    /// The connection has to wait until replicas follow what it tracks in remote shards.
-    pub(super) tracking_waits: Vec<PollWait>,
+    /// The connection has to wait until replicas follow what it tracks in remote shards, until the feed has caught up, or until
+    /// pops have left their homes.
+    pub(super) change_waits: Vec<PollWait>,
     /// The number of the last command that has waited for that.
     pub(super) followed_command: u64,
     /// Queues the commands after `MULTI`, and refuses commands after a failed login.
@@ -206,11 +209,12 @@ impl Connection {
             is_client_gone: false,
             subscriptions: None,
             waits_for_peers: false,
-            tracking_waits: Vec::new(),
+            change_waits: Vec::new(),
             followed_command: 0,
             multi_and_login: MultiAndLogin::default(),
             watched: SharedWatched::default(),
             reads_ahead: false,
+            gathers_input: false,
             worker: None,
             is_loading: false,
             waiting_request: None,

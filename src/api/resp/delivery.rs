@@ -19,6 +19,10 @@ impl Connection {
 
     /// Subscribes or unsubscribes. If the change has to pause, for the client or for other tasks, the rest is returned as `Deferred`.
     pub(super) fn change_subscriptions(&mut self, mut change: SubscriptionChange) -> StartResult {
+        self.change_waits.extend(change.catch_up(&self.session.keyspace, &self.caller));
+        if !self.change_waits.is_empty() {
+            return StartResult::Deferred(Request::SubscriptionChange(change));
+        }
         // Messages that arrived before an unsubscribe are delivered before it is confirmed.
         if let Some(subscriptions) = &mut self.subscriptions {
             subscriptions.count_messages_due_before(&mut change);

@@ -13,6 +13,7 @@ use super::keyspace::Keyspace;
 use super::operation::{MultiKeyOp, SingleKeyOp};
 use super::order::{Order, ReplySize};
 use super::pubsub::Publish;
+use super::read_run::UNKNOWN_VALUE_BYTES;
 use super::reply::Reply;
 use super::request::{Exclusive, HandlerContext, Immediate, Job, Login, Queue, Request};
 use super::script::ScriptCall;
@@ -40,7 +41,12 @@ impl Connection {
         if self.is_client_gone && request.is_read() {
             return StartResult::Started;
         }
-        let Some(way) = self.way_of(&request, bytes) else { return StartResult::Deferred(request) };
+        let remote_read = self.order.is_idle().then(|| self.remote_read_shard(&request)).flatten();
+        if remote_read.is_some() && self.gather_input() {
+            return StartResult::Deferred(request);
+        }
+        let way = if remote_read.is_some() { Some(Way::Alone) } else { self.way_of(&request, bytes) };
+        let Some(way) = way else { return StartResult::Deferred(request) };
         let needs_data = matches!(request, Request::OnKey(..) | Request::Exclusive(_));
         if needs_data && self.refuses_as_loading() {
             self.refuse_request(request, &Refusal { line: format!("LOADING {RESTORING_MESSAGE}"), label: "busy" });
@@ -48,6 +54,10 @@ impl Connection {
         }
         if self.is_after_unknown && request.may_have_effect() {
             self.refuse_request(request, &after_unknown_error().into());
+            return StartResult::Started;
+        }
+        if let Some(remote_read) = remote_read {
+            self.begin_remote_reads(remote_read, request, bytes);
             return StartResult::Started;
         }
         if matches!(request, Request::Exclusive(_)) && self.waits_for_scripts(&request) {
@@ -92,14 +102,14 @@ impl Connection {
             && let Some(tracking) = &mut *self.client.tracking.lock()
         {
             let (command, keys) = tracked_keys(request, command, &self.caller);
-            self.tracking_waits.extend(tracking.follow_reads(
+            self.change_waits.extend(tracking.follow_reads(
                 &self.shared.trackers,
                 &self.session.keyspace,
                 command,
                 keys,
             ));
         }
-        !self.tracking_waits.is_empty()
+        !self.change_waits.is_empty()
     }
 
     /// `CLIENT TRACKING`: records the request's keys before they are read, so that no change after the read is missed.
@@ -165,7 +175,10 @@ impl Connection {
         // Each batch bounds its rows, and reserves their memory. So a row counts only if a reply may hold it.
         let stored_bytes = if sends_value || self.order.is_idle() { self.caller.value_bytes(&address) } else { None };
         let cost = if sends_value {
-            CommandCost::of_row(bytes, stored_bytes, Some(self.value_bytes_max)).at_least(self.order.largest_bytes)
+            // Without a copy no size is certain, and the replies to one request are bounded anyway.
+            let is_remote = || self.caller.service().replicator.is_remote(&address.shard);
+            let expected_bytes = stored_bytes.or_else(|| is_remote().then_some(UNKNOWN_VALUE_BYTES));
+            CommandCost::of_row(bytes, expected_bytes, Some(self.value_bytes_max)).at_least(self.order.largest_bytes)
         } else {
             // A short command may still create a large value.
             CommandCost::from(bytes).at_least(single_key_op.growth().min(self.value_bytes_max))
@@ -225,8 +238,9 @@ impl Connection {
             shared.statistics.counters_of(command).failed.add(1);
         }
         client.update_session(session);
+        self.change_waits.extend(client.ended_pops.lock().drain(..).map(|gone| Box::pin(gone.cancelled_owned()) as _));
         if session.is_tracking {
-            self.tracking_waits.extend(client.tracking.lock().iter().flat_map(Tracking::prefix_waits));
+            self.change_waits.extend(client.tracking.lock().iter().flat_map(Tracking::prefix_waits));
         }
     }
 
@@ -320,7 +334,7 @@ impl Connection {
                 let job = without_stalling_others(bytes, || context.atomically(group, Watched::default(), sequence));
                 self.start(order, Class::Write, bytes, job);
             }
-            MultiKeyOp::ReadEach(..) if way == Way::InSequence => {
+            MultiKeyOp::ReadEach(..) | MultiKeyOp::Query(..) if way == Way::InSequence => {
                 let (kind, group) = (context.read_kind(&context.keyspace.shard), AtomicGroup::of(multi_key_op));
                 let job = context.queue_group(kind, group, Watched::default(), Some(&mut self.sequence));
                 self.start(order, Class::Read, bytes, job);

@@ -3,15 +3,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 
 use super::Shared;
-use super::args::{Limits, Refusal};
+use super::args::Refusal;
 use super::atomic::{AtomicGroup, AtomicItem};
-use super::commands::parse;
 use super::context::{CommandResponse, Context};
 use super::inline::OwnedArgs;
 use super::operation::{MultiKeyOp, Operation};
 use super::queued::RedisWork;
+use super::reparse::parse_request;
+use super::replica_reads::read_for_peer;
 use super::reply::Version;
 use super::request::{Exclusive, Request};
 use super::script::ScriptCall;
@@ -23,6 +25,7 @@ use crate::api::execution::command::Address;
 use crate::api::execution::executor::{
     BlockedPop, CommandKind, DialectHooks, ForwardedCommand, ForwardedItem, ForwardedWork, QueuedCommand, UnpackError,
 };
+use crate::api::execution::remote::messages::{ReadAnswer, ReadRequest};
 use crate::types::{Org, ShardId, ValueType};
 
 impl From<Refusal> for UnpackError {
@@ -43,7 +46,7 @@ impl DialectHooks for Shared {
             Context { keyspace: keyspace.into(), version, ..Context::without_connection(caller.clone(), self) };
         let mut command = match work {
             ForwardedWork::Edit(raw_args) | ForwardedWork::Pop(raw_args) => {
-                match (parse_request(&raw_args, &context)?, keys.into_iter().next()) {
+                match (parse_request(&raw_args, &context.caller)?, keys.into_iter().next()) {
                     (Request::OnKey(key, single_key_op), _) => {
                         context.command_on_key(Address { shard, key }, single_key_op)
                     }
@@ -54,6 +57,14 @@ impl DialectHooks for Shared {
                     }
                     _ => return Err(UnpackError::Refused),
                 }
+            }
+            ForwardedWork::PopFromAny(raw_args) => {
+                let Request::Exclusive(Exclusive::Keys(MultiKeyOp::Blocking(pop))) = parse_request(&raw_args, caller)?
+                else {
+                    return Err(UnpackError::Refused);
+                };
+                let has_blocked = false;
+                Context { raw_args: Some(raw_args), ..context }.pop_from_any_command(shard, pop, has_blocked)
             }
             ForwardedWork::Atomic { items, is_multi, watched } => {
                 let items = items.into_iter().map(|item| item.unpack(&context)).collect::<Result<_, _>>()?;
@@ -68,6 +79,15 @@ impl DialectHooks for Shared {
         Ok(command)
     }
 
+    fn read_for_peer(
+        self: Arc<Self>,
+        caller: Caller,
+        shard: ShardId,
+        request: ReadRequest,
+    ) -> BoxFuture<'static, ReadAnswer> {
+        Box::pin(read_for_peer(self, caller, shard, request))
+    }
+
     fn load_script(&self, org: &Org, text: Bytes) -> bool {
         self.scripts.load(org, text).is_ok()
     }
@@ -77,7 +97,7 @@ impl DialectHooks for Shared {
     }
 
     fn has_blocked_clients(&self) -> bool {
-        self.blocked_clients.count() > 0
+        self.blocked_clients.has_waiters()
     }
 
     fn reserve_blocked(&self, ready: &[(Address, ValueType)]) -> Option<(Box<dyn BlockedPop>, QueuedCommand)> {
@@ -120,11 +140,4 @@ impl ForwardedItem {
             })?,
         })
     }
-}
-
-/// Parses a command's arguments with this node's limits and clock.
-pub(super) fn parse_request(raw_args: &OwnedArgs, Context { caller, .. }: &Context) -> Result<Request, UnpackError> {
-    let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
-    let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (caller.time(), caller.clock_offset()) };
-    Ok(parse(raw_args.args(), limits)?.1)
 }

@@ -33,6 +33,11 @@ impl ReadBuffer {
         self.buffer.capacity()
     }
 
+    /// Whether the last read has filled it, so that more input may be waiting.
+    pub(super) fn is_full(&self) -> bool {
+        self.buffer.len() == self.capacity()
+    }
+
     /// Marks this many bytes as consumed.
     pub(super) fn advance(&mut self, bytes: usize) {
         self.start += bytes;

@@ -25,6 +25,9 @@ use crate::types::Key;
 /// after all unread bytes.
 const READ_AHEAD_BYTES_MAX: usize = 8 * 1024 * 1024;
 
+/// How much of a pipeline is read before its reads go to a replica together.
+const GATHERED_BYTES_MAX: usize = 256 * 1024;
+
 /// The minimum memory overhead of one argument.
 const ARG_BYTES: usize = size_of::<Key>() + size_of::<Range<usize>>();
 
@@ -158,14 +161,14 @@ impl Connection {
         self.write_error_line(&why.into());
     }
 
-    /// Whether the executor may send this request to another node, which needs a copy of its arguments.
+    /// Whether this request may be sent to another node, which needs a copy of its arguments.
     fn may_be_forwarded(&self, request: &Request) -> bool {
         let is_queued = match request {
             Request::Publish(_) | Request::OnKey(_, SingleKeyOp::Read(_)) => self.order.has_sequence(),
             Request::OnKey(..) | Request::Exclusive(Exclusive::Script(_) | Exclusive::Keys(_)) => true,
             _ => false,
         };
-        is_queued && self.caller.service().peers.get().is_some()
+        (is_queued || self.may_run_on_replica(request)) && self.caller.service().peers.get().is_some()
     }
 
     fn too_large_error(&self) -> ApiError {
@@ -201,7 +204,7 @@ impl Connection {
         let reserved = self.reserve_memory();
         if reserved.is_err() {
             self.multi_and_login.abort_multi();
-            self.reads_ahead = false;
+            (self.reads_ahead, self.gathers_input) = (false, false);
         }
         if let Err(busy) = reserved
             && self.has_partial_command()
@@ -220,7 +223,17 @@ impl Connection {
 
     /// True if more input should be read from the client.
     pub(super) fn may_read(&self) -> bool {
-        (self.needs_input || (self.reads_ahead && self.input.len() < READ_AHEAD_BYTES_MAX)) && !self.input_ended
+        let reads_ahead = self.gathers_input || (self.reads_ahead && self.input.len() < READ_AHEAD_BYTES_MAX);
+        (self.needs_input || reads_ahead) && !self.input_ended
+    }
+
+    /// Has the stream read once more, without waiting, if a pipeline may go on beyond the buffer. Returns whether it will be.
+    pub(super) fn gather_input(&mut self) -> bool {
+        self.gathers_input = self.input.is_full() && self.input.len() < GATHERED_BYTES_MAX;
+        if self.gathers_input {
+            self.input.compact();
+        }
+        self.gathers_input
     }
 
     fn input_capacity_wanted(&self) -> usize {

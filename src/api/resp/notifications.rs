@@ -14,9 +14,10 @@
 //! in to a whole org, as the user `<org>/*`. There a key such as `wf/mail/1` lives in the namespace that its second segment names (`mail`),
 //! so a channel or pattern that spells out such a key watches that namespace.
 //!
-//! As in Redis, changes made while no client is subscribed are not reported later, and a subscriber that reads too slowly is disconnected.
+//! As in Redis, changes made before a subscription are not reported to it, and a subscriber that reads too slowly is disconnected. If this
+//! node has missed changes, subscriptions go on. A connection is told of that if it has subscribed to [`GAP_CHANNEL`].
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -34,7 +35,7 @@ use crate::api::error::{ApiError, Written};
 use crate::api::execution::watch::PORTION_BYTES_SOFT_MAX;
 use crate::api::glob::{self, Glob};
 use crate::api::messages::TopicKind;
-use crate::store::feed::{Event, EventBatch, Watch};
+use crate::store::feed::{Event, EventBatch, Watch, WatchEnd};
 use crate::store::update::Op;
 use crate::types::{KeyspaceEvents, ShardId};
 
@@ -48,6 +49,9 @@ const PREFIX_BYTES_MAX: usize = 256;
 /// The most steps (units of CPU work, about a nanosecond each) that matching one pattern against one key may take. Keys of up to 4 KiB
 /// never reach this.
 const MATCH_STEPS_MAX: usize = 16 * SLICE_STEPS;
+
+/// Its message is the number of the database in which events may have been missed.
+pub(super) const GAP_CHANNEL: &[u8] = b"__outrigger__:gap";
 
 const KEYSPACE: &str = "__keyspace@";
 const KEYEVENT: &str = "__keyevent@";
@@ -68,6 +72,14 @@ struct Subscription {
     prefix: String,
     /// The compiled pattern. Empty for a channel.
     glob: Glob,
+    /// The number of the feed's last event before it began.
+    since: u64,
+}
+
+impl Subscription {
+    fn may_get(&self, notification: &Notification) -> bool {
+        self.location == notification.location && self.since < notification.number
+    }
 }
 
 /// A notification, to be sent to every subscription that it matches.
@@ -76,6 +88,8 @@ struct Notification {
     location: ShardAndDatabase,
     channel: Vec<u8>,
     message: Vec<u8>,
+    /// The number of its event.
+    number: u64,
     /// The last pattern that was tried, if the time slice ended before all were tried.
     last_tried_pattern: Option<Bytes>,
 }
@@ -89,6 +103,8 @@ pub(super) struct Notifications {
     watches: BTreeMap<ShardAndDatabase, Watch>,
     /// The pending notifications: those of one chunk of changes from each watch.
     pending: VecDeque<Notification>,
+    /// The databases in which events were missed, until the connection takes them.
+    pub(super) gaps: Vec<u8>,
 }
 
 impl Notifications {
@@ -121,8 +137,10 @@ impl Notifications {
             if !added.contains_key(name)
                 && let Some(subscription) = parse_subscription(kind, name, keyspace)?
             {
-                count += usize::from(!self.subscriptions_mut(kind).contains_key(name));
-                added.insert(name.clone(), subscription);
+                let before = self.subscriptions_mut(kind).get(name);
+                count += usize::from(before.is_none());
+                let since = before.map_or_else(|| caller.service().feed().position().number, |before| before.since);
+                added.insert(name.clone(), Subscription { since, ..subscription });
             }
             if count > SUBSCRIPTIONS_MAX {
                 let why = format!(
@@ -221,7 +239,15 @@ impl Notifications {
         for (location, watch) in &self.watches {
             // The token may have been revoked in the meantime.
             caller.check_permission(Permission::Read(&location.shard))?;
-            let EventBatch { events, more, .. } = watch.take(events_max, PORTION_BYTES_SOFT_MAX)?;
+            if watch.skip_gap() {
+                caller.service().on_event_gap(&location.shard);
+                self.gaps.push(location.database);
+            }
+            let EventBatch { events, more, .. } = match watch.take(events_max, PORTION_BYTES_SOFT_MAX) {
+                // The gap has opened just now, and the next call skips it.
+                Err(WatchEnd::Lost) => return Ok(true),
+                taken => taken?,
+            };
             has_more |= more;
             for event in &events {
                 self.pending.extend(
@@ -242,16 +268,14 @@ impl Notifications {
         let (name, message) = (&*notification.channel, &*notification.message);
         slice.spend(ITEM_STEPS + name.len());
         if notification.last_tried_pattern.is_none()
-            && self.channels.get(name).is_some_and(|subscription| subscription.location == notification.location)
+            && self.channels.get(name).is_some_and(|subscription| subscription.may_get(notification))
         {
             reply.push_header(3);
             [b"message", name, message].iter().for_each(|part| reply.bulk(part));
         }
         let from = notification.last_tried_pattern.clone().map_or(Bound::Unbounded, Bound::Excluded);
-        for (pattern, subscription) in self
-            .patterns
-            .range((from, Bound::Unbounded))
-            .filter(|(_, subscription)| subscription.location == notification.location)
+        for (pattern, subscription) in
+            self.patterns.range((from, Bound::Unbounded)).filter(|(_, subscription)| subscription.may_get(notification))
         {
             let budget = Budget::of_steps(MATCH_STEPS_MAX);
             let too_costly = |_| {
@@ -270,6 +294,18 @@ impl Notifications {
         }
         Ok(None)
     }
+}
+
+/// The shards on whose changes these channels or patterns report.
+pub(super) fn reported_shards<'a>(
+    kind: TopicKind,
+    names: impl Iterator<Item = &'a Bytes>,
+    keyspace: &Keyspace,
+) -> BTreeSet<ShardId> {
+    let subscriptions = names
+        .filter(|_| kind != TopicKind::ShardChannel)
+        .filter_map(|name| parse_subscription(kind, name, keyspace).ok()?);
+    subscriptions.take(SUBSCRIPTIONS_MAX).map(|subscription| subscription.location.shard).collect()
 }
 
 /// The Redis event names under which a change is reported.
@@ -294,6 +330,7 @@ fn notifications_of(location: &ShardAndDatabase, event: &Event, event_name: &str
         location: location.clone(),
         channel: [channel_prefix(family, location.database).as_bytes(), channel_suffix].concat(),
         message: message.to_owned(),
+        number: event.number,
         last_tried_pattern: None,
     };
     [notification(KEYSPACE, key, event_name.as_bytes()), notification(KEYEVENT, event_name.as_bytes(), key)]
@@ -324,6 +361,7 @@ fn parse_subscription(kind: TopicKind, name: &[u8], keyspace: &Keyspace) -> Resu
         location: ShardAndDatabase { shard, database },
         prefix: prefix.split_at(prefix.floor_char_boundary(PREFIX_BYTES_MAX)).0.to_owned(),
         glob: if kind == TopicKind::Pattern { Glob::new(name) } else { Glob::default() },
+        since: 0,
     };
     // The name is in `__keyspace@N__:`, so it gives a key, or a prefix of keys, and only those are watched.
     if let Some(key) = literal.strip_prefix(by_key.as_bytes()) {

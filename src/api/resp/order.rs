@@ -14,6 +14,8 @@ pub(super) enum Order {
     Sequence(ShardId, ReplySize),
     /// All later commands wait for it.
     Exclusive,
+    /// The same for a run of reads without a copy. It has the number of its keys, unless it is the last of its pipeline.
+    Run(Option<usize>),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,6 +36,8 @@ pub(super) struct OrderState {
     expected_reply_bytes: usize,
     /// The cost of its largest command. A read behind that may find a value of this size.
     pub(super) largest_bytes: usize,
+    /// The mean size of a value in the pipeline's last run of reads without a copy.
+    pub(super) sampled_value_bytes: Option<usize>,
 }
 
 impl Default for OrderState {
@@ -46,6 +50,7 @@ impl Default for OrderState {
             // The first estimate is the whole limit, so that only one such command starts.
             expected_reply_bytes: ORG_BYTES_MAX,
             largest_bytes: 0,
+            sampled_value_bytes: None,
         }
     }
 }
@@ -82,7 +87,7 @@ impl OrderState {
                 self.unknown_replies += usize::from(*reply_size == ReplySize::Unknown);
                 self.largest_bytes = self.largest_bytes.max(cost_bytes);
             }
-            Order::Exclusive => self.is_exclusive = true,
+            Order::Exclusive | Order::Run(_) => self.is_exclusive = true,
         }
     }
 
@@ -102,6 +107,10 @@ impl OrderState {
                 }
             }
             Order::Exclusive => self.is_exclusive = false,
+            Order::Run(keys) => {
+                (self.is_exclusive, self.sampled_value_bytes) =
+                    (false, keys.and_then(|keys| reply_bytes.checked_div(keys)));
+            }
         }
     }
 }

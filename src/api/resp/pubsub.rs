@@ -19,13 +19,14 @@ use bytes::Bytes;
 
 use super::args::Refusal;
 use super::keyspace::Keyspace;
-use super::notifications::Notifications;
+use super::notifications::{GAP_CHANNEL, Notifications, reported_shards};
 use super::reply::Reply;
 use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{ITEM_STEPS, Stop, TimeSlice, copy_steps};
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
+use crate::api::execution::remote::follower::PollWait;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::api::execution::watch::PORTION_BYTES_SOFT_MAX;
 use crate::api::messages::{Hub, Mailbox, Publication, Topic, TopicKind};
@@ -44,6 +45,8 @@ pub(super) struct SubscriptionChange {
 
 #[derive(PartialEq, Eq)]
 enum ChangePhase {
+    /// The feed may still lack the events of earlier writes.
+    BeforeCatchingUp,
     /// The keyspace notifications among the names are not set up yet.
     BeforeSubscribing,
     Subscribing,
@@ -54,12 +57,23 @@ enum ChangePhase {
 
 impl SubscriptionChange {
     pub(super) fn subscribe(kind: TopicKind, names: VecDeque<Bytes>) -> Self {
-        Self { kind, names, phase: ChangePhase::BeforeSubscribing }
+        Self { kind, names, phase: ChangePhase::BeforeCatchingUp }
     }
 
     /// Without names, unsubscribes from all subscriptions of that kind.
     pub(super) fn unsubscribe(kind: TopicKind, names: VecDeque<Bytes>) -> Self {
         Self { kind, names, phase: ChangePhase::BeforeUnsubscribing }
+    }
+
+    /// What a subscription has to wait for, so that it gets no event of an earlier write. Only the first call returns anything.
+    pub(super) fn catch_up(&mut self, keyspace: &Keyspace, caller: &Caller) -> Vec<PollWait> {
+        if self.phase != ChangePhase::BeforeCatchingUp {
+            return Vec::new();
+        }
+        self.phase = ChangePhase::BeforeSubscribing;
+        let shards = reported_shards(self.kind, self.names.iter(), keyspace);
+        let readable = shards.iter().filter(|shard| caller.may(Permission::Read(shard)));
+        readable.filter_map(|shard| caller.service().events_caught_up(shard)).collect()
     }
 
     /// Whether all names are processed. Meaningful only after `apply_change`.
@@ -339,6 +353,12 @@ impl Subscriptions {
             parts.iter().for_each(|part| reply.bulk(part));
         }
         self.is_notified = self.notifications.deliver(caller, slice, reply)? || has_more;
+        for database in std::mem::take(&mut self.notifications.gaps) {
+            if self.has_channel(GAP_CHANNEL) {
+                reply.push_header(3);
+                [b"message", GAP_CHANNEL, database.to_string().as_bytes()].iter().for_each(|part| reply.bulk(part));
+            }
+        }
         Ok(())
     }
 }

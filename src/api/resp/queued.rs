@@ -8,11 +8,14 @@ use bytes::Bytes;
 
 use super::Shared;
 use super::atomic::{AtomicGroup, AtomicItem};
+use super::blocking::{is_ready, undo_command};
 use super::context::{CommandResponse, Context};
 use super::inline::OwnedArgs;
 use super::keyspace::{Keyspace, several_shards_error};
 use super::operation::SingleKeyOp;
+use super::reparse::parse_request;
 use super::reply::Version;
+use super::request::Request;
 use super::views::ReplyNeeds;
 use super::wait::BlockingPop;
 use super::watched::{Watched, WatchedRow};
@@ -28,7 +31,7 @@ use crate::api::execution::local_copy::LocalCopy;
 use crate::api::execution::pages::RequestResources;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::store::update::{Outcome, Update};
-use crate::types::{Key, ShardId};
+use crate::types::{Key, ShardId, Value};
 
 struct RedisCommand {
     /// Weak, because it owns the executor in which this command waits.
@@ -43,6 +46,8 @@ pub(super) enum RedisWork {
     OnKey(SingleKeyOp),
     /// One try of a blocking pop, on one of its keys or on all of its streams.
     Pop(Arc<BlockingPop>),
+    /// The same on the first of its keys that has a value.
+    PopFromAny(Arc<BlockingPop>),
     /// The reply is nil unless the watched keys still have these versions.
     Group(AtomicGroup, BTreeMap<Key, WatchedRow>),
 }
@@ -77,6 +82,17 @@ impl Context {
             [from.key].into_iter().chain(target).collect()
         };
         self.command(from.shard, keys, CommandKind::Pop { has_blocked }, RedisWork::Pop(pop))
+    }
+
+    /// One try of a blocking pop on all its keys, which are in this shard.
+    pub(super) fn pop_from_any_command(
+        self,
+        shard: ShardId,
+        pop: Arc<BlockingPop>,
+        has_blocked: bool,
+    ) -> QueuedCommand {
+        let keys = pop.wait.keys.iter().chain(&pop.wait.destination).cloned().collect::<BTreeSet<_>>();
+        self.command(shard, keys.into_iter().collect(), CommandKind::Pop { has_blocked }, RedisWork::PopFromAny(pop))
     }
 
     pub(super) fn read_kind(&self, shard: &ShardId) -> CommandKind {
@@ -169,8 +185,8 @@ impl DialectCommand for RedisCommand {
                 })
                 .map(Some)
             }
-            RedisWork::Pop(pop) => {
-                workspace.blocking_pop_key = keys.first();
+            RedisWork::Pop(pop) | RedisWork::PopFromAny(pop) => {
+                workspace.blocking_pop_key = keys.first().filter(|_| matches!(self.work, RedisWork::Pop(_)));
                 // A pop only removes or moves data, which is allowed even at the quota.
                 workspace.buffer.set_removing_or_moving(true);
                 let mut has_found = false;
@@ -237,6 +253,7 @@ impl DialectCommand for RedisCommand {
         let work = match &self.work {
             RedisWork::OnKey(_) => ForwardedWork::Edit(self.raw_args.clone()?),
             RedisWork::Pop(_) => ForwardedWork::Pop(self.raw_args.clone()?),
+            RedisWork::PopFromAny(_) => ForwardedWork::PopFromAny(self.raw_args.clone()?),
             RedisWork::Group(group, watched) => {
                 // Only its run shows which rights it needs. Publishing needs the right to write to database 0.
                 may_write =
@@ -256,6 +273,31 @@ impl DialectCommand for RedisCommand {
         };
         let is_resp3 = self.version == Version::Resp3;
         Some(ForwardedCommand { keyspace: self.keyspace.pack(), is_resp3, may_write, keys: keys.clone(), work })
+    }
+
+    fn try_of_ready_key(
+        &self,
+        command: &QueuedCommand,
+        value_of: &dyn Fn(&Key) -> Option<Value>,
+    ) -> Option<QueuedCommand> {
+        let RedisWork::PopFromAny(pop) = &self.work else { return None };
+        let mut sources = pop.wait.keys.iter().map(|key| Address { shard: command.shard.clone(), key: key.clone() });
+        let source =
+            sources.find(|at| is_ready(command.caller.service(), at, value_of(&at.key).as_ref(), &pop.wait))?;
+        let context = Context::without_connection(command.caller.clone(), self.shared.upgrade()?);
+        let has_blocked = false;
+        Some(Context { keyspace: self.keyspace.clone(), version: self.version, ..context }.pop_command(
+            source,
+            Arc::clone(pop),
+            has_blocked,
+        ))
+    }
+
+    fn undo(&self, command: &QueuedCommand, reply: &[u8]) -> Option<(Key, Arc<OwnedArgs>)> {
+        let RedisWork::PopFromAny(pop) = &self.work else { return None };
+        let args = undo_command(pop.wait.give_back_command?, reply)?;
+        let Ok(Request::OnKey(key, _)) = parse_request(&args, &command.caller) else { return None };
+        Some((key, Arc::new(args)))
     }
 
     fn as_update(&self) -> Option<&Update> {

@@ -314,4 +314,14 @@ pub(super) struct Queue {
     pub(super) is_aborted: bool,
     /// One of the commands is `SELECT`.
     pub(super) has_select: bool,
+    /// How many of the commands only read keys that they name, and how many keys those are.
+    pub(super) reads: (usize, usize),
+}
+
+impl Queue {
+    /// How many keys the commands name, if they do nothing but read them.
+    pub(super) fn read_keys(&self) -> Option<usize> {
+        let (commands, keys) = self.reads;
+        (commands == self.commands.len()).then_some(keys)
+    }
 }

@@ -75,7 +75,7 @@ impl Context {
     }
 
     /// Retries `attempt` during an outage, for up to `wait`. `attempt` gets the request, and a timeout if the usual one does not apply.
-    async fn with_retry<R: Clone, T, F: Future<Output = Result<T, ApiError>>>(
+    pub(super) async fn with_retry<R: Clone, T, F: Future<Output = Result<T, ApiError>>>(
         &self,
         wait: Option<Duration>,
         request: R,
@@ -87,7 +87,7 @@ impl Context {
         Box::pin(retry_in_outage(self.caller.service(), self.caller.client_probe(), wait, retry)).await
     }
 
-    fn outage_wait(&self, shard: &ShardId) -> Option<Duration> {
+    pub(super) fn outage_wait(&self, shard: &ShardId) -> Option<Duration> {
         self.shared.executor.outage_wait(shard)
     }
 }

@@ -65,7 +65,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
     let mut backlog_drained: Option<BoxFuture<'static, Result<(), ApiError>>> = None;
     loop {
         let commands_before = connection.session.command_count;
-        let has_more_work = dispatch_and_deliver(&mut connection).await;
+        let mut has_more_work = dispatch_and_deliver(&mut connection).await;
         let begun = connection.session.command_count - commands_before;
         if begun > 0 {
             connection.count_commands(begun);
@@ -91,6 +91,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
             partial_command_timer.set(Some(tokio::time::sleep(HALF_SENT_TIMEOUT)));
         }
         let (may_read, takes_invalidations) = (connection.may_read(), connection.has_space_for_invalidations());
+        has_more_work |= std::mem::take(&mut connection.gathers_input);
         tokio::select! {
             biased;
             Some(finished) = connection.running.next(), if !connection.running.is_empty() => {
@@ -166,9 +167,9 @@ async fn dispatch_and_deliver(connection: &mut Connection) -> bool {
         Box::pin(connection.caller.messages().flush()).await;
         Box::pin(connection.caller.service().prefixes_followed()).await;
     }
-    // Likewise, a replica has to know what a client tracks in a remote shard.
-    for followed in std::mem::take(&mut connection.tracking_waits) {
-        followed.await;
+    // Likewise, a replica has to know what a client tracks in a remote shard, and a subscription begins after earlier writes.
+    if !connection.change_waits.is_empty() {
+        futures_util::future::join_all(std::mem::take(&mut connection.change_waits)).await;
         has_more_work = true;
     }
     has_more_work

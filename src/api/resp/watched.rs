@@ -43,6 +43,10 @@ pub(super) struct Watched {
 }
 
 impl Watched {
+    pub(super) fn is_empty(&self) -> bool {
+        self.keys.is_empty() && self.error.is_none()
+    }
+
     fn add(&mut self, address: Address, row: WatchedRow, caller: &Caller) -> Result<(), ApiError> {
         let bytes = self.bytes + size_of::<(Address, WatchedRow)>() + address.key.as_str().len();
         self.reservation.get_or_insert_with(|| caller.input_reservation()).resize(bytes)?;

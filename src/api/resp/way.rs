@@ -144,6 +144,10 @@ impl Connection {
             Exclusive::Keys(MultiKeyOp::ReadEach(keys, _)) => {
                 self.order.has_sequence() && self.hold_at_most(keys, QUEUED_READ_BYTES_MAX)
             }
+            // Without a copy, it goes to the home with the writes before it.
+            Exclusive::Keys(MultiKeyOp::Query(..)) => {
+                self.order.has_sequence() && self.caller.service().replicator.is_remote(&self.session.keyspace.shard)
+            }
             _ => false,
         }
     }

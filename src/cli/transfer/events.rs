@@ -39,6 +39,8 @@ enum SourceEvent {
     },
     /// With the time at which the `PING` was sent.
     Pong(Duration),
+    /// The source has missed changes.
+    Gap,
     /// A change whose key is not known.
     Other,
 }
@@ -162,7 +164,7 @@ impl<'a> Subscription<'a> {
                 match next_event(&mut self.wire.replies).await? {
                     SourceEvent::Change { event, .. } => _ = missing.remove(event.as_str()),
                     SourceEvent::Pong(_) => return io::Result::Ok(()),
-                    SourceEvent::Other => {}
+                    SourceEvent::Gap | SourceEvent::Other => {}
                 }
             }
         };
@@ -215,13 +217,18 @@ async fn subscribe_to(endpoints: &Endpoints, databases: &[String]) -> Result<Res
     let link = endpoints.source.link();
     let broken = |why| StepFailure::Transient(format!("cannot subscribe to {}: {why}", endpoints.source.name()));
     let mut wire = link.dial().await?;
+    if endpoints.source.is_outrigger {
+        // A node that has missed changes says so here, and does not disconnect.
+        wire.commands.send(&Pipeline::of(&[b"SUBSCRIBE", b"__outrigger__:gap"])).await.map_err(broken)?;
+        next_frame(&mut wire.replies).await.map_err(broken)?;
+    }
     for (index, database) in databases.iter().enumerate() {
         let command = Pipeline::of(&[b"PSUBSCRIBE", format!("__keyevent@{database}__:*").as_bytes()]);
         wire.commands.send(&command).await.map_err(broken)?;
         // Notifications that come before the reply can be dropped: the pass that follows sees those changes.
         let reply = loop {
             let reply = next_frame(&mut wire.replies).await.map_err(broken)?;
-            if reply.items().first().and_then(Frame::text) != Some(b"pmessage") {
+            if !matches!(reply.items().first().and_then(Frame::text), Some(b"pmessage" | b"message")) {
                 break reply;
             }
         };
@@ -259,6 +266,10 @@ async fn note_changes(
             SourceEvent::Change { database, .. } if !endpoints.includes_database(database) => {}
             SourceEvent::Change { database, key, .. } => backlog.borrow_mut().enqueue(database, key, now),
             SourceEvent::Pong(asked) => backlog.borrow_mut().notified_until = asked,
+            SourceEvent::Gap => {
+                let since = backlog.borrow().notified_until;
+                backlog.borrow_mut().note_gap(since, "notifications were missed");
+            }
             SourceEvent::Other => backlog.borrow_mut().note_gap(now, "a notification could not be read"),
         }
     }
@@ -273,6 +284,8 @@ async fn next_event(replies: &mut FrameReader) -> io::Result<SourceEvent> {
     let heard = match frame.items() {
         // The reply to `PING`: "pong" and its argument.
         [_, asked] => asked.number().map(Duration::from_nanos).map(SourceEvent::Pong),
+        // "message", the one channel, and a database.
+        [_, _, _] => Some(SourceEvent::Gap),
         // A notification: "pmessage", the pattern, the channel and the key.
         [_, _, Frame::Text(channel), Frame::Text(key)] => {
             let named =

@@ -4,12 +4,14 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 
 use super::QuorumReplicator;
 use super::calls::{AnswerParts, ApiHandlers};
 use super::handshake::NodeHandshake;
 use super::liveness::Liveness;
 use crate::replication::peer_protocol::PeerMessage;
+use crate::replication::register::LeaseHolder;
 use crate::transport::{CallError, Link};
 use crate::types::NodeId;
 
@@ -28,6 +30,9 @@ pub(crate) trait DriverAccess: Send + Sync {
     fn handshake(&self) -> &NodeHandshake;
 
     fn links(&self) -> Vec<Link>;
+
+    /// The leases that this node holds.
+    fn leases(&self) -> &Mutex<LeaseHolder>;
 }
 
 #[async_trait]
@@ -50,5 +55,9 @@ impl DriverAccess for QuorumReplicator {
 
     fn links(&self) -> Vec<Link> {
         self.caller.links()
+    }
+
+    fn leases(&self) -> &Mutex<LeaseHolder> {
+        &self.fresh.holder
     }
 }

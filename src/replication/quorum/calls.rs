@@ -1,7 +1,8 @@
 //! Makes a call to a peer in the version of the protocol that it speaks, and keeps the handlers of the calls that `api/` serves.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use tokio::sync::mpsc;
@@ -10,7 +11,7 @@ use super::handshake::NodeHandshake;
 use crate::cluster::hello::VERSION_WITH_REMOTE_SHARDS;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::transport::{Call, CallError, Link, Transport};
-use crate::types::NodeId;
+use crate::types::{NodeId, ShardId};
 
 /// The parts of a call's answer. Dropping this ends the call.
 pub(crate) type AnswerParts = mpsc::Receiver<Result<Bytes, CallError>>;
@@ -48,7 +49,7 @@ impl PeerCaller {
     }
 }
 
-/// A handler for each kind of call that `api/` serves.
+/// What the driver turns to in `api/`: mostly a handler for each kind of call that is served there.
 #[derive(Default)]
 pub(crate) struct ApiHandlers {
     pub(crate) commands: ApiHandler,
@@ -56,6 +57,14 @@ pub(crate) struct ApiHandlers {
     pub(crate) query: ApiHandler,
     pub(crate) access_times: ApiHandler,
     pub(crate) publications: ApiHandler,
+    pub(crate) watch_keeper: OnceLock<Weak<dyn WatchKeeper>>,
+}
+
+/// Keeps a shard's watches going while this node gives up its copy.
+#[async_trait]
+pub(crate) trait WatchKeeper: Send + Sync {
+    /// Has a replica report the shard's changes, and calls `make_remote` at a moment at which none is missed. False if it has not.
+    async fn move_watches(self: Arc<Self>, shard: &ShardId, make_remote: &(dyn Fn() + Sync)) -> bool;
 }
 
 type HandleCall = Box<dyn Fn(Call) + Send + Sync>;

@@ -15,6 +15,7 @@
 //! dropped once a majority of the shard's replicas knows of that change.
 
 use std::collections::{BTreeMap, HashSet};
+use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
@@ -69,11 +70,38 @@ struct Followed {
     is_everything: bool,
 }
 
+/// How large a copy of each shard may be, by `store.copy_size_max` and `store.copy_shards`.
+pub(crate) struct CopyLimit(Box<BytesMaxOf>);
+
+type BytesMaxOf = dyn Fn(&ShardId) -> Option<u64> + Send + Sync;
+
+impl CopyLimit {
+    pub(crate) fn new(bytes_max_of: impl Fn(&ShardId) -> Option<u64> + Send + Sync + 'static) -> Self {
+        Self(Box::new(bytes_max_of))
+    }
+
+    /// `None` if only the disk limits it.
+    pub(super) fn bytes_max(&self, shard: &ShardId) -> Option<u64> {
+        self.0(shard)
+    }
+}
+
+impl Default for CopyLimit {
+    fn default() -> Self {
+        Self::new(|_| None)
+    }
+}
+
+impl fmt::Debug for CopyLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CopyLimit").finish_non_exhaustive()
+    }
+}
+
 /// The shards that this node's application uses, and those that each peer follows.
 #[derive(Debug, Default)]
 pub(super) struct Copies {
-    /// `store.copy_size_max`.
-    pub(super) bytes_max: Option<u64>,
+    pub(super) limit: CopyLimit,
     /// Backups are scheduled, for which any voter may need all shards.
     pub(super) has_backups: AtomicBool,
     /// Notified when it is decided whether a shard is copied.
@@ -98,8 +126,8 @@ pub(super) struct Copies {
 }
 
 impl Copies {
-    pub(super) fn new(bytes_max: Option<u64>) -> Self {
-        Self { bytes_max, ..Self::default() }
+    pub(super) fn new(limit: CopyLimit) -> Self {
+        Self { limit, ..Self::default() }
     }
 
     /// Returns whether the copy is complete, so that local reads may use it. Marks the shard as used, unless it has yet to be fetched for

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
+use super::copies::Copies;
 use super::input::Input;
 use crate::clock::Clock;
 use crate::cluster::membership::Membership;
@@ -17,6 +18,8 @@ use crate::timers::PROBE_EVERY;
 use crate::types::ShardId;
 
 const FALLBACK_WARNING: &str = "no majority answers: fresh reads fall back to this node's copy, which may be stale";
+const REFUSAL_WARNING: &str =
+    "no majority answers: reads of shards without a copy are refused, except of keys whose lease was never recalled";
 /// Reads fall back once they have been refused for this long, as by replicas that have lost their files. A gap as long ends that.
 const REFUSED_FOR_MAX: Duration = Duration::from_secs(1);
 
@@ -47,8 +50,9 @@ pub(super) struct FreshReadState {
     silent: Mutex<Option<BTreeSet<usize>>>,
     /// The node cannot ask a majority yet, but nothing says that none is in reach. Reads then wait or are refused, and do not fall back.
     is_about_to_ask: AtomicBool,
-    /// A read has fallen back since `silent` was set.
-    has_fallen_back: AtomicBool,
+    /// What has become of reads since `silent` was set.
+    warnings: Mutex<BTreeSet<&'static str>>,
+    copies: Arc<Copies>,
     refusals: Mutex<BTreeMap<ShardId, RefusedPeriod>>,
 }
 
@@ -58,11 +62,11 @@ impl FreshReadState {
         clock: Arc<dyn Clock>,
         inputs: mpsc::Sender<Input>,
         membership: watch::Receiver<Membership>,
+        copies: Arc<Copies>,
     ) -> Self {
-        let (holder, (silent, has_fallen_back, refusals)) =
-            (Mutex::new(LeaseHolder::new(id, None, 0)), Default::default());
+        let (holder, (silent, warnings, refusals)) = (Mutex::new(LeaseHolder::new(id, None, 0)), Default::default());
         let is_about_to_ask = AtomicBool::new(true);
-        Self { id, holder, clock, inputs, membership, silent, is_about_to_ask, has_fallen_back, refusals }
+        Self { id, holder, clock, inputs, membership, silent, is_about_to_ask, warnings, copies, refusals }
     }
 
     pub(super) fn set_about_to_ask(&self, is_about_to_ask: bool) {
@@ -72,15 +76,21 @@ impl FreshReadState {
     pub(super) fn set_silent(&self, silent: Option<BTreeSet<usize>>) {
         let is_back = silent.is_none();
         *self.silent.lock() = silent;
-        if is_back && self.has_fallen_back.swap(false, Ordering::Relaxed) {
-            tracing::info!("a majority answers again: fresh reads no longer fall back");
+        if is_back && !std::mem::take(&mut *self.warnings.lock()).is_empty() {
+            tracing::info!("a majority answers again: fresh reads no longer fall back, nor are they refused");
         }
     }
 
     pub(super) fn warning(&self) -> Option<String> {
-        let now = self.clock.monotonic();
-        let is_refused = self.refusals.lock().values().any(|refusals| refusals.is_long() && !refusals.is_over(now));
-        (is_refused || self.has_fallen_back.load(Ordering::Relaxed)).then(|| FALLBACK_WARNING.to_owned())
+        let (now, mut warnings) = (self.clock.monotonic(), self.warnings.lock().clone());
+        let by_shard = self.refusals.lock();
+        let refused = by_shard.iter().filter(|(_, refusals)| refusals.is_long() && !refusals.is_over(now));
+        warnings.extend(refused.map(|(shard, _)| self.warning_for(shard)));
+        (!warnings.is_empty()).then(|| Vec::from_iter(warnings).join("; "))
+    }
+
+    fn warning_for(&self, shard: &ShardId) -> &'static str {
+        if self.copies.is_remote(shard) { REFUSAL_WARNING } else { FALLBACK_WARNING }
     }
 
     fn lacks_majority(&self, shard: &ShardId) -> bool {
@@ -113,8 +123,9 @@ impl FreshReads for FreshReadState {
                 let _ = self.inputs.try_send(Input::ProbeVoters);
             }
         }
-        if !self.has_fallen_back.swap(true, Ordering::Relaxed) {
-            tracing::warn!("{FALLBACK_WARNING}");
+        let warning = self.warning_for(shard);
+        if self.warnings.lock().insert(warning) {
+            tracing::warn!("{warning}");
         }
     }
 
@@ -130,7 +141,7 @@ impl FreshReads for FreshReadState {
         let was_long = refusals.is_long();
         refusals.last = now;
         if refusals.is_long() && !was_long {
-            tracing::warn!(%shard, "{FALLBACK_WARNING}");
+            tracing::warn!(%shard, "{}", self.warning_for(shard));
         }
         refusals.is_long()
     }

@@ -10,7 +10,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::calls::{ApiHandlers, PeerCaller};
 use super::chunked::{Reassembly, StrayChunk};
-use super::copies::{Copies, ShardHolders};
+use super::copies::{Copies, CopyLimit, ShardHolders};
 use super::fresh::FreshReadState;
 use super::handshake::NodeHandshake;
 use super::idle::IdleTimer;
@@ -80,18 +80,20 @@ pub(super) struct Handles {
 
 impl Handles {
     pub(super) fn new(
-        system_clock: Arc<dyn Clock>,
-        clock: Arc<SteadyClock>,
+        (system_clock, clock): (Arc<dyn Clock>, Arc<SteadyClock>),
         handshake: Arc<NodeHandshake>,
         store: Arc<Store>,
         transport: Arc<dyn Transport>,
         inputs: mpsc::Sender<Input>,
         membership: Membership,
+        copy_limit: CopyLimit,
     ) -> Self {
         let (holder, membership) = (HolderId(handshake.disk_state().run), watch::Sender::new(membership));
         let caller = PeerCaller::new(&transport, handshake.clone());
+        let copies = Arc::new(Copies::new(copy_limit));
+        let fresh = FreshReadState::new(holder, system_clock, inputs.clone(), membership.subscribe(), copies.clone());
         Self {
-            fresh: Arc::new(FreshReadState::new(holder, system_clock, inputs.clone(), membership.subscribe())),
+            fresh: Arc::new(fresh),
             liveness: Liveness::new(caller.clone()),
             caller,
             api_handlers: Arc::default(),
@@ -102,7 +104,7 @@ impl Handles {
             inputs,
             subscribers: Arc::default(),
             membership,
-            copies: Arc::default(),
+            copies,
             caught_up_with: Arc::default(),
             change_status: watch::Sender::default(),
             observer_comparisons: Arc::new(Semaphore::new(OBSERVER_COMPARISONS_MAX)),

@@ -24,8 +24,12 @@ pub(super) fn shard_home<'a>(
     shard: &ShardId,
     is_eligible: impl Fn(&Member) -> bool,
 ) -> Option<&'a Member> {
-    // `Membership::home` ranks the replicas for one key. A fixed key gives the whole shard one home.
-    membership.home(shard, &Key::internal(format_args!("home")), is_eligible)
+    membership.home(shard, &home_key(), is_eligible)
+}
+
+/// `Membership::home` ranks the replicas for one key. A fixed key gives the whole shard one home.
+fn home_key() -> Key {
+    Key::internal(format_args!("home"))
 }
 
 /// Why a call has no further part.
@@ -67,19 +71,29 @@ impl Liveness {
 
     /// The shard's home among the replicas that are connected and `is_eligible`. `None` if that is this node, or there is none.
     pub(crate) fn home(&self, shard: &ShardId, is_eligible: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
+        self.first_for(shard, &home_key(), is_eligible)
+    }
+
+    fn first_for(&self, shard: &ShardId, key: &Key, is_eligible: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
         let (membership, links, me) =
             (self.caller.handshake.membership(), self.caller.links(), self.caller.handshake.node());
         let is_candidate =
             |node: &NodeId| *node == me || (links.iter().any(|link| link.node == *node) && is_eligible(node));
-        shard_home(&membership, shard, |member| is_candidate(&member.node))
+        membership
+            .home(shard, key, |member| is_candidate(&member.node))
             .map(|home| home.node.clone())
             .filter(|home| *home != me)
     }
 
     /// The same among those that are neither silent nor unfit, and not in `except`.
     pub(crate) fn best_replica(&self, shard: &ShardId, except: &[NodeId]) -> Option<NodeId> {
+        self.best_replica_for(shard, &home_key(), except)
+    }
+
+    /// The same by the ranking of another key, for work that is to be spread.
+    pub(crate) fn best_replica_for(&self, shard: &ShardId, key: &Key, except: &[NodeId]) -> Option<NodeId> {
         let faults = self.faults.lock().clone();
-        self.home(shard, |node| !except.contains(node) && faults.iter().all(|(faulty, _)| faulty != node))
+        self.first_for(shard, key, |node| !except.contains(node) && faults.iter().all(|(faulty, _)| faulty != node))
     }
 
     pub(super) fn is_silent(&self, node: &NodeId) -> bool {

@@ -71,9 +71,10 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 pub(crate) use self::access::DriverAccess;
-pub(crate) use self::calls::{AnswerParts, ApiHandlers};
+pub(crate) use self::calls::{AnswerParts, ApiHandlers, WatchKeeper};
 use self::catch_up::{on_demand, used_shards};
 pub use self::config::{QuorumConfig, ScrubConfig};
+pub(crate) use self::copies::CopyLimit;
 use self::copies::{Copies, CopyState};
 use self::fresh::FreshReadState;
 use self::garbage::collect;

@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use super::catch_up::{inconsistent, lost, on_demand, roots, used_shards};
-use super::copies::Copies;
+use super::copies::CopyLimit;
 use super::core::{Appender, Arrival, Core, Time, dispatch};
 use super::driver::Driver;
 use super::garbage::{collect, expire, expiry_backlog, orphans};
@@ -71,14 +71,14 @@ impl QuorumReplicator {
     /// the clock to pass every ballot that may have been promised before the restart (rule 2 of docs/protocol.md). It also outlasts the
     /// leases that may have been granted (rule 20).
     pub async fn start(config: QuorumConfig, parts: DriverParts) -> Result<Arc<Self>, StartError> {
-        Self::start_with_copy_limit(config, parts, None).await
+        Self::start_with_copy_limit(config, parts, CopyLimit::default()).await
     }
 
-    /// [`Self::start`] with `store.copy_size_max`.
+    /// [`Self::start`] with a limit on the size of copies.
     pub(crate) async fn start_with_copy_limit(
         config: QuorumConfig,
         parts: DriverParts,
-        copy_bytes_max: Option<u64>,
+        copy_limit: CopyLimit,
     ) -> Result<Arc<Self>, StartError> {
         let DriverParts {
             clock,
@@ -118,9 +118,8 @@ impl QuorumReplicator {
         }
         let (status_tx, status) = watch::channel(QuorumStatus::default());
         let (lag, lag_watch) = Lag::new(clock.clone());
-        let handles =
-            Handles::new(system_clock, clock, handshake, store, transport, inputs, installed.membership.clone());
-        let handles = Handles { copies: Arc::new(Copies::new(copy_bytes_max)), ..handles };
+        let (membership, clocks) = (installed.membership.clone(), (system_clock, clock));
+        let handles = Handles::new(clocks, handshake, store, transport, inputs, membership, copy_limit);
         let (replicator, channels) = Self::new(&handles, status, lag_watch, config.scrub);
         handles.store.with_replicator(replicator.clone());
         used_shards::load_at_start(&handles).await;

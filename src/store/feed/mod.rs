@@ -331,6 +331,11 @@ impl Watch {
         self.feed.id(number)
     }
 
+    /// For a watcher that has no snapshot to start over from. If it has missed a change, it goes on with those after. Returns whether it had.
+    pub(crate) fn skip_gap(&self) -> bool {
+        self.feed.ring.lock().skip_gap(self.id)
+    }
+
     /// Watches other prefixes from now on.
     pub fn set_prefixes(&self, prefixes: Vec<String>) -> Result<(), Error> {
         self.feed.ring.lock().set_prefixes(self.id, prefixes).map_err(busy)

@@ -49,9 +49,20 @@ impl Feed {
         let notifiers = self.ring.lock().note_changed_key(shard, key);
         notifiers.iter().for_each(|notifier| notifier.notify_one());
     }
+
+    /// Tells those that wait for keys of a remote shard, or track them, that any may have changed.
+    pub(crate) fn reset_key_readers(&self, shard: &ShardId) {
+        let notifiers = self.ring.lock().reset_key_readers(shard);
+        notifiers.iter().for_each(|notifier| notifier.notify_one());
+    }
 }
 
 impl Watch {
+    /// Lets this watch go on after [`Feed::close`].
+    pub(crate) fn outlast_close(&self) {
+        self.feed.ring.lock().outlast_close(self.id);
+    }
+
     /// Changes which single keys are watched beside the prefixes.
     pub(crate) fn change_keys(&self, added: &[Key], removed: &[Key]) {
         self.feed.ring.lock().change_keys(self.id, added, removed);

@@ -233,7 +233,7 @@ impl Caller {
         self.charge_requests(org, 1)
     }
 
-    fn charge_requests(&self, org: &Org, operations: usize) -> Result<(), ApiError> {
+    pub(crate) fn charge_requests(&self, org: &Org, operations: usize) -> Result<(), ApiError> {
         if self.is_prepaid { Ok(()) } else { self.authorizer.charge_operations(org, operations, || self.monotonic()) }
     }
 
@@ -261,6 +261,17 @@ impl Caller {
     /// Whether this caller has the permission. Unlike `check`, it logs no refusal.
     pub(crate) fn may(&self, want: Permission<'_>) -> bool {
         self.authorizer.permits(&self.identity, want)
+    }
+
+    /// Waits until this caller lacks the permission, as when its token is revoked.
+    pub(crate) async fn denied(&self, want: Permission<'_>) {
+        loop {
+            let changed = self.authorizer.policy_changed.notified();
+            if !self.may(want) {
+                return;
+            }
+            changed.await;
+        }
     }
 
     /// Whether lists show a shard to this caller.

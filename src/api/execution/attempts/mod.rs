@@ -92,6 +92,8 @@ pub(in crate::api) struct Attempts<'a> {
     proposals: usize,
     /// How many attempts lost their round to other nodes.
     lost_rounds: usize,
+    /// An attempt has lost to another writer, and not merely to a row that this node had never seen.
+    has_met_writers: bool,
     pub(in crate::api) deadline: Deadline,
     /// Counts the work's bytes against the limit on bytes in replication.
     load_permit: LoadPermit,
@@ -137,6 +139,7 @@ impl Service {
             snapshot_keys: Vec::new(),
             proposals: 0,
             lost_rounds: 0,
+            has_met_writers: false,
             deadline,
             load_permit,
             wide_permit: None,
@@ -168,6 +171,7 @@ impl Attempts<'_> {
     pub(in crate::api) fn buffer(&self) -> TransactionBuffer {
         let (store, rows) = (self.service.store(), self.rows.iter().map(|(key, row)| (key, row.as_ref())));
         TransactionBuffer::new(rows, store.time(), store.clock_offset(), self.service.config().value_bytes_max)
+            .with_random_seed(self.resources.random_seed)
     }
 
     /// Loads `keys` into the transaction buffer. A row that is not readily available is assumed to be absent. If that is wrong, the
@@ -238,7 +242,7 @@ impl Attempts<'_> {
             Stop::NeedsMemory => self.wait_for_memory().await?,
             Stop::NeedsCatchUp => self.make_copy_listable().await?,
             Stop::NeedsPages(missing) => self.fetch_pages(*missing).await?,
-            Stop::WaitTimedOut => return Err(give_up_error(self.proposals, &self.deadline)),
+            Stop::WaitTimedOut => return Err(self.give_up_error()),
             stop => return Err(stop.error(what, self.deadline.timeout)),
         }
         Ok(())
@@ -336,7 +340,7 @@ impl Attempts<'_> {
             self.service.open_without_partial_transaction(&self.copy.shard).await
         };
         let in_time = tokio::time::timeout(self.deadline.left(), caught_up).await;
-        let shard = in_time.map_err(|_| give_up_error(self.proposals, &self.deadline))??;
+        let shard = in_time.map_err(|_| self.give_up_error())??;
         self.copy.listable = Listable::CaughtUp(shard);
         // The copy may now be newer than the snapshot. So the next attempt must have the replicas check its rows, even if it only reads.
         self.snapshot_keys.clear();
@@ -355,7 +359,7 @@ impl Attempts<'_> {
         let bytes_max = self.service.memory_bounds().list_page.saturating_sub(fetched.lock().bytes);
         let search = self.service.search_keys(&self.copy.shard, query, bytes_max, Box::new(has_type));
         let in_time = tokio::time::timeout(self.deadline.left(), search).await;
-        let mut keys = in_time.map_err(|_| give_up_error(self.proposals, &self.deadline))??;
+        let mut keys = in_time.map_err(|_| self.give_up_error())??;
         keys.sort_by_cached_key(KeyPage::hash_of);
         let mut fetched = fetched.lock();
         fetched.bytes += keys.iter().map(|key| key.as_str().len()).sum::<usize>();
@@ -371,6 +375,14 @@ impl Attempts<'_> {
             rows.entry(key).or_insert(row);
         }
         (self.rows, self.copy.listable) = (rows, Listable::NotYet);
+    }
+
+    /// The error for a change whose time is over. One refusal does not imply contention: this node may just have lacked the row.
+    fn give_up_error(&self) -> ApiError {
+        if self.proposals < 2 || !self.has_met_writers {
+            return Stop::WaitTimedOut.error("the command", self.deadline.timeout);
+        }
+        ApiError::Busy("others change this key all the time; nothing was written, try again".to_owned())
     }
 
     /// Tries to commit the changes in the transaction buffer.
@@ -392,7 +404,7 @@ impl Attempts<'_> {
         transaction.then.extend(page_changes);
         self.raise_timeout_for(row_count, self.load_permit.bytes().max(transaction.weight()));
         if self.proposals >= ATTEMPTS_MAX || self.deadline.left().is_zero() {
-            return Err(give_up_error(self.proposals, &self.deadline));
+            return Err(self.give_up_error());
         }
         self.proposals += 1;
         if only_reads_rows {
@@ -421,6 +433,7 @@ impl Attempts<'_> {
         match self.propose_with_grace(transaction, &keys, on_conflict).await? {
             ProposalResult::Contended => {
                 self.lost_rounds += 1;
+                self.has_met_writers = true;
                 self.discard_rows();
                 Ok(CommitResult::LostRound)
             }
@@ -429,6 +442,9 @@ impl Attempts<'_> {
             }
             ProposalResult::NotApplied { snapshot } => {
                 let changed_keys = keys_changed_by_others(buffer, &snapshot);
+                self.has_met_writers |= changed_keys
+                    .iter()
+                    .any(|(key, _)| self.rows.contains_key(key) || self.service.replicator.has_copy(&self.copy.shard));
                 self.adopt_snapshot(snapshot);
                 Arc::make_mut(&mut self.resources).is_contended = true;
                 Ok(CommitResult::Refused { changed_by_others: changed_keys })
@@ -442,12 +458,4 @@ fn keys_changed_by_others(buffer: &TransactionBuffer, rows: &RowsByKey) -> Chang
     let versions = rows.iter().map(|(key, row)| (key, row.as_ref().map(|row| row.upd)));
     let changed = versions.filter(|(key, version)| buffer.loaded_version(key) != *version);
     changed.map(|(key, version)| (key.clone(), version)).collect()
-}
-
-/// The error for a change that is given up after `attempts`. One refusal does not imply contention: this node may just have lacked the row.
-fn give_up_error(attempts: usize, deadline: &Deadline) -> ApiError {
-    if attempts < 2 {
-        return Stop::WaitTimedOut.error("the command", deadline.timeout);
-    }
-    ApiError::Busy("others change this key all the time; nothing was written, try again".to_owned())
 }

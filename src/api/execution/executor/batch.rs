@@ -18,7 +18,7 @@ use super::batch_execution::{BatchEvaluator, BatchExecution, EntryResult};
 use super::batched_transaction::EvaluatedTransaction;
 use super::command::{CommandResult, CommandWork, QueuedCommand, missing_outcome_error};
 use super::lease::HomeLease;
-use super::queue_entry::{EntrySource, ForwardError, QueueEntry};
+use super::queue_entry::{EntrySource, ForwardError, ForwardOutcome, QueueEntry};
 use super::response::CommandResponse;
 use super::state::RunningBatch;
 use super::workers::retry_in_outage;
@@ -37,8 +37,8 @@ const SPLIT_AFTER_REFUSALS: usize = 2;
 pub(super) enum BatchEnd {
     /// The run has ended. Entries that are still in the batch are left to a later one.
     Finished,
-    /// Nothing was written. Other nodes also use these keys, and the batch can be forwarded to the home.
-    Contended(Vec<Key>),
+    /// Nothing was written. The batch has to be forwarded to the home. Other nodes also use these keys.
+    ForHome(Vec<Key>),
     /// Nothing was written. The first command has to be evaluated by the proposer.
     ForProposer,
 }
@@ -91,6 +91,11 @@ async fn attempt_until_done(
         let execution = match evaluated {
             Ok(execution) => execution,
             Err(Stop::NeedsProposer) => return BatchEnd::ForProposer,
+            Err(Stop::NeedsPages(_) | Stop::NeedsCatchUp)
+                if service.replicator.is_remote(&batch.shard) && origin::may_forward(batch) =>
+            {
+                return BatchEnd::ForHome(Vec::new());
+            }
             Err(stop) => match Box::pin(attempts.resolve_stop(first.name(), stop)).await {
                 Ok(()) => continue,
                 Err(why) if outage::should_hold(batch, &why) => {
@@ -103,14 +108,7 @@ async fn attempt_until_done(
         // Step 2: forward instead, if the commands have turned out to use hot keys. A script may use keys that it has not named.
         let hot = batch.executor.hot_among(&batch.shard, execution.buffer.keys());
         if should_forward(batch, &hot) {
-            return BatchEnd::Contended(hot);
-        }
-        // A node without a copy could only guess the rows, and its rounds cost more than the home's.
-        if service.replicator.is_remote(&batch.shard)
-            && let Some(written) = execution.buffer.keys().find(|key| execution.buffer.is_written(key))
-            && origin::may_forward(batch)
-        {
-            return BatchEnd::Contended(vec![written.clone()]);
+            return BatchEnd::ForHome(hot);
         }
         contention::record_local_use(batch, &execution);
         // Step 3: propose and reply.
@@ -123,7 +121,7 @@ async fn attempt_until_done(
         add_new_arrivals(batch, attempts);
         let hot_after_conflict = batch.executor.hot_among(&batch.shard, conflicts.iter().chain(&hot));
         if should_forward(batch, &hot_after_conflict) {
-            return BatchEnd::Contended(hot_after_conflict);
+            return BatchEnd::ForHome(hot_after_conflict);
         }
         if attempts.proposals() >= SPLIT_AFTER_REFUSALS
             && first.fits_proposer()
@@ -183,9 +181,9 @@ async fn propose_command(batch: &RunningBatch, queued: &QueuedCommand) -> Comman
     }
 }
 
-/// Whether the batch should go to the home: it uses hot keys, and it can be forwarded.
-fn should_forward(batch: &RunningBatch, hot_keys: &[Key]) -> bool {
-    !hot_keys.is_empty() && origin::may_forward(batch)
+/// Whether the batch should go to the home: it uses hot keys or this node has no copy, and it can be forwarded.
+pub(super) fn should_forward(batch: &RunningBatch, hot_keys: &[Key]) -> bool {
+    (!hot_keys.is_empty() || origin::lacks_copy(batch)) && origin::may_forward(batch)
 }
 
 /// Lets newly queued commands join the batch, but only after its first refusal, and if half of its time is left.
@@ -265,7 +263,11 @@ fn reply_to_entries(batch: &mut RunningBatch, entry_results: Vec<EntryResult>, v
                 }
                 drop(result_tx.send(result));
             }
-            (Some(EntrySource::Forwarded(_, result_tx)), EntryResult::Forwarded(result)) => {
+            (Some(EntrySource::Forwarded(_, result_tx)), EntryResult::Forwarded(mut result)) => {
+                // Commands that have written nothing may still report a row that others of the batch have written.
+                if let Ok(ForwardOutcome::Unwritten(unwritten)) = &mut result {
+                    unwritten.replies.iter_mut().for_each(|reply| reply.set_version(version));
+                }
                 drop(result_tx.send(result));
             }
             _ => {}

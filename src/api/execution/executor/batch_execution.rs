@@ -19,7 +19,7 @@ use std::time::Duration;
 use super::command::{CommandResult, QueuedCommand};
 use super::dialect::{BlockedPop, DialectHooks};
 use super::fresh_reads::FreshReadPlan;
-use super::queue_entry::{EntrySource, ForwardError, QueueEntry};
+use super::queue_entry::{EntrySource, HomeResult, QueueEntry};
 use super::response::CommandResponse;
 use super::state::RunningBatch;
 use crate::api::admission::budget::{Stop, TimeSlice};
@@ -46,10 +46,10 @@ pub(super) struct BatchExecution {
     pub(super) messages: Vec<Publication>,
 }
 
-/// The result of an entry: a local client's command, or a forwarded batch, whose replies are in its receipt.
+/// The result of an entry: a local client's command, or a forwarded batch.
 pub(super) enum EntryResult {
     Client(CommandResult),
-    Forwarded(Result<(), ForwardError>),
+    Forwarded(HomeResult),
 }
 
 /// The outcome of running one command. In every case but the first, the command is undone.
@@ -84,6 +84,8 @@ pub(super) struct BatchEvaluator<'a, 'b> {
     pub(super) entry_index: usize,
     /// Whether the command of any entry has succeeded in this attempt.
     pub(super) has_run_a_command: bool,
+    /// Whether any command has written.
+    pub(super) has_written: bool,
     /// No further command joins this attempt.
     pub(super) accepts_no_more: bool,
     /// The size of the replies and messages so far.
@@ -111,6 +113,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             fresh_reads: FreshReadPlan::ALL_CONDITIONS,
             entry_index: 0,
             has_run_a_command: false,
+            has_written: false,
             accepts_no_more: false,
             reply_bytes: 0,
             closes_at,
@@ -140,6 +143,9 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             self.accepts_no_more |= must_run_alone || result.is_none();
             self.execution.entry_results.extend(result);
             self.entry_index += 1;
+            if self.batch.entry(self.entry_index).is_none() && !self.accepts_no_more {
+                self.take_in_parked_pops();
+            }
         }
         Ok(self.execution)
     }
@@ -172,6 +178,19 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             Box::pin(self.serve_waiters(used)).await;
         }
         Ok(Some(EntryResult::Client(result)))
+    }
+
+    /// Adds the next standing request to the batch that waits for an element which this attempt has left in a key (`parked.rs`).
+    fn take_in_parked_pops(&mut self) {
+        let (RunningBatch { executor, shard, .. }, buffer) = (&*self.batch, &self.execution.buffer);
+        let wake = |key: &Key| {
+            executor.wake_parked(&Address { shard: shard.clone(), key: key.clone() }, &|key| {
+                buffer.peek_value(key).cloned()
+            })
+        };
+        if executor.parked.has_any() && buffer.written_keys().any(wake) {
+            self.batch.absorb_waiting();
+        }
     }
 
     /// Whether there may be blocked clients to serve in this write. An entry that must run alone shares its write with no waiter either.

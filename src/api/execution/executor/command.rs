@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 use bytes::Bytes;
 use tokio::sync::Notify;
 
+use super::args::OwnedArgs;
 use super::batched_transaction::EvaluatedTransaction;
 use super::forwarded_batch::{FORWARDED_BYTES_MAX, ForwardedCommand, ForwardedKeyspace, ForwardedWork};
 use super::response::CommandResponse;
@@ -30,7 +31,7 @@ use crate::api::listening::presence::{client_disconnected, client_hung_up};
 use crate::store::transaction::Transaction;
 use crate::store::update::{Outcome, Update};
 use crate::traces::SpanParent;
-use crate::types::{Key, ShardId};
+use crate::types::{Key, ShardId, Value};
 
 /// The most steps that a command may compute on an async task. The limit for edits is low, because many may run concurrently.
 const EDIT_STEPS_MAX: usize = SMALL_STEPS_MAX + ITEM_STEPS;
@@ -120,6 +121,16 @@ pub(in crate::api) trait DialectCommand: Send + Sync {
 
     fn pack(&self, command: &QueuedCommand) -> Option<ForwardedCommand>;
 
+    /// For a blocking pop: a try on the first of its keys that seems to have an element. `value_of` gives the values that are at hand.
+    fn try_of_ready_key(
+        &self,
+        command: &QueuedCommand,
+        value_of: &dyn Fn(&Key) -> Option<Value>,
+    ) -> Option<QueuedCommand>;
+
+    /// For a blocking pop with this reply: the key and arguments of the command that puts its elements back. `None` if it removed none.
+    fn undo(&self, command: &QueuedCommand, reply: &[u8]) -> Option<(Key, Arc<OwnedArgs>)>;
+
     /// The command as an update that the proposer can evaluate within a round, if it is one.
     fn as_update(&self) -> Option<&Update>;
 
@@ -201,6 +212,26 @@ impl QueuedCommand {
             CommandWork::Dialect(_, command) => command.as_update().is_some(),
             CommandWork::Transaction { .. } => true,
             CommandWork::Lease { .. } => false,
+        }
+    }
+
+    /// See [`DialectCommand::try_of_ready_key`].
+    pub(super) fn try_of_ready_key(&self, value_of: &dyn Fn(&Key) -> Option<Value>) -> Option<Self> {
+        if let CommandWork::Dialect(_, command) = &self.work { command.try_of_ready_key(self, value_of) } else { None }
+    }
+
+    /// See [`DialectCommand::undo`].
+    pub(super) fn undo(&self, reply: &[u8]) -> Option<(Key, Arc<OwnedArgs>)> {
+        if let CommandWork::Dialect(_, command) = &self.work { command.undo(self, reply) } else { None }
+    }
+
+    /// Whether it is worth creating a receipt before the command is forwarded. Of a script or a pop, only its run shows whether it writes.
+    /// A node that `has_copy` forwards a script only if others write its keys.
+    pub(super) fn is_likely_write(&self, has_copy: bool) -> bool {
+        match self.kind() {
+            None | Some(CommandKind::Edit { .. }) => true,
+            Some(CommandKind::Pop { has_blocked }) => has_blocked,
+            Some(_) => has_copy,
         }
     }
 

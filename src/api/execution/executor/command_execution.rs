@@ -22,7 +22,7 @@ use super::state::RunningBatch;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::error::ApiError;
 use crate::api::listening::presence::client_disconnected;
-use crate::store::transaction::SMALL_KEYS_MAX;
+use crate::store::transaction::{SMALL_KEYS_MAX, TRANSACTION_KEYS_MAX};
 use crate::types::Key;
 
 /// How long a command may compute while the replies to earlier commands wait for it.
@@ -63,7 +63,10 @@ impl BatchEvaluator<'_, '_> {
                 // Check what the command has actually read and written against its client's rights and its org's quota.
                 let effect = self.execution.buffer.effect();
                 match command.admit_effect(effect).await {
-                    Ok(()) => return CommandRun::Done(response, effect),
+                    Ok(()) => {
+                        self.has_written |= effect.writes;
+                        return CommandRun::Done(response, effect);
+                    }
                     Err(ApiError::QuotaExceeded(_)) if !is_first => CommandRun::Deferred,
                     Err(why) => CommandRun::Failed(why),
                 }
@@ -73,11 +76,15 @@ impl BatchEvaluator<'_, '_> {
         outcome
     }
 
-    /// Whether the last command has added rows, and the buffer is now too large to be written as a small transaction.
+    /// Whether the last command has added rows or the first write, and the buffer is now too large to be written as a small transaction.
+    /// Reads alone are only checked, so they may be many more.
     fn has_outgrown_small_transaction(&self, rows_before: usize) -> bool {
         let (buffer, rows) = (&self.execution.buffer, self.execution.buffer.rows());
+        let is_first_write = !self.has_written && buffer.effect().writes;
+        let rows_max = if self.has_written || is_first_write { SMALL_KEYS_MAX } else { TRANSACTION_KEYS_MAX / 2 };
         // The replicas send the old values, and get the new ones.
-        rows > rows_before && (rows > SMALL_KEYS_MAX || buffer.bytes().max(buffer.loaded_bytes()) > ROWS_BYTES_MAX)
+        (rows > rows_before || (is_first_write && rows_before > 0))
+            && (rows > rows_max || buffer.bytes().max(buffer.loaded_bytes()) > ROWS_BYTES_MAX)
     }
 
     /// Checks the command's rights and limits, loads its keys, and runs it on this task. If that takes too long, starts it again on another

@@ -19,7 +19,7 @@ use crate::api::execution::command::Address;
 use crate::api::execution::transaction_buffer::RowVersion;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::store::{Frame, Subscriber};
-use crate::types::{Key, NodeId, ShardId};
+use crate::types::{Ballot, Key, NodeId, ShardId};
 
 /// The most hot keys that are announced to a node at once.
 const ANNOUNCED_KEYS_MAX: usize = 128;
@@ -110,6 +110,13 @@ impl Executor {
                 .extend(replicas.iter().cloned().chain(writer_outside_replicas).map(|node| (node, key.clone())));
         }
         self.announce_hot_keys(shard, announcements);
+    }
+
+    /// Tells the node that wrote this `version` of the key to forward its next writes of it.
+    pub(super) fn announce_to_writer(&self, at: &Address, version: Ballot) {
+        let writer =
+            self.service.peers.get().filter(|peers| !peers.is_own(version)).and_then(|peers| peers.writer_of(version));
+        self.announce_hot_keys(&at.shard, writer.map(|writer| (writer, at.key.clone())).into_iter().collect());
     }
 
     /// Each of `conflicts` is a node, and a key on which this node's write has lost to that node's. Nothing depends on the message arriving.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 
 use super::command::{CommandResult, QueuedCommand};
 use super::forwarded_batch::{ForwardedCommand, UnpackError};
@@ -10,6 +11,7 @@ use super::response::CommandResponse;
 use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
+use crate::api::execution::remote::messages::{ReadAnswer, ReadRequest};
 use crate::types::{Org, ShardId, ValueType};
 
 pub(in crate::api) trait DialectHooks: Send + Sync {
@@ -20,6 +22,14 @@ pub(in crate::api) trait DialectHooks: Send + Sync {
         shard: &ShardId,
         caller: &Caller,
     ) -> Result<QueuedCommand, UnpackError>;
+
+    /// Runs the reads of a node without a copy.
+    fn read_for_peer(
+        self: Arc<Self>,
+        caller: Caller,
+        shard: ShardId,
+        request: ReadRequest,
+    ) -> BoxFuture<'static, ReadAnswer>;
 
     /// Keeps the text of a script that forwarded commands name. False if it is refused.
     fn load_script(&self, org: &Org, text: Bytes) -> bool;

@@ -2,8 +2,9 @@
 //!
 //! If several nodes write the same (*hot*) key, their rounds keep defeating each other. So each of them, an *origin*, forwards its clients'
 //! commands to one node, the shard's *home*. The origin opens a *call*: one `PeerRequest`, to which the home sends a series of
-//! `HomeAnswer`s. The replies to the commands come another way, in a *receipt*: a replicated row that the home writes together with their
-//! effects. An origin uses the same receipt row for one batch after another, and numbers these batches.
+//! `BatchAnswer`s. If the commands write, their replies are in a *receipt*: a replicated row that the home writes together with their
+//! effects. An origin uses the same receipt row for one batch after another, and numbers these batches. A node without a copy forwards all
+//! that may write.
 //!
 //! A parsed command holds closures, which cannot be sent. So a command is forwarded as the arguments that its client sent,
 //! and the home parses them again.
@@ -19,10 +20,10 @@ use serde::{Deserialize, Serialize};
 use super::args::OwnedArgs;
 use super::receipt::RecordedReply;
 use crate::api::execution::transaction_buffer::RowVersion;
-use crate::replication::forwarding;
+use crate::replication::forwarding::{self, ReceiptHandle};
 use crate::store::transaction::Transaction;
 use crate::store::update::Row;
-use crate::types::{Key, ShardId};
+use crate::types::{Ballot, Key, ShardId};
 
 /// The most bytes of commands in one forwarded batch, and so also of one forwarded command. A call's request is limited to 1 MiB.
 pub(in crate::api) const FORWARDED_BYTES_MAX: usize = 768 * 1024;
@@ -30,45 +31,115 @@ pub(in crate::api) const FORWARDED_BYTES_MAX: usize = 768 * 1024;
 /// The request of a call.
 #[derive(Serialize, Deserialize)]
 pub(super) enum PeerRequest {
-    /// The origin asks the home to run these commands.
-    Run(ForwardedBatch),
+    /// `Execute`, from an origin with a copy, if either node is before 0.5.0.
+    Run(OlderBatch),
     /// The sender's writes of these keys are losing to the receiver's. This request has no answer.
     Hot(ShardId, Vec<Key>),
     /// The origin runs a batch itself, and asks the home to hold its latches (per-key locks) of these keys meanwhile: until the origin ends
     /// the call, for at most this duration.
     Lease(ShardId, Vec<Key>, Duration),
-    /// `Run`, from an origin without a copy. A `SentReceipt` follows the answer `SeeReceipt`, as a second value.
-    RunWithoutCopy(ForwardedBatch),
+    /// `Run`, from an origin without a copy.
+    RunWithoutCopy(OlderBatch),
+    /// The origin asks the home to run these commands. This and the following need version 14 of the peers' protocol.
+    Execute(BatchRequest),
+    /// The origin's blocked pops wait at the home, until one finds something.
+    Stand(StandingRequest),
+    /// Ends the sender's `Stand` with this id, which gets its last answer. This call has one empty answer.
+    Withdraw(u64),
 }
 
 /// The receipt's row on the home, and those of its keys that have been written since the batch began.
 pub(super) type SentReceipt = (Row, Vec<Key>);
 
-/// Commands of one shard, which the home runs in this order.
-#[derive(Serialize, Deserialize)]
-pub(super) struct ForwardedBatch {
-    pub(super) shard: ShardId,
-    /// The key of the row in which the home records the replies.
-    #[serde(rename = "receipt")]
-    pub(super) receipt_key: Key,
+/// The row in which the home records a batch's replies.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct ReceiptNumber {
+    pub(super) key: Key,
     /// The home runs the batch only while the receipt has a lower number, and so at most once.
-    #[serde(rename = "number")]
-    pub(super) sequence_number: u64,
+    pub(super) number: u64,
+}
+
+impl ReceiptNumber {
+    /// Begins the receipt's next batch.
+    pub(super) fn next(receipt: &mut ReceiptHandle) -> Self {
+        Self { key: receipt.key().clone(), number: receipt.begin() }
+    }
+}
+
+/// Commands of one shard, which the home runs in this order.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct BatchRequest {
+    pub(super) shard: ShardId,
+    /// Without one, the home stops before the first command that writes.
+    pub(super) receipt: Option<ReceiptNumber>,
     /// The hot keys that are the reason for forwarding.
-    #[serde(rename = "hot")]
     pub(super) hot_keys: Vec<Key>,
     /// The bytes that remain of the org's quota on the origin. `None` if it has no quota.
-    #[serde(rename = "bytes_left")]
     pub(super) quota_bytes_left: Option<u64>,
-    /// The texts of its scripts, if the home has asked for them.
+    /// The texts of those scripts that the home may lack.
+    pub(super) scripts: Vec<Bytes>,
+    pub(super) commands: Vec<ForwardedCommand>,
+    /// The origin reads the receipt in its own copy. Otherwise it is sent.
+    pub(super) has_copy: bool,
+    /// The longest reply that the origin takes without a receipt. `None` if it takes none.
+    pub(super) reply_bytes_max: Option<usize>,
+}
+
+/// The [`BatchRequest`] of nodes before 0.5.0 (`older_homes.rs`).
+#[derive(Serialize, Deserialize)]
+pub(super) struct OlderBatch {
+    pub(super) shard: ShardId,
+    pub(super) receipt: Key,
+    pub(super) number: u64,
+    pub(super) hot: Vec<Key>,
+    pub(super) bytes_left: Option<u64>,
     pub(super) scripts: Vec<Bytes>,
     pub(super) commands: Vec<ForwardedCommand>,
 }
 
+#[derive(Serialize, Deserialize)]
+pub(super) struct StandingRequest {
+    /// Random.
+    pub(super) id: u64,
+    pub(super) shard: ShardId,
+    /// Without one, the home answers `NeedsReceipt` once there is an element.
+    pub(super) receipt: Option<ReceiptNumber>,
+    pub(super) quota_bytes_left: Option<u64>,
+    /// Each pop, and for how many clients it stands.
+    pub(super) pops: Vec<(ForwardedCommand, usize)>,
+}
+
 pub(super) type HomeAnswer = forwarding::CallAnswer<RecordedReply>;
 
-/// One command, with the settings of its connection that the home needs to run it and to encode its reply.
+/// An answer to `Execute` or `Stand`. It is sent in parts (`execution/parts.rs`).
 #[derive(Serialize, Deserialize)]
+pub(super) enum BatchAnswer {
+    Home(HomeAnswer),
+    Receipt(SentReceipt),
+    /// Commands have run and written nothing, so the receipt is unchanged.
+    Unwritten(UnwrittenReplies),
+    /// The first command writes, and has not run.
+    NeedsReceipt,
+}
+
+impl From<HomeAnswer> for BatchAnswer {
+    fn from(answer: HomeAnswer) -> Self {
+        Self::Home(answer)
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct UnwrittenReplies {
+    /// The replies to a prefix of the commands.
+    pub(super) replies: Vec<RecordedReply>,
+    /// For an origin with a copy: the keys that they have read, each with the version of its last write that the home knows.
+    pub(super) keys: Vec<(Key, Ballot)>,
+    /// As in a receipt.
+    pub(super) still_hot: Vec<Key>,
+}
+
+/// One command, with the settings of its connection that the home needs to run it and to encode its reply.
+#[derive(Clone, Serialize, Deserialize)]
 pub(in crate::api) struct ForwardedCommand {
     pub(in crate::api) keyspace: ForwardedKeyspace,
     pub(in crate::api) is_resp3: bool,
@@ -81,7 +152,7 @@ pub(in crate::api) struct ForwardedCommand {
 }
 
 /// How the keys of a command's connection map to shards.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(in crate::api) struct ForwardedKeyspace {
     pub(in crate::api) shard: ShardId,
     pub(in crate::api) is_org_wide: bool,
@@ -89,7 +160,7 @@ pub(in crate::api) struct ForwardedKeyspace {
 }
 
 /// What a command does: `CommandWork` in a form that can be sent.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(in crate::api) enum ForwardedWork {
     /// A command on one key.
     Edit(Arc<OwnedArgs>),
@@ -99,15 +170,17 @@ pub(in crate::api) enum ForwardedWork {
     Atomic { items: Vec<ForwardedItem>, is_multi: bool, watched: Vec<(Key, RowVersion)> },
     /// A transaction with explicit conditions and changes, as in `/v1/txn`.
     Transaction(Transaction),
+    /// One try of a blocking pop on all its keys. It needs version 14 of the peers' protocol.
+    PopFromAny(Arc<OwnedArgs>),
 }
 
 /// One command of `ForwardedWork::Atomic`.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(in crate::api) enum ForwardedItem {
     /// An ordinary command, as its arguments.
     #[serde(rename = "Words")]
     Args(Arc<OwnedArgs>),
-    /// A script, named by its digest. Its text is sent only if the home asks for it.
+    /// A script, named by its digest. Its text is sent with its first use, and if the home asks for it.
     Script { digest: Bytes, keys: Vec<Key>, arguments: Vec<Bytes>, is_read_only: bool },
     /// The reply to a command about the connection, which the origin has already computed.
     #[serde(rename = "Answered")]

@@ -1,38 +1,38 @@
 //! Runs the commands that another node, their *origin*, has forwarded to this one. Together they are one *entry* (one item) of a batch,
 //! whose entries share a transaction buffer and a write (`batch_execution.rs`).
 //!
-//! Their replies go into a *receipt*, a row that is part of the batch's write (rule 18 of `docs/protocol.md`). The origin uses the same row
+//! If any of them writes, their replies go into a *receipt*, a row that is part of the batch's write (rule 18 of `docs/protocol.md`). The origin uses the same row
 //! for one forwarded batch after another, and gives each the next *sequence number*.
 //!
 //! The commands run in order until one fails or has to wait. The origin sees from the receipt which of them have not run.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use super::batch_execution::{BatchEvaluator, CommandRun, EntryResult};
 use super::command::QueuedCommand;
-use super::queue_entry::{EntrySource, ForwardError};
-use super::receipt::RecordedReply;
+use super::forwarded_batch::{ReceiptNumber, UnwrittenReplies};
+use super::queue_entry::{EntrySource, ForwardError, ForwardOutcome};
+use super::receipt::{RECORDED_BYTES_MAX, RecordedReply};
 use super::response::CommandResponse;
+use super::state::RunningBatch;
 use crate::api::admission::budget::Stop;
+use crate::api::execution::command::Address;
 use crate::api::execution::transaction_buffer::CommandEffect;
 use crate::api::messages::Publication;
 use crate::replication::forwarding::RunPermit;
 use crate::store::transaction::SMALL_KEYS_MAX;
-
-/// A forwarded command whose reply and messages are larger than this has to run at its origin.
-const RECORDED_BYTES_MAX: usize = 1_280 * 1024;
+use crate::types::{Ballot, Key};
 
 impl BatchEvaluator<'_, '_> {
-    /// Runs a prefix of the current entry's commands, and writes their receipt. `None` if the whole entry is left to a later batch. After
-    /// a `Stop`, the batch gets the pages, memory or time that its first command lacks, and starts over.
+    /// Runs a prefix of the current entry's commands, and writes their receipt if need be. `None` if the whole entry is left to a later
+    /// batch. After a `Stop`, the batch gets the pages, memory or time that its first command lacks, and starts over.
     pub(super) async fn run_forwarded_entry(&mut self) -> Result<Option<EntryResult>, Stop> {
         let Some(EntrySource::Forwarded(forwarded, _)) = self.batch.entry(self.entry_index).map(|entry| &entry.source)
         else {
             return Ok(None);
         };
-        let (receipt_key, sequence_number, commands) =
-            (forwarded.receipt_key.clone(), forwarded.sequence_number, forwarded.commands.clone());
-        let hot_at_origin = forwarded.hot_keys.clone();
+        let forwarded = Arc::clone(forwarded);
         // `None` if the org has no quota.
         let mut quota_left = forwarded.quota_bytes_left;
 
@@ -40,40 +40,62 @@ impl BatchEvaluator<'_, '_> {
         if self.has_run_a_command && self.execution.buffer.rows() >= SMALL_KEYS_MAX {
             return Ok(None);
         }
-        if let Err(why) = self.shared_state.load(std::slice::from_ref(&receipt_key), &mut self.execution.buffer).await {
-            let is_first_entry = self.entry_index == 0;
-            return if is_first_entry { Err(why) } else { Ok(None) };
+        let mut permit = None;
+        if let Some(ReceiptNumber { key, number }) = &forwarded.receipt {
+            if let Err(why) = self.shared_state.load(std::slice::from_ref(key), &mut self.execution.buffer).await {
+                let is_first_entry = self.entry_index == 0;
+                return if is_first_entry { Err(why) } else { Ok(None) };
+            }
+            permit = RunPermit::check::<RecordedReply>(self.execution.buffer.peek_value(key), *number)
+                .map(|permit| (key, permit));
+            if permit.is_none() {
+                // This copy of the row may be stale, so the answer has to depend on it.
+                self.execution.buffer.begin_command();
+                self.execution.buffer.get(key);
+                return Ok(Some(EntryResult::Forwarded(Err(ForwardError::ReceiptUnusable))));
+            }
         }
-        self.execution.buffer.begin_command();
-        // Reading the receipt makes its version a condition of the write. So the commands take effect only if the origin has not
-        // cancelled them, and at most once.
-        let row = self.execution.buffer.get(&receipt_key);
-        let Some(permit) = RunPermit::check::<RecordedReply>(row.as_ref(), sequence_number) else {
-            return Ok(Some(EntryResult::Forwarded(Err(ForwardError::ReceiptUnusable))));
-        };
 
         let (mut replies, mut used_keys, mut error) = (Vec::new(), BTreeSet::new(), None);
-        for command in &commands {
+        let (mut needs_receipt, mut is_deferred) = (forwarded.reply_bytes_max.is_none(), false);
+        for (index, command) in forwarded.commands.iter().enumerate() {
             let (response, effect) = match self.run_entry_command(command).await {
                 CommandRun::Done(response, effect) => (response, effect),
                 CommandRun::Interrupted(stop) => return Err(stop),
-                CommandRun::Deferred => break,
+                CommandRun::Deferred => {
+                    is_deferred = true;
+                    break;
+                }
                 CommandRun::Failed(why) => {
                     error = Some(ForwardError::CommandFailed(why));
                     break;
                 }
             };
-            let reply = to_recorded_reply(command, response, effect, self.execution.buffer.take_messages());
+            let waiting_pop = forwarded.waiting_pops.get(index).copied();
+            if waiting_pop.is_some() && response.is_none() {
+                // Its client goes on waiting, which depends on no row.
+                self.execution.buffer.undo_command();
+                continue;
+            }
+            let reply = RecordedReply {
+                waiting_pop,
+                ..to_recorded_reply(command, response, effect, self.execution.buffer.take_messages())
+            };
             let growth = reply.growth.unwrap_or(0);
             let exceeds_quota = quota_left.is_some_and(|left| growth > left);
             let is_forbidden = !command.may_write && (effect.writes || !reply.messages.is_empty());
-            let is_reply_too_large = recorded_bytes(&reply) > RECORDED_BYTES_MAX;
-            if is_forbidden || exceeds_quota || is_reply_too_large {
+            let bytes_max = forwarded.reply_bytes_max.filter(|_| !needs_receipt && !effect.writes);
+            if is_forbidden || exceeds_quota || recorded_bytes(&reply) > bytes_max.unwrap_or(RECORDED_BYTES_MAX) {
                 // The origin can refuse the command with the proper error, or run it without putting the reply into a row.
-                self.execution.buffer.undo_command();
                 error = Some(ForwardError::RunAtOrigin);
+            } else if effect.writes && permit.is_none() {
+                error = Some(ForwardError::NeedsReceipt);
+            }
+            if error.is_some() {
+                self.execution.buffer.undo_command();
                 break;
             }
+            needs_receipt |= effect.writes;
             quota_left = quota_left.map(|left| left - growth);
             replies.push(reply);
             let keys: Vec<_> = self.execution.buffer.used_keys().cloned().collect();
@@ -86,18 +108,33 @@ impl BatchEvaluator<'_, '_> {
                 break;
             }
         }
-        // Only an error of the very first command is reported, because there is no receipt then.
-        if replies.is_empty() {
+        // Only an error of the very first command is reported. The origin sends a later one again.
+        if replies.is_empty() && (error.is_some() || is_deferred) {
             return Ok(error.map(|error| EntryResult::Forwarded(Err(error))));
         }
 
-        // The receipt also names the keys that are still hot (written by several nodes), so that the origin keeps forwarding on them.
-        let still_hot = self.batch.executor.hot_among(&self.batch.shard, &hot_at_origin);
-        let receipt =
-            permit.into_row(replies, used_keys.into_iter().collect(), still_hot, self.execution.buffer.time());
-        self.execution.buffer.begin_command();
-        self.execution.buffer.put(&receipt_key, Some(receipt));
-        Ok(Some(EntryResult::Forwarded(Ok(()))))
+        // The origin is also told which keys are still hot, or awaited here, so that it keeps forwarding on them.
+        let RunningBatch { executor, shard, .. } = &*self.batch;
+        let is_still_hot = |key: &&Key| {
+            let at = Address { shard: shard.clone(), key: (*key).clone() };
+            executor.is_hot(&at) || executor.parked.is_awaited(&at)
+        };
+        let still_hot = forwarded.hot_keys.iter().filter(is_still_hot).cloned().collect();
+        let Some((receipt_key, permit)) = permit.filter(|_| needs_receipt) else {
+            let keys = used_keys.into_iter().map(|key| (key, Ballot::ZERO)).collect();
+            let unwritten = UnwrittenReplies { replies, keys, still_hot };
+            return Ok(Some(EntryResult::Forwarded(Ok(ForwardOutcome::Unwritten(unwritten)))));
+        };
+        let replies = forwarded.earlier_replies.iter().cloned().chain(replies).collect();
+        let buffer = &mut self.execution.buffer;
+        let receipt = permit.into_row(replies, used_keys.into_iter().collect(), still_hot, buffer.time());
+        buffer.begin_command();
+        // Reading the receipt makes its version a condition of the write. So the commands take effect only if the origin has not
+        // cancelled them, and at most once.
+        buffer.get(receipt_key);
+        buffer.put(receipt_key, Some(receipt));
+        self.has_written = true;
+        Ok(Some(EntryResult::Forwarded(Ok(ForwardOutcome::InReceipt))))
     }
 }
 
@@ -114,7 +151,7 @@ fn to_recorded_reply(
     // What the origin still has to count against the org's limits: the keys used beyond those named, the messages, and the added bytes.
     let operations = effect.keys.saturating_sub(command.keys.len()) + messages.len();
     let growth = command.actual_growth(effect);
-    RecordedReply { out, error: error.flatten(), messages, operations, growth, transaction }
+    RecordedReply { out, error: error.flatten(), messages, operations, growth, transaction, waiting_pop: None }
 }
 
 /// The approximate size of a reply in a receipt, in bytes.

@@ -1,8 +1,8 @@
-//! The forwarder: a task that sends this node's commands on hot keys to the shard's *home*, the node that runs them for all nodes. It
+//! The forwarder: a task that sends this node's commands to the shard's *home*, the node that runs them for all nodes. It
 //! merges the batches that wait into one *request*, sends that, and finds out its outcome (rule 18 of `docs/protocol.md`).
 //!
-//! The replies arrive in the *receipt*, a row that the home writes together with the commands' effects. It is read from this node's own
-//! copy of the shard, so a client that has its reply can read its own write. `ReceiptHandle` decides what has run, and when a request
+//! If the commands write, their replies arrive in the *receipt*, a row that the home writes together with their effects. It is read from
+//! this node's own copy of the shard, if there is one, so a client that has its reply can read its own write. `ReceiptHandle` decides what has run, and when a request
 //! has to be cancelled. This file does the sending, waiting and writing for it.
 //!
 //! A command that has not run stays in its batch. After `ForwardResult::try_again` that batch may forward it again, and after
@@ -15,28 +15,35 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::TryFutureExt;
-use futures_util::future::try_join_all;
+use futures_util::future::{OptionFuture, try_join_all};
 use metrics::counter;
+use serde::de::IgnoredAny;
 
-use super::Executor;
-use super::command::{CommandResult, QueuedCommand};
-use super::forwarded_batch::{FORWARDED_BYTES_MAX, ForwardedBatch, HomeAnswer, PeerRequest, SentReceipt};
+use super::command::{CommandResult, QueuedCommand, missing_outcome_error};
+use super::forwarded_batch::{
+    BatchAnswer, BatchRequest, FORWARDED_BYTES_MAX, HomeAnswer, PeerRequest, ReceiptNumber, UnwrittenReplies,
+};
 use super::outbound::{ForwardResult, OutboundBatch};
-use super::receipt::RecordedReply;
+use super::receipt::{RECORDED_BYTES_MAX, RecordedReply};
 use super::response::CommandResponse;
 use super::workers::{is_outage, retry_in_outage};
-use crate::api::error::{ApiError, LABELS, Written};
+use super::{Executor, older_homes};
+use crate::api::error::{ApiError, Written, known_label};
 use crate::api::execution::command::{Address, Consistency, Get};
+use crate::api::execution::parts::PartialAnswer;
 use crate::api::execution::service::Service;
 use crate::api::listening::presence::ClientProbe;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::forwarding::{AfterCall, CancelStep, EndedBatch, Receipt, ReceiptHandle};
 use crate::replication::peer_protocol::PeerMessage;
-use crate::replication::quorum::NoAnswer;
+use crate::replication::quorum::{NoAnswer, WatchedCall};
 use crate::store::update::Row;
-use crate::timers::HOME_PATIENCE;
+use crate::timers::{HOME_PATIENCE, Patience};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 use crate::{messagepack, telemetry};
+
+/// A reply that needs no receipt takes at most the memory for large replies, divided by this.
+const UNWRITTEN_MEMORY_DIVISOR: usize = 4;
 
 pub(super) struct Forwarder {
     pub(super) service: Arc<Service>,
@@ -64,19 +71,53 @@ impl Drop for ForwarderTask {
     }
 }
 
-/// How a call to the home has ended.
-enum CallEnd {
-    /// This node's copy has the request's receipt.
-    Received(EndedBatch<RecordedReply>),
-    /// The home has sent the receipt, and named the keys that were written.
-    Sent(EndedBatch<RecordedReply>, Vec<Key>),
-    /// The home's last answer. It is `Working` if a client has left while its pop still waits at the home.
-    Answered(HomeAnswer),
-    Unanswered(NoAnswer),
+/// A call of which the home's answers are [`BatchAnswer`]s.
+pub(super) struct HomeCall {
+    call: WatchedCall,
+    /// `None` for a home before 0.5.0.
+    partial: Option<PartialAnswer>,
+}
+
+impl HomeCall {
+    pub(super) async fn open(
+        service: &Service,
+        home: &NodeId,
+        patience: Patience,
+        request: &PeerRequest,
+    ) -> Result<Self, NoAnswer> {
+        let peers = service.peers.get().ok_or(NoAnswer::Ended)?;
+        let call = peers.call_watched(&PeerMessage::Commands, home, patience, request).await?;
+        let is_older = matches!(request, PeerRequest::Run(_) | PeerRequest::RunWithoutCopy(_));
+        Ok(Self { call, partial: (!is_older).then(PartialAnswer::default) })
+    }
+
+    /// `None` for a heartbeat, or a part of a longer answer. Cancel-safe.
+    pub(super) async fn next(&mut self) -> Result<Option<BatchAnswer>, NoAnswer> {
+        let part = self.call.next().await?;
+        let answer = match &mut self.partial {
+            None => older_homes::decode_answer(&part),
+            Some(partial) => match partial.add(&part)? {
+                Some(encoded) => messagepack::decode(&encoded).ok(),
+                None => return Ok(None),
+            },
+        };
+        Ok(Some(answer.ok_or(NoAnswer::Ended)?)
+            .filter(|answer| !matches!(answer, BatchAnswer::Home(HomeAnswer::Working))))
+    }
+}
+
+/// The last answer of a call. It is the receipt if this node's copy has got that first, and `Working` if a client has left while its pop
+/// is still at the home.
+type CallEnd = Result<BatchAnswer, NoAnswer>;
+
+impl Executor {
+    pub(super) fn forwarder(self: &Arc<Self>, shard: &ShardId) -> Forwarder {
+        Forwarder { service: Arc::clone(&self.service), executor: Arc::clone(self), shard: shard.clone() }
+    }
 }
 
 impl Forwarder {
-    /// The node to which the shard's commands on hot keys are forwarded. `None` if they have to run on this node.
+    /// The node to which the shard's commands are forwarded. `None` if they have to run on this node.
     pub(super) fn home(&self) -> Option<NodeId> {
         let Self { service, executor, shard } = self;
         // The receipt is read from this node's copy, or sent to a node that will have none.
@@ -130,112 +171,126 @@ impl Forwarder {
         }
     }
 
-    /// Sends the commands to the home as one request. Creates a receipt if there is none. An error applies to all the commands.
+    /// Sends the commands to the home as one request. Creates a receipt if they need one. An error applies to all the commands.
     async fn forward(
         &self,
         commands: &[&Arc<QueuedCommand>],
-        hot: Vec<Key>,
-        receipt_handle: &mut Option<ReceiptHandle>,
+        hot_keys: Vec<Key>,
+        receipt: &mut Option<ReceiptHandle>,
     ) -> Result<ForwardResult, ApiError> {
         // Count as a request in flight, or fail if the node is stopping.
         let _in_flight = self.service.track_request_unless_draining()?;
-        // Step 1: get a receipt.
-        if receipt_handle.is_none() {
-            *receipt_handle = match self.create_receipt().await {
-                // A full disk may refuse the receipt and still accept the commands.
-                Err(ApiError::DiskFull(_) | ApiError::Rejected(_)) => return Ok(ForwardResult::run_locally()),
-                // The commands wait for a majority on this node.
-                Err(why) if is_outage(&why) && self.outage_wait().is_some() => return Ok(ForwardResult::run_locally()),
-                created => Some(created?),
-            };
-        }
-        // Meanwhile the home may have gone.
-        let (Some(home), Some(receipt), Some(first)) = (self.home(), receipt_handle.as_mut(), commands.first()) else {
-            return Ok(ForwardResult::try_again());
-        };
         // A command cannot be packed if its arguments were not kept.
-        let Some(forwarded) = commands.iter().map(|command| command.pack()).collect() else {
+        let (Some(first), Some(packed)) = (commands.first(), commands.iter().map(|command| command.pack()).collect())
+        else {
             return Ok(ForwardResult::run_locally());
         };
-
-        // Step 2: send the commands under the receipt's next number.
-        let batch = ForwardedBatch {
+        let mut request = BatchRequest {
+            shard: self.shard.clone(),
+            receipt: None,
+            hot_keys,
             // What is left of the quota. The home hands back a command that would exceed it.
             quota_bytes_left: first.caller.bytes_left(&self.shard).await?,
-            shard: self.shard.clone(),
-            receipt_key: receipt.key().clone(),
-            sequence_number: receipt.begin(),
-            hot_keys: hot,
             scripts: Vec::new(),
-            commands: forwarded,
+            commands: packed,
+            has_copy: !self.service.replicator.is_remote(&self.shard),
+            reply_bytes_max: Some(
+                RECORDED_BYTES_MAX.max(self.service.pools.large_responses.max() / UNWRITTEN_MEMORY_DIVISOR),
+            ),
         };
-        let end = self.call_with_scripts_if_asked(&home, batch, commands, receipt).await;
-        let now = self.service.monotonic();
-        if let CallEnd::Unanswered(NoAnswer::Ended)
-        | CallEnd::Answered(HomeAnswer::CannotBeHome | HomeAnswer::ReceiptUnusable) = end
-            && let Some(peers) = self.service.peers.get()
-        {
-            peers.liveness().on_unfit(&home);
-        }
-
-        // Step 3: find out what has run.
-        let mut written = None;
-        let received = match end {
-            CallEnd::Sent(ended, keys) => {
-                written = Some(keys);
-                Ok(ended)
+        let mut needs_receipt = commands.iter().any(|command| command.is_likely_write(request.has_copy));
+        loop {
+            // Meanwhile the home may have gone.
+            let (Some(home), Some(peers)) = (self.home(), self.service.peers.get()) else {
+                return Ok(ForwardResult::try_again());
+            };
+            let is_current = peers.is_current(&home);
+            if receipt.is_none() && (needs_receipt || !is_current) {
+                *receipt = match self.create_receipt().await {
+                    // A full disk may refuse the receipt and still accept the commands.
+                    Err(ApiError::DiskFull(_) | ApiError::Rejected(_)) => return Ok(ForwardResult::run_locally()),
+                    // The commands wait for a majority on this node.
+                    Err(why) if is_outage(&why) && self.outage_wait().is_some() => {
+                        return Ok(ForwardResult::run_locally());
+                    }
+                    created => Some(created?),
+                };
+                continue;
             }
-            CallEnd::Received(ended) => Ok(ended),
-            CallEnd::Answered(answer) => Err(receipt.on_call_end(Some(answer))),
-            CallEnd::Unanswered(_) => Err(receipt.on_call_end(None)),
-        };
-        let ended = match received {
-            Ok(ended) => ended,
-            Err(AfterCall::Cancel) => {
-                counter!(telemetry::SHIPMENTS_TAKEN_BACK).increment(1);
-                let receipt = &*receipt;
-                self.with_outage_retry(|| self.cancel(receipt))
-                    .await
-                    .map_err(|_| ApiError::Timeout(Written::Unknown))?
+            request.receipt = receipt.as_mut().map(ReceiptNumber::next);
+            request.scripts = script_texts(commands);
+            request.scripts.retain(|text| self.executor.outbound.is_new_script(&home, &self.shard.org, text));
+            let mut end = self.call(&home, is_current, &request, commands, receipt.as_ref()).await;
+            // Scripts are named by their digests. A text is sent again only if the home asks for it.
+            if matches!(&end, Ok(BatchAnswer::Home(answer)) if answer.allows_resend()) {
+                request.scripts = script_texts(commands);
+                end = self.call(&home, is_current, &request, commands, receipt.as_ref()).await;
             }
-            Err(AfterCall::FailFirst(reply)) => {
-                return Ok(ForwardResult::of(vec![self.result_of_reply(first, reply).await]));
-            }
-            Err(AfterCall::RunLocally) => return Ok(ForwardResult::run_locally()),
-            Err(AfterCall::TryAgain) => return Ok(ForwardResult::try_again()),
-        };
-        let (mut content, version) = receipt.finish(ended, now);
-        // Without a copy, reads ask a majority. Only clients' caches and later messages need to know of the writes.
-        if let Some(written) = written.filter(|_| self.service.replicator.is_remote(&self.shard)) {
-            content.keys.clear();
-            self.service.store().shard(&self.shard).note_remote_write(version);
-            for key in written.into_iter().filter(|key| !key.is_internal()) {
-                self.service.on_own_remote_write(&self.shard, &key, version);
-                self.service.messages.note_commit(&self.shard, key, version);
+            needs_receipt = receipt.is_none() && matches!(end, Ok(BatchAnswer::NeedsReceipt));
+            if !needs_receipt {
+                self.judge_home(&home, &end);
+                return self.find_results(commands, end, request.has_copy, receipt.as_mut()).await;
             }
         }
-        Ok(self.results_from_receipt(commands, content, version).await)
     }
 
-    /// Sends the request. Scripts are named by their digests, and their texts are sent only if the home asks for them.
-    async fn call_with_scripts_if_asked(
-        &self,
-        home: &NodeId,
-        batch: ForwardedBatch,
-        commands: &[&Arc<QueuedCommand>],
-        receipt: &ReceiptHandle,
-    ) -> CallEnd {
-        let is_remote = self.service.replicator.is_remote(&self.shard);
-        let mut request = if is_remote { PeerRequest::RunWithoutCopy(batch) } else { PeerRequest::Run(batch) };
-        let end = self.call_once(home, &request, commands, receipt).await;
-        if let (CallEnd::Answered(answer), PeerRequest::Run(batch) | PeerRequest::RunWithoutCopy(batch)) =
-            (&end, &mut request)
-            && answer.allows_resend()
+    /// Has the home avoided for a while if it has broken the call off, or cannot serve.
+    pub(super) fn judge_home(&self, home: &NodeId, end: &CallEnd) {
+        if let Err(NoAnswer::Ended) | Ok(BatchAnswer::Home(HomeAnswer::CannotBeHome | HomeAnswer::ReceiptUnusable)) =
+            end
+            && let Some(peers) = self.service.peers.get()
         {
-            batch.scripts = script_texts(commands);
-            return self.call_once(home, &request, commands, receipt).await;
+            peers.liveness().on_unfit(home);
         }
-        end
+    }
+
+    /// Finds out what has run.
+    async fn find_results(
+        &self,
+        commands: &[&Arc<QueuedCommand>],
+        end: CallEnd,
+        has_copy: bool,
+        receipt: Option<&mut ReceiptHandle>,
+    ) -> Result<ForwardResult, ApiError> {
+        let last = match end {
+            Ok(BatchAnswer::Unwritten(UnwrittenReplies { replies, keys, still_hot })) => {
+                receipt.into_iter().for_each(ReceiptHandle::on_nothing_written);
+                let is_visible = self.catch_up_with_reads(keys).await;
+                return Ok(self.results(commands, replies, &still_hot, Ballot::ZERO, is_visible).await);
+            }
+            Ok(BatchAnswer::Receipt((row, written))) => {
+                let ended = receipt.and_then(|receipt| Some((receipt.end_in(&row)?, receipt)));
+                let (ended, receipt) = ended.ok_or_else(missing_outcome_error)?;
+                let (Receipt { replies, keys, still_hot, .. }, version) =
+                    receipt.finish(ended, self.service.monotonic());
+                let is_visible = self.make_visible(if has_copy { keys } else { written }, version).await;
+                return Ok(self.results(commands, replies, &still_hot, version, is_visible).await);
+            }
+            Ok(BatchAnswer::Home(last)) => Some(last),
+            Ok(BatchAnswer::NeedsReceipt) | Err(_) => None,
+        };
+        let (next, receipt) = match receipt {
+            Some(receipt) => (receipt.on_call_end(last), Some(receipt)),
+            None => (last.map_or(AfterCall::TryAgain, HomeAnswer::after_call), None),
+        };
+        match (next, receipt, commands.first()) {
+            (AfterCall::Cancel, Some(receipt), _) => {
+                counter!(telemetry::SHIPMENTS_TAKEN_BACK).increment(1);
+                let cancelled = self.with_outage_retry(|| self.cancel(&*receipt)).await;
+                let ended = cancelled.ok().flatten().ok_or(ApiError::Timeout(Written::Unknown))?;
+                let (Receipt { replies, keys, still_hot, .. }, version) =
+                    receipt.finish(ended, self.service.monotonic());
+                let is_visible = self.make_visible(keys, version).await;
+                Ok(self.results(commands, replies, &still_hot, version, is_visible).await)
+            }
+            (AfterCall::FailFirst(reply), _, Some(first)) => {
+                let is_visible = true;
+                Ok(ForwardResult::of(vec![self.result_of_reply(first, reply, is_visible).await]))
+            }
+            (AfterCall::RunLocally, ..) => Ok(ForwardResult::run_locally()),
+            // Without a receipt, nothing can have been written.
+            _ => Ok(ForwardResult::try_again()),
+        }
     }
 
     /// How long commands may wait for a majority to return. `None` unless job queue workers use the shard.
@@ -261,7 +316,7 @@ impl Forwarder {
     }
 
     /// Creates a receipt's row.
-    async fn create_receipt(&self) -> Result<ReceiptHandle, ApiError> {
+    pub(super) async fn create_receipt(&self) -> Result<ReceiptHandle, ApiError> {
         let (receipt, update) =
             ReceiptHandle::create(rand::random(), self.service.monotonic(), self.service.store().time());
         match self.service.write_internal_row(self.address(receipt.key()), update).await {
@@ -273,19 +328,21 @@ impl Forwarder {
     }
 
     /// Sends the request, and waits for its number to show in the receipt, for a final answer, or until the home falls silent.
-    async fn call_once(
+    async fn call(
         &self,
         home: &NodeId,
-        request: &PeerRequest,
+        is_current: bool,
+        request: &BatchRequest,
         commands: &[&Arc<QueuedCommand>],
-        receipt: &ReceiptHandle,
+        receipt: Option<&ReceiptHandle>,
     ) -> CallEnd {
-        let receipt_watch = self.executor.outbound.receipt_watches.listen(receipt.key());
-        let Some(peers) = self.service.peers.get() else { return CallEnd::Unanswered(NoAnswer::Ended) };
-        let mut call = match peers.call_watched(&PeerMessage::Commands, home, HOME_PATIENCE, request).await {
-            Ok(call) => call,
-            Err(why) => return CallEnd::Unanswered(why),
-        };
+        let peers = self.service.peers.get().ok_or(NoAnswer::Ended)?;
+        let watched = receipt.filter(|_| request.has_copy);
+        let receipt_watch = watched.map(|receipt| self.executor.outbound.receipt_watches.listen(receipt.key()));
+        let request =
+            if is_current { Some(PeerRequest::Execute(request.clone())) } else { older_homes::request(request) };
+        let Some(request) = request else { return Ok(HomeAnswer::RunAtOrigin.into()) };
+        let mut call = HomeCall::open(&self.service, home, HOME_PATIENCE, &request).await?;
         // The home keeps sending heartbeats for as long as it has the request, so the wait needs a deadline of its own.
         let deadline = self.service.deadline(3 * self.service.config().timeout_max);
         // Set once the home has reported that the request is over, and only its receipt is still awaited.
@@ -293,101 +350,127 @@ impl Forwarder {
         while !deadline.left().is_zero() {
             tokio::select! {
                 biased;
-                () = receipt_watch.notifier.notified() => {
-                    if let Some(row) = self.local_row(receipt.key()).await
-                        && let Some(ended) = receipt.end_in(&row)
+                Some(()) = OptionFuture::from(receipt_watch.as_ref().map(|watch| watch.notifier.notified())) => {
+                    if let Some(receipt) = watched
+                        && let Some(row) = self.local_row(receipt.key()).await
+                        && receipt.end_in::<IgnoredAny>(&row).is_some()
                     {
-                        return CallEnd::Received(ended);
+                        return Ok(BatchAnswer::Receipt((row, Vec::new())));
                     }
                 }
-                answer = call.next(), if !is_receipt_due => {
-                    let answer = match answer {
-                        Ok(answer) => answer,
-                        Err(why) => return CallEnd::Unanswered(why),
-                    };
-                    if let Some((row, written)) = messagepack::decode_second::<SentReceipt>(&answer)
-                        && let Some(ended) = receipt.end_in(&row)
-                    {
-                        return CallEnd::Sent(ended, written);
-                    }
-                    match messagepack::decode(&answer).ok() {
-                        // A heartbeat. Keep waiting, unless the client of a blocking pop has left.
-                        Some(HomeAnswer::Working) if commands.iter().all(|command| command.check_pop_client().is_ok()) => {}
-                        // The receipt is on its way to this node's copy.
-                        Some(HomeAnswer::SeeReceipt) => is_receipt_due = true,
-                        Some(answer) => return CallEnd::Answered(answer),
-                        None => break,
-                    }
-                }
+                answer = call.next(), if !is_receipt_due => match answer? {
+                    // Keep waiting, unless the client of a blocking pop has left.
+                    None if commands.iter().all(|command| command.check_pop_client().is_ok()) => {}
+                    None => return Ok(HomeAnswer::Working.into()),
+                    // The receipt is on its way to this node's copy.
+                    Some(BatchAnswer::Home(HomeAnswer::SeeReceipt)) => is_receipt_due = true,
+                    Some(last) => return Ok(last),
+                },
                 () = peers.liveness().outwait(home, HOME_PATIENCE), if is_receipt_due => break,
             }
         }
-        if is_receipt_due { CallEnd::Answered(HomeAnswer::SeeReceipt) } else { CallEnd::Unanswered(NoAnswer::Ended) }
+        if is_receipt_due { Ok(HomeAnswer::SeeReceipt.into()) } else { Err(NoAnswer::Ended) }
     }
 
-    /// Cancels a request, unless the home has already ended it. The resulting receipt lists exactly what took effect.
-    async fn cancel(&self, receipt: &ReceiptHandle) -> Result<EndedBatch<RecordedReply>, ApiError> {
+    /// Cancels a request, unless the home has already ended it. The resulting receipt lists exactly what took effect. `None` if the row
+    /// does not tell.
+    pub(super) async fn cancel(&self, receipt: &ReceiptHandle) -> Result<Option<EndedBatch<RecordedReply>>, ApiError> {
         let local_row = self.local_row(receipt.key()).await;
         let mut step = receipt.cancel(local_row.as_ref(), self.service.store().time());
         loop {
             let update = match step {
                 CancelStep::Propose(update) => update,
-                CancelStep::Ended(ended) => return Ok(ended),
-                CancelStep::Unknown => return Err(ApiError::Timeout(Written::Unknown)),
+                CancelStep::Ended(ended) => return Ok(Some(ended)),
+                CancelStep::Unknown => return Ok(None),
             };
             let outcome = self.service.write_internal_row(self.address(receipt.key()), update).await?;
             step = receipt.on_cancel_outcome(&outcome, self.service.store().time());
         }
     }
 
-    /// Builds the replies from a receipt of this `version`, once this node's copy has everything that the commands have read and
-    /// written.
-    async fn results_from_receipt(
-        &self,
-        commands: &[&Arc<QueuedCommand>],
-        Receipt { replies, keys, still_hot, .. }: Receipt<RecordedReply>,
-        version: Ballot,
-    ) -> ForwardResult {
-        let copy = self.service.store().loaded_shard(&self.shard);
-        // The receipt's version is that of the commands' write. A key whose local row is older, or not in memory, gets a quorum read,
-        // which brings the local copy up to date.
-        let is_behind = |key: &&Key| {
+    /// Makes this node's reads show a write of the home that has this `version`, and has used these keys. False if it cannot.
+    pub(super) async fn make_visible(&self, keys: Vec<Key>, version: Ballot) -> bool {
+        let Self { service, shard, .. } = self;
+        // Without a copy, reads ask a majority. Only leases, clients' caches and later messages need to know of the write.
+        if service.replicator.is_remote(shard) {
+            service.store().shard(shard).note_remote_write(version);
+            for key in keys.into_iter().filter(|key| !key.is_internal()) {
+                service.peers.get().inspect(|peers| peers.leases().give_up(shard, &key));
+                service.on_own_remote_write(shard, &key, version);
+                service.messages.note_commit(shard, key, version);
+            }
+            return true;
+        }
+        let copy = service.store().loaded_shard(shard);
+        let is_behind = |key: &Key| {
             copy.as_ref().and_then(|copy| copy.committed_in_memory(key)).is_none_or(|row| row.ballot() < version)
         };
+        self.read_by_quorum(keys.into_iter().filter(is_behind).collect()).await
+    }
+
+    /// Makes this node's copy show at least the versions that the home has read. False if it cannot.
+    async fn catch_up_with_reads(&self, read: Vec<(Key, Ballot)>) -> bool {
+        let mut behind = Vec::new();
+        for (key, version) in read {
+            if self.service.last_found(&self.address(&key)).await.is_none_or(|stored| stored.last_write() < version) {
+                behind.push(key);
+            }
+        }
+        self.read_by_quorum(behind).await
+    }
+
+    /// A quorum read brings this node's copy of a key up to date.
+    async fn read_by_quorum(&self, keys: Vec<Key>) -> bool {
         let read =
             |key| self.service.get(Get { at: self.address(key), consistency: Consistency::Quorum, timeout: None });
-        let reads = || try_join_all(keys.iter().filter(is_behind).map(read).collect::<Vec<_>>());
-        // If the local copy cannot be brought up to date, a client could miss its own write. So the outcome is reported as unknown.
-        let is_visible = self.with_outage_retry(reads).await.is_ok();
+        keys.is_empty()
+            || self.with_outage_retry(|| try_join_all(keys.iter().map(read).collect::<Vec<_>>())).await.is_ok()
+    }
+
+    /// The results of the first commands. `version` is that of their write.
+    async fn results(
+        &self,
+        commands: &[&Arc<QueuedCommand>],
+        replies: Vec<RecordedReply>,
+        still_hot: &[Key],
+        version: Ballot,
+        is_visible: bool,
+    ) -> ForwardResult {
         // Keys that the home still sees other nodes use stay hot here.
-        self.executor.mark_hot(&self.shard, &still_hot);
-        counter!(telemetry::SHIPPED_COMMANDS).increment(replies.len() as u64);
+        self.executor.mark_hot(&self.shard, still_hot);
         let mut results = Vec::with_capacity(replies.len());
         for (command, mut reply) in commands.iter().zip(replies) {
-            reply.transaction.iter_mut().for_each(|evaluated| evaluated.set_version(version));
-            let result = self.result_of_reply(command, reply).await;
-            results.push(if is_visible { result } else { Err(ApiError::Timeout(Written::Unknown)) });
+            reply.set_version(version);
+            results.push(self.result_of_reply(command, reply, is_visible).await);
         }
         ForwardResult::of(results)
     }
 
     /// Turns a reply of the home into the command's result, and publishes the command's messages. It is too late to refuse the command,
     /// so the org's limits only record its usage.
-    async fn result_of_reply(&self, command: &QueuedCommand, reply: RecordedReply) -> CommandResult {
+    pub(super) async fn result_of_reply(
+        &self,
+        command: &QueuedCommand,
+        reply: RecordedReply,
+        is_visible: bool,
+    ) -> CommandResult {
         let (caller, org) = (&command.caller, &self.shard.org);
+        counter!(telemetry::SHIPPED_COMMANDS).increment(1);
         caller.charge_forwarded_usage(&self.shard, reply.operations, reply.growth);
         if !reply.messages.is_empty() {
             caller.messages().publish_all(reply.messages).await;
+        }
+        // If the local copy cannot be brought up to date, a client could miss its own write. So the outcome is reported as unknown.
+        if !is_visible {
+            return Err(ApiError::Timeout(Written::Unknown));
         }
         // Only a pop that has found nothing has no reply.
         let Some(encoded_reply) = reply.out else { return Ok(None) };
         let mut reply_memory = caller.reply_reservation(org);
         let _ = reply_memory.resize(encoded_reply.len());
-        // The error's label for metrics has arrived as text. Find the same label among the static ones.
-        let error = reply.error.and_then(|label| LABELS.iter().copied().find(|known| *known == label));
         Ok(Some(CommandResponse {
             encoded_reply: BytesMut::from(encoded_reply),
-            error,
+            error: reply.error.as_deref().and_then(known_label),
             reservation: Some(reply_memory),
             transaction: reply.transaction,
             ..CommandResponse::default()

@@ -2,7 +2,7 @@
 //! batches from other nodes (the *origins*), and their requests to hold its latches for a while (*leases*). Each becomes one entry of the
 //! schedule, alongside the commands of this node's own clients.
 //!
-//! Each request is one *call*, with a stream of answers (`HomeAnswer`). The commands' replies are not among those. The home writes them to
+//! Each request is one *call*, with a stream of answers (`BatchAnswer`). If the commands write, the home also writes their replies to
 //! a *receipt*, an internal row that is committed together with the commands' effects (rule 18 of docs/protocol.md).
 //!
 //! The *schedule* is the executor's queue, and a *latch* its lock on one key. A call that ends without a final answer tells the origin
@@ -13,121 +13,118 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::de::IgnoredAny;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, oneshot};
 
-use super::Executor;
 use super::command::{CommandResult, CommandWork, QueuedCommand};
-use super::dialect::DialectHooks;
-use super::forwarded_batch::{ForwardedBatch, ForwardedWork, HomeAnswer, PeerRequest, SentReceipt, UnpackError};
-use super::queue_entry::{EntrySource, ForwardError, LatchName, QueueEntry, ReceivedBatch};
-use super::receipt::RecordedReply;
+use super::forwarded_batch::{BatchAnswer, BatchRequest, ForwardedWork, HomeAnswer, PeerRequest, UnpackError};
+use super::home_answers::{AnswerSender, CallAborted, HomeContext, can_be_home, final_answer, sent_receipt};
+use super::queue_entry::{EntrySource, ForwardError, ForwardOutcome, HomeResult, LatchName, QueueEntry, ReceivedBatch};
+use super::{Executor, parked};
 use crate::api::access::authorizer::Authorizer;
 use crate::api::access::caller::Caller;
-use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Address;
 use crate::api::execution::service::Service;
 use crate::api::listening::presence::ClientProbe;
 use crate::messagepack;
-use crate::replication::forwarding::Receipt;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::timers::HOME_PATIENCE;
 use crate::transport::Call;
 use crate::types::{Key, NodeId, ShardId};
 
-/// What serving a call needs. The `caller` has all rights, because the origin has checked those of its clients.
-struct HomeContext {
-    executor: Arc<Executor>,
-    dialect: Arc<dyn DialectHooks>,
-    caller: Caller,
-}
-
-/// The call is over without a final answer: the origin has ended it, or this node cannot serve it.
-struct CallAborted;
-
-/// Makes this node serve as a home for as long as the executor lives. Also subscribes it to commits, so that as an origin it sees its
-/// receipts arrive.
+/// Makes this node serve as a home, and run the reads of nodes without a copy, for as long as the executor lives. Also subscribes it to
+/// commits, so that as an origin it sees its receipts arrive.
 pub(super) fn accept_forwarded_commands(executor: &Arc<Executor>) {
     let Some(peers) = executor.service.peers.get() else { return };
     executor.service.replicator.subscribe(Arc::clone(&executor.outbound.receipt_watches) as _);
-    let (executor, authorizer) = (Arc::downgrade(executor), Authorizer::open());
-    peers.handlers().commands.set(move |call| {
-        let Some(executor) = executor.upgrade() else { return };
-        let Some(dialect) = executor.dialect.upgrade() else { return };
+    let (weak, authorizer) = (Arc::downgrade(executor), Authorizer::open());
+    let context = move || {
+        let executor = weak.upgrade()?;
         let caller = Caller::new(Arc::clone(&executor.service), Arc::clone(&authorizer), None, ClientProbe::InMemory);
-        tokio::spawn(serve_call(HomeContext { executor, dialect, caller }, call));
+        Some(HomeContext { dialect: executor.dialect.upgrade()?, executor, caller })
+    };
+    let for_reads = context.clone();
+    executor.service.serve_reads(Box::new(move |shard, request| {
+        for_reads().map(|HomeContext { dialect, caller, .. }| dialect.read_for_peer(caller, shard, request))
+    }));
+    peers.handlers().commands.set(move |call| {
+        if let Some(context) = context() {
+            tokio::spawn(serve_call(context, call));
+        }
     });
 }
 
 /// Serves one call of an origin.
 async fn serve_call(context: HomeContext, Call { node, request, answers }: Call) -> Result<(), CallAborted> {
-    // Requests other than a batch to run are handled in full here.
-    let (receipt_to_send, forwarded_batch) = match messagepack::decode(&request).map_err(|_| CallAborted)? {
-        PeerRequest::Run(batch) => (None, batch),
-        PeerRequest::RunWithoutCopy(batch) => {
-            (Some(Address { shard: batch.shard.clone(), key: batch.receipt_key.clone() }), batch)
+    let request = messagepack::decode(&request).map_err(|_| CallAborted)?;
+    let is_in_parts = matches!(request, PeerRequest::Execute(_) | PeerRequest::Stand(_));
+    let answers = AnswerSender { sender: answers, is_in_parts };
+    let batch = match request {
+        PeerRequest::Execute(batch) => batch,
+        PeerRequest::Run(batch) => batch.into_request(true),
+        PeerRequest::RunWithoutCopy(batch) => batch.into_request(false),
+        PeerRequest::Stand(request) => {
+            return Box::pin(parked::serve_standing(&context, &node, request, &answers)).await;
+        }
+        PeerRequest::Withdraw(id) => {
+            context.executor.parked.withdraw(node, id);
+            return answers.sender.send(Bytes::new()).await.map_err(|_| CallAborted);
         }
         PeerRequest::Lease(shard, keys, period) if can_be_home(context.caller.service(), &shard) => {
             return grant_lease(context, &node, shard, keys, period, &answers).await;
         }
-        PeerRequest::Lease(..) => return send_answer(&answers, HomeAnswer::CannotBeHome).await,
+        PeerRequest::Lease(..) => return answers.send(HomeAnswer::CannotBeHome).await,
         // The peer's writes of these keys are losing to this node's. It expects no answer.
         PeerRequest::Hot(shard, keys) => {
             context.executor.mark_hot(&shard, &keys);
             return Ok(());
         }
     };
+    serve_batch(&context, &node, batch, &answers).await
+}
+
+async fn serve_batch(
+    context: &HomeContext,
+    origin: &NodeId,
+    batch: BatchRequest,
+    answers: &AnswerSender,
+) -> Result<(), CallAborted> {
+    let (service, shard, receipt, has_copy) =
+        (context.caller.service(), batch.shard.clone(), batch.receipt.clone(), batch.has_copy);
     // Only an error of the first command is sent as an answer. The home can encode it only if that is a Redis command.
     let has_resp_reply =
-        forwarded_batch.commands.first().is_some_and(|first| !matches!(first.work, ForwardedWork::Transaction(_)));
-    let result_rx = match queue_forwarded(&context, &node, forwarded_batch) {
+        batch.commands.first().is_some_and(|first| !matches!(first.work, ForwardedWork::Transaction(_)));
+    let result_rx = match queue_forwarded(context, origin, batch) {
         Ok(result_rx) => result_rx,
-        Err(refusal) => return send_answer(&answers, refusal).await,
+        Err(refusal) => return answers.send(*refusal).await,
     };
-    let received = with_heartbeat(&context.executor, &answers, result_rx).await?;
     // The channel closes without a result if the batch's task was cancelled.
-    let result = received.map_err(|_| CallAborted)?;
-    if result.is_ok()
-        && let Some(receipt) = receipt_to_send
-    {
-        let answer = answer_with_receipt(context.caller.service(), &receipt).await.ok_or(CallAborted)?;
-        return answers.send(answer).await.map_err(|_| CallAborted);
+    let mut result = with_heartbeat(&context.executor, answers, result_rx).await?.map_err(|_| CallAborted)?;
+    let mut memory = context.caller.reply_reservation(&shard.org);
+    match (&mut result, receipt) {
+        (Ok(ForwardOutcome::InReceipt), Some(receipt)) if !has_copy => {
+            let sent = sent_receipt(service, &shard, &receipt.key).await.ok_or(CallAborted)?;
+            return answers.send(BatchAnswer::Receipt(sent)).await;
+        }
+        (Ok(ForwardOutcome::Unwritten(unwritten)), _) => {
+            if !has_copy {
+                unwritten.keys = Vec::new();
+            }
+            for (key, version) in &mut unwritten.keys {
+                let stored = service.last_found(&Address { shard: shard.clone(), key: key.clone() }).await;
+                *version = stored.ok_or(CallAborted)?.last_write();
+            }
+            let bytes = unwritten.replies.iter().filter_map(|reply| reply.out.as_ref()).map(Bytes::len).sum();
+            if let Err(why) = memory.resize(bytes) {
+                result = Err(ForwardError::CommandFailed(why));
+            }
+        }
+        _ => {}
     }
-    // Send the commit at once, because the origin waits to see the receipt in its copy.
-    context.caller.service().replicator.flush_to(&node);
-    let answer = final_answer(&context, result, has_resp_reply).ok_or(CallAborted)?;
-    send_answer(&answers, answer).await
-}
-
-/// `SeeReceipt` and a `SentReceipt`.
-async fn answer_with_receipt(service: &Service, receipt: &Address) -> Option<Bytes> {
-    let (row, copy) = (service.last_found(receipt).await?.row?.into_row()?, service.store().shard(&receipt.shard));
-    let Receipt::<IgnoredAny> { mut keys, .. } = messagepack::decode(row.value.as_bytes()).ok()?;
-    keys.retain(|key| copy.committed_in_memory(key).is_none_or(|stored| stored.last_write() >= row.upd));
-    let (mut encoded, sent): (_, SentReceipt) = (rmp_serde::to_vec(&HomeAnswer::SeeReceipt).ok()?, (row, keys));
-    rmp_serde::encode::write(&mut encoded, &sent).ok()?;
-    Some(encoded.into())
-}
-
-/// Translates the result of a forwarded batch into the last answer of its call. `None` if it is unknown whether the batch was written.
-/// Without an answer, the origin cancels the batch and turns to another home.
-fn final_answer(context: &HomeContext, result: Result<(), ForwardError>, has_resp_reply: bool) -> Option<HomeAnswer> {
-    Some(match result {
-        Ok(()) => HomeAnswer::SeeReceipt,
-        Err(ForwardError::ReceiptUnusable) => HomeAnswer::ReceiptUnusable,
-        // The cause is local to this node, and may not apply at the origin.
-        Err(ForwardError::RunAtOrigin | ForwardError::CommandFailed(ApiError::Busy(_))) => HomeAnswer::RunAtOrigin,
-        Err(ForwardError::CommandFailed(_)) if !has_resp_reply => HomeAnswer::RunAtOrigin,
-        Err(ForwardError::CommandFailed(why)) => {
-            let response = context.dialect.error_reply(&why);
-            let (out, error) = (Some(response.encoded_reply.freeze()), response.error.map(str::to_owned));
-            HomeAnswer::Failed(RecordedReply { out, error, ..RecordedReply::default() })
-        }
-        Err(ForwardError::BatchFailed(why)) => {
-            // No command is at fault, so the trouble lies with this node, and the origin should avoid it for a while.
-            return HomeAnswer::after_failed_write(why.row().written != Written::No);
-        }
-    })
+    if has_copy {
+        // Send the commits at once, because the origin waits to see them in its copy.
+        service.replicator.flush_to(origin);
+    }
+    answers.send(final_answer(context, result, has_resp_reply).ok_or(CallAborted)?).await
 }
 
 /// A lease's entry in the schedule. Once the entry has its latches, it holds them until this is dropped.
@@ -149,7 +146,7 @@ async fn grant_lease(
     shard: ShardId,
     mut keys: Vec<Key>,
     period: Duration,
-    answers: &mpsc::Sender<Bytes>,
+    answers: &AnswerSender,
 ) -> Result<(), CallAborted> {
     keys.sort_unstable();
     keys.dedup();
@@ -174,7 +171,7 @@ async fn grant_lease(
     // Send the latest commits first, so that the origin runs its batch on current rows. Then hold the latches until the origin ends
     // the call, the period is over, or the origin falls silent.
     service.replicator.flush_to(origin);
-    send_answer(answers, HomeAnswer::Granted).await?;
+    answers.send(HomeAnswer::Granted).await?;
     tokio::select! {
         () = answers.closed() => {}
         () = tokio::time::sleep(service.timeout(Some(period))) => {}
@@ -185,25 +182,28 @@ async fn grant_lease(
 
 /// Returns once the origin fails to answer a ping, because it is dead or paused. The connection to it would take seconds to report that.
 async fn until_silent(service: &Service, origin: &NodeId) {
-    let Some(peers) = service.peers.get() else { return };
     loop {
         tokio::time::sleep(HOME_PATIENCE.heartbeat).await;
-        let Ok(mut ping) = peers.liveness().call(origin, HOME_PATIENCE, &PeerMessage::Ping, &[]).await else { return };
-        let Ok(_) = ping.next().await else { return };
+        if !answers_ping(service, origin).await {
+            return;
+        }
     }
 }
 
-/// Sends an answer. Fails if the origin has ended the call.
-async fn send_answer(answers: &mpsc::Sender<Bytes>, answer: HomeAnswer) -> Result<(), CallAborted> {
-    let encoded = rmp_serde::to_vec(&answer).map_err(|_| CallAborted)?;
-    answers.send(encoded.into()).await.map_err(|_| CallAborted)
+/// Whether the origin answers a ping.
+async fn answers_ping(service: &Service, origin: &NodeId) -> bool {
+    let Some(peers) = service.peers.get() else { return false };
+    let Ok(mut ping) = peers.liveness().call(origin, HOME_PATIENCE, &PeerMessage::Ping, &[]).await else {
+        return false;
+    };
+    ping.next().await.is_ok()
 }
 
 /// Waits for `work`, and meanwhile sends heartbeats to the origin. Fails if the origin has ended the call. Also gives up if batches on
 /// this node have waited unusually long for a majority, because the origin is then better off without this home.
 async fn with_heartbeat<T>(
     executor: &Executor,
-    answers: &mpsc::Sender<Bytes>,
+    answers: &AnswerSender,
     work: impl Future<Output = T>,
 ) -> Result<T, CallAborted> {
     let mut work = std::pin::pin!(work);
@@ -211,15 +211,9 @@ async fn with_heartbeat<T>(
         match tokio::time::timeout(HOME_PATIENCE.heartbeat, &mut work).await {
             Ok(output) => return Ok(output),
             Err(_) if executor.has_overdue_batches() => return Err(CallAborted),
-            Err(_) => send_answer(answers, HomeAnswer::Working).await?,
+            Err(_) => answers.send(HomeAnswer::Working).await?,
         }
     }
-}
-
-/// Whether this node can serve as the shard's home now: it is a replica with a copy, and is neither stopping nor still fetching its data.
-fn can_be_home(service: &Service, shard: &ShardId) -> bool {
-    let is_replica = service.peers.get().is_some_and(|peers| peers.is_replica(shard));
-    is_replica && !service.is_draining() && !service.is_restoring() && service.replicator.has_copy(shard)
 }
 
 /// Parses a forwarded batch, up to the first command that is refused, and queues it. Returns the channel for its result, or the answer with
@@ -227,14 +221,14 @@ fn can_be_home(service: &Service, shard: &ShardId) -> bool {
 fn queue_forwarded(
     context: &HomeContext,
     origin: &NodeId,
-    ForwardedBatch { shard, receipt_key, sequence_number, hot_keys, quota_bytes_left, scripts, commands }: ForwardedBatch,
-) -> Result<oneshot::Receiver<Result<(), ForwardError>>, HomeAnswer> {
+    BatchRequest { shard, receipt, hot_keys, quota_bytes_left, scripts, commands, reply_bytes_max, .. }: BatchRequest,
+) -> Result<oneshot::Receiver<HomeResult>, Box<HomeAnswer>> {
     let (service, executor) = (context.caller.service(), &context.executor);
     if !can_be_home(service, &shard) {
-        return Err(HomeAnswer::CannotBeHome);
+        return Err(HomeAnswer::CannotBeHome.into());
     }
     if !scripts.into_iter().all(|text| context.dialect.load_script(&shard.org, text)) {
-        return Err(HomeAnswer::RunAtOrigin);
+        return Err(HomeAnswer::RunAtOrigin.into());
     }
     let mut unpacked = Vec::with_capacity(commands.len());
     for command in commands {
@@ -247,23 +241,39 @@ fn queue_forwarded(
         };
         match command {
             Ok(command) => unpacked.push(Arc::new(command)),
-            Err(UnpackError::UnknownScript) => return Err(HomeAnswer::NeedsScripts),
+            Err(UnpackError::UnknownScript) => return Err(HomeAnswer::NeedsScripts.into()),
             Err(UnpackError::Refused) => break,
         }
     }
     if unpacked.is_empty() {
-        return Err(HomeAnswer::RunAtOrigin);
+        return Err(HomeAnswer::RunAtOrigin.into());
     }
     let now = service.monotonic();
     // Record which node uses the keys. They stay hot for as long as their commands come from different nodes.
     for key in &hot_keys {
         executor.hot_keys.lock().record_use(Address { shard: shard.clone(), key: key.clone() }, Some(origin), now);
     }
-    let named_keys = unpacked.iter().flat_map(|command| &command.keys);
-    let keys: BTreeSet<_> = named_keys.chain(&hot_keys).chain([&receipt_key]).collect();
-    let latches = keys.into_iter().map(|key| LatchName::of(&shard, key)).collect();
-    let arrived = ReceivedBatch { receipt_key, sequence_number, hot_keys, quota_bytes_left, commands: unpacked };
-    let (result_tx, result_rx) = oneshot::channel();
-    executor.enqueue(latches, QueueEntry::new(EntrySource::Forwarded(Box::new(arrived), result_tx), now));
-    Ok(result_rx)
+    let arrived =
+        ReceivedBatch { hot_keys, quota_bytes_left, reply_bytes_max, ..ReceivedBatch::new(receipt, unpacked) };
+    Ok(executor.enqueue_forwarded(&shard, arrived))
+}
+
+impl Executor {
+    /// Returns the channel for the batch's result.
+    pub(super) fn enqueue_forwarded(
+        self: &Arc<Self>,
+        shard: &ShardId,
+        batch: ReceivedBatch,
+    ) -> oneshot::Receiver<HomeResult> {
+        let named_keys = batch.commands.iter().flat_map(|command| &command.keys);
+        let keys: BTreeSet<_> =
+            named_keys.chain(&batch.hot_keys).chain(batch.receipt.iter().map(|receipt| &receipt.key)).collect();
+        let latches = keys.into_iter().map(|key| LatchName::of(shard, key)).collect();
+        let (result_tx, result_rx) = oneshot::channel();
+        self.enqueue(
+            latches,
+            QueueEntry::new(EntrySource::Forwarded(Arc::new(batch), result_tx), self.service.monotonic()),
+        );
+        result_rx
+    }
 }

@@ -1,9 +1,10 @@
 //! Tracks *hot* keys: keys that several nodes are writing at the same time. Pure. This is only a hint that decides where commands run.
 
+use std::collections::hash_map::Entry;
 use std::time::Duration;
 
 use crate::api::execution::command::Address;
-use crate::types::{KeyMap, NodeId};
+use crate::types::{Key, KeyMap, NodeId, ShardId};
 
 /// A key stays hot for this long after the last sign that another node uses it.
 pub(super) const HOT_FOR: Duration = Duration::from_secs(1);
@@ -14,7 +15,9 @@ const KEYS_MAX: usize = 4_096;
 #[derive(Debug, Default)]
 pub(super) struct HotKeys {
     marks: KeyMap<Address, HotMark>,
-    /// The time after which no key is hot.
+    /// Keys that are hot for as long as clients wait for them at the home, with the number of their groups.
+    pinned: KeyMap<Address, usize>,
+    /// The time after which no marked key is hot.
     until: Duration,
     /// The earliest time at which a full table may again be swept for expired marks.
     next_sweep_at: Duration,
@@ -36,11 +39,28 @@ struct HotMark {
 
 impl HotKeys {
     pub(super) fn has_any(&self, now: Duration) -> bool {
-        now < self.until
+        now < self.until || !self.pinned.is_empty()
     }
 
     pub(super) fn is_hot(&self, address: &Address, now: Duration) -> bool {
-        self.marks.get(address).is_some_and(|mark| now < mark.hot_until)
+        self.marks.get(address).is_some_and(|mark| now < mark.hot_until) || self.pinned.contains_key(address)
+    }
+
+    pub(super) fn pin(&mut self, shard: &ShardId, keys: &[Key]) {
+        for key in keys {
+            *self.pinned.entry(Address { shard: shard.clone(), key: key.clone() }).or_default() += 1;
+        }
+    }
+
+    pub(super) fn unpin(&mut self, shard: &ShardId, keys: &[Key]) {
+        for key in keys {
+            if let Entry::Occupied(mut pins) = self.pinned.entry(Address { shard: shard.clone(), key: key.clone() }) {
+                *pins.get_mut() -= 1;
+                if *pins.get() == 0 {
+                    pins.remove();
+                }
+            }
+        }
     }
 
     pub(super) fn may_anticipate(&self, address: &Address, now: Duration) -> bool {
@@ -96,16 +116,15 @@ impl HotKeys {
         now < mark.hot_until
     }
 
-    /// Whether any key may have a mark.
+    /// Whether any key may have a mark, or be pinned.
     pub(super) fn is_empty(&self) -> bool {
-        self.marks.is_empty()
+        self.marks.is_empty() && self.pinned.is_empty()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Key, ShardId};
 
     fn at(n: usize) -> Address {
         Address { shard: ShardId::parse("a", "b").unwrap(), key: Key::parse(&n.to_string()).unwrap() }

@@ -15,6 +15,9 @@
 //! act as the home at once, their writes merely conflict. A *receipt*, which is a replicated row, gives the origin the outcome of its
 //! commands even if the home fails (rule 18 of docs/protocol.md). A batch that cannot be forwarded runs at its origin, with a *lease* on
 //! the home's latches (its per-key locks).
+//!
+//! A node without a copy forwards every batch that may write, without running it first. The blocked pops of a node that is no replica wait
+//! at the home too (`standing.rs`, `parked.rs`).
 
 mod anticipation;
 mod args;
@@ -30,12 +33,15 @@ mod forwarded_execution;
 mod forwarder;
 mod fresh_reads;
 mod home;
+mod home_answers;
 mod hot_keys;
 mod lease;
+mod older_homes;
 mod origin;
 mod outage;
 mod outbound;
 mod overlap;
+mod parked;
 mod queue_entry;
 mod receipt;
 mod response;
@@ -44,13 +50,16 @@ mod runner;
 mod schedule;
 mod sequence;
 mod shard_counts;
+mod standing;
 mod state;
 mod workers;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 
 pub(in crate::api) use self::args::OwnedArgs;
@@ -64,6 +73,7 @@ pub(in crate::api) use self::forwarded_batch::{
 };
 use self::hot_keys::HotKeys;
 use self::outbound::Outbound;
+use self::parked::ParkedRequests;
 use self::queue_entry::{LatchName, QueueEntry};
 pub(in crate::api) use self::response::CommandResponse;
 pub(in crate::api) use self::runner::{Sequence, spawn_unless_stopped};
@@ -71,6 +81,7 @@ use self::schedule::LatchTable;
 pub(in crate::api) use self::sequence::after_unknown_error;
 pub(in crate::api) use self::shard_counts::CountGuard;
 use self::shard_counts::ShardCounts;
+use self::standing::StandingPops;
 pub(in crate::api) use self::workers::{is_outage, retry_in_outage};
 use super::service::Service;
 use crate::types::{NodeId, ShardId};
@@ -82,6 +93,9 @@ pub(crate) struct Executor {
     schedule: Mutex<LatchTable<LatchName, QueueEntry>>,
     hot_keys: Mutex<HotKeys>,
     outbound: Outbound,
+    /// The blocked pops of this node that wait at a home, and those of other nodes that wait here.
+    standing: StandingPops,
+    parked: ParkedRequests,
     /// Counts, per shard, the commands that are first in their batch and are computing on another thread.
     long_commands: Arc<ShardCounts>,
     /// Counts, per shard, the connections that are [`workers`].
@@ -112,6 +126,8 @@ impl Executor {
             schedule: Mutex::default(),
             hot_keys: Mutex::default(),
             outbound: Outbound::default(),
+            standing: StandingPops::default(),
+            parked: ParkedRequests::default(),
             long_commands: Arc::default(),
             workers: Arc::default(),
             batches_awaiting_majority: Arc::default(),
@@ -122,6 +138,17 @@ impl Executor {
         metrics::counter!(crate::telemetry::SHIPPED_COMMANDS).increment(0);
         home::accept_forwarded_commands(&executor);
         executor
+    }
+
+    /// One command that puts back what these pops have taken, given their replies. `None` if that is nothing.
+    fn undo_pops(&self, popped: &[(&QueuedCommand, Bytes)]) -> Option<QueuedCommand> {
+        let undone: Vec<_> = popped.iter().rev().filter_map(|(pop, reply)| pop.undo(reply)).collect();
+        let (first, _) = popped.first().filter(|_| !undone.is_empty())?;
+        let keys = undone.iter().map(|(key, _)| key.clone()).collect::<BTreeSet<_>>().into_iter().collect();
+        let items = undone.into_iter().map(|(_, args)| ForwardedItem::Args(args)).collect();
+        let work = ForwardedWork::Atomic { items, is_multi: true, watched: Vec::new() };
+        let command = ForwardedCommand { keys, work, ..first.pack()? };
+        self.dialect.upgrade()?.unpack(command, &first.shard, &first.caller.for_undoing()).ok()
     }
 
     fn has_overdue_batches(&self) -> bool {

@@ -1,4 +1,4 @@
-//! The sending side of forwarding. Decides whether a batch on hot keys goes to its shard's *home*, the node that runs such batches for all
+//! The sending side of forwarding. Decides whether a batch on hot keys, or of a node without a copy, goes to its shard's *home*, the node that runs such batches for all
 //! nodes, and hands it to the forwarder tasks. The node whose clients sent the commands is their *origin*.
 //!
 //! The rights and limits of this node apply. The home receives only whether a client may write, and how much of its quota remains. No
@@ -14,7 +14,7 @@ use super::command::{QueuedCommand, missing_outcome_error};
 use super::forwarded_batch::FORWARDED_BYTES_MAX;
 use super::forwarder::Forwarder;
 use super::outbound::OutboundBatch;
-use super::queue_entry::EntrySource;
+use super::queue_entry::{EntrySource, QueueEntry};
 use super::state::RunningBatch;
 use crate::timers::HOME_PATIENCE;
 use crate::traces;
@@ -32,12 +32,17 @@ pub(super) fn may_forward(batch: &RunningBatch) -> bool {
     forwardable(batch, 0).is_some() && forwarder(batch).home().is_some()
 }
 
+/// Whether the batch goes to the home because this node has no copy, and could only guess the rows. Reads and messages alone stay.
+pub(super) fn lacks_copy(batch: &RunningBatch) -> bool {
+    batch.service.replicator.is_remote(&batch.shard) && batch.entries().any(QueueEntry::needs_majority)
+}
+
 fn forwarder(batch: &RunningBatch) -> Forwarder {
-    Forwarder { service: Arc::clone(&batch.service), executor: Arc::clone(&batch.executor), shard: batch.shard.clone() }
+    batch.executor.forwarder(&batch.shard)
 }
 
 /// Forwards the batch's first entries to the home, because of these `hot` keys. Entries that have not finished stay in the batch.
-pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
+pub(super) async fn forward(batch: &mut RunningBatch, mut hot: Vec<Key>) {
     batch.wait_for_earlier_batches().await;
     // Collect the leading entries that can be forwarded and fit into one request. One that fails its checks is answered and removed.
     let (mut commands, mut bytes) = (Vec::new(), 0);
@@ -77,6 +82,10 @@ pub(super) async fn forward(batch: &mut RunningBatch, hot: Vec<Key>) {
     let (count, (result_tx, mut result_rx)) = (commands.len(), oneshot::channel());
     // Without a copy, commands on all keys are forwarded. They share requests, unless the one before is slow.
     let may_wait = batch.service.replicator.is_remote(&batch.shard);
+    if hot.is_empty() {
+        // The home then sees whether several nodes use the key, whose lone writes have to go there too.
+        hot.extend(commands.iter().find_map(|command| command.latched_keys().first()).cloned());
+    }
     let outbound = &batch.executor.outbound;
     if outbound.push(&batch.shard, OutboundBatch { commands, bytes, hot_keys: hot, result_tx }, may_wait) {
         tokio::spawn(forwarder(batch).start());

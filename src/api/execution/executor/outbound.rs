@@ -1,7 +1,8 @@
 //! The state of a node that forwards commands on hot keys: the batches that wait to be sent, and its *receipts* (the rows in which
 //! their outcomes are recorded).
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,16 +13,20 @@ use super::command::{CommandResult, QueuedCommand};
 use crate::api::error::ApiError;
 use crate::replication::forwarding::ReceiptHandle;
 use crate::store::{Frame, Subscriber};
-use crate::types::{Key, KeyMap, ShardId};
+use crate::types::{Key, KeyMap, NodeId, Org, ShardId};
 
 /// The most forwarded batches in flight for one shard. More than one, so that a slow script does not delay other keys.
 const FORWARDS_MAX: usize = 3;
+/// The most scripts that are remembered as sent.
+const SENT_SCRIPTS_MAX: usize = 4_096;
 
 /// The forwarding state of all shards. Times are by the monotonic clock.
 #[derive(Default)]
 pub(super) struct Outbound {
     by_shard: Mutex<HashMap<ShardId, ShardOutbound>>,
     pub(super) receipt_watches: Arc<ReceiptWatches>,
+    /// A hash of each script that was sent, with its home and org. A mistake costs a round trip.
+    sent_scripts: Mutex<HashSet<u64>>,
 }
 
 #[derive(Default)]
@@ -117,6 +122,30 @@ impl Outbound {
             by_shard.retain(|_, other| other.forwarders > 0 || other.idle.iter().any(|receipt| receipt.is_usable(now)));
         }
         batches
+    }
+
+    /// Whether the home is about to get this script for the first time, as far as this node remembers.
+    pub(super) fn is_new_script(&self, home: &NodeId, org: &Org, text: &[u8]) -> bool {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((home, org, text));
+        let mut sent = self.sent_scripts.lock();
+        if sent.len() >= SENT_SCRIPTS_MAX {
+            sent.clear();
+        }
+        sent.insert(hash)
+    }
+
+    /// An idle receipt, for a standing request.
+    pub(super) fn take_receipt(&self, shard: &ShardId, now: Duration) -> Option<ReceiptHandle> {
+        let mut by_shard = self.by_shard.lock();
+        let idle = &mut by_shard.get_mut(shard)?.idle;
+        idle.retain(|receipt| receipt.is_usable(now));
+        idle.pop()
+    }
+
+    pub(super) fn return_receipt(&self, shard: &ShardId, receipt: Option<ReceiptHandle>) {
+        if let Some(receipt) = receipt {
+            self.by_shard.lock().entry(shard.clone()).or_default().idle.push(receipt);
+        }
     }
 
     /// Called if a forwarder task has ended early. Drops the queued batches, so that none waits for that task.

@@ -14,6 +14,8 @@ use tokio::sync::oneshot;
 
 use super::Executor;
 use super::command::{CommandKind, CommandResult, CommandWork, QueuedCommand};
+use super::forwarded_batch::{ReceiptNumber, UnwrittenReplies};
+use super::receipt::{RECORDED_BYTES_MAX, RecordedReply};
 use super::sequence::{SequenceTag, after_unknown_error};
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
@@ -59,28 +61,50 @@ pub(super) struct QueueEntry {
 /// Who waits for an entry, with the channel for its result: a client of this node, or another node that has forwarded commands.
 pub(super) enum EntrySource {
     Client(Arc<QueuedCommand>, oneshot::Sender<CommandResult>),
-    Forwarded(Box<ReceivedBatch>, oneshot::Sender<Result<(), ForwardError>>),
+    Forwarded(Arc<ReceivedBatch>, oneshot::Sender<HomeResult>),
 }
 
 /// The commands that another node has forwarded for its clients.
 pub(super) struct ReceivedBatch {
-    /// The key of the receipt, the row in which the home records the replies.
-    pub(super) receipt_key: Key,
-    /// The batch's number among those that use this receipt.
-    pub(super) sequence_number: u64,
+    /// Without one, no command may write.
+    pub(super) receipt: Option<ReceiptNumber>,
     /// The hot keys that are the reason for forwarding.
     pub(super) hot_keys: Vec<Key>,
     /// The bytes that remain of the org's quota on the origin.
     pub(super) quota_bytes_left: Option<u64>,
+    /// The longest reply that the origin takes without a receipt. `None` if it takes none.
+    pub(super) reply_bytes_max: Option<usize>,
     pub(super) commands: Vec<Arc<QueuedCommand>>,
+    /// If the commands are tries for a standing request: the position of each one's pop there.
+    pub(super) waiting_pops: Vec<usize>,
+    /// Replies that the receipt lists before those of the commands.
+    pub(super) earlier_replies: Vec<RecordedReply>,
 }
 
-/// Why a forwarded batch has left no receipt, as far as the home knows.
+impl ReceivedBatch {
+    pub(super) fn new(receipt: Option<ReceiptNumber>, commands: Vec<Arc<QueuedCommand>>) -> Self {
+        let (hot_keys, waiting_pops, earlier_replies) = Default::default();
+        let reply_bytes_max = Some(RECORDED_BYTES_MAX);
+        Self { receipt, hot_keys, quota_bytes_left: None, reply_bytes_max, commands, waiting_pops, earlier_replies }
+    }
+}
+
+pub(super) type HomeResult = Result<ForwardOutcome, ForwardError>;
+
+/// Where the replies to a forwarded batch are.
+pub(super) enum ForwardOutcome {
+    InReceipt,
+    Unwritten(UnwrittenReplies),
+}
+
+/// Why a forwarded batch has no replies, as far as the home knows.
 pub(super) enum ForwardError {
     /// The first command failed, and none has run.
     CommandFailed(ApiError),
     /// The origin has to run the first command itself.
     RunAtOrigin,
+    /// The first command writes, and the origin has named no receipt.
+    NeedsReceipt,
     /// The receipt has expired, or already has this batch's number or a later one. So the batch must not run.
     ReceiptUnusable,
     /// The write was not agreed on, for a reason that no single command is to blame for.

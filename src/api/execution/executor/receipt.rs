@@ -6,6 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use super::batched_transaction::EvaluatedTransaction;
 use crate::api::messages::Publication;
+use crate::types::Ballot;
+
+/// A forwarded command that writes has to run at its origin if its reply and messages are larger than this.
+pub(super) const RECORDED_BYTES_MAX: usize = 1_280 * 1024;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RecordedReply {
@@ -21,4 +25,14 @@ pub(super) struct RecordedReply {
     pub(super) growth: Option<u64>,
     /// The result of a transaction. The rows that it reports as written by this batch have no version in it: theirs is the receipt's.
     pub(super) transaction: Option<Box<EvaluatedTransaction>>,
+    /// In a standing request: the position of the pop whose reply this is. Nodes before 0.5.0 read only replies without it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) waiting_pop: Option<usize>,
+}
+
+impl RecordedReply {
+    /// Fills in the version of the batch's write.
+    pub(super) fn set_version(&mut self, version: Ballot) {
+        self.transaction.iter_mut().for_each(|evaluated| evaluated.set_version(version));
+    }
 }

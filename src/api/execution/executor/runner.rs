@@ -146,7 +146,7 @@ impl Drop for BatchTask {
     }
 }
 
-/// Runs the batch on this node, or forwards it if it has hot keys or meets contention.
+/// Runs the batch on this node, or forwards it if it has hot keys, meets contention, or this node has no copy.
 async fn run_or_forward(batch: &mut RunningBatch) {
     if serve_lease(batch).await {
         return;
@@ -161,11 +161,11 @@ async fn run_or_forward(batch: &mut RunningBatch) {
 }
 
 async fn run_with_hot_keys(batch: &mut RunningBatch, mut hot: Vec<Key>) {
-    if hot.is_empty() || !origin::may_forward(batch) {
+    if !batch::should_forward(batch, &hot) {
         hot = match batch::run(batch).await {
             BatchEnd::Finished => return,
             BatchEnd::ForProposer => return Box::pin(batch::run_first_in_proposer(batch)).await,
-            BatchEnd::Contended(keys) => keys,
+            BatchEnd::ForHome(keys) => keys,
         };
         batch.absorb_waiting();
     }

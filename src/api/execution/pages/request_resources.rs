@@ -59,6 +59,8 @@ pub(in crate::api) struct RequestResources {
     pub(in crate::api) has_long_timeout: bool,
     /// An attempt has lost to a write of another node.
     pub(in crate::api) is_contended: bool,
+    /// The same for all attempts.
+    pub(in crate::api) random_seed: i64,
 }
 
 impl fmt::Debug for RequestResources {
@@ -74,6 +76,7 @@ impl RequestResources {
     pub(in crate::api) fn new(service: Arc<Service>, shard: ShardId) -> Self {
         Self {
             memory: service.pools.work.new_reservation(),
+            random_seed: service.store().time(),
             service,
             shard,
             open_file: None,
@@ -185,8 +188,12 @@ impl RequestResources {
             return Err(ApiError::Internal { detail: detail.to_owned(), written: Written::No });
         }
         if deadline.left().is_zero() {
-            let why = "others rewrite this collection faster than it can be read here; nothing was written, try again";
-            return Err(ApiError::Busy(why.to_owned()));
+            let why = if self.fetched.is_empty() || !self.missing_at_quorum.is_empty() {
+                "others rewrite this collection faster than it can be read here"
+            } else {
+                "this node has not fetched the pages of this collection in time"
+            };
+            return Err(ApiError::Busy(format!("{why}; nothing was written, try again")));
         }
         self.retries += 1;
         for &PageRef { life: generation, .. } in &missing.pages {

@@ -1,45 +1,46 @@
 //! A call to a replica of a remote shard. If that fails or falls silent, the next replica is asked.
 
-use bytes::BytesMut;
 use serde::de::DeserializeOwned;
 
-use super::messages::{LAST_PART, ReplicaQuery};
+use super::messages::ReplicaQuery;
+use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
+use crate::api::execution::parts::PartialAnswer;
 use crate::api::execution::service::Service;
 use crate::messagepack;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::{NoAnswer, WatchedCall};
 use crate::store::Rejection;
-use crate::timers::{POLL_PATIENCE, REPLICA_PATIENCE};
-use crate::transport::MESSAGE_BYTES_MAX;
-use crate::types::{NodeId, ShardId};
+use crate::timers::{HOME_PATIENCE, POLL_PATIENCE, REPLICA_PATIENCE};
+use crate::types::{Key, NodeId, ShardId};
 
-pub(super) struct ReplicaCall(WatchedCall);
+pub(super) struct ReplicaCall {
+    call: WatchedCall,
+    /// For an answer while it arrives. `None` for a poll, whose changes would be lost by a refusal.
+    memory: Option<Reservation>,
+}
 
 impl ReplicaCall {
     pub(super) fn replica(&self) -> &NodeId {
-        self.0.node()
+        self.call.node()
     }
 
     pub(super) async fn next<T: DeserializeOwned>(&mut self) -> Result<T, Rejection> {
-        let mut encoded = BytesMut::new();
+        let mut partial = PartialAnswer::default();
         let answer = loop {
-            let part = match self.0.next().await {
-                Ok(part) => part,
+            match self.call.next().await.and_then(|part| partial.add(&part)) {
+                Ok(Some(encoded)) => break messagepack::decode(&encoded).ok(),
+                Ok(None) => {}
                 Err(NoAnswer::Silent) => return Err(no_answer(self.replica())),
                 Err(NoAnswer::Ended) => break None,
-            };
-            let Some((mark, content)) = part.split_last().filter(|_| encoded.len() < MESSAGE_BYTES_MAX) else {
-                break None;
-            };
-            encoded.extend_from_slice(content);
-            if *mark == LAST_PART {
-                break messagepack::decode(&encoded).ok();
+            }
+            if let Some(memory) = &mut self.memory {
+                memory.resize(partial.len()).map_err(|why| Rejection::Busy(why.to_string()))?;
             }
         };
         let answer = answer.unwrap_or_else(|| Err(no_answer(self.replica())));
         if matches!(answer, Err(Rejection::NoQuorum(_))) {
-            self.0.on_unfit();
+            self.call.on_unfit();
         }
         answer
     }
@@ -62,10 +63,21 @@ impl Service {
         shard: &ShardId,
         query: &ReplicaQuery,
     ) -> Result<(T, ReplicaCall), Rejection> {
-        let patience = if matches!(query, ReplicaQuery::Poll(_)) { POLL_PATIENCE } else { REPLICA_PATIENCE };
         let peers = self.peers.get().ok_or_else(|| no_answer(replica))?;
-        let call = peers.call_watched(&PeerMessage::RemoteShard, replica, patience, &(shard, query)).await;
-        let mut call = ReplicaCall(call.map_err(|_| no_answer(replica))?);
+        let has_other = || peers.liveness().best_replica(shard, std::slice::from_ref(replica)).is_some();
+        let patience = match query {
+            _ if query.is_poll() => POLL_PATIENCE,
+            ReplicaQuery::Read(..) if has_other() => HOME_PATIENCE,
+            _ => REPLICA_PATIENCE,
+        };
+        let older = match query {
+            ReplicaQuery::Changes(poll, _) if !peers.is_current(replica) => Some(ReplicaQuery::Poll(poll.clone())),
+            _ => None,
+        };
+        let request = (shard, older.as_ref().unwrap_or(query));
+        let call = peers.call_watched(&PeerMessage::RemoteShard, replica, patience, &request).await;
+        let memory = (!query.is_poll()).then(|| self.pools.large_responses.reservation_for(&shard.org));
+        let mut call = ReplicaCall { call: call.map_err(|_| no_answer(replica))?, memory };
         Ok((call.next().await?, call))
     }
 
@@ -79,7 +91,7 @@ impl Service {
         while let Some(replica) = self.next_replica(shard, query, &asked) {
             match self.call_replica(&replica, shard, query).await {
                 Ok(answer) => {
-                    if matches!(query, ReplicaQuery::Scan { .. }) {
+                    if query.scan_cursor().is_some() {
                         self.remote.note_scan(shard, replica);
                     }
                     return Ok(answer);
@@ -95,11 +107,17 @@ impl Service {
     }
 
     fn next_replica(&self, shard: &ShardId, query: &ReplicaQuery, asked: &[NodeId]) -> Option<NodeId> {
-        let liveness = self.peers.get()?.liveness();
+        let (peers, liveness) = self.peers.get().map(|peers| (peers, peers.liveness()))?;
         // A cursor is cheap only on the file that gave it. So a scan goes on there, even if another caller has found that replica silent.
-        let has_cursor = matches!(query, ReplicaQuery::Scan { cursor: 1.., .. });
+        let has_cursor = matches!(query.scan_cursor(), Some(1..));
         let scanned = self.remote.scanned_on.lock().get(shard).filter(|_| has_cursor && asked.is_empty()).cloned();
-        let best = scanned.or_else(|| liveness.best_replica(shard, asked));
+        let best = scanned.or_else(|| match query {
+            // Reads spread over the replicas, and each replica is asked for the same keys again.
+            ReplicaQuery::Read(key, _) => {
+                liveness.best_replica_for(shard, &Key::internal(format_args!("{} {key}", peers.identity().0)), asked)
+            }
+            _ => liveness.best_replica(shard, asked),
+        });
         best.or_else(|| liveness.home(shard, |node| !asked.contains(node)))
     }
 }

@@ -2,30 +2,29 @@
 //!
 //! One task for each shard polls, one poll at a time: when the replica wakes it, when watchers want more, and to see that the replica
 //! is alive. A watcher waits for the poll that names its prefix or key before it reads, or confirms a subscription. If changes may have
-//! been missed, as when the replica dies, all watchers start over.
+//! been missed, as when the replica dies, all watchers start over. None are missed if the replica stops in order (`handover.rs`).
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
 
 use super::call::without_copy_error;
 use super::lists::RemoteRows;
-use super::messages::{ChangesPoll, PolledChange, PolledChanges, ReplicaQuery};
+use super::messages::{ChangesPoll, PollEnd, PollKind, PolledChange, PolledChanges, ReplicaQuery};
 use super::state::{EventNumbering, PollProgress, ShardFollower};
 use crate::api::error::ApiError;
 use crate::api::execution::service::Service;
 use crate::store::feed::{Event, EventId, WatchEnd};
 use crate::store::{Frame, ListQuery, Subscriber};
-use crate::timers::POLL_EVERY;
-use crate::timers::POLL_RETRY;
+use crate::timers::{EVENTS_CATCH_UP_TIMEOUT, POLL_EVERY, POLL_RETRY};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
 /// A subscription outlasts its last watcher by this long, since a worker blocks again after each job.
 const LINGER: Duration = Duration::from_secs(5);
+/// Each subscriber notices a gap by itself, and one line is enough for all.
+const GAP_LOGGED_EVERY: Duration = Duration::from_secs(1);
 /// If the prefixes are longer than this together, the whole shard is followed instead.
 const PREFIXES_BYTES_MAX: usize = 256 * 1024;
 /// The followed keys of a shard take at most the memory for tracking, divided by this. The replica may allow less.
@@ -58,6 +57,37 @@ impl Service {
         })
     }
 
+    /// After the wait, the feed has the event of every write that was acknowledged before the call, if it is ever to have it.
+    pub(in crate::api) fn events_caught_up(self: &Arc<Self>, shard: &ShardId) -> Option<PollWait> {
+        self.peers.get()?;
+        if !self.replicator.is_remote(shard) {
+            let (service, shard) = (Arc::clone(self), shard.clone());
+            return Some(async move { _ = service.catch_up_for_events(&shard).await }.boxed());
+        }
+        // A new subscription on a replica begins after such writes.
+        self.follower(shard)?;
+        self.with_follower(shard, |follower| {
+            let mut interest = follower.interest.lock();
+            interest.is_catch_up_due = true;
+            interest.next_poll()
+        })
+    }
+
+    /// Brings this node's copy up to date, unless that takes long. Returns whether it has.
+    pub(super) async fn catch_up_for_events(&self, shard: &ShardId) -> bool {
+        matches!(tokio::time::timeout(EVENTS_CATCH_UP_TIMEOUT, self.catch_up_before_listing(shard)).await, Ok(Ok(())))
+    }
+
+    /// Counts and logs that a subscriber may have missed keyspace events.
+    pub(in crate::api) fn on_event_gap(&self, shard: &ShardId) {
+        metrics::counter!(crate::telemetry::KEYSPACE_EVENT_GAPS).increment(1);
+        let (now, mut logged_at) = (self.monotonic(), self.remote.gap_logged_at.lock());
+        if logged_at.is_none_or(|at| now >= at + GAP_LOGGED_EVERY) {
+            *logged_at = Some(now);
+            tracing::warn!(%shard, "subscribers may have missed keyspace events; their subscriptions go on");
+        }
+    }
+
     /// Waits for what [`Self::follow_prefixes`] has begun in any shard.
     pub(in crate::api) async fn prefixes_followed(&self) {
         let wait = |follower: &Arc<ShardFollower>| follower.wait_for(follower.interest.lock().prefixes_poll);
@@ -76,10 +106,10 @@ impl Service {
         })
     }
 
-    /// Whether the feed will tell of the key's next change.
+    /// Whether the feed will tell of the key's next change, after the wait of [`Self::follow_keys`].
     pub(in crate::api) fn hears_of(&self, shard: &ShardId, key: &Key) -> bool {
         !self.needs_follower(shard)
-            || self.follower(shard).is_some_and(|follower| follower.interest.lock().is_followed(key))
+            || self.follower(shard).is_some_and(|follower| follower.interest.lock().is_wanted(key))
     }
 
     pub(in crate::api) fn follow_own_remote_writes(&self) {
@@ -119,7 +149,7 @@ impl Service {
         Ok((rows, in_snapshot.map_or(before, |(_, here)| self.feed().id(here))))
     }
 
-    fn follower(&self, shard: &ShardId) -> Option<Arc<ShardFollower>> {
+    pub(super) fn follower(&self, shard: &ShardId) -> Option<Arc<ShardFollower>> {
         self.remote.followers.lock().get(shard).cloned()
     }
 
@@ -127,31 +157,34 @@ impl Service {
     fn with_follower(&self, shard: &ShardId, change: impl FnOnce(&ShardFollower) -> u64) -> Option<PollWait> {
         let service = self.needs_follower(shard).then(|| self.this.upgrade())??;
         let mut followers = self.remote.followers.lock();
-        let follower = followers.entry(shard.clone()).or_insert_with(|| {
-            let (interest, numberings) = (Mutex::default(), Mutex::default());
-            let follower = Arc::new(ShardFollower {
-                interest,
-                poll_due: Notify::new(),
-                progress: watch::Sender::default(),
-                numberings,
-            });
-            let poller = Poller {
-                service,
-                shard: shard.clone(),
-                follower: Arc::clone(&follower),
-                subscription: None,
-                prefixes: Vec::new(),
-                has_gap: false,
-            };
-            tokio::spawn(poller.run());
-            follower
-        });
+        let follower = followers.entry(shard.clone()).or_insert_with(|| start_follower(service, shard, None));
         let poll = change(follower);
         if poll >= follower.interest.lock().next_poll() {
             follower.poll_due.notify_one();
         }
         follower.wait_for(poll)
     }
+}
+
+/// `whole_shard` is a subscription to all keys that has begun already.
+pub(super) fn start_follower(
+    service: Arc<Service>,
+    shard: &ShardId,
+    whole_shard: Option<(NodeId, u64)>,
+) -> Arc<ShardFollower> {
+    let (interest, numberings, poll_due, progress) = Default::default();
+    let follower = Arc::new(ShardFollower { interest, poll_due, progress, numberings });
+    let prefixes = whole_shard.iter().map(|_| String::new()).collect();
+    let poller = Poller {
+        service,
+        shard: shard.clone(),
+        follower: Arc::clone(&follower),
+        subscription: whole_shard,
+        prefixes,
+        has_gap: false,
+    };
+    tokio::spawn(poller.run());
+    follower
 }
 
 /// Hears of what this node's own rounds write in remote shards.
@@ -168,13 +201,13 @@ impl Subscriber for OwnRemoteWrites {
     }
 }
 
-struct Poller {
-    service: Arc<Service>,
-    shard: ShardId,
-    follower: Arc<ShardFollower>,
-    subscription: Option<(NodeId, u64)>,
+pub(super) struct Poller {
+    pub(super) service: Arc<Service>,
+    pub(super) shard: ShardId,
+    pub(super) follower: Arc<ShardFollower>,
+    pub(super) subscription: Option<(NodeId, u64)>,
     /// Those that the subscription has.
-    prefixes: Vec<String>,
+    pub(super) prefixes: Vec<String>,
     /// Watchers have gone without a subscription, and have to start over once there is one.
     has_gap: bool,
 }
@@ -220,19 +253,24 @@ impl Poller {
     /// Returns whether it was answered.
     async fn poll(&mut self) -> bool {
         let Self { service, shard, follower, .. } = &*self;
-        let (poll, has_more) = follower.interest.lock().begin_poll();
+        let (poll, has_more, catches_up) = {
+            let mut interest = follower.interest.lock();
+            let (poll, has_more) = interest.begin_poll();
+            (poll, has_more, !has_more && std::mem::take(&mut interest.is_catch_up_due))
+        };
         let mut prefixes = service.feed().needed_prefixes(shard);
         if prefixes.iter().map(String::len).sum::<usize>() > PREFIXES_BYTES_MAX {
             prefixes = vec![String::new()];
         }
         let (subscription, changed) = (self.subscription.as_ref().map(|(_, id)| *id), prefixes != self.prefixes);
-        let query =
-            ReplicaQuery::Poll(ChangesPoll { subscription, prefixes: changed.then(|| prefixes.clone()), ..poll });
+        let poll = ChangesPoll { subscription, prefixes: changed.then(|| prefixes.clone()), ..poll };
+        let kind = PollKind { catches_up, is_last: false };
+        let query = ReplicaQuery::Changes(poll, kind);
         let answer = match &self.subscription {
             Some((replica, _)) => service.call_replica(replica, shard, &query).await.map_err(ApiError::from),
             None => service.call_any_replica(shard, &query).await,
         };
-        let (PolledChanges { subscription, changes, keys_bytes_max, upto }, call) = match answer {
+        let (PolledChanges { subscription, changes, keys_bytes_max, mut upto, end }, call) = match answer {
             Ok(answer) => answer,
             Err(why) => {
                 if let Some((replica, _)) = &self.subscription {
@@ -246,22 +284,60 @@ impl Poller {
             service.feed().reset_watchers(shard);
         }
         self.record(changes);
+        let (subscription, end) = ((call.replica().clone(), subscription), end.unwrap_or_default());
+        if catches_up && end.has_more {
+            let Some(rest) = self.take_all(&subscription, PollKind::default()).await else {
+                self.on_loss();
+                return false;
+            };
+            (upto, _) = rest;
+        }
         let bytes_max = keys_bytes_max.min(service.memory_bounds().tracking / KEYS_MEMORY_DIVISOR);
         let evicted = follower.interest.lock().evict(bytes_max, |key| service.feed().has_key_watch(shard, key));
         evicted.iter().for_each(|key| service.feed().note_changed_key(shard, key));
         if has_more {
             follower.poll_due.notify_one();
         }
-        let (ended, subscription) =
-            (follower.interest.lock().on_answer(), Some((call.replica().clone(), subscription)));
+        let (ended, subscription) = (follower.interest.lock().on_answer(), Some(subscription));
         follower.progress.send_replace(PollProgress { ended, subscription: subscription.clone(), upto });
         (self.subscription, self.prefixes, self.has_gap) = (subscription, prefixes, false);
+        if end.is_leaving && self.hand_over().await.is_none() {
+            self.on_loss();
+            return false;
+        }
         true
+    }
+
+    /// Polls until no changes are left. Returns the number of the last event, and how the first poll has ended.
+    pub(super) async fn take_all(&self, (replica, id): &(NodeId, u64), mut kind: PollKind) -> Option<(u64, PollEnd)> {
+        let mut first_end = None;
+        loop {
+            let query = ReplicaQuery::Changes(ChangesPoll { subscription: Some(*id), ..ChangesPoll::default() }, kind);
+            let (PolledChanges { changes, upto, end, .. }, _) =
+                self.service.call_replica(replica, &self.shard, &query).await.ok()?;
+            self.record(changes);
+            let first_end = *first_end.get_or_insert(end?);
+            if !end?.has_more {
+                return Some((upto, first_end));
+            }
+            kind.catches_up = false;
+        }
     }
 
     fn on_loss(&mut self) -> u64 {
         (self.subscription, self.prefixes, self.has_gap) = (None, Vec::new(), true);
-        self.follower.interest.lock().on_loss()
+        self.forget_keys()
+    }
+
+    /// Tells the readers of single keys that those are followed no more. Returns the number of the last poll that anybody may wait for.
+    pub(super) fn forget_keys(&self) -> u64 {
+        let mut interest = self.follower.interest.lock();
+        let (had_keys, ended) = (interest.has_keys(), interest.on_loss());
+        drop(interest);
+        if had_keys {
+            self.service.feed().reset_key_readers(&self.shard);
+        }
+        ended
     }
 
     fn record(&self, changes: Vec<PolledChange>) {

@@ -34,6 +34,8 @@ pub(super) struct Interest {
     answered: u64,
     /// The poll that brings the watchers' present prefixes.
     pub(super) prefixes_poll: u64,
+    /// The next poll has to bring every write that was acknowledged before it.
+    pub(super) is_catch_up_due: bool,
     last_evicted: Option<Key>,
 }
 
@@ -86,6 +88,14 @@ impl Interest {
         evicted
     }
 
+    pub(super) fn is_wanted(&self, key: &Key) -> bool {
+        self.keys.contains_key(key)
+    }
+
+    pub(super) fn has_keys(&self) -> bool {
+        !self.keys.is_empty()
+    }
+
     pub(super) fn is_followed(&self, key: &Key) -> bool {
         self.keys.get(key).is_some_and(|wanted| wanted.poll <= self.answered)
     }
@@ -120,7 +130,12 @@ impl Interest {
 
     /// The subscription is lost, and with it all keys. Returns the number of the last poll that anybody may wait for.
     pub(super) fn on_loss(&mut self) -> u64 {
-        *self = Self { sent: self.next_poll(), prefixes_poll: self.prefixes_poll, ..Self::default() };
+        *self = Self {
+            sent: self.next_poll(),
+            prefixes_poll: self.prefixes_poll,
+            is_catch_up_due: self.is_catch_up_due,
+            ..Self::default()
+        };
         self.sent
     }
 }

@@ -130,7 +130,11 @@ impl Service {
         Ok(Box::pin(self.call_any_replica(shard, &ReplicaQuery::Usage { is_of_org })).await?.0)
     }
 
-    async fn list_remotely<T: DeserializeOwned>(&self, shard: &ShardId, query: ReplicaQuery) -> Result<T, ApiError> {
+    pub(super) async fn list_remotely<T: DeserializeOwned>(
+        &self,
+        shard: &ShardId,
+        query: ReplicaQuery,
+    ) -> Result<T, ApiError> {
         let _permit = self.begin_remote_list(shard).await?;
         Ok(Box::pin(self.call_any_replica(shard, &query)).await?.0)
     }

@@ -1,16 +1,18 @@
 //! What a node without a copy asks of a replica, and the answers.
 //!
-//! An answer is a `Result<T, Rejection>`, sent in *parts* so that a large one is not taken for silence. Each part ends with one byte
-//! that says whether it is the answer's last. A heartbeat is a part with nothing else.
+//! An answer is a `Result<T, Rejection>`, sent in parts (`execution/parts.rs`).
 
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
+use crate::api::error::ApiError;
+use crate::api::execution::executor::{ForwardedKeyspace, OwnedArgs};
 use crate::store::Item;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key, ShardId, Value, ValueType};
-
-pub(super) const MORE_PARTS: u8 = 0;
-pub(super) const LAST_PART: u8 = 1;
 
 pub(super) type ReplicaRequest = (ShardId, ReplicaQuery);
 
@@ -29,10 +31,46 @@ pub(super) enum ReplicaQuery {
     KeyCounts { is_exact: bool },
     /// `StoredUsage`, of the shard or of its org.
     Usage { is_of_org: bool },
-    /// `PolledChanges`.
+    /// `PolledChanges`. Between nodes of which one is before 0.5.0.
     Poll(ChangesPoll),
     /// From the replica, and not answered: a poll would find changes.
     Wake,
+    /// `SentReply`s. The key is the first that the reads name. This and the following need version 14 of the peers' protocol.
+    Read(Key, ReadRequest),
+    /// The `SentReply` to `KEYS`, or to a `SCAN` with this cursor.
+    Search(Option<u64>, ReadRequest),
+    /// `PolledChanges`, with their `end`.
+    Changes(ChangesPoll, PollKind),
+}
+
+impl ReplicaQuery {
+    pub(super) fn scan_cursor(&self) -> Option<u64> {
+        match self {
+            Self::Scan { cursor, .. } => Some(*cursor),
+            Self::Search(cursor, _) => *cursor,
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_poll(&self) -> bool {
+        matches!(self, Self::Poll(_) | Self::Changes(..))
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct PollKind {
+    /// The replica first catches up with a majority, so that the changes include every write that was acknowledged before.
+    pub(super) catches_up: bool,
+    /// The subscription ends once no changes are left.
+    pub(super) is_last: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct PollEnd {
+    pub(super) has_caught_up: bool,
+    pub(super) has_more: bool,
+    /// The replica is stopping, and waits for the subscription to move to another.
+    pub(super) is_leaving: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -51,7 +89,7 @@ impl From<SentRow> for Item {
 }
 
 /// Takes the changes that have gathered in a subscription, and then changes what that covers.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct ChangesPoll {
     /// `None` begins a subscription.
     pub(super) subscription: Option<u64>,
@@ -69,6 +107,9 @@ pub(super) struct PolledChanges {
     pub(super) keys_bytes_max: usize,
     /// The replica's events up to this number have been sent.
     pub(super) upto: u64,
+    /// `None` in the answer to `Poll`, which leaves it out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) end: Option<PollEnd>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -80,3 +121,35 @@ pub(super) struct PolledChange {
     pub(super) op: Option<Op>,
     pub(super) has_expired: bool,
 }
+
+/// Reads of one connection, in its order. Their origin has checked its client's rights and limits.
+#[derive(Serialize, Deserialize)]
+pub(in crate::api) struct ReadRequest {
+    pub(in crate::api) keyspace: ForwardedKeyspace,
+    pub(in crate::api) is_resp3: bool,
+    pub(in crate::api) may_use_leases: bool,
+    pub(in crate::api) reads: Vec<SentRead>,
+    /// The version of each key that they name, if the origin has found those current since they began. Otherwise empty.
+    pub(in crate::api) confirmed: Vec<Option<Ballot>>,
+}
+
+/// A read as its client has sent it.
+#[derive(Clone, Serialize, Deserialize)]
+pub(in crate::api) enum SentRead {
+    Command(Arc<OwnedArgs>),
+    /// The commands between `MULTI` and `EXEC`.
+    Transaction(Arc<Vec<OwnedArgs>>),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(in crate::api) struct SentReply {
+    pub(in crate::api) encoded: Bytes,
+    /// The error's label, if the reply is an error of the node.
+    pub(in crate::api) error: Option<String>,
+}
+
+/// The replies to the first reads of a request: at least one, and no further one once they are long.
+pub(in crate::api) type ReadAnswer = Result<Vec<SentReply>, ApiError>;
+
+/// Runs a request on the replica. `None` once its dialect is no longer served.
+pub(super) type ReadHandler = Box<dyn Fn(ShardId, ReadRequest) -> Option<BoxFuture<'static, ReadAnswer>> + Send + Sync>;

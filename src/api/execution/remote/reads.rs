@@ -1,35 +1,35 @@
-//! Reads of single keys of a remote shard.
+//! The rows that a node remembers of a remote shard.
 
 use super::call::without_copy_error;
 use crate::api::error::ApiError;
-use crate::api::execution::checked::SnapshotRead;
-use crate::api::execution::command::Get;
+use crate::api::execution::command::Address;
 use crate::api::execution::service::Service;
-use crate::store::Stored;
+use crate::replication::register::ReadVersion;
 use crate::store::update::Row;
+use crate::store::{Stored, StoredRow};
 use crate::types::{Key, ShardId};
 
 impl Service {
-    /// A local read. Without a copy that is a fresh read with nothing to fall back to.
-    pub(in crate::api) async fn get_remote(&self, Get { at, timeout, .. }: &Get) -> Result<Option<Row>, ApiError> {
+    /// Reads a key while no majority answers. Only a local write is answered, or a row whose lease was never recalled.
+    pub(in crate::api) fn read_remembered(&self, at: &Address) -> Result<Option<Row>, ApiError> {
         if let Some(row) = self.read_local_write(at) {
             return Ok(row);
         }
-        let read = async {
-            // A majority that has just fallen silent may yet answer the round in time.
-            let found = match self.read_fresh(&at.shard, std::slice::from_ref(&at.key), None, *timeout).await? {
-                Some(SnapshotRead::Found(mut rows)) => rows.pop(),
-                Some(SnapshotRead::Contended | SnapshotRead::KeyByKey) | None => None,
-            };
-            match found.filter(|row| row.as_ref().is_none_or(|row| !row.upd.is_overwritten())) {
-                Some(row) => Ok(row),
-                None => self.read_stored_row_by_quorum(at, *timeout).await,
-            }
+        let is_leased = |stored: &Stored| {
+            let version = ReadVersion::of(&at.key, stored, self.store().time());
+            self.peers.get().zip(version).is_some_and(|(peers, read)| peers.leases().is_unrecalled(&at.shard, &read))
         };
-        read.await.map_err(|why: ApiError| match why.timeout_as_no_quorum() {
-            ApiError::NoQuorum(why) => without_copy_error(&at.shard, &format!("no majority answers: {why}")),
-            other => other,
-        })
+        let Some(stored) = self.remote_row(&at.shard, &at.key).filter(is_leased) else {
+            return Err(self.refuse_without_majority(&at.shard));
+        };
+        self.metrics.fresh_reads.by_fallback.increment(1);
+        Ok(stored.row.and_then(StoredRow::into_row))
+    }
+
+    /// Counts a read as refused, and returns its error.
+    pub(in crate::api) fn refuse_without_majority(&self, shard: &ShardId) -> ApiError {
+        self.metrics.fresh_reads.refused.increment(1);
+        without_copy_error(shard, "no majority answers")
     }
 
     /// What a round without a copy last found of the key. `None` if that is not known.

@@ -7,23 +7,23 @@ use bytes::Bytes;
 use serde::Serialize;
 use tokio::sync::mpsc::Sender;
 
-use super::messages::{LAST_PART, MORE_PARTS, ReplicaQuery, ReplicaRequest, SentRow};
+use super::messages::{ReplicaQuery, ReplicaRequest, SentRow};
 use crate::api::error::ApiError;
 use crate::api::execution::list::PAGE_KEYS_MAX;
+use crate::api::execution::parts::{HEARTBEAT, send_parts};
 use crate::api::execution::peers::Peers;
 use crate::api::execution::service::Service;
 use crate::messagepack;
 use crate::store::{FreeSpace, ListQuery, PageQuery, Rejection};
-use crate::timers::REPLICA_PATIENCE;
+use crate::timers::{HOME_PATIENCE, REPLICA_PATIENCE};
 use crate::transport::Call;
 use crate::types::{NodeId, ShardId};
-
-const PART_BYTES_MAX: usize = 128 * 1024;
 
 impl Service {
     /// From now on the node answers the calls of `call.rs`.
     pub(in crate::api) fn serve_remote_shards(&self, peers: &Peers) {
         let service = Weak::clone(&self.this);
+        let _ = peers.handlers().watch_keeper.set(Weak::<Self>::clone(&self.this));
         peers.handlers().remote_shard.set(move |call| {
             if let Some(service) = service.upgrade() {
                 tokio::spawn(service.serve_remote_call(call));
@@ -33,10 +33,11 @@ impl Service {
 
     async fn serve_remote_call(self: Arc<Self>, Call { node, request, answers }: Call) {
         let Ok((shard, query)) = messagepack::decode::<ReplicaRequest>(&request) else { return };
+        let patience = if matches!(query, ReplicaQuery::Read(..)) { HOME_PATIENCE } else { REPLICA_PATIENCE };
         let heartbeats = async {
             loop {
-                tokio::time::sleep(REPLICA_PATIENCE.heartbeat).await;
-                let _ = answers.try_send(Bytes::from_static(&[MORE_PARTS]));
+                tokio::time::sleep(patience.heartbeat).await;
+                let _ = answers.try_send(HEARTBEAT);
             }
         };
         let result = tokio::select! {
@@ -50,7 +51,7 @@ impl Service {
             Err(ApiError::NoQuorum(why)) => Rejection::NoQuorum(why),
             Err(why) => Rejection::Busy(format!("a replica of {shard} says: {why}")),
         };
-        send_parts(&answers, rmp_serde::to_vec(&Err::<(), _>(why)).unwrap_or_default()).await;
+        send_parts(&answers, &rmp_serde::to_vec(&Err::<(), _>(why)).unwrap_or_default()).await;
     }
 
     async fn answer_remote_query(
@@ -65,6 +66,16 @@ impl Service {
                 self.remote.followers.lock().get(shard).inspect(|follower| follower.poll_due.notify_one());
                 return Ok(());
             }
+            // Its changes are what a stopping replica waits to hand over.
+            ReplicaQuery::Changes(poll, kind) => {
+                if poll.subscription.is_none() || !self.is_draining() {
+                    self.check_can_serve(shard).await?;
+                }
+                send_parts(answers, &encode(&self.answer_poll(node, shard, poll, Some(kind)).await?)).await;
+                return Ok(());
+            }
+            // They catch up by themselves.
+            ReplicaQuery::Read(..) | ReplicaQuery::Search(..) => false,
             ReplicaQuery::Poll(_) | ReplicaQuery::Usage { .. } | ReplicaQuery::KeyCounts { is_exact: false } => false,
             ReplicaQuery::Scan { cursor, .. } => !self.store().shard(shard).has_issued(cursor),
             _ => true,
@@ -92,14 +103,20 @@ impl Service {
             ReplicaQuery::Usage { is_of_org } => encode(&self.usage_here(shard, is_of_org).await?),
             // It reserves nothing, because a refusal would lose the changes that it has taken.
             ReplicaQuery::Poll(poll) => {
-                send_parts(answers, encode(&self.answer_poll(node, shard, poll).await?)).await;
+                send_parts(answers, &encode(&self.answer_poll(node, shard, poll, None).await?)).await;
                 return Ok(());
             }
-            ReplicaQuery::Wake => return Ok(()),
+            ReplicaQuery::Read(_, request) | ReplicaQuery::Search(_, request) => {
+                let reading =
+                    self.remote.read_handler.read().as_ref().and_then(|handle| handle(shard.clone(), request));
+                let reading = reading.ok_or_else(|| ApiError::Busy("it serves no Redis clients".to_owned()))?;
+                encode(&reading.await.map_err(ApiError::timeout_as_no_quorum)?)
+            }
+            ReplicaQuery::Wake | ReplicaQuery::Changes(..) => return Ok(()),
         };
         let mut reservation = self.pools.large_responses.reservation_for(&shard.org);
         reservation.resize(answer.len())?;
-        send_parts(answers, answer).await;
+        send_parts(answers, &answer).await;
         Ok(())
     }
 
@@ -125,9 +142,9 @@ impl Service {
         let mut rows = self.open_snapshot(shard, query, on_snapshot).await?;
         // The snapshot has been taken by the time that its first rows come.
         let mut chunk = if let Some(rows) = &mut rows { rows.next().await? } else { None };
-        send_parts(answers, encode(&last_event.load(Ordering::SeqCst))).await;
+        send_parts(answers, &encode(&last_event.load(Ordering::SeqCst))).await;
         while let Some((items, rows)) = chunk.zip(rows.as_mut()) {
-            send_parts(answers, encode(&items.into_iter().map(SentRow::from).collect::<Vec<_>>())).await;
+            send_parts(answers, &encode(&items.into_iter().map(SentRow::from).collect::<Vec<_>>())).await;
             chunk = rows.next().await?;
         }
         Ok(())
@@ -137,13 +154,4 @@ impl Service {
 /// The caller takes what cannot be encoded for no answer.
 fn encode(answer: &impl Serialize) -> Vec<u8> {
     rmp_serde::to_vec(&Ok::<_, Rejection>(answer)).unwrap_or_default()
-}
-
-async fn send_parts(answers: &Sender<Bytes>, encoded: Vec<u8>) {
-    let mut parts = encoded.chunks(PART_BYTES_MAX).peekable();
-    while let Some(content) = parts.next() {
-        let mark = if parts.peek().is_some() { MORE_PARTS } else { LAST_PART };
-        // A caller that has gone ends the whole call.
-        let _ = answers.send([content, &[mark]].concat().into()).await;
-    }
 }

@@ -2,11 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
+use tokio_util::task::TaskTracker;
 
 use super::interest::Interest;
+use super::messages::ReadHandler;
 use crate::api::admission::pool::Reservation;
 use crate::store::feed::Watch;
 use crate::types::{NodeId, ShardId};
@@ -18,6 +21,11 @@ const SCANNED_SHARDS_MAX: usize = 4_096;
 pub(in crate::api) struct RemoteState {
     /// The replica that answered each shard's last `SCAN`.
     pub(super) scanned_on: Mutex<BTreeMap<ShardId, NodeId>>,
+    pub(super) read_handler: RwLock<Option<ReadHandler>>,
+    /// Has a task for each subscription of another node. A node that stops waits for them.
+    pub(in crate::api) subscription_tasks: TaskTracker,
+    /// When a gap in keyspace events was last logged, by the monotonic clock.
+    pub(super) gap_logged_at: Mutex<Option<Duration>>,
     /// The feed bounds these, as it does the watched shards.
     pub(super) followers: Mutex<BTreeMap<ShardId, Arc<ShardFollower>>>,
     /// Those of other nodes, by a random id. Each is a watcher of the feed, which bounds them.

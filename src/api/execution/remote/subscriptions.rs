@@ -2,20 +2,23 @@
 //!
 //! The changes wait in the feed until that node polls, so a slow node takes no memory, and no call stays open. The replica wakes it
 //! once after each poll, when there is something to take.
+//!
+//! A replica that stops keeps its subscriptions until they have moved to another replica (`handover.rs`).
 
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::interest::key_weight;
-use super::messages::{ChangesPoll, PolledChange, PolledChanges, ReplicaQuery};
+use super::messages::{ChangesPoll, PollEnd, PollKind, PolledChange, PolledChanges, ReplicaQuery};
 use super::state::PeerSubscription;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::service::Service;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::store::feed::Event;
-use crate::timers::UNPOLLED_MAX;
+use crate::timers::{HANDOVER_WITHIN, UNPOLLED_MAX};
 use crate::types::{Key, NodeId, ShardId};
 
 /// The subscriptions share the memory for tracking, divided by this, for their keys.
@@ -31,26 +34,29 @@ fn is_covered(prefixes: &[String], text: &str) -> bool {
 }
 
 impl Service {
+    /// A node before 0.5.0 names no `kind`.
     pub(super) async fn answer_poll(
         self: &Arc<Self>,
         node: NodeId,
         shard: &ShardId,
         poll: ChangesPoll,
+        kind: Option<PollKind>,
     ) -> Result<PolledChanges, ApiError> {
         let id = poll.subscription.map_or_else(|| self.begin_subscription(node, shard), Ok)?;
         let subscription = self.remote.subscriptions.lock().get(&id).cloned();
         let subscription = subscription.ok_or_else(|| ApiError::Busy("the subscription has ended".to_owned()))?;
+        let (PollKind { catches_up, is_last }, mut has_caught_up) = (kind.unwrap_or_default(), false);
         // A write from before a watch would otherwise be reported to it, if its commit arrives here later.
-        if poll.prefixes.iter().flatten().any(|new| !is_covered(&subscription.prefixes.lock(), new)) {
-            let caught_up = self.catch_up_before_listing(shard);
-            let _ = tokio::time::timeout(self.timeout(None).min(UNPOLLED_MAX) / 4, caught_up).await;
+        if catches_up || poll.prefixes.iter().flatten().any(|new| !is_covered(&subscription.prefixes.lock(), new)) {
+            has_caught_up = self.catch_up_for_events(shard).await;
         }
         let share = self.memory_bounds().tracking / KEYS_MEMORY_DIVISOR / self.remote.subscriptions.lock().len().max(1);
-        let answer = take_changes(&subscription).and_then(|(changes, upto)| {
+        let answer = take_changes(&subscription).and_then(|(changes, upto, has_more)| {
             let keys_bytes_max = apply(&subscription, poll)?.min(share);
-            Ok(PolledChanges { subscription: id, changes, keys_bytes_max, upto })
+            let end = kind.map(|_| PollEnd { has_caught_up, has_more, is_leaving: self.is_draining() });
+            Ok(PolledChanges { subscription: id, changes, keys_bytes_max, upto, end })
         });
-        if answer.is_err() {
+        if !answer.as_ref().is_ok_and(|answer| !is_last || answer.end.is_some_and(|end| end.has_more)) {
             self.remote.subscriptions.lock().remove(&id);
         }
         subscription.polled.notify_one();
@@ -65,37 +71,51 @@ impl Service {
             memory: Mutex::new((self.pools.tracking.reservation_for(&shard.org), 0)),
             polled: Notify::new(),
         };
+        subscription.watch.outlast_close();
         let id = rand::random();
         self.remote.subscriptions.lock().insert(id, Arc::new(subscription));
-        tokio::spawn(Arc::clone(self).wake_subscriber(id, node, shard.clone()));
+        self.remote.subscription_tasks.spawn(Arc::clone(self).wake_subscriber(id, node, shard.clone()));
         Ok(id)
     }
 
     /// Runs for as long as the subscription lasts.
     async fn wake_subscriber(self: Arc<Self>, id: u64, node: NodeId, shard: ShardId) {
         let find = || self.remote.subscriptions.lock().get(&id).cloned();
-        while let Some((subscription, peers)) = find().zip(self.peers.get()) {
-            let wake = async {
-                subscription.watch.changed().await;
-                if let Ok(mut call) = peers.call(&PeerMessage::RemoteShard, &node, &(&shard, ReplicaQuery::Wake)).await
-                {
-                    call.recv().await;
+        let waking = async {
+            while let Some((subscription, peers)) = find().zip(self.peers.get()) {
+                let wake = async {
+                    tokio::select! {
+                        () = subscription.watch.changed() => {}
+                        () = self.drain_begun() => {}
+                    }
+                    let woken = peers.call(&PeerMessage::RemoteShard, &node, &(&shard, ReplicaQuery::Wake)).await;
+                    if let Ok(mut call) = woken {
+                        call.recv().await;
+                    }
+                    if !self.is_draining() {
+                        // It is woken once more, to hear of that.
+                        self.drain_begun().await;
+                        return true;
+                    }
+                    if peers.is_current(&node) { std::future::pending().await } else { false }
+                };
+                tokio::select! {
+                    biased;
+                    () = subscription.polled.notified() => {}
+                    goes_on = tokio::time::timeout(UNPOLLED_MAX, wake) => if goes_on != Ok(true) { break },
                 }
-                if !self.is_draining() {
-                    std::future::pending::<()>().await;
-                }
-            };
-            tokio::select! {
-                biased;
-                () = subscription.polled.notified() => {}
-                _ = tokio::time::timeout(UNPOLLED_MAX, wake) => break,
             }
+        };
+        tokio::select! {
+            () = waking => {}
+            () = self.drain_begun().then(|()| tokio::time::sleep(HANDOVER_WITHIN)) => {}
         }
         self.remote.subscriptions.lock().remove(&id);
     }
 }
 
-fn take_changes(subscription: &PeerSubscription) -> Result<(Vec<PolledChange>, u64), ApiError> {
+/// Also returns the number of the last event that they cover, and whether more wait.
+fn take_changes(subscription: &PeerSubscription) -> Result<(Vec<PolledChange>, u64, bool), ApiError> {
     let (prefixes, mut changes, mut bytes) = (subscription.prefixes.lock(), Vec::new(), 0);
     loop {
         let taken = subscription.watch.take(CHANGES_SOFT_MAX, CHANGES_BYTES_SOFT_MAX)?;
@@ -105,7 +125,7 @@ fn take_changes(subscription: &PeerSubscription) -> Result<(Vec<PolledChange>, u
             changes.push(PolledChange { number, key, upd, op, has_expired });
         }
         if !taken.more || changes.len() >= CHANGES_SOFT_MAX || bytes >= CHANGES_BYTES_SOFT_MAX {
-            return Ok((changes, taken.upto));
+            return Ok((changes, taken.upto, taken.more));
         }
     }
 }

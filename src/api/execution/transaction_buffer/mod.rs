@@ -137,6 +137,7 @@ pub(in crate::api) struct TransactionBuffer {
     message_bytes: usize,
     /// How many rows the last command has loaded without naming their keys beforehand, as a script may.
     undeclared_count: usize,
+    random_seed: i64,
     /// How many random numbers were drawn.
     random_draws: u64,
     pages: WrittenPages,
@@ -170,6 +171,7 @@ impl TransactionBuffer {
             value_bytes_max,
             entries,
             undeclared_count: 0,
+            random_seed: time,
             random_draws: 0,
             pages: WrittenPages::default(),
             messages: Vec::new(),
@@ -177,6 +179,11 @@ impl TransactionBuffer {
             undo: UndoLog::default(),
             usage: CommandUsage::default(),
         }
+    }
+
+    /// With the seed of an earlier attempt, commands draw the same members again, whose pages have been fetched meanwhile.
+    pub(in crate::api) fn with_random_seed(self, random_seed: i64) -> Self {
+        Self { random_seed, ..self }
     }
 
     pub(in crate::api) fn time(&self) -> i64 {
@@ -285,13 +292,18 @@ impl TransactionBuffer {
         entry.absent_since = Some(entry.absent_since.map_or(version, |earlier| earlier.min(version)));
     }
 
+    /// The key's current value, without making the transaction depend on it.
+    pub(in crate::api) fn peek_value(&self, key: &Key) -> Option<&Value> {
+        Some(&self.entries.get(key)?.current.as_ref()?.value)
+    }
+
     /// The type of the key's current value, without making the transaction depend on it.
     pub(in crate::api) fn peek_kind(&self, key: &Key) -> Option<ValueType> {
-        self.entries.get(key)?.current.as_ref().map(|row| row.value.value_type())
+        self.peek_value(key).map(Value::value_type)
     }
 
     /// The clients' keys that were written, and have a value now.
-    pub(super) fn written_keys(&self) -> impl Iterator<Item = &Key> {
+    pub(in crate::api) fn written_keys(&self) -> impl Iterator<Item = &Key> {
         self.entries
             .iter()
             .filter(|(key, entry)| entry.is_written && entry.current.is_some() && !key.is_internal())
@@ -388,7 +400,7 @@ impl TransactionBuffer {
     /// A pseudo-random number. It is derived from the time, so it is fine for picking members but not for secrets.
     pub(in crate::api) fn random(&mut self) -> u64 {
         self.random_draws += 1;
-        BuildHasherDefault::<DefaultHasher>::default().hash_one((self.time, self.random_draws))
+        BuildHasherDefault::<DefaultHasher>::default().hash_one((self.random_seed, self.random_draws))
     }
 
     pub(in crate::api) fn publish(&mut self, message: Publication) -> Result<(), ApiError> {

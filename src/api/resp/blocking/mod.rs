@@ -1,6 +1,9 @@
 //! Blocking pops, such as `BLPOP`. A pop first tries its keys in order. If all are empty, it waits in the queue of each key as a
 //! *waiter*, and holds nothing else.
 //!
+//! On a node that is no replica, it waits at the shard's home instead, where the pushes run (`executor/standing.rs`). The rest of this
+//! module serves the waiters of replicas, readers of streams without a group, and those that no home takes.
+//!
 //! If a batch on this node leaves an element in a key, it serves the key's waiters in the same write. For elements that arrive in any
 //! other way, a task watches each key, and queues one *try* (a non-blocking attempt of the pop) for each element that it sees. Blocked
 //! readers of streams wait in the same queues, and are served by that task.
@@ -12,28 +15,32 @@
 
 mod give_back;
 mod readiness;
+mod undo;
 mod waiters;
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{Either, join_all};
 use tokio::sync::Notify;
 
 use self::readiness::Readiness;
+pub(super) use self::readiness::is_ready;
+pub(super) use self::undo::undo_command;
 pub(super) use self::waiters::BlockedClients;
 use self::waiters::{Waiter, is_transient};
 use crate::api::access::Permission;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, ClientGet, Consistency, Get, ReadConsistency};
 use crate::api::execution::executor::{CommandResult, is_outage, missing_outcome_error, spawn_unless_stopped};
+use crate::api::execution::remote::messages::SentRead;
 use crate::api::listening::presence::client_hung_up;
 use crate::api::resp::context::{CommandResponse, Context};
+use crate::api::resp::inline::OwnedArgs;
 use crate::api::resp::operation::WAITED_KEYS_MAX;
 use crate::api::resp::wait::{Awaited, BlockingPop};
-use crate::api::resp::workspace::CommandFn;
 use crate::collections::stream::{Stream, StreamId};
 use crate::collections::{Collection as _, RawCollection};
 use crate::replication::register::OnConflict;
@@ -85,17 +92,25 @@ impl Context {
         } else {
             sources.iter().try_for_each(|address| self.check_edit(&address.shard))?;
         }
+        // Where the pop waits depends on whether this node has a copy.
+        if let Some(address) = sources.first() {
+            self.caller.service().begin_first_copy(&address.shard).await;
+        }
         // Step 2: try without blocking. After a transient error the client blocks too, and is served by a later try.
-        match self.try_in_order(&pop, &sources).await {
+        let home_shard = self.shard_of_waiting_home(&pop, &sources);
+        let pop_from_any = |shard: &ShardId, has_blocked| {
+            self.clone().pop_from_any_command(shard.clone(), Arc::clone(&pop), has_blocked)
+        };
+        let tried = match &home_shard {
+            Some(shard) => self.shared.executor.submit(pop_from_any(shard, false), None).await,
+            None => self.try_in_order(&pop, &sources).await,
+        };
+        match tried {
             Ok(Some(response)) => return Ok(response),
             Err(ApiError::SlowClient(_)) => return Ok(CommandResponse::close_without_reply()),
             Err(why) if !is_transient(&why) => return Err(why),
             _ => {}
         }
-        // Step 3: join the queue of each key. Dropping the guard that `block` returns leaves the queues.
-        let watch =
-            |address: &Address, notifier| spawn_unless_stopped(self.clone().watch_key(address.clone(), notifier));
-        let (guard, mut result_rx) = blocked_clients.block(self, &pop, sources, registration.arrival_number, watch)?;
         let timed_out = async {
             match pop.wait.timeout {
                 Some(timeout) => {
@@ -105,22 +120,58 @@ impl Context {
                 None => std::future::pending().await,
             }
         };
-        // Step 4: wait. Giving up also goes through the `result_rx` channel, and only once no try is in progress. So exactly one result
-        // arrives, and an element that a try has taken is never dropped.
-        let give_up = async {
-            let result = tokio::select! {
+        let mut wait_over = pin!(async {
+            tokio::select! {
                 () = timed_out => Ok(None),
                 () = self.caller.client_probe().hung_up() => Err(client_hung_up()),
                 () = blocked_clients.all_waits_ended() => Ok(Some(CommandResponse::close_without_reply())),
                 response = registration.unblocker.unblocked(self) => Ok(response),
+            }
+        });
+        // Step 3: wait at the home. An element that it has taken meanwhile wins over the end of the wait.
+        if let Some(shard) = &home_shard
+            && let counted = registration.count_as_blocked_at_home(&pop, &sources)
+            && let Some(mut waiter) = self.shared.executor.wait_at_home(pop_from_any(shard, true), Box::new(counted))
+        {
+            let (served, over) = tokio::select! {
+                biased;
+                served = waiter.served() => (Some(served), None),
+                over = &mut wait_over => (None, Some(over)),
+                () = blocked_clients.pops_paused() => (None, None),
+                // The next try on this node says why.
+                () = self.caller.denied(Permission::Write(shard)) => (None, None),
             };
-            guard.waiter.end_wait(result).await;
-        };
+            waiter.leave();
+            let served = match served {
+                Some(served) => served,
+                None => waiter.served().await,
+            };
+            if let Some(result) = served.or(over) {
+                return Ok(self.response_after_wait(result));
+            }
+        }
+        // Step 4: or else join the queue of each key on this node. Dropping the guard that `block` returns leaves the queues.
+        let watch =
+            |address: &Address, notifier| spawn_unless_stopped(self.clone().watch_key(address.clone(), notifier));
+        let (guard, mut result_rx) = blocked_clients.block(self, &pop, sources, registration.arrival_number, watch)?;
+        // Giving up also goes through the `result_rx` channel, and only once no try is in progress. So exactly one result arrives, and an
+        // element that a try has taken is never dropped.
+        let give_up = async { guard.waiter.end_wait(wait_over.await).await };
         let result = tokio::select! {
             result = &mut result_rx => result,
             () = give_up => result_rx.await,
         };
         Ok(self.response_after_wait(result.unwrap_or_else(|_| Err(missing_outcome_error()))))
+    }
+
+    /// The shard of the pop's keys, if they are all in one, and the pop can wait at its home.
+    fn shard_of_waiting_home(&self, pop: &BlockingPop, sources: &[Address]) -> Option<ShardId> {
+        let shard = &sources.first()?.shard;
+        let may_wait = !pop.wait.awaited.is_read()
+            && self.raw_args.is_some()
+            && !self.shared.blocked_clients.are_pops_paused()
+            && sources.iter().all(|source| source.shard == *shard);
+        (may_wait && self.shared.executor.home_for_waiting(shard).is_some()).then(|| shard.clone())
     }
 
     /// The reply of a client that has been blocked. A `result` of `None` means that the wait has timed out or was unblocked.
@@ -183,13 +234,31 @@ impl Context {
 
     /// Tries a blocking read of streams, which writes nothing and so needs no latch. `None` if there is no new entry.
     async fn try_to_read(self, pop: Arc<BlockingPop>) -> CommandResult {
-        let (keys, has_found) = (pop.wait.keys.clone(), Arc::new(AtomicBool::new(false)));
-        let has_found_in_program = Arc::clone(&has_found);
-        let program: CommandFn = Box::new(move |workspace, reply| {
-            (pop.program)(workspace, reply).map(|found| has_found_in_program.store(found, Ordering::Relaxed))
-        });
-        let response = self.query(keys, program).await?;
-        Ok(has_found.load(Ordering::Relaxed).then_some(response))
+        let nothing = self.answer(|reply| reply.nil_array()).encoded_reply;
+        let shard = self.keyspace.common_shard(&pop.wait.keys.iter().collect::<Vec<_>>())?.into_owned();
+        let response = match self.resolved_xread(&pop).filter(|_| self.caller.service().replicator.is_remote(&shard)) {
+            Some(args) => {
+                self.caller.check(Permission::Read(&shard))?;
+                let context = Self { read_consistency: ReadConsistency::Fresh, caller: self.caller.prepaid(), ..self };
+                context.read_remotely(shard, SentRead::Command(Arc::new(args))).await?
+            }
+            None => {
+                let keys = pop.wait.keys.clone();
+                self.query(keys, Box::new(move |workspace, reply| (pop.program)(workspace, reply).map(drop))).await?
+            }
+        };
+        Ok((response.encoded_reply != nothing).then_some(response))
+    }
+
+    /// The arguments of this `XREAD`, with the id that each `$` stands for.
+    fn resolved_xread(&self, pop: &BlockingPop) -> Option<OwnedArgs> {
+        let (Awaited::EntryAfter(ids), args) = (&pop.wait.awaited, self.raw_args.as_ref()?.args()) else { return None };
+        let mut resolved = OwnedArgs::default();
+        args.from(0).take(args.len() - ids.len()).for_each(|word| resolved.push(word));
+        for id in &**ids {
+            resolved.push(id.get()?.to_string().as_bytes());
+        }
+        Some(resolved)
     }
 
     /// Tries each key once, until one has an element.

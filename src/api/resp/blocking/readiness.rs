@@ -107,6 +107,16 @@ impl<'a> Readiness<'a> {
     }
 }
 
+/// Whether a try of this one waiter is likely to find something in a key with this `value`.
+pub(in crate::api::resp) fn is_ready(
+    service: &Arc<Service>,
+    address: &Address,
+    value: Option<&Value>,
+    wait: &Wait,
+) -> bool {
+    Readiness::new(service, address, value, std::iter::once(wait)).can_serve(wait, &address.key)
+}
+
 /// Opens a stream in this node's copy. A large stream is stored in several rows, its *pages*. A page that cannot be read is no error at
 /// first: the returned reader records it, and has to be checked after the stream was used.
 fn open_stream(service: &Arc<Service>, address: &Address, value: &Value) -> (Stream, Rc<PageReader>) {

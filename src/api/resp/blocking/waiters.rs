@@ -3,7 +3,7 @@
 //! A waiter is served by a *try*, a non-blocking run of its pop. The batch or task that runs a try first *reserves* the waiter, so that no
 //! two tries take an element for the same client.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -30,12 +30,14 @@ pub(in crate::api::resp) struct BlockedClients {
     by_key: Mutex<KeyMap<Address, WaiterQueue>>,
     /// The unblocker of each pop in progress, by the number of its connection.
     unblockers: Mutex<HashMap<i64, Arc<Unblocker>>>,
-    /// How many clients are waiting.
+    /// The pops that wait at a home, by arrival number.
+    at_homes: Arc<Mutex<BTreeMap<u64, PopAtHome>>>,
+    /// How many clients are waiting on this node.
     count: AtomicUsize,
     /// Numbers the pops in order of arrival.
     next_arrival_number: AtomicU64,
     /// Pops take nothing any more: the node is about to stop, and a worker could not finish another job.
-    are_pops_paused: AtomicBool,
+    pops_paused: CancellationToken,
     /// Cancelled to end all waits, when the node stops.
     all_waits_ended: CancellationToken,
 }
@@ -222,24 +224,37 @@ impl BlockedClients {
     }
 
     pub(in crate::api::resp) fn count(&self) -> usize {
-        self.count.load(Ordering::Relaxed)
+        self.count.load(Ordering::Relaxed) + self.at_homes.lock().len()
+    }
+
+    /// Whether a client waits on this node.
+    pub(in crate::api::resp) fn has_waiters(&self) -> bool {
+        self.count.load(Ordering::Relaxed) > 0
     }
 
     /// How many keys are waited for, and how many of these by a consumer of a stream's group (`XREADGROUP`).
     pub(in crate::api::resp) fn keys(&self) -> (usize, usize) {
-        let by_key = self.by_key.lock();
-        let is_consumer = |waiter: &Arc<Waiter>| matches!(waiter.pop.wait.awaited, Awaited::Undelivered { .. });
-        let queues = by_key.values().filter(|queue| !queue.waiters.is_empty());
-        (queues.clone().count(), queues.filter(|queue| queue.waiters.values().any(is_consumer)).count())
+        let mut has_consumer = KeyMap::<Address, bool>::default();
+        for (address, queue) in self.by_key.lock().iter().filter(|(_, queue)| !queue.waiters.is_empty()) {
+            has_consumer.insert(address.clone(), queue.waiters.values().any(|waiter| is_consumer(&waiter.pop)));
+        }
+        for PopAtHome { sources, is_consumer, .. } in self.at_homes.lock().values() {
+            sources.iter().for_each(|address| *has_consumer.entry(address.clone()).or_default() |= is_consumer);
+        }
+        (has_consumer.len(), has_consumer.values().filter(|has| **has).count())
     }
 
     /// Keeps pops from taking elements from now on. Their clients stay blocked.
     pub(in crate::api::resp) fn pause_pops(&self) {
-        self.are_pops_paused.store(true, Ordering::Relaxed);
+        self.pops_paused.cancel();
     }
 
     pub(super) fn are_pops_paused(&self) -> bool {
-        self.are_pops_paused.load(Ordering::Relaxed)
+        self.pops_paused.is_cancelled()
+    }
+
+    pub(super) async fn pops_paused(&self) {
+        self.pops_paused.cancelled().await;
     }
 
     /// Ends all waits, because the node is stopping. Their connections close without a reply.
@@ -255,6 +270,11 @@ impl BlockedClients {
     /// Whether that connection has a blocking pop under way.
     pub(in crate::api::resp) fn is_blocked(&self, client: i64) -> bool {
         self.unblockers.lock().contains_key(&client)
+    }
+
+    /// For each of these connections whose pop waits at a home, a token that is cancelled once that is over.
+    pub(in crate::api::resp) fn pops_at_homes(&self, clients: &BTreeSet<i64>) -> Vec<CancellationToken> {
+        self.at_homes.lock().values().filter(|pop| clients.contains(&pop.client)).map(|pop| pop.gone.clone()).collect()
     }
 
     /// `CLIENT UNBLOCK`. Returns false if that connection has no pop in progress in a shard that `caller` may write.
@@ -329,6 +349,36 @@ pub(super) struct PopRegistration<'a> {
     /// Waiters are served in the order of their tickets.
     pub(super) arrival_number: u64,
     pub(super) unblocker: Arc<Unblocker>,
+}
+
+impl PopRegistration<'_> {
+    /// Counts the client as blocked until the guard is dropped.
+    pub(super) fn count_as_blocked_at_home(&self, pop: &BlockingPop, sources: &[Address]) -> BlockedAtHome {
+        let (client, sources, is_consumer) = (self.client, sources.to_vec(), is_consumer(pop));
+        let at_home = PopAtHome { client, sources, is_consumer, gone: CancellationToken::new() };
+        self.table.at_homes.lock().insert(self.arrival_number, at_home);
+        BlockedAtHome(Arc::clone(&self.table.at_homes), self.arrival_number)
+    }
+}
+
+struct PopAtHome {
+    client: i64,
+    sources: Vec<Address>,
+    is_consumer: bool,
+    /// Cancelled once the home can take nothing for it any more.
+    gone: CancellationToken,
+}
+
+pub(super) struct BlockedAtHome(Arc<Mutex<BTreeMap<u64, PopAtHome>>>, u64);
+
+impl Drop for BlockedAtHome {
+    fn drop(&mut self) {
+        self.0.lock().remove(&self.1).inspect(|pop| pop.gone.cancel());
+    }
+}
+
+fn is_consumer(pop: &BlockingPop) -> bool {
+    matches!(pop.wait.awaited, Awaited::Undelivered { .. })
 }
 
 impl Drop for PopRegistration<'_> {

@@ -198,13 +198,20 @@ fn unblock(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     }
     let id = integer(args.at(2))?;
     Ok(Request::action(move |handler_context, reply| {
-        reply.count(handler_context.shared.blocked_clients.unblock(id, is_error, handler_context.caller).into());
+        let HandlerContext { shared, caller, client, .. } = handler_context;
+        let is_unblocked = shared.blocked_clients.unblock(id, is_error, caller);
+        if is_unblocked {
+            *client.ended_pops.lock() = shared.blocked_clients.pops_at_homes(&[id].into());
+        }
+        reply.count(is_unblocked.into());
     }))
 }
 
 /// Kills the matching connections, and returns their number.
 fn end(filter: &ClientFilter, handler_context: &mut HandlerContext<'_>) -> usize {
-    let (count, is_me) = handler_context.shared.clients.kill(filter, handler_context.client, handler_context.caller);
-    handler_context.session.is_closing |= is_me;
-    count
+    let HandlerContext { session, caller, shared, client } = handler_context;
+    let killed = shared.clients.kill(filter, client, caller);
+    session.is_closing |= killed.contains(&session.id);
+    *client.ended_pops.lock() = shared.blocked_clients.pops_at_homes(&killed);
+    killed.len()
 }

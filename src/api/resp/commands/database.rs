@@ -91,6 +91,9 @@ fn keys(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let job = Job::reading(|mut context| async move {
         let ((shard, prefix), glob) =
             (context.keyspace.shard_and_prefix(&literal_prefix(&pattern))?, Glob::new(&pattern));
+        if let Some(searched) = Box::pin(context.search_remotely(&shard, None)).await {
+            return searched;
+        }
         context.catch_up_to_list(&shard).await?;
         let is_wanted = move |key: &Key, budget: &Budget| glob.matches(&decode_key(key), budget);
         let keys = context.caller.keys_where(&shard, prefix, REPLY_BYTES_MAX, is_wanted).await?;
@@ -175,6 +178,9 @@ pub(super) fn cursor(word: &[u8]) -> Result<u64, Refusal> {
 async fn scan_page(mut context: Context, cursor: u64, scan: Scan) -> Result<CommandResponse, ApiError> {
     let pattern = scan.pattern.as_deref().unwrap_or(b"*");
     let ((shard, _), glob) = (context.keyspace.shard_and_prefix(&literal_prefix(pattern))?, Glob::new(pattern));
+    if let Some(searched) = Box::pin(context.search_remotely(&shard, Some(cursor))).await {
+        return searched;
+    }
     // A scan has to return the keys that exist from its first page on, so a new scan catches up first. A scan is new here unless its
     // cursor came from this node's file of the shard.
     if !context.caller.service().store().loaded_shard(&shard).is_some_and(|copy| copy.has_issued(cursor)) {

@@ -64,10 +64,22 @@ impl Context {
         if self.shard_of_checked_read(&keys).is_some() {
             self.caller.prepay(&shard, keys.len())?;
         }
-        let program = Arc::new(program);
-        if let Ok(rows) = self.read_rows(&keys).await? {
+        let rows = self.read_rows(&keys).await?;
+        self.answer_query(shard, keys, rows, Arc::new(program), || ()).await
+    }
+
+    /// The rest of [`Self::query`], once the rows are read. Calls `on_newer_rows` if it answers from others.
+    pub(in crate::api::resp) async fn answer_query(
+        self,
+        shard: ShardId,
+        keys: Vec<Key>,
+        rows: Result<BTreeMap<Key, Row>, Contended>,
+        program: Arc<CommandFn>,
+        on_newer_rows: impl FnMut(),
+    ) -> Result<CommandResponse, ApiError> {
+        if let Ok(rows) = rows {
             keys.iter().for_each(|key| self.shared.statistics.record_lookup(rows.contains_key(key)));
-            if let Ok(response) = self.clone().query_rows(shard, &keys, rows, &program, || ()).await? {
+            if let Ok(response) = self.clone().query_rows(shard, &keys, rows, &program, on_newer_rows).await? {
                 return Ok(response);
             }
         }
@@ -87,7 +99,7 @@ impl Context {
     }
 
     /// Has a read whose rounds keep losing to writers join their batches.
-    async fn read_in_executor(self, read: MultiKeyOp) -> Result<CommandResponse, ApiError> {
+    pub(in crate::api::resp) async fn read_in_executor(self, read: MultiKeyOp) -> Result<CommandResponse, ApiError> {
         // It writes nothing, so it may run on a connection with local writes too.
         let context = Self { write_consistency: Consistency::Quorum, ..self };
         Box::pin(context.atomically(AtomicGroup::of(read), Watched::default(), None)).await
@@ -133,8 +145,11 @@ impl Context {
         let mut resources = self.caller.service().resources_without_page_limit(&shard);
         loop {
             // The attempt may move to another thread, so it owns all that it uses.
-            let (buffer, program, attempt_resources) =
-                (self.new_buffer(&rows), Arc::clone(program), Arc::clone(&resources));
+            let (buffer, program, attempt_resources) = (
+                self.new_buffer(&rows).with_random_seed(resources.random_seed),
+                Arc::clone(program),
+                Arc::clone(&resources),
+            );
             let (version, keyspace) = (self.version, self.keyspace.clone());
             let attempt = move |budget: &Budget| {
                 attempt_resources.memory.reserve(MemoryUse::Rows, buffer.bytes())?;
@@ -167,6 +182,16 @@ impl Context {
         let Ok(rows) = self.read_together(&keys).await? else {
             return self.read_in_executor(MultiKeyOp::ReadEach(keys, reply_kind)).await;
         };
+        self.answer_each(keys, rows, reply_kind).await
+    }
+
+    /// The rest of [`Self::read_each`]. Without `rows`, it reads the keys one by one.
+    pub(in crate::api::resp) async fn answer_each(
+        &self,
+        keys: Vec<Key>,
+        rows: Option<FoundRows>,
+        reply_kind: MultiReadReply,
+    ) -> Result<CommandResponse, ApiError> {
         match reply_kind {
             MultiReadReply::Values => self.read_values(keys, rows).await,
             MultiReadReply::Count => {

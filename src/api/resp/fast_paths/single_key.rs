@@ -80,7 +80,10 @@ impl Context {
     }
 
     /// Charges a reply whose length was not known in advance to the memory budget for replies.
-    pub(super) fn reserve_reply_memory(&self, response: CommandResponse) -> Result<CommandResponse, ApiError> {
+    pub(in crate::api::resp) fn reserve_reply_memory(
+        &self,
+        response: CommandResponse,
+    ) -> Result<CommandResponse, ApiError> {
         let mut reservation = self.caller.reply_reservation(&self.keyspace.shard.org);
         reservation.resize(response.encoded_reply.len())?;
         Ok(CommandResponse { reservation: Some(reservation), ..response })

@@ -202,6 +202,21 @@ impl Tracking {
         waits
     }
 
+    /// [`Self::follow_reads`] and [`Self::record_reads`] for several commands, each with its number. They must not read before the waits end.
+    pub(super) fn follow_and_record(
+        &mut self,
+        trackers: &Trackers,
+        keyspace: &Keyspace,
+        mut reads: Vec<(u64, Vec<Key>)>,
+    ) -> Vec<PollWait> {
+        reads.retain(|(command, _)| self.records(*command));
+        let Some(&(command, _)) = reads.first() else { return self.prefix_waits() };
+        let keys: Vec<_> = reads.into_iter().flat_map(|(_, keys)| keys).collect();
+        let waits = self.follow_reads(trackers, keyspace, command, keys.clone());
+        self.record_reads(trackers, keyspace, command, &keys.iter().collect::<Vec<_>>());
+        waits
+    }
+
     /// What to wait for until replicas follow the prefixes in remote shards.
     pub(super) fn prefix_waits(&self) -> Vec<PollWait> {
         let with_prefixes = self.shards.iter().filter(|(_, (_, prefixes))| !prefixes.is_empty());

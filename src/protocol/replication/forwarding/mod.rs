@@ -15,6 +15,8 @@
 //!
 //! `R` is the reply to one command.
 
+pub mod claim;
+
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
@@ -31,6 +33,7 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// The content of a receipt's row.
 #[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Clone, PartialEq, Eq, Hash))]
 pub struct Receipt<R> {
     /// The number of the last batch that has ended.
     number: u64,
@@ -110,6 +113,17 @@ impl<R> CallAnswer<R> {
     #[must_use]
     pub fn after_failed_write(may_take_effect: bool) -> Option<Self> {
         (!may_take_effect).then_some(Self::CannotBeHome)
+    }
+
+    /// What the origin does if this is the last answer of its call.
+    #[must_use]
+    pub fn after_call(self) -> AfterCall<R> {
+        match self {
+            Self::Working | Self::Granted | Self::SeeReceipt => AfterCall::Cancel,
+            Self::ReceiptUnusable | Self::CannotBeHome => AfterCall::TryAgain,
+            Self::RunAtOrigin | Self::NeedsScripts => AfterCall::RunLocally,
+            Self::Failed(reply) => AfterCall::FailFirst(reply),
+        }
     }
 
     /// Whether the batch may be sent again under the same number, with the texts of its scripts.
@@ -196,17 +210,18 @@ impl ReceiptHandle {
 
     /// The call is over, with this last answer or without any.
     pub fn on_call_end<R>(&mut self, answer: Option<CallAnswer<R>>) -> AfterCall<R> {
-        let not_run = match answer {
-            None => return AfterCall::Cancel,
-            Some(CallAnswer::Working | CallAnswer::Granted | CallAnswer::SeeReceipt) => return AfterCall::Cancel,
-            // The next batch needs a new receipt.
-            Some(CallAnswer::ReceiptUnusable) => return AfterCall::TryAgain,
-            Some(CallAnswer::CannotBeHome) => AfterCall::TryAgain,
-            Some(CallAnswer::RunAtOrigin | CallAnswer::NeedsScripts) => AfterCall::RunLocally,
-            Some(CallAnswer::Failed(reply)) => AfterCall::FailFirst(reply),
-        };
+        // The next batch then needs a new receipt.
+        let is_unusable = matches!(answer, Some(CallAnswer::ReceiptUnusable));
+        let next = answer.map_or(AfterCall::Cancel, CallAnswer::after_call);
+        if !is_unusable && !matches!(next, AfterCall::Cancel) {
+            self.on_nothing_written();
+        }
+        next
+    }
+
+    /// The home has answered that the batch has written nothing, and never will.
+    pub fn on_nothing_written(&mut self) {
         self.is_idle = true;
-        not_run
     }
 
     /// Starts to cancel the batch, from the row in the local copy. If that tells nothing, a majority is asked.

@@ -1,8 +1,9 @@
 //! Decides by a used shard's size whether this node copies it, or leaves it *remote*.
 //!
-//! A shard is copied if it is within `store.copy_size_max` and fits the disk. A copy that outgrows either is given up. A remote shard is
-//! copied once twice its size would be allowed, so that one near the bound does not flap.
+//! A shard is copied if it fits the disk, and is within `store.copy_size_max` or named in `store.copy_shards`. A copy that outgrows its
+//! bound is given up. A remote shard is copied once twice its size would be allowed, so that one near the bound does not flap.
 
+use std::sync::Weak;
 use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt;
@@ -32,7 +33,7 @@ pub(super) fn needs_copy(handles: &Handles, shard: &ShardId) -> bool {
 
 /// Whether to copy the shard, if it had `factor` times the size that a majority reports.
 pub(super) async fn should_copy(handles: &Handles, shard: &ShardId, factor: u64) -> Result<bool, Rejection> {
-    let bytes_max = handles.copies.bytes_max.unwrap_or(u64::MAX);
+    let bytes_max = handles.copies.limit.bytes_max(shard).unwrap_or(u64::MAX);
     if needs_copy(handles, shard) || bytes_max == 0 {
         return Ok(needs_copy(handles, shard));
     }
@@ -58,21 +59,22 @@ pub(super) async fn give_up_large_copies(handles: &Handles, mut shards: Vec<Shar
     // The room of a copy that was given up before is about to be free.
     let is_short =
         (without_room.is_some() || handles.store.is_short_of_room_for_copies()) && !has_files_to_discard(handles);
-    let bytes_max = handles.copies.bytes_max;
     if is_short {
         shards = handles.followed_shards();
-    } else if bytes_max.is_none() {
-        return false;
+    } else {
+        shards.retain(|shard| handles.copies.limit.bytes_max(shard).is_some());
     }
     shards.retain(|shard| handles.copies.may_give_up(shard) && !needs_copy(handles, shard));
     if shards.is_empty() {
         return false;
     }
-    let store = handles.store.clone();
+    let (store, copies) = (handles.store.clone(), handles.copies.clone());
     let find = move || {
         let cause = without_room.filter(|refused| refused.is_cause).map(|refused| refused.id);
         let largest = is_short.then(|| store.largest_worth_discarding(&shards).or(cause)).flatten();
-        let is_too_large = |shard: &ShardId| bytes_max.is_some_and(|max| max == 0 || store.is_larger_than(shard, max));
+        let is_too_large = |shard: &ShardId| {
+            copies.limit.bytes_max(shard).is_some_and(|max| max == 0 || store.is_larger_than(shard, max))
+        };
         shards.retain(|shard| largest.as_ref() == Some(shard) || is_too_large(shard));
         Ok(shards)
     };
@@ -80,14 +82,28 @@ pub(super) async fn give_up_large_copies(handles: &Handles, mut shards: Vec<Shar
     for shard in &given_up {
         let cause = if is_short { "the disk is filling up" } else { "it is larger than store.copy_size_max" };
         tracing::info!(%shard, "this node goes on without a copy of the shard: {cause}");
-        handles.store.feed().begin_remote(shard);
-        handles.copies.set_remote(shard);
-        handles.store.feed().reset_watchers(shard);
+        give_up(handles, shard).await;
         for link in handles.transport.links() {
             tokio::spawn(tokio::time::timeout(COPY_CALL_TIMEOUT, unfollow(handles.clone(), link.node, shard.clone())));
         }
     }
     !given_up.is_empty()
+}
+
+/// Makes the shard remote. Its watchers go on with a replica's changes, or else start over.
+async fn give_up(handles: &Handles, shard: &ShardId) {
+    let switch = || {
+        handles.store.feed().begin_remote(shard);
+        handles.copies.set_remote(shard);
+    };
+    let keeper = handles.api_handlers.watch_keeper.get().and_then(Weak::upgrade);
+    if let Some(keeper) = keeper.filter(|_| handles.store.feed().is_watched(shard))
+        && keeper.move_watches(shard, &switch).await
+    {
+        return;
+    }
+    switch();
+    handles.store.feed().reset_watchers(shard);
 }
 
 /// Whether a remote shard still has a file.

@@ -47,7 +47,7 @@ impl NodeHandshake {
     }
 
     /// Whether the peer is connected, and speaks this version.
-    pub(in crate::replication::quorum) fn peer_speaks(&self, peer: &NodeId, version: u16) -> bool {
+    pub(crate) fn peer_speaks(&self, peer: &NodeId, version: u16) -> bool {
         self.version_of(peer).is_some_and(|spoken| spoken >= version)
     }
 

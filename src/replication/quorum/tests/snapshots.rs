@@ -210,7 +210,8 @@ fn handles_without_driver(node: &Node) -> (Handles, mpsc::Receiver<Input>) {
     let ((inputs, inbox), Node { store, replicator, transport, clock }) = (mpsc::channel(1), node);
     let steady = SteadyClock::new(clock.clone(), store.saved_clock_offset());
     let (handshake, membership) = (replicator.handshake.clone(), replicator.membership.borrow().clone());
-    (Handles::new(clock.clone(), steady, handshake, store.clone(), transport.clone(), inputs, membership), inbox)
+    let (clocks, copy_limit) = ((clock.clone() as _, steady), CopyLimit::default());
+    (Handles::new(clocks, handshake, store.clone(), transport.clone(), inputs, membership, copy_limit), inbox)
 }
 
 /// Otherwise peers would compare rows with half a copy, and list all keys.

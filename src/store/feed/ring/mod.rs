@@ -93,6 +93,8 @@ struct Watcher<Notifier> {
     next_unread: Option<u64>,
     /// If set, the watcher must start over with a snapshot.
     has_missed_change: bool,
+    /// It goes on once the ring is closed.
+    outlasts_close: bool,
     notifier: Notifier,
 }
 
@@ -368,6 +370,7 @@ impl<Notifier: Clone> Ring<Notifier> {
             tracking: None,
             next_unread: None,
             has_missed_change: false,
+            outlasts_close: false,
             notifier,
         };
         self.watchers.insert(id, watcher);
@@ -468,6 +471,20 @@ impl<Notifier: Clone> Ring<Notifier> {
         self.last_number
     }
 
+    /// Lets a watcher that has missed a change go on with the events that are left. Returns whether it had.
+    pub(super) fn skip_gap(&mut self, id: WatcherId) -> bool {
+        let has_gap = self.watchers.get_mut(&id).is_some_and(|watcher| std::mem::take(&mut watcher.has_missed_change));
+        if has_gap {
+            // A gap drops all earlier events of its shard.
+            self.rewind(id, 0);
+        }
+        has_gap
+    }
+
+    fn is_closed_for(&self, id: WatcherId) -> bool {
+        self.is_closed && !self.watchers.get(&id).is_some_and(|watcher| watcher.outlasts_close)
+    }
+
     /// Whether [`Ring::take`] has events or an error to return.
     pub(super) fn is_pending(&self, id: WatcherId) -> bool {
         let has_visible_event = |watcher: &Watcher<Notifier>| {
@@ -475,14 +492,14 @@ impl<Notifier: Clone> Ring<Notifier> {
                 self.withheld_after.get(&watcher.shard).is_none_or(|last_visible| next <= *last_visible)
             })
         };
-        self.is_closed
+        self.is_closed_for(id)
             || self.watchers.get(&id).is_none_or(|watcher| has_visible_event(watcher) || watcher.has_missed_change)
     }
 
     /// The next events that concern a watcher: at most `events_max`, and no further one once they have `bytes_max` bytes
     /// of keys and values together.
     pub(super) fn take(&mut self, id: WatcherId, events_max: usize, bytes_max: usize) -> Result<EventBatch, WatchEnd> {
-        if self.is_closed {
+        if self.is_closed_for(id) {
             return Err(WatchEnd::Stopping);
         }
         let Some(watcher) = self.watchers.get_mut(&id) else { return Err(WatchEnd::Lost) };

@@ -30,6 +30,18 @@ impl<Notifier: Clone> Ring<Notifier> {
         if self.remote_shards.remove(shard) { self.reset_watchers(shard) } else { Vec::new() }
     }
 
+    pub(in crate::store::feed) fn outlast_close(&mut self, id: WatcherId) {
+        self.watchers.get_mut(&id).into_iter().for_each(|watcher| watcher.outlasts_close = true);
+    }
+
+    /// Makes the tracking watchers start over, and wakes the key watches.
+    pub(in crate::store::feed) fn reset_key_readers(&mut self, shard: &ShardId) -> Vec<Notifier> {
+        let tracking =
+            self.watchers.iter().filter(|(_, watcher)| watcher.shard == *shard && watcher.tracking.is_some());
+        let ids = tracking.map(|(id, _)| *id).collect();
+        self.mark_missed_change(ids).into_iter().chain(self.key_watches.of_shard(shard)).collect()
+    }
+
     pub(in crate::store::feed) fn change_keys(&mut self, id: WatcherId, added: &[Key], removed: &[Key]) {
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         let Some(channel) = self.channels.get_mut(&watcher.shard) else { return };

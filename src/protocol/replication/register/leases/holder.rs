@@ -10,7 +10,7 @@ use crate::clock::{Now, nanos};
 use crate::cluster::membership::majority;
 use crate::cluster::placement::ReplicaLookup;
 use crate::replication::register::checks::{CHECK_KEYS_MAX, ReadVersion};
-use crate::types::{Ballot, KeyMap, ShardId};
+use crate::types::{Ballot, Key, KeyMap, ShardId};
 
 /// A key that got no lease is not asked for again within this time.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(500);
@@ -131,6 +131,19 @@ impl LeaseHolder {
             self.note_unleased_read(now.monotonic, hash, shard, read);
             true
         });
+    }
+
+    /// Whether a majority has granted a lease on this version, and no recall of it has come. It was current when a term last ran.
+    #[must_use]
+    pub fn is_unrecalled(&self, shard: &ShardId, read: &ReadVersion) -> bool {
+        self.leases.get(&KeyHash::of(shard, read.key())).is_some_and(|lease| {
+            lease.version == *read && *lease.shard == *shard && lease.grantors.count_ones() >= lease.needed
+        })
+    }
+
+    /// Gives up the lease on a key that is known to have changed. Without a term, its recall would not come before the next request.
+    pub fn give_up(&mut self, shard: &ShardId, key: &Key) {
+        self.leases.get_mut(&KeyHash::of(shard, key)).into_iter().for_each(|lease| lease.grantors = 0);
     }
 
     fn note_unleased_read(&mut self, now: Duration, hash: KeyHash, shard: &ShardId, read: &ReadVersion) {

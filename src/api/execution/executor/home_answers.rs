@@ -1,0 +1,114 @@
+//! How a home answers the calls of origins, whether they bring batches (`home.rs`) or waiting pops (`parked.rs`).
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::de::IgnoredAny;
+use tokio::sync::mpsc;
+
+use super::dialect::DialectHooks;
+use super::forwarded_batch::{BatchAnswer, HomeAnswer, SentReceipt};
+use super::queue_entry::{ForwardError, ForwardOutcome, HomeResult};
+use super::receipt::RecordedReply;
+use super::{Executor, older_homes};
+use crate::api::access::caller::Caller;
+use crate::api::error::{ApiError, Written};
+use crate::api::execution::command::Address;
+use crate::api::execution::parts::{HEARTBEAT, send_parts};
+use crate::api::execution::service::Service;
+use crate::messagepack;
+use crate::replication::forwarding::Receipt;
+use crate::timers::Patience;
+use crate::types::{Key, ShardId};
+
+/// What serving a call needs. The `caller` has all rights, because the origin has checked those of its clients.
+pub(super) struct HomeContext {
+    pub(super) executor: Arc<Executor>,
+    pub(super) dialect: Arc<dyn DialectHooks>,
+    pub(super) caller: Caller,
+}
+
+/// The call is over without a final answer: the origin has ended it, or this node cannot serve it.
+pub(super) struct CallAborted;
+
+/// Sends the answers of one call.
+pub(super) struct AnswerSender {
+    pub(super) sender: mpsc::Sender<Bytes>,
+    /// False for the requests that nodes before 0.5.0 know.
+    pub(super) is_in_parts: bool,
+}
+
+impl AnswerSender {
+    /// Fails if the origin has ended the call.
+    pub(super) async fn send(&self, answer: impl Into<BatchAnswer>) -> Result<(), CallAborted> {
+        let answer = answer.into();
+        let is_sent = if self.is_in_parts {
+            let encoded = rmp_serde::to_vec(&answer).map_err(|_| CallAborted)?;
+            drop(answer);
+            send_parts(&self.sender, &encoded).await
+        } else {
+            self.sender.send(older_homes::encode_answer(&answer).ok_or(CallAborted)?).await.is_ok()
+        };
+        if is_sent { Ok(()) } else { Err(CallAborted) }
+    }
+
+    /// For a call whose answers are in parts. It does not wait for an origin that reads slowly.
+    pub(super) fn send_heartbeat(&self) {
+        let _ = self.sender.try_send(HEARTBEAT);
+    }
+
+    pub(super) async fn keep_alive(&self, patience: Patience) -> Infallible {
+        loop {
+            tokio::time::sleep(patience.heartbeat).await;
+            self.send_heartbeat();
+        }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+
+    pub(super) async fn closed(&self) {
+        self.sender.closed().await;
+    }
+}
+
+/// The receipt's row after the batch's write.
+pub(super) async fn sent_receipt(service: &Service, shard: &ShardId, key: &Key) -> Option<SentReceipt> {
+    let row = service.last_found(&Address { shard: shard.clone(), key: key.clone() }).await?.row?.into_row()?;
+    let (Receipt::<IgnoredAny> { mut keys, .. }, copy) =
+        (messagepack::decode(row.value.as_bytes()).ok()?, service.store().shard(shard));
+    keys.retain(|key| copy.committed_in_memory(key).is_none_or(|stored| stored.last_write() >= row.upd));
+    Some((row, keys))
+}
+
+/// Translates the result of a forwarded batch into the last answer of its call. `None` if it is unknown whether the batch was written.
+/// Without an answer, the origin cancels the batch and turns to another home.
+pub(super) fn final_answer(context: &HomeContext, result: HomeResult, has_resp_reply: bool) -> Option<BatchAnswer> {
+    let answer = match result {
+        Ok(ForwardOutcome::InReceipt) => HomeAnswer::SeeReceipt,
+        Ok(ForwardOutcome::Unwritten(unwritten)) => return Some(BatchAnswer::Unwritten(unwritten)),
+        Err(ForwardError::NeedsReceipt) => return Some(BatchAnswer::NeedsReceipt),
+        Err(ForwardError::ReceiptUnusable) => HomeAnswer::ReceiptUnusable,
+        // The cause is local to this node, and may not apply at the origin.
+        Err(ForwardError::RunAtOrigin | ForwardError::CommandFailed(ApiError::Busy(_))) => HomeAnswer::RunAtOrigin,
+        Err(ForwardError::CommandFailed(_)) if !has_resp_reply => HomeAnswer::RunAtOrigin,
+        Err(ForwardError::CommandFailed(why)) => {
+            let response = context.dialect.error_reply(&why);
+            let (out, error) = (Some(response.encoded_reply.freeze()), response.error.map(str::to_owned));
+            HomeAnswer::Failed(RecordedReply { out, error, ..RecordedReply::default() })
+        }
+        Err(ForwardError::BatchFailed(why)) => {
+            // No command is at fault, so the trouble lies with this node, and the origin should avoid it for a while.
+            HomeAnswer::after_failed_write(why.row().written != Written::No)?
+        }
+    };
+    Some(answer.into())
+}
+
+/// Whether this node can serve as the shard's home now: it is a replica with a copy, and is neither stopping nor still fetching its data.
+pub(super) fn can_be_home(service: &Service, shard: &ShardId) -> bool {
+    let is_replica = service.peers.get().is_some_and(|peers| peers.is_replica(shard));
+    is_replica && !service.is_draining() && !service.is_restoring() && service.replicator.has_copy(shard)
+}

@@ -1,0 +1,393 @@
+//! The origin's side of *standing requests*: its blocked pops wait at their shard's home, where the pushes run (`parked.rs`).
+//!
+//! Clients that have sent the same command are alike, and form a *group*. One request for each shard names the groups, and for how many of
+//! each it stands: a few, however many wait. It ends when the home has served some, and the next is sent. So idle workers cost one open call,
+//! and write nothing.
+//!
+//! A client may leave at once, unless its group would then have fewer waiters than the request stands for. Only those count that were there
+//! when it was sent, the *backers*. Otherwise the request is withdrawn first, so no element is popped for nobody.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+use super::Executor;
+use super::command::{CommandResult, QueuedCommand};
+use super::forwarded_batch::{
+    BatchAnswer, FORWARDED_BYTES_MAX, HomeAnswer, PeerRequest, ReceiptNumber, StandingRequest, UnwrittenReplies,
+};
+use super::forwarder::{Forwarder, HomeCall};
+use super::parked::WAITERS_MAX;
+use super::receipt::RecordedReply;
+use crate::api::error::ApiError;
+use crate::replication::forwarding::claim::{Finished, PopClaim};
+use crate::replication::forwarding::{AfterCall, Receipt, ReceiptHandle};
+use crate::replication::peer_protocol::PeerMessage;
+use crate::replication::quorum::NoAnswer;
+use crate::timers::{HOME_PATIENCE, OUTAGE_BACK_OFF, STANDING_PATIENCE};
+use crate::types::{Ballot, Key, NodeId, ShardId};
+
+/// The most shards with a standing request. Each keeps a call open, and a peer takes 32.
+const SHARDS_MAX: usize = 8;
+/// The most groups of one shard.
+const GROUPS_MAX: usize = 256;
+/// A request that has a receipt is withdrawn after this long, well before that expires.
+const RECEIPT_KEPT_FOR: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct StandingPops(Mutex<HashMap<ShardId, ShardWaiters>>);
+
+/// A shard is in the table exactly while a task sends its requests.
+#[derive(Default)]
+struct ShardWaiters {
+    /// By their command, as it is sent.
+    groups: BTreeMap<Arc<[u8]>, WaiterGroup>,
+    /// The size of the groups' commands.
+    bytes: usize,
+    last_arrival: u64,
+    /// The waiters up to this one were there when the request was sent.
+    last_backer: u64,
+    /// Notified if the request has to be withdrawn. Each request gets a new one.
+    outdated: Arc<Notify>,
+}
+
+struct WaiterGroup {
+    pop: Arc<QueuedCommand>,
+    bytes: usize,
+    /// By order of arrival.
+    waiters: BTreeMap<u64, WaiterEntry>,
+    /// Backers that leave as soon as the request has ended.
+    leaving: BTreeMap<u64, WaiterEntry>,
+    /// How many of `waiters` are backers.
+    backers: usize,
+    /// For how many waiters the request stands.
+    offered: usize,
+}
+
+struct WaiterEntry {
+    /// Dropped first, so that a client that has its result no longer counts as blocked.
+    guard: Box<dyn Send>,
+    result_tx: oneshot::Sender<CommandResult>,
+}
+
+/// What one request stands for: each group's name and pop, and a number of waiters.
+type OfferedPops = Vec<(Arc<[u8]>, Arc<QueuedCommand>, usize)>;
+
+/// A client's place among the waiters. Dropping it leaves.
+pub(in crate::api) struct StandingWaiter {
+    executor: Arc<Executor>,
+    shard: ShardId,
+    group: Arc<[u8]>,
+    arrival: u64,
+    result_rx: oneshot::Receiver<CommandResult>,
+}
+
+impl StandingWaiter {
+    /// `None` if nothing was popped for it: it has left, or has to wait on this node. Cancel-safe.
+    pub(in crate::api) async fn served(&mut self) -> Option<CommandResult> {
+        (&mut self.result_rx).await.ok()
+    }
+
+    /// Makes [`Self::served`] end soon.
+    pub(in crate::api) fn leave(&self) {
+        let mut by_shard = self.executor.standing.0.lock();
+        let Some(ShardWaiters { groups, last_backer, outdated, .. }) = by_shard.get_mut(&self.shard) else { return };
+        let Some(group) = groups.get_mut(&self.group) else { return };
+        let Some(entry) = group.waiters.remove(&self.arrival) else { return };
+        if group.offered > 0 && self.arrival <= *last_backer {
+            group.backers -= 1;
+            if group.backers < group.offered {
+                group.leaving.insert(self.arrival, entry);
+                outdated.notify_one();
+            }
+        }
+    }
+}
+
+impl Drop for StandingWaiter {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
+impl Executor {
+    /// The home at which the shard's pops can wait. A replica serves its own waiters.
+    pub(in crate::api) fn home_for_waiting(self: &Arc<Self>, shard: &ShardId) -> Option<NodeId> {
+        let peers = self.service.peers.get().filter(|peers| !peers.is_replica(shard))?;
+        self.forwarder(shard).home().filter(|home| peers.is_current(home))
+    }
+
+    /// Has a blocked client wait at the home, with a pop from any of its keys. `None` if there is no room for it.
+    /// The `guard` is kept for as long as the home may take an element for the client, even if that has left.
+    pub(in crate::api) fn wait_at_home(
+        self: &Arc<Self>,
+        pop: QueuedCommand,
+        guard: Box<dyn Send>,
+    ) -> Option<StandingWaiter> {
+        let (name, bytes): (Arc<[u8]>, _) = (rmp_serde::to_vec(&pop.pack()?).ok()?.into(), pop.forwarded_bytes()?);
+        let (shard, mut by_shard) = (pop.shard.clone(), self.standing.0.lock());
+        if !by_shard.contains_key(&shard) {
+            if by_shard.len() >= SHARDS_MAX {
+                return None;
+            }
+            tokio::spawn(self.forwarder(&shard).keep_standing());
+        }
+        let waiters = by_shard.entry(shard.clone()).or_default();
+        if !waiters.groups.contains_key(&name) {
+            if waiters.groups.len() >= GROUPS_MAX || waiters.bytes + bytes > FORWARDED_BYTES_MAX {
+                return None;
+            }
+            waiters.bytes += bytes;
+            // This node's own pushes go to the home too.
+            self.hot_keys.lock().pin(&shard, &pop.keys);
+            let (pop, (waiting, leaving)) = (Arc::new(pop), Default::default());
+            let group = WaiterGroup { pop, bytes, waiters: waiting, leaving, backers: 0, offered: 0 };
+            waiters.groups.insert(Arc::clone(&name), group);
+        }
+        let (group, (result_tx, result_rx)) = (waiters.groups.get_mut(&name)?, oneshot::channel());
+        waiters.last_arrival += 1;
+        group.waiters.insert(waiters.last_arrival, WaiterEntry { guard, result_tx });
+        // Otherwise an element ends the request anyway, and the next one stands for this client too.
+        if group.offered == 0 {
+            waiters.outdated.notify_one();
+        }
+        Some(StandingWaiter {
+            executor: Arc::clone(self),
+            shard,
+            group: name,
+            arrival: waiters.last_arrival,
+            result_rx,
+        })
+    }
+}
+
+/// What a request has brought.
+#[derive(Default)]
+struct PoppedReplies {
+    replies: Vec<RecordedReply>,
+    /// The keys that the pops have used, and the version of their write.
+    written: Vec<Key>,
+    version: Ballot,
+}
+
+impl PoppedReplies {
+    fn of((Receipt { replies, keys, .. }, version): Finished<RecordedReply>) -> Self {
+        Self { replies, written: keys, version }
+    }
+}
+
+impl Forwarder {
+    /// Sends one standing request after the other, until no client waits.
+    async fn keep_standing(self) {
+        let mut needs_receipt = false;
+        while let Some((offer, outdated)) = self.next_offer() {
+            let mut receipt = self.executor.outbound.take_receipt(&self.shard, self.service.monotonic());
+            if receipt.is_none() && std::mem::take(&mut needs_receipt) {
+                receipt = self.create_receipt().await.ok();
+                if receipt.is_none() {
+                    self.hand_back();
+                    continue;
+                }
+            }
+            let Some(home) = self.executor.home_for_waiting(&self.shard) else {
+                self.executor.outbound.return_receipt(&self.shard, receipt);
+                self.hand_back();
+                continue;
+            };
+            // An element may be popped from here on, and a node that stops waits until it is delivered.
+            let answer = self.stand(&home, &offer, receipt.as_mut().map(ReceiptNumber::next), &outdated).await;
+            let _in_flight = self.service.track_request();
+            needs_receipt = matches!(answer, Ok(BatchAnswer::NeedsReceipt));
+            let found = self.find_outcome(&home, answer, receipt.as_mut()).await;
+            self.executor.outbound.return_receipt(&self.shard, receipt);
+            self.deliver(&offer, found).await;
+        }
+    }
+
+    /// Begins the next request. `None` if nobody waits, and the task has to end.
+    fn next_offer(&self) -> Option<(OfferedPops, Arc<Notify>)> {
+        let mut by_shard = self.executor.standing.0.lock();
+        let waiters = by_shard.get_mut(&self.shard)?;
+        for (_, group) in waiters.groups.extract_if(.., |_, group| group.waiters.is_empty()) {
+            waiters.bytes -= group.bytes;
+            self.executor.hot_keys.lock().unpin(&self.shard, &group.pop.keys);
+        }
+        if waiters.groups.is_empty() {
+            by_shard.remove(&self.shard);
+            return None;
+        }
+        (waiters.last_backer, waiters.outdated) = (waiters.last_arrival, Arc::default());
+        let offer = waiters.groups.iter_mut().map(|(name, group)| {
+            (group.backers, group.offered) = (group.waiters.len(), group.waiters.len().min(WAITERS_MAX));
+            group.leaving.clear();
+            (Arc::clone(name), Arc::clone(&group.pop), group.offered)
+        });
+        Some((offer.collect(), Arc::clone(&waiters.outdated)))
+    }
+
+    fn for_each_group(&self, change: impl FnMut(&mut WaiterGroup)) {
+        let mut by_shard = self.executor.standing.0.lock();
+        by_shard.get_mut(&self.shard).into_iter().flat_map(|waiters| waiters.groups.values_mut()).for_each(change);
+    }
+
+    /// Makes all clients wait on this node.
+    fn hand_back(&self) {
+        self.for_each_group(|group| group.waiters.clear());
+    }
+
+    /// Sends a request, and waits for its last answer. Withdraws it once it is `outdated`.
+    async fn stand(
+        &self,
+        home: &NodeId,
+        offer: &OfferedPops,
+        receipt: Option<ReceiptNumber>,
+        outdated: &Notify,
+    ) -> Result<BatchAnswer, NoAnswer> {
+        let (id, has_receipt) = (rand::random(), receipt.is_some());
+        let pops = offer.iter().map(|(_, pop, waiters)| Some((pop.pack()?, *waiters))).collect::<Option<_>>();
+        let quota = offer.first().ok_or(NoAnswer::Ended)?.1.caller.bytes_left(&self.shard).await;
+        let (Some(pops), Ok(quota_bytes_left)) = (pops, quota) else { return Ok(HomeAnswer::RunAtOrigin.into()) };
+        let request = StandingRequest { id, shard: self.shard.clone(), receipt, quota_bytes_left, pops };
+        let mut call = HomeCall::open(&self.service, home, STANDING_PATIENCE, &PeerRequest::Stand(request)).await?;
+        // The first heartbeat says that the home knows the request, so that a withdrawal cannot overtake it.
+        if let Some(last) = call.next().await? {
+            return Ok(last);
+        }
+        let last_answer = async {
+            loop {
+                if let Some(last) = call.next().await? {
+                    return Ok(last);
+                }
+            }
+        };
+        let withdrawal = async {
+            tokio::select! {
+                () = outdated.notified() => {}
+                () = tokio::time::sleep(RECEIPT_KEPT_FOR), if has_receipt => {}
+            }
+            // Without a receipt it can write nothing, so it is enough to end the call.
+            if !has_receipt {
+                return Ok(BatchAnswer::Unwritten(UnwrittenReplies::default()));
+            }
+            let peers = self.service.peers.get().ok_or(NoAnswer::Ended)?;
+            peers
+                .call_watched(&PeerMessage::Commands, home, HOME_PATIENCE, &PeerRequest::Withdraw(id))
+                .await?
+                .next()
+                .await?;
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            last = last_answer => last,
+            ended = withdrawal => ended,
+        }
+    }
+
+    async fn find_outcome(
+        &self,
+        home: &NodeId,
+        answer: Result<BatchAnswer, NoAnswer>,
+        receipt: Option<&mut ReceiptHandle>,
+    ) -> PoppedReplies {
+        self.judge_home(home, &answer);
+        let (last, receipt) = match (answer, receipt) {
+            (Ok(BatchAnswer::Unwritten(UnwrittenReplies { replies, .. })), receipt) => {
+                receipt.into_iter().for_each(ReceiptHandle::on_nothing_written);
+                return PoppedReplies { replies, ..PoppedReplies::default() };
+            }
+            (Ok(BatchAnswer::Receipt((row, _))), Some(receipt)) => match receipt.end_in(&row) {
+                Some(ended) => return PoppedReplies::of(receipt.finish(ended, self.service.monotonic())),
+                None => (None, Some(receipt)),
+            },
+            (Ok(BatchAnswer::Home(last)), receipt) => (Some(last), receipt),
+            (_, receipt) => (None, receipt),
+        };
+        let Some(receipt) = receipt else {
+            if let Some(AfterCall::RunLocally | AfterCall::FailFirst(_)) = last.map(HomeAnswer::after_call) {
+                self.hand_back();
+            }
+            return PoppedReplies::default();
+        };
+        match receipt.on_call_end(last) {
+            AfterCall::Cancel => return self.claim(receipt).await,
+            AfterCall::RunLocally | AfterCall::FailFirst(_) => self.hand_back(),
+            AfterCall::TryAgain => {}
+        }
+        PoppedReplies::default()
+    }
+
+    /// Finds out what was popped by a request without an answer. The home may put that back by the receipt's next batch, so that is
+    /// cancelled too (rule 25 of docs/protocol.md).
+    async fn claim(&self, receipt: &mut ReceiptHandle) -> PoppedReplies {
+        let claim = self.cancel_standing(receipt).await.ok().and_then(PopClaim::after_first_cancel);
+        let Some(claim) = claim else { return PoppedReplies::default() };
+        receipt.begin();
+        let finished = claim.after_second_cancel(self.cancel_standing(receipt).await.ok().flatten());
+        finished.map_or_else(
+            || {
+                tracing::warn!(shard = %self.shard, "it is unknown whether a silent home has popped elements for this node");
+                PoppedReplies::default()
+            },
+            PoppedReplies::of,
+        )
+    }
+
+    /// Cancels the receipt's batch, however long an outage lasts. `None` if the row has gone on to a later number, or has expired.
+    async fn cancel_standing(&self, receipt: &mut ReceiptHandle) -> Result<Option<Finished<RecordedReply>>, ApiError> {
+        loop {
+            match self.cancel(receipt).await {
+                Ok(ended) => return Ok(ended.map(|ended| receipt.finish(ended, self.service.monotonic()))),
+                Err(why) if self.service.is_draining() => return Err(why),
+                // Clients may time out meanwhile. An element that turns up goes to another, or is put back.
+                Err(_) => self.end_offer(),
+            }
+            tokio::time::sleep(OUTAGE_BACK_OFF).await;
+        }
+    }
+
+    fn end_offer(&self) {
+        self.for_each_group(|group| {
+            group.offered = 0;
+            group.leaving.clear();
+        });
+    }
+
+    /// Gives each reply to the client of its group that has waited longest, and puts back what no client takes.
+    async fn deliver(&self, offer: &OfferedPops, PoppedReplies { replies, written, version }: PoppedReplies) {
+        let with_group = |reply: RecordedReply| Some((offer.get(reply.waiting_pop?)?, reply));
+        let replies: Vec<_> = replies.into_iter().filter_map(with_group).collect();
+        let is_visible = replies.is_empty() || self.make_visible(written, version).await;
+        let (mut unwanted, mut guards) = (Vec::new(), Vec::new());
+        for ((name, pop, _), reply) in replies {
+            let out = reply.out.clone().unwrap_or_default();
+            let mut result = Some(self.result_of_reply(pop, reply, is_visible).await);
+            while let Some(WaiterEntry { guard, result_tx }) = result.as_ref().and_then(|_| self.take_waiter(name)) {
+                // That of a client that has left is kept until its element is back.
+                guards.extend(Some(guard).filter(|_| result_tx.is_closed()));
+                result = result.and_then(|result| result_tx.send(result).err());
+            }
+            unwanted.extend(result.map(|_| (&**pop, out)));
+        }
+        self.end_offer();
+        if let Some(undo) = self.executor.undo_pops(&unwanted)
+            && let Err(why) = self.executor.submit(undo, None).await
+        {
+            tracing::warn!(%why, "an element that was popped for a client that has left could not be put back");
+        }
+    }
+
+    /// A backer if there is any, and of those rather one that stays.
+    fn take_waiter(&self, group: &[u8]) -> Option<WaiterEntry> {
+        let mut by_shard = self.executor.standing.0.lock();
+        let ShardWaiters { groups, last_backer, .. } = by_shard.get_mut(&self.shard)?;
+        let group = groups.get_mut(group)?;
+        let has_backer = group.waiters.first_key_value().is_some_and(|(arrival, _)| arrival <= last_backer);
+        let leaving = if has_backer { None } else { group.leaving.pop_first() };
+        group.backers = group.backers.saturating_sub(usize::from(has_backer));
+        leaving.or_else(|| group.waiters.pop_first()).map(|(_, entry)| entry)
+    }
+}

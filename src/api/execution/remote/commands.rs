@@ -1,0 +1,52 @@
+//! Redis commands that only read, and that a replica runs for a node without a copy. They need no receipt, so any replica will do, and
+//! they may be sent again to another.
+
+use super::messages::{ReadAnswer, ReadHandler, ReadRequest, ReplicaQuery, SentReply};
+use crate::api::execution::service::Service;
+use crate::types::{Key, ShardId};
+
+impl Service {
+    /// From now on `handler` runs the reads of other nodes.
+    pub(in crate::api) fn serve_reads(&self, handler: ReadHandler) {
+        *self.remote.read_handler.write() = Some(handler);
+    }
+
+    /// Whether the shard is remote, and its replicas run reads. Those of 0.4.0 do not, so this node then fetches the pages or keys.
+    pub(in crate::api) fn reads_on_replicas(&self, shard: &ShardId) -> bool {
+        self.replicator.is_remote(shard) && self.peers.get().is_some_and(|peers| !peers.has_older_replica(shard))
+    }
+
+    /// Has reads of named keys run. The first of those keys picks the replica, together with this node's name.
+    pub(in crate::api) async fn read_on_replica(
+        &self,
+        shard: &ShardId,
+        first_key: &Key,
+        request: ReadRequest,
+    ) -> ReadAnswer {
+        let _permit = self.permits.remote_reads.take(Some(&shard.org)).await;
+        Ok(self.call_any_replica(shard, &ReplicaQuery::Read(first_key.clone(), request)).await?.0)
+    }
+
+    /// The same on the replica that reports the shard's changes, and on no other. `None` if that does not answer.
+    pub(in crate::api) async fn read_where_followed(
+        &self,
+        shard: &ShardId,
+        first_key: &Key,
+        request: ReadRequest,
+    ) -> Option<Vec<SentReply>> {
+        let _permit = self.permits.remote_reads.take(Some(&shard.org)).await;
+        let (replica, _) = self.follower(shard)?.progress.borrow().subscription.clone()?;
+        let query = ReplicaQuery::Read(first_key.clone(), request);
+        Some(self.call_replica(&replica, shard, &query).await.ok()?.0)
+    }
+
+    /// Has a command run that searches all keys. A `SCAN` has a `cursor`.
+    pub(in crate::api) async fn search_on_replica(
+        &self,
+        shard: &ShardId,
+        cursor: Option<u64>,
+        request: ReadRequest,
+    ) -> ReadAnswer {
+        self.list_remotely(shard, ReplicaQuery::Search(cursor, request)).await
+    }
+}

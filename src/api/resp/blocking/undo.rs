@@ -1,0 +1,60 @@
+//! The command that undoes a pop. Pure.
+
+use crate::api::resp::inline::OwnedArgs;
+use crate::api::resp::parse::parse_i64;
+
+/// Builds the command that undoes a pop, from the pop's reply. The key comes first in the reply. The elements are put back in reverse
+/// order, which also puts each score before its member.
+pub(in crate::api::resp) fn undo_command(command: &str, reply: &[u8]) -> Option<OwnedArgs> {
+    let texts = strings_of_reply(reply)?;
+    let (key, elements) = texts.split_first()?;
+    let mut name_and_options = command.split(' ').map(str::as_bytes);
+    let mut words = OwnedArgs::default();
+    words.push(name_and_options.next()?);
+    words.push(key);
+    name_and_options.for_each(|option| words.push(option));
+    elements.iter().rev().for_each(|element| words.push(element));
+    Some(words)
+}
+
+/// All strings and scores of an encoded reply, in order, whatever arrays they are in. `None` if the reply has anything else.
+fn strings_of_reply(mut reply: &[u8]) -> Option<Vec<&[u8]>> {
+    let mut texts = Vec::new();
+    while let Some(end) = reply.windows(2).position(|pair| pair == b"\r\n") {
+        let (kind, line) = reply.get(..end)?.split_first()?;
+        reply = reply.get(end + 2..)?;
+        // RESP's type bytes: `*` begins an array, `,` is a double (a score), and `$` gives the length of the string that follows.
+        match kind {
+            b'*' => {}
+            b',' => texts.push(line),
+            b'$' => {
+                let (text, rest) = reply.split_at_checked(usize::try_from(parse_i64(line)?).ok()?)?;
+                texts.push(text);
+                reply = rest.get(2..)?;
+            }
+            _ => return None,
+        }
+    }
+    Some(texts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_undo_command_is_built_from_the_reply_of_the_pop() {
+        // Each case has the command, the pop's reply with a space for each CRLF, and the expected command line, if any.
+        for (command, reply, line) in [
+            ("LPUSH", "*2 $1 l $3 a\r\n ", Some(r#"LPUSH l "a\r\n""#)),
+            ("RPUSH", "*2 $1 l *2 $1 b $1 a ", Some("RPUSH l a b")),
+            ("ZADD NX", "*3 $1 z $1 a $3 1.5 ", Some("ZADD z NX 1.5 a")),
+            ("ZADD", "*2 $1 z *2 *2 $1 a ,-inf *2 $1 b ,2 ", Some("ZADD z 2 b -inf a")),
+            ("LPUSH", "*-1 ", None),
+            ("LPUSH", "-WRONGTYPE ", None),
+        ] {
+            let expected = line.and_then(|line| OwnedArgs::parse_inline(line.as_bytes()));
+            assert_eq!(undo_command(command, reply.replace(' ', "\r\n").as_bytes()), expected, "{reply}");
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! Parses a command anew from the arguments that were kept of it, or that another node has sent.
+
+use super::args::{Limits, Refusal};
+use super::commands::parse;
+use super::inline::OwnedArgs;
+use super::request::Request;
+use crate::api::access::caller::Caller;
+
+/// Parses a command's arguments with this node's limits and clock.
+pub(super) fn parse_request(raw_args: &OwnedArgs, caller: &Caller) -> Result<Request, Refusal> {
+    let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
+    let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (caller.time(), caller.clock_offset()) };
+    Ok(parse(raw_args.args(), limits)?.1)
+}
