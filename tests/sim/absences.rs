@@ -60,6 +60,7 @@ fn settings() -> Settings {
         segment_bytes: 48 << 10,
         configure: Box::new(|config| config.store.tombstone_grace = GRACE),
         backups: None,
+        copy_size_max: None,
     }
 }
 

@@ -8,7 +8,14 @@ use crate::children::{CHILD, Until};
 const SHORT: Tier = Tier {
     seeds: 6,
     seeds_twice: 1,
-    checks: &[Check::Determinism, Check::Seeds, Check::Refounding, Check::Absences, Check::OldKeys],
+    checks: &[
+        Check::Determinism,
+        Check::Seeds,
+        Check::Refounding,
+        Check::Absences,
+        Check::WithoutCopies,
+        Check::OldKeys,
+    ],
 };
 /// What `--ignored` and `--include-ignored` do.
 const LONG: Tier = Tier {
@@ -20,6 +27,7 @@ const LONG: Tier = Tier {
         Check::Seeds,
         Check::Refounding,
         Check::Absences,
+        Check::WithoutCopies,
         Check::OldKeys,
         Check::Fleet,
     ],
@@ -36,6 +44,7 @@ pub(crate) enum Check {
     /// This and the following run in this very process, so they come last.
     Refounding,
     Absences,
+    WithoutCopies,
     OldKeys,
     Fleet,
 }
@@ -48,6 +57,7 @@ impl Check {
             Self::Bugs => "bugs",
             Self::Refounding => "refounding",
             Self::Absences => "absences",
+            Self::WithoutCopies => "without-copies",
             Self::OldKeys => "old-keys",
             Self::Fleet => "fleet",
         }

@@ -8,6 +8,7 @@
 //! OBSERVERS=500 cargo test --test sim -- fleet         # a Deployment of that size, with rollouts
 //! cargo test --test sim -- refounding --seeds 100      # all voters lose their disks under running observers
 //! cargo test --test sim -- absences --seeds 100        # old copies return to new disks, lost files and slow voters
+//! EPISODE=pop cargo test --test sim -- without-copies  # what pods without a copy wait for, and what they survive
 //! SEED=7 cargo test --test sim                         # one world, with its story
 //! BUG=local-reads SEED=7 cargo test --test sim         # one with something wrong in it (bugs.rs)
 //! ```
@@ -67,6 +68,7 @@ mod sometimes;
 mod story;
 mod time;
 mod voters;
+mod without_copies;
 mod world;
 
 use std::collections::BTreeMap;
@@ -126,6 +128,7 @@ fn check_one(check: Check, arguments: &Arguments, known: &mut Vec<Report>) -> bo
         Check::Bugs => every_bug_is_found(),
         Check::Refounding => arguments.seeds(check).all(refounding::holds),
         Check::Absences => absences::hold(arguments.seeds(check)),
+        Check::WithoutCopies => without_copies::hold(arguments.seeds(check)),
         Check::OldKeys => old_keys::holds(arguments.from),
         Check::Fleet => fleet::holds(arguments.from),
     });

@@ -38,6 +38,10 @@ struct Inner {
     delay_ms_max: u64,
     loss: f64,
     twice: f64,
+    /// Of all messages, requests and answers so far.
+    bytes: usize,
+    /// How many requests each node has sent, without the periodic question whether any rows differ.
+    requests: BTreeMap<NodeId, usize>,
 }
 
 impl SeededWeather {
@@ -48,8 +52,8 @@ impl SeededWeather {
         let rough = random.random_bool(0.5);
         let (loss, twice) =
             if rough { (random.random_range(0.0..0.05), random.random_range(0.0..0.15)) } else { (0.0, 0.0) };
-        let (cuts, lags, later) = Default::default();
-        Self { inner: Mutex::new(Inner { random, cuts, lags, later, delay_ms_max, loss, twice }) }
+        let (cuts, lags, later, bytes, requests) = Default::default();
+        Self { inner: Mutex::new(Inner { random, cuts, lags, later, delay_ms_max, loss, twice, bytes, requests }) }
     }
 
     /// From now on nothing passes from `from` to `to`; what passes the other way is up to the other direction.
@@ -86,6 +90,17 @@ impl SeededWeather {
     /// From now on delays are those within a data centre.
     pub(crate) fn quicken(&self) {
         self.inner.lock().delay_ms_max = 2;
+    }
+
+    /// From now on the only delays are the lags of links.
+    pub(crate) fn steady(&self) {
+        self.inner.lock().delay_ms_max = 0;
+    }
+
+    /// How many requests this node has sent so far, and how many bytes all nodes have.
+    pub(crate) fn traffic(&self, of: &NodeId) -> (usize, usize) {
+        let inner = self.inner.lock();
+        (inner.requests.get(of).copied().unwrap_or_default(), inner.bytes)
     }
 
     /// From now on nothing is lost or doubled by chance.
@@ -128,7 +143,12 @@ impl NetworkModel for SeededWeather {
     }
 
     fn said(&self, by: &NodeId, words: TrafficKind, bytes: Bytes) -> Bytes {
-        let is_later = self.inner.lock().later.contains(by);
+        let mut inner = self.inner.lock();
+        inner.bytes += bytes.len();
+        let is_counted = words == TrafficKind::Request && !bytes.ends_with(b"Root");
+        *inner.requests.entry(by.clone()).or_default() += usize::from(is_counted);
+        let is_later = inner.later.contains(by);
+        drop(inner);
         let enclosure = later::enclosure_of(words, &bytes).unwrap_or_default();
         if is_later { [enclosure, &later::said(words, &bytes[enclosure.len()..])].concat().into() } else { bytes }
     }

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use crate::bugs::Bug;
 use crate::clients::{Inner, Log};
-use crate::counters::{self, BY_FALLBACK};
+use crate::counters;
 use crate::one_redis::{self, Action, COUNTER, Ending, HASH, Judgement, NIL, Sent};
 use crate::program::Handle;
 use crate::random;
@@ -154,7 +154,7 @@ impl Client {
                 history.len() - 1
             });
             tell!("client {connection} sends {lines:?}");
-            let fallbacks = counters::of(&self.node, BY_FALLBACK);
+            let fallbacks = counters::without_majority(&self.node);
             self.redis.send(&lines).await;
             awaited.push((place, lines, is_read, fallbacks));
         }
@@ -168,7 +168,7 @@ impl Client {
             let said = self.redis.hear(&lines).await;
             tell!("client {connection}: {lines:?} -> {said:?}");
             let may_be_stale =
-                is_read && self.kind != Kind::Quorum && counters::of(&self.node, BY_FALLBACK) > fallbacks;
+                is_read && self.kind != Kind::Quorum && counters::without_majority(&self.node) > fallbacks;
             let lacks_copy = may_be_stale && matches!(&said, Said::Refused(why) if why.contains("store.copy_size_max"));
             if only_reads
                 && !lacks_copy

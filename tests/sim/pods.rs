@@ -1,12 +1,13 @@
 //! A cluster for worlds that follow a script: the world itself asks the nodes, and waits for what should happen.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger::api::RespInMemory;
 use outrigger::backup::BackupConfig;
 use outrigger::clock::Clock;
-use outrigger::config::Config;
+use outrigger::config::{Config, Setup};
 use outrigger::node::{Member, Network, NodeEnvironment};
 use outrigger::transport::memory::{self, KillMode};
 use outrigger::types::NodeId;
@@ -23,6 +24,8 @@ use crate::time::Wall;
 use crate::{random, story};
 
 const WITHIN: Duration = Duration::from_secs(60);
+/// As Linux gives a Unix socket.
+const SOCKET_BUFFER_BYTES: usize = 208 * 1024;
 /// About as many changes of a disk as it takes to set the files aside.
 const CHANGES_MAX: u64 = 30;
 
@@ -33,7 +36,25 @@ pub(crate) enum Url {
     Local,
 }
 
-type Question = (Url, String, oneshot::Sender<Said>);
+/// Gets a new connection, on the node's own runtime.
+type Question = Box<dyn FnOnce(Redis) + Send>;
+
+/// A connection that stays open until this is dropped.
+pub(crate) struct Client {
+    commands: mpsc::UnboundedSender<String>,
+    replies: mpsc::UnboundedReceiver<(Duration, Said)>,
+}
+
+impl Client {
+    pub(crate) fn send(&self, lines: &str) {
+        let _ = self.commands.send(lines.to_owned());
+    }
+
+    /// The replies and messages that have arrived since the last call.
+    pub(crate) fn heard(&mut self) -> Vec<Said> {
+        std::iter::from_fn(|| Some(self.replies.try_recv().ok()?.1)).collect()
+    }
+}
 
 pub(crate) struct Pod {
     pub(crate) host: Host,
@@ -61,6 +82,7 @@ pub(crate) struct Settings {
     pub(crate) segment_bytes: u64,
     pub(crate) configure: Box<dyn Fn(&mut Config)>,
     pub(crate) backups: Option<BackupConfig>,
+    pub(crate) copy_size_max: Option<u64>,
 }
 
 pub(crate) struct Pods {
@@ -97,7 +119,8 @@ impl Pods {
             world.until("it has started", |world| world.pods[place].handle().is_some());
         }
         world.until_ready(all);
-        script(&mut world);
+        // The story has recorded a panic as its failure.
+        let _ = std::panic::catch_unwind(AssertUnwindSafe(|| script(&mut world)));
         (0..all).for_each(|place| world.kill(place));
         let report = story::end();
         story::set_time(Duration::ZERO);
@@ -116,12 +139,14 @@ impl Pods {
         let mut config = config(&pod.host.name, &voters, 0, None, None);
         config.store.unused_drop_after = Duration::from_secs(3_600);
         (self.settings.configure)(&mut config);
+        let mut setup = Setup::from(config);
+        setup.copy_size_max = self.settings.copy_size_max;
         let (sender, mut questions) = mpsc::unbounded_channel::<Question>();
         (pod.shared, pod.questions) = (Shared::default(), Some(sender));
         let (shared, disk, network) = (pod.shared.clone(), pod.disk.mount(), Network::Memory(self.network.clone()));
         pod.host.boot(|clock: Arc<dyn Clock>| async move {
             let environment = NodeEnvironment { clock, disk, network, segment_bytes, open_files_max: None };
-            let member = match Box::pin(Member::start(&config, environment)).await {
+            let member = match Box::pin(Member::start_with(&setup, environment)).await {
                 Ok(member) => member,
                 Err(error) => return story::tell!("does not start: {error}"),
             };
@@ -129,17 +154,12 @@ impl Pods {
                 Some(backups) => Some(member.schedule_backups(backups).await),
                 None => None,
             };
-            let (node, manager) = (config.node.name.clone(), member.store().clone());
+            let (node, manager) = (setup.config.node.name.clone(), member.store().clone());
             *shared.handle.lock() = Some(Handle { node, view: member.view(), manager, govern: member.govern() });
+            let server = RespInMemory::new(member.service());
             let answer = async {
-                while let Some((url, command, reply)) = questions.recv().await {
-                    let mut redis = Redis::connect(RespInMemory::new(member.service()));
-                    tokio::spawn(async move {
-                        if url == Url::Local {
-                            redis.read_locally().await;
-                        }
-                        let _ = reply.send(redis.ask(&command).await);
-                    });
+                while let Some(question) = questions.recv().await {
+                    question(Redis::connect_with_buffer(server.clone(), SOCKET_BUFFER_BYTES));
                 }
             };
             let ending = tokio::select! {
@@ -165,8 +185,58 @@ impl Pods {
     /// Sends a command on a connection of its own.
     pub(crate) fn send(&self, place: usize, url: Url, command: &str) -> oneshot::Receiver<Said> {
         let (reply, answer) = oneshot::channel();
-        let _ = self.pods[place].questions.as_ref().unwrap().send((url, command.to_owned(), reply));
+        let command = command.to_owned();
+        self.run_on(place, move |mut redis| async move {
+            if url == Url::Local {
+                redis.read_locally().await;
+            }
+            let _ = reply.send(redis.ask(&command).await);
+        });
         answer
+    }
+
+    fn run_on<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        place: usize,
+        client: impl FnOnce(Redis) -> F + Send + 'static,
+    ) {
+        let question = Box::new(|redis| drop(tokio::spawn(client(redis))));
+        let _ = self.pods[place].questions.as_ref().unwrap().send(question);
+    }
+
+    pub(crate) fn connect(&self, place: usize) -> Client {
+        let ((commands, mut to_send), (heard, replies)) =
+            (mpsc::unbounded_channel::<String>(), mpsc::unbounded_channel());
+        self.run_on(place, |mut redis| async move {
+            let mut last = String::new();
+            loop {
+                tokio::select! {
+                    biased;
+                    lines = to_send.recv() => {
+                        let Some(lines) = lines else { return };
+                        redis.send(&lines).await;
+                        last = lines;
+                    }
+                    said = redis.hear(&last) => drop(heard.send((story::now(), said))),
+                }
+            }
+        });
+        Client { commands, replies }
+    }
+
+    /// Waits for so many replies or messages. Returns when the last one came, too.
+    pub(crate) fn hear(&mut self, client: &mut Client, count: usize, what: &str) -> (Duration, Vec<Said>) {
+        self.until(what, |_| client.replies.len() >= count);
+        let (times, replies): (Vec<_>, _) = std::iter::from_fn(|| client.replies.try_recv().ok()).take(count).unzip();
+        (times.last().copied().unwrap_or_else(story::now), replies)
+    }
+
+    /// Stops a node as SIGTERM does, and starts it again.
+    pub(crate) fn restart(&mut self, place: usize) {
+        self.pods[place].shared.leave.notify_one();
+        self.until("it has left", |world| world.pods[place].shared.ended.lock().is_some());
+        self.kill(place);
+        self.boot(place);
     }
 
     /// `None` if the world has failed meanwhile.

@@ -11,7 +11,7 @@ use outrigger::types::NodeId;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
-use crate::counters::{self, BY_FALLBACK, BY_LEASE, BY_MAJORITY};
+use crate::counters::{self, BY_LEASE, BY_MAJORITY};
 use crate::network::IDLE_LIMIT;
 use crate::pipelines;
 use crate::sometimes::sometimes;
@@ -115,10 +115,10 @@ fn is_whole(world: &World) -> bool {
 
 /// Lets time pass, in which only the `excused` machines may fall back.
 fn pass(world: &mut World, time: Duration, excused: &[usize]) {
-    let before: Vec<_> = names(world).into_iter().map(|name| (counters::of(&name, BY_FALLBACK), name)).collect();
+    let before: Vec<_> = names(world).into_iter().map(|name| (counters::without_majority(&name), name)).collect();
     world.pass(time, |_| false);
     for (place, (before, name)) in before.into_iter().enumerate() {
-        if counters::of(&name, BY_FALLBACK) > before && !excused.contains(&place) {
+        if counters::without_majority(&name) > before && !excused.contains(&place) {
             story::fail(format!("{name} fell back to its copy, but had not been without a majority for half a second"));
         }
     }

@@ -28,7 +28,11 @@ pub(crate) struct Redis {
 
 impl Redis {
     pub(crate) fn connect(node: RespInMemory) -> Self {
-        let (stream, theirs) = tokio::io::duplex(BUFFER_BYTES);
+        Self::connect_with_buffer(node, BUFFER_BYTES)
+    }
+
+    pub(crate) fn connect_with_buffer(node: RespInMemory, bytes: usize) -> Self {
+        let (stream, theirs) = tokio::io::duplex(bytes);
         tokio::spawn(node.serve(theirs));
         Self { stream, input: BytesMut::new(), nil: None }
     }

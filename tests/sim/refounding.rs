@@ -32,6 +32,7 @@ pub(crate) fn holds(seed: u64) -> bool {
         segment_bytes: 256 * 1024,
         configure: Box::new(move |config| config.node.data_dir.clone_from(&data_dir)),
         backups: Setup::load(None, &Environment::default(), overrides).unwrap().backup,
+        copy_size_max: None,
     };
     Pods::live(seed, settings, |world| refound(world, directory.path()))
 }

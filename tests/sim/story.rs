@@ -12,7 +12,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
 use crate::report::Report;
 
-/// How many lines a failing seed shows.
+/// How many lines a failing seed shows, up to its failure.
 pub(crate) const LINES_KEPT_MAX: usize = 200;
 /// FNV-1a, 64 bits.
 const HASH_START: u64 = 0xcbf2_9ce4_8422_2325;
@@ -95,6 +95,9 @@ pub(crate) fn add(what: &str) {
     story.told += 1;
     if story.aloud {
         println!("{line}");
+    }
+    if story.failure.is_some() {
+        return;
     }
     if story.lines.len() == LINES_KEPT_MAX {
         story.lines.pop_front();

@@ -1,0 +1,119 @@
+//! Worlds whose pods have no copy of the shard, and follow a script: what their commands wait for, and what their clients survive.
+//!
+//! Every link has the same lag and nothing else takes time, so the time that a command takes is its number of round trips.
+
+mod costs;
+mod events;
+mod outage;
+mod queues;
+
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::counters;
+use crate::pods::{Client, Pods, Settings};
+use crate::redis::Said;
+use crate::story::{self, tell};
+
+const VOTERS: usize = 3;
+const POD: usize = VOTERS;
+const OTHER_POD: usize = POD + 1;
+const LAG: Duration = Duration::from_millis(20);
+/// The most round trips of a transaction on a voter.
+const TRANSACTION_TRIPS: u128 = 3;
+
+type Episode = (&'static str, fn(&mut Pods));
+
+/// These count, and nothing in them depends on the seed.
+const COSTS: [Episode; 5] = [
+    ("every read takes two round trips", costs::every_read),
+    ("many keys take two round trips", costs::many_keys),
+    ("a write is sent as it came", costs::writes),
+    ("a pop waits where the push runs", queues::pop_waits_at_home),
+    ("an outage leaves leased keys readable", outage::leased_keys_are_answered),
+];
+
+const FAULTS: [Episode; 5] = [
+    ("a pop's client, pod or home goes", queues::nothing_is_lost_or_doubled),
+    ("a pop is cut off from its home", queues::pod_is_cut_off),
+    ("subscribers outlive a rolling restart", events::rolling_restart),
+    ("subscribers outlive crashes", events::crashes),
+    ("no event is older than its subscription", events::none_before_subscribing),
+];
+
+/// `EPISODE` picks those whose name contains it.
+pub(crate) fn hold(seeds: Range<u64>) -> bool {
+    counters::install();
+    let wanted = std::env::var("EPISODE").unwrap_or_default();
+    let costs = COSTS.map(|episode| (seeds.start, episode));
+    let worlds = costs.into_iter().chain(seeds.flat_map(|seed| FAULTS.map(|episode| (seed, episode))));
+    let failed = worlds.filter(|(_, (name, _))| name.contains(&wanted)).filter(|(seed, (name, episode))| {
+        let holds = Pods::live(*seed, settings(), |world| {
+            for pod in [POD, OTHER_POD] {
+                expect(world, &mut world.connect(pod), "GET warm", &[]);
+            }
+            episode(world);
+        });
+        if !holds {
+            println!("seed {seed} FAILED: {name}");
+        }
+        !holds
+    });
+    failed.count() == 0
+}
+
+fn settings() -> Settings {
+    Settings {
+        voters: VOTERS,
+        observers: 2,
+        turn: Duration::from_millis(2),
+        segment_bytes: 16 << 20,
+        configure: Box::new(|_| {}),
+        backups: None,
+        copy_size_max: Some(0),
+    }
+}
+
+fn slow_links(world: &mut Pods) {
+    world.weather.steady();
+    for one in 0..world.pods.len() {
+        world.pods[one].disk.set_sync_takes(Duration::ZERO, Duration::ZERO);
+        (0..one).for_each(|other| world.weather.link(&world.name(one), &world.name(other), LAG));
+    }
+    // The nodes measure their round trips anew.
+    world.pass(Duration::from_secs(2));
+}
+
+fn round_trips(time: Duration) -> u128 {
+    time.as_millis() / (2 * LAG.as_millis())
+}
+
+/// The words of the replies to these lines, of which none may be an error.
+fn ask(world: &mut Pods, client: &mut Client, lines: &str) -> (Duration, Vec<String>) {
+    let began = story::now();
+    client.send(lines);
+    let (ended, replies) = world.hear(client, lines.lines().count(), lines);
+    tell!("{:.80} took {:?}", lines.lines().next().unwrap_or_default(), ended.saturating_sub(began));
+    (ended.saturating_sub(began), replies.into_iter().flat_map(|said| words(lines, said)).collect())
+}
+
+fn words(what: &str, said: Said) -> Vec<String> {
+    match said {
+        Said::Words(words) => words,
+        Said::Refused(why) | Said::Unknown(why) => {
+            story::fail(format!("{what:.80}: {why}"));
+            Vec::new()
+        }
+    }
+}
+
+fn expect(world: &mut Pods, client: &mut Client, lines: &str, expected: &[&str]) {
+    let (_, said) = ask(world, client, lines);
+    check(said == expected, || format!("{lines:.80}: {said:?}, not {expected:?}"));
+}
+
+fn check(is_so: bool, otherwise: impl FnOnce() -> String) {
+    if !is_so {
+        story::fail(otherwise());
+    }
+}

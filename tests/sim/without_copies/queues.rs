@@ -1,0 +1,134 @@
+//! Blocked pops of pods, which wait at their shard's home.
+
+use std::time::Duration;
+
+use rand::RngExt;
+
+use super::{OTHER_POD, POD, TRANSACTION_TRIPS, VOTERS, ask, check, expect, round_trips, slow_links, words};
+use crate::counters::{self, DECISION};
+use crate::network::IDLE_LIMIT;
+use crate::pods::{Client, Pods};
+use crate::redis::Said;
+use crate::story::{self, tell};
+
+const BLOCKED_WITHIN: Duration = Duration::from_secs(1);
+/// A job is with its worker after this long.
+const WAY_MS: u64 = 200;
+
+fn decisions(world: &Pods) -> u64 {
+    (0..world.pods.len()).map(|place| counters::of(&world.name(place), DECISION)).sum()
+}
+
+fn block(world: &mut Pods, place: usize, command: &str) -> Client {
+    let worker = world.connect(place);
+    worker.send(command);
+    world.pass(BLOCKED_WITHIN);
+    worker
+}
+
+pub(super) fn pop_waits_at_home(world: &mut Pods) {
+    let mut pusher = world.connect(OTHER_POD);
+    let mut idle: Vec<_> = (0..200).map(|_| world.connect(POD)).collect();
+    idle.iter().enumerate().for_each(|(n, worker)| worker.send(&format!("BLPOP idle:{} 0", n % 20)));
+    expect(world, &mut pusher, "XGROUP CREATE stream group $ MKSTREAM", &["OK"]);
+    slow_links(world);
+    for (pop, push) in [
+        ("BLPOP list 0", "RPUSH list job"),
+        ("BLMOVE list doing LEFT RIGHT 0", "RPUSH list job"),
+        ("BZPOPMIN other zset 0", "ZADD zset 1 job"),
+        ("XREADGROUP GROUP group me BLOCK 0 STREAMS stream >", "XADD stream * field job"),
+    ] {
+        // The first jobs make the pods' receipts.
+        for is_counted in [false, false, true] {
+            let mut worker = block(world, POD, pop);
+            let (began, before) = (story::now(), decisions(world));
+            ask(world, &mut pusher, push);
+            let (served, mut replies) = world.hear(&mut worker, 1, pop);
+            check(replies.pop().is_some_and(|said| words(pop, said).contains(&"job".to_owned())), || pop.to_owned());
+            let (trips, decisions) = (round_trips(served - began), decisions(world) - before);
+            check(!is_counted || (trips <= 1 + TRANSACTION_TRIPS && decisions == 1), || {
+                format!("{pop}: {trips} round trips, {decisions} decisions")
+            });
+        }
+    }
+    world.pass(5 * BLOCKED_WITHIN);
+    let before = decisions(world);
+    world.pass(20 * BLOCKED_WITHIN);
+    check(decisions(world) == before, || format!("idle workers caused {} decisions", decisions(world) - before));
+    expect(world, &mut pusher, "RPUSH idle:7 job", &["1"]);
+    world.hear(&mut idle[7], 1, "the worker that has waited longest gets the job");
+}
+
+/// Begins to push the second job for a worker, and lets a random part of its way pass. The first job has made the pods' receipts.
+fn push_for_worker(world: &mut Pods, timeout: f64, before_push: impl FnOnce(&mut Pods)) -> (Client, Client) {
+    let (mut pusher, mut worker) = (world.connect(OTHER_POD), block(world, POD, "BLPOP jobs 0"));
+    expect(world, &mut pusher, "RPUSH jobs first", &["1"]);
+    world.hear(&mut worker, 1, "the first job");
+    worker.send(&format!("BLPOP jobs {timeout}"));
+    world.pass(BLOCKED_WITHIN);
+    before_push(world);
+    pusher.send("RPUSH jobs second");
+    let moment = Duration::from_millis(world.random.random_range(0..WAY_MS));
+    world.pass(moment);
+    (pusher, worker)
+}
+
+pub(super) fn nothing_is_lost_or_doubled(world: &mut Pods) {
+    slow_links(world);
+    for _ in 0..8 {
+        tell!("the client times out");
+        let timeout = BLOCKED_WITHIN.as_secs_f64() + world.random.random_range(0..WAY_MS) as f64 / 1e3 - 0.1;
+        let (pusher, mut worker) = push_for_worker(world, timeout, |_| {});
+        let got = job_of(world, &mut worker);
+        expect_job_once(world, pusher, &got);
+    }
+    tell!("the pod has died unnoticed");
+    let (pusher, _worker) = push_for_worker(world, 0.0, |world| world.kill(POD));
+    world.pass(2 * IDLE_LIMIT);
+    expect_job_once(world, pusher, &[]);
+    world.boot(POD);
+    for voter in (0..VOTERS).map(Some).chain([None]) {
+        world.until_ready(world.pods.len());
+        let (pusher, mut worker) = push_for_worker(world, 0.0, |_| {});
+        match voter {
+            Some(voter) => world.kill(voter),
+            None => (0..VOTERS).for_each(|voter| {
+                world.restart(voter);
+                world.until_ready(VOTERS);
+            }),
+        }
+        let got = job_of(world, &mut worker);
+        expect_job_once(world, pusher, &got);
+        voter.inspect(|voter| world.boot(*voter));
+    }
+}
+
+/// The pod lives, but its home may think otherwise, and put the job back while the pod claims it.
+pub(super) fn pod_is_cut_off(world: &mut Pods) {
+    slow_links(world);
+    for cut_for in [IDLE_LIMIT / 2, 2 * IDLE_LIMIT] {
+        let (pusher, mut worker) = push_for_worker(world, 0.0, |_| {});
+        for voter in 0..VOTERS {
+            world.weather.cut(&world.name(POD), &world.name(voter));
+            world.weather.cut(&world.name(voter), &world.name(POD));
+        }
+        world.pass(cut_for);
+        slow_links(world);
+        let got = job_of(world, &mut worker);
+        expect_job_once(world, pusher, &got);
+    }
+}
+
+fn job_of(world: &mut Pods, worker: &mut Client) -> Vec<String> {
+    let (_, replies) = world.hear(worker, 1, "the worker's reply");
+    replies.into_iter().flat_map(|said| words("the pop", said)).skip(1).collect()
+}
+
+/// The second job is what the worker `got`, or else it is in the queue. That is empty afterwards.
+fn expect_job_once(world: &mut Pods, mut pusher: Client, got: &[String]) {
+    let pushed = world.hear(&mut pusher, 1, "the push").1;
+    world.pass(IDLE_LIMIT);
+    let left = ask(world, &mut pusher, "LPOP jobs 9").1;
+    let is_once = matches!(&pushed[..], [Said::Words(_)]) && [got, &left].concat() == ["second"];
+    check(is_once, || format!("the push got {pushed:?}, the worker {got:?}, and {left:?} is left"));
+}
