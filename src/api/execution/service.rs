@@ -41,8 +41,9 @@ const COMPUTATIONS_MAX: usize = 8;
 pub(super) const COPIES_MAX: usize = 2;
 /// How many lists are read from replicas at once: half of the calls that may be open to one peer. One org gets half of them.
 const REMOTE_LISTS_MAX: usize = 16;
-/// How many requests with reads are at replicas at once. One org gets half of them.
-const REMOTE_READS_MAX: usize = 24;
+/// How many requests with reads are at replicas at once: half of the calls that may be open to one peer, so that writes and waiting pops
+/// find room. One org gets half of them.
+const REMOTE_READS_MAX: usize = 16;
 /// How many large bodies are parsed at once. One org gets half of them.
 const PARSERS_MAX: usize = 4;
 

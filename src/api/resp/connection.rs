@@ -108,6 +108,8 @@ pub(super) struct Connection {
     pub(super) reads_ahead: bool,
     /// A command is held back for one more read.
     pub(super) gathers_input: bool,
+    /// The last reservation for the input was refused.
+    pub(super) lacks_input_memory: bool,
     /// Why the command being read is discarded, if the reason is not its size.
     pub(super) discard_reason: Option<ApiError>,
 
@@ -215,6 +217,7 @@ impl Connection {
             watched: SharedWatched::default(),
             reads_ahead: false,
             gathers_input: false,
+            lacks_input_memory: false,
             worker: None,
             is_loading: false,
             waiting_request: None,

@@ -202,9 +202,10 @@ impl Connection {
     /// only partly arrived is discarded.
     pub(super) fn fit_input_to_memory(&mut self) {
         let reserved = self.reserve_memory();
+        self.lacks_input_memory = reserved.is_err();
         if reserved.is_err() {
             self.multi_and_login.abort_multi();
-            (self.reads_ahead, self.gathers_input) = (false, false);
+            self.reads_ahead = false;
         }
         if let Err(busy) = reserved
             && self.has_partial_command()
@@ -223,13 +224,14 @@ impl Connection {
 
     /// True if more input should be read from the client.
     pub(super) fn may_read(&self) -> bool {
-        let reads_ahead = self.gathers_input || (self.reads_ahead && self.input.len() < READ_AHEAD_BYTES_MAX);
+        let reads_ahead = (self.gathers_input && !self.lacks_input_memory)
+            || (self.reads_ahead && self.input.len() < READ_AHEAD_BYTES_MAX);
         (self.needs_input || reads_ahead) && !self.input_ended
     }
 
     /// Has the stream read once more, without waiting, if a pipeline may go on beyond the buffer. Returns whether it will be.
     pub(super) fn gather_input(&mut self) -> bool {
-        self.gathers_input = self.input.is_full() && self.input.len() < GATHERED_BYTES_MAX;
+        self.gathers_input = self.input.is_full() && self.input.len() < GATHERED_BYTES_MAX && !self.lacks_input_memory;
         if self.gathers_input {
             self.input.compact();
         }

@@ -26,12 +26,13 @@ use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, ReadConsistency};
 use crate::api::execution::executor::{
     CommandKind, CommandWork, DialectCommand, ForwardedCommand, ForwardedItem, ForwardedWork, QueuedCommand, Sequence,
+    ValuesAtHand,
 };
 use crate::api::execution::local_copy::LocalCopy;
 use crate::api::execution::pages::RequestResources;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::store::update::{Outcome, Update};
-use crate::types::{Key, ShardId, Value};
+use crate::types::{Key, ShardId};
 
 struct RedisCommand {
     /// Weak, because it owns the executor in which this command waits.
@@ -275,15 +276,12 @@ impl DialectCommand for RedisCommand {
         Some(ForwardedCommand { keyspace: self.keyspace.pack(), is_resp3, may_write, keys: keys.clone(), work })
     }
 
-    fn try_of_ready_key(
-        &self,
-        command: &QueuedCommand,
-        value_of: &dyn Fn(&Key) -> Option<Value>,
-    ) -> Option<QueuedCommand> {
+    fn try_of_ready_key(&self, command: &QueuedCommand, value_of: ValuesAtHand<'_>) -> Option<QueuedCommand> {
         let RedisWork::PopFromAny(pop) = &self.work else { return None };
         let mut sources = pop.wait.keys.iter().map(|key| Address { shard: command.shard.clone(), key: key.clone() });
-        let source =
-            sources.find(|at| is_ready(command.caller.service(), at, value_of(&at.key).as_ref(), &pop.wait))?;
+        let source = sources.find(|at| {
+            value_of(&at.key).is_some_and(|value| is_ready(command.caller.service(), at, value.as_ref(), &pop.wait))
+        })?;
         let context = Context::without_connection(command.caller.clone(), self.shared.upgrade()?);
         let has_blocked = false;
         Some(Context { keyspace: self.keyspace.clone(), version: self.version, ..context }.pop_command(

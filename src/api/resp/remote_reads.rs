@@ -149,6 +149,10 @@ impl Connection {
         let (keys, read) = named_read(&sent, request, &self.caller).ok_or_else(not_a_read)?;
         self.caller.check(Permission::Read(&run.shard))?;
         self.caller.charge_requests(&run.shard.org, keys.len())?;
+        // Other reads count as uses when they are parsed.
+        if matches!(read, RunRead::Atomic(_)) {
+            self.caller.touch(&run.shard, &keys);
+        }
         let service = self.caller.service();
         let (remembered, draft_bytes_max) =
             (service.store().loaded_shard(&run.shard), service.pools.large_responses.allowance());

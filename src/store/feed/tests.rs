@@ -107,6 +107,19 @@ fn a_key_watch_is_notified_of_its_key_only_and_has_its_own_limit() {
     assert!(!ring.is_watched(&shard) && ring.close().is_empty());
 }
 
+/// It counted as too slow, which disconnects a subscriber.
+#[test]
+fn a_watcher_can_go_on_after_an_unknown_change_of_another_key_has_dropped_its_events() {
+    let mut ring = Ring::new(bounds(), EVENTS_BEGIN_AFTER);
+    let (id, Frame { shard, .. }) = (watch(&mut ring, "a"), put(KEY_A, 1));
+    ring.push(&put(KEY_A, 1), NEVER_WRITTEN);
+    ring.invalidate_key(&shard, &Key::parse("other").unwrap());
+    assert_eq!(take_versions(&mut ring, id), Err(WatchEnd::Lost));
+    assert!(ring.skip_gap(id));
+    ring.push(&put(KEY_A, 2), NEVER_WRITTEN);
+    assert_eq!((ring.skip_gap(id), take_versions(&mut ring, id)), (false, Ok(vec![2])));
+}
+
 /// One org's blocked clients must not use up the key watches of all orgs.
 #[test]
 fn an_org_gets_at_most_half_of_the_key_watches() {

@@ -33,7 +33,9 @@ const COSTS: [Episode; 5] = [
     ("an outage leaves leased keys readable", outage::leased_keys_are_answered),
 ];
 
-const FAULTS: [Episode; 5] = [
+const FAULTS: [Episode; 7] = [
+    ("a pop's home loses its majority", queues::home_loses_its_majority),
+    ("a pop of a group is woken by any change", queues::consumers_are_woken),
     ("a pop's client, pod or home goes", queues::nothing_is_lost_or_doubled),
     ("a pop is cut off from its home", queues::pod_is_cut_off),
     ("subscribers outlive a rolling restart", events::rolling_restart),

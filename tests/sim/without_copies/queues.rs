@@ -119,6 +119,46 @@ pub(super) fn pod_is_cut_off(world: &mut Pods) {
     }
 }
 
+/// The pod still reaches it, and gets its heartbeats.
+pub(super) fn home_loses_its_majority(world: &mut Pods) {
+    for cut_off in 0..VOTERS {
+        let mut worker = block(world, POD, "BLPOP jobs 0");
+        for other in (0..VOTERS).filter(|other| *other != cut_off) {
+            world.weather.cut(&world.name(cut_off), &world.name(other));
+            world.weather.cut(&world.name(other), &world.name(cut_off));
+        }
+        world.pass(2 * IDLE_LIMIT);
+        let began = story::now();
+        expect(world, &mut world.connect((cut_off + 1) % VOTERS), "RPUSH jobs job", &["1"]);
+        let got = job_of(world, &mut worker);
+        check(got == ["job"] && story::now() - began < IDLE_LIMIT, || {
+            format!("{got:?} after {:?}", story::now() - began)
+        });
+        world.weather.mend();
+        world.until_ready(world.pods.len());
+    }
+}
+
+/// The changes come from each voter in turn, so some reach the home only as commits.
+pub(super) fn consumers_are_woken(world: &mut Pods) {
+    for voter in 0..VOTERS {
+        let mut voter = world.connect(voter);
+        let groups = ["one first", "two first", "one second"].map(|group| format!("XGROUP CREATE {group} $ MKSTREAM"));
+        ask(world, &mut voter, &format!("XADD one 1 field old\r\n{}", groups.join("\r\n")));
+        let mut first = block(world, POD, "XREADGROUP GROUP first me BLOCK 0 STREAMS one two > >");
+        let mut second = block(world, OTHER_POD, "XREADGROUP GROUP second me BLOCK 0 STREAMS one >");
+        expect(world, &mut voter, "XGROUP SETID one second 0", &["OK"]);
+        world.pass(BLOCKED_WITHIN);
+        check(matches!(&second.heard()[..], [Said::Words(_)]), || "the consumer that came second sleeps".to_owned());
+        expect(world, &mut voter, "DEL one", &["1"]);
+        world.pass(BLOCKED_WITHIN);
+        check(matches!(&first.heard()[..], [Said::Unknown(_)]), || {
+            "the consumer of a deleted stream sleeps".to_owned()
+        });
+        expect(world, &mut voter, "DEL two", &["1"]);
+    }
+}
+
 fn job_of(world: &mut Pods, worker: &mut Client) -> Vec<String> {
     let (_, replies) = world.hear(worker, 1, "the worker's reply");
     replies.into_iter().flat_map(|said| words("the pop", said)).skip(1).collect()

@@ -184,9 +184,9 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
     fn take_in_parked_pops(&mut self) {
         let (RunningBatch { executor, shard, .. }, buffer) = (&*self.batch, &self.execution.buffer);
         let wake = |key: &Key| {
-            executor.wake_parked(&Address { shard: shard.clone(), key: key.clone() }, &|key| {
-                buffer.peek_value(key).cloned()
-            })
+            let value_of = |key: &Key| buffer.peek_value(key).cloned().map(Some);
+            buffer.peek_value(key).is_some_and(|value| value.is_collection())
+                && executor.wake_parked(&Address { shard: shard.clone(), key: key.clone() }, &value_of)
         };
         if executor.parked.has_any() && buffer.written_keys().any(wake) {
             self.batch.absorb_waiting();

@@ -121,12 +121,8 @@ pub(in crate::api) trait DialectCommand: Send + Sync {
 
     fn pack(&self, command: &QueuedCommand) -> Option<ForwardedCommand>;
 
-    /// For a blocking pop: a try on the first of its keys that seems to have an element. `value_of` gives the values that are at hand.
-    fn try_of_ready_key(
-        &self,
-        command: &QueuedCommand,
-        value_of: &dyn Fn(&Key) -> Option<Value>,
-    ) -> Option<QueuedCommand>;
+    /// For a blocking pop: a try on the first of its keys that seems to have an element.
+    fn try_of_ready_key(&self, command: &QueuedCommand, value_of: ValuesAtHand<'_>) -> Option<QueuedCommand>;
 
     /// For a blocking pop with this reply: the key and arguments of the command that puts its elements back. `None` if it removed none.
     fn undo(&self, command: &QueuedCommand, reply: &[u8]) -> Option<(Key, Arc<OwnedArgs>)>;
@@ -137,6 +133,9 @@ pub(in crate::api) trait DialectCommand: Send + Sync {
     /// The reply, if that update has had this outcome.
     fn reply_to_update(&self, outcome: &Outcome) -> CommandResponse;
 }
+
+/// Gives a key's value, or that it has none. The outer `None` means that it is not at hand.
+pub(in crate::api) type ValuesAtHand<'a> = &'a dyn Fn(&Key) -> Option<Option<Value>>;
 
 /// Decides the race between a command's first run and its client's timeout.
 #[derive(Debug, Default)]
@@ -216,7 +215,7 @@ impl QueuedCommand {
     }
 
     /// See [`DialectCommand::try_of_ready_key`].
-    pub(super) fn try_of_ready_key(&self, value_of: &dyn Fn(&Key) -> Option<Value>) -> Option<Self> {
+    pub(super) fn try_of_ready_key(&self, value_of: ValuesAtHand<'_>) -> Option<Self> {
         if let CommandWork::Dialect(_, command) = &self.work { command.try_of_ready_key(self, value_of) } else { None }
     }
 

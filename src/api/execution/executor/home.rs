@@ -17,7 +17,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::command::{CommandResult, CommandWork, QueuedCommand};
 use super::forwarded_batch::{BatchAnswer, BatchRequest, ForwardedWork, HomeAnswer, PeerRequest, UnpackError};
-use super::home_answers::{AnswerSender, CallAborted, HomeContext, can_be_home, final_answer, sent_receipt};
+use super::home_answers::{CallAborted, HomeAnswerSender, HomeContext, can_be_home, final_answer, sent_receipt};
 use super::queue_entry::{EntrySource, ForwardError, ForwardOutcome, HomeResult, LatchName, QueueEntry, ReceivedBatch};
 use super::{Executor, parked};
 use crate::api::access::authorizer::Authorizer;
@@ -57,7 +57,7 @@ pub(super) fn accept_forwarded_commands(executor: &Arc<Executor>) {
 async fn serve_call(context: HomeContext, Call { node, request, answers }: Call) -> Result<(), CallAborted> {
     let request = messagepack::decode(&request).map_err(|_| CallAborted)?;
     let is_in_parts = matches!(request, PeerRequest::Execute(_) | PeerRequest::Stand(_));
-    let answers = AnswerSender { sender: answers, is_in_parts };
+    let answers = HomeAnswerSender { sender: answers, is_in_parts };
     let batch = match request {
         PeerRequest::Execute(batch) => batch,
         PeerRequest::Run(batch) => batch.into_request(true),
@@ -86,7 +86,7 @@ async fn serve_batch(
     context: &HomeContext,
     origin: &NodeId,
     batch: BatchRequest,
-    answers: &AnswerSender,
+    answers: &HomeAnswerSender,
 ) -> Result<(), CallAborted> {
     let (service, shard, receipt, has_copy) =
         (context.caller.service(), batch.shard.clone(), batch.receipt.clone(), batch.has_copy);
@@ -146,7 +146,7 @@ async fn grant_lease(
     shard: ShardId,
     mut keys: Vec<Key>,
     period: Duration,
-    answers: &AnswerSender,
+    answers: &HomeAnswerSender,
 ) -> Result<(), CallAborted> {
     keys.sort_unstable();
     keys.dedup();
@@ -203,7 +203,7 @@ async fn answers_ping(service: &Service, origin: &NodeId) -> bool {
 /// this node have waited unusually long for a majority, because the origin is then better off without this home.
 async fn with_heartbeat<T>(
     executor: &Executor,
-    answers: &AnswerSender,
+    answers: &HomeAnswerSender,
     work: impl Future<Output = T>,
 ) -> Result<T, CallAborted> {
     let mut work = std::pin::pin!(work);

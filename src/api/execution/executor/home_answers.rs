@@ -33,13 +33,13 @@ pub(super) struct HomeContext {
 pub(super) struct CallAborted;
 
 /// Sends the answers of one call.
-pub(super) struct AnswerSender {
+pub(super) struct HomeAnswerSender {
     pub(super) sender: mpsc::Sender<Bytes>,
     /// False for the requests that nodes before 0.5.0 know.
     pub(super) is_in_parts: bool,
 }
 
-impl AnswerSender {
+impl HomeAnswerSender {
     /// Fails if the origin has ended the call.
     pub(super) async fn send(&self, answer: impl Into<BatchAnswer>) -> Result<(), CallAborted> {
         let answer = answer.into();

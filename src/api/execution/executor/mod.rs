@@ -64,7 +64,7 @@ use parking_lot::Mutex;
 
 pub(in crate::api) use self::args::OwnedArgs;
 pub(in crate::api) use self::command::{
-    CommandKind, CommandResult, CommandWork, DialectCommand, QueuedCommand, missing_outcome_error,
+    CommandKind, CommandResult, CommandWork, DialectCommand, QueuedCommand, ValuesAtHand, missing_outcome_error,
 };
 use self::contention::ContentionWatch;
 pub(in crate::api) use self::dialect::{BlockedPop, DialectHooks};

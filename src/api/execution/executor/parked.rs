@@ -17,9 +17,9 @@ use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::Executor;
-use super::command::QueuedCommand;
+use super::command::{QueuedCommand, ValuesAtHand};
 use super::forwarded_batch::{BatchAnswer, HomeAnswer, ReceiptNumber, StandingRequest, UnwrittenReplies};
-use super::home_answers::{AnswerSender, CallAborted, HomeContext, can_be_home, final_answer, sent_receipt};
+use super::home_answers::{CallAborted, HomeAnswerSender, HomeContext, can_be_home, final_answer, sent_receipt};
 use super::queue_entry::{ForwardOutcome, HomeResult, ReceivedBatch};
 use super::receipt::RecordedReply;
 use crate::api::execution::command::Address;
@@ -29,7 +29,7 @@ use crate::replication::forwarding::Receipt;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::store::feed::KeyWatch;
 use crate::timers::STANDING_PATIENCE;
-use crate::types::{Ballot, Key, KeyMap, NodeId, ShardId, Value};
+use crate::types::{Ballot, KeyMap, NodeId, ShardId};
 
 /// The most waiters of one kind that a request stands for.
 pub(super) const WAITERS_MAX: usize = 8;
@@ -72,7 +72,7 @@ struct ParkedRequest {
 
 impl ParkedRequest {
     /// Queues tries of those pops that seem to find an element, if the request is parked. Returns whether it has.
-    fn wake(&self, executor: &Arc<Executor>, value_of: &dyn Fn(&Key) -> Option<Value>) -> bool {
+    fn wake(&self, executor: &Arc<Executor>, value_of: ValuesAtHand<'_>) -> bool {
         let mut waker = self.waker.lock();
         if waker.is_none() {
             return false;
@@ -128,11 +128,8 @@ impl ParkedRequests {
 }
 
 impl Executor {
-    /// Wakes the request that has waited longest for what the key has. `value_of` gives the values that are at hand.
-    pub(super) fn wake_parked(self: &Arc<Self>, at: &Address, value_of: &dyn Fn(&Key) -> Option<Value>) -> bool {
-        if !value_of(&at.key).is_some_and(|value| value.is_collection()) {
-            return false;
-        }
+    /// Wakes the request that has waited longest for what the key has.
+    pub(super) fn wake_parked(self: &Arc<Self>, at: &Address, value_of: ValuesAtHand<'_>) -> bool {
         let table = self.parked.table.lock();
         let requests: Vec<_> = table.by_key.get(at).iter().flat_map(|queue| queue.requests.values()).cloned().collect();
         drop(table);
@@ -167,7 +164,7 @@ impl Executor {
         Some(registration)
     }
 
-    /// Wakes a request whenever the key has an element that no batch of this node has served. Ends once nobody waits for the key.
+    /// Wakes a request after each change of the key that no batch of this node has served. Ends once nobody waits for the key.
     async fn watch_parked_key(self: Arc<Self>, at: Address, notifier: Arc<Notify>) {
         loop {
             if self.parked.is_awaited(&at) {
@@ -180,8 +177,9 @@ impl Executor {
                 }
             }
             if self.parked.is_awaited(&at)
-                && let Some(row) = self.service.peek_row_async(&at.shard, &at.key).await
-                && self.wake_parked(&at, &|key| (*key == at.key).then(|| row.value.clone()))
+                && let row = self.service.peek_row_async(&at.shard, &at.key).await
+                && self.wake_parked(&at, &|key| (*key == at.key).then(|| row.as_ref().map(|row| &row.value).cloned()))
+                && let Some(row) = row
             {
                 // The next push of that node comes here, and shares its write with the pop.
                 self.announce_to_writer(&at, row.upd);
@@ -195,7 +193,7 @@ pub(super) async fn serve_standing(
     context: &HomeContext,
     origin: &NodeId,
     StandingRequest { id, shard, receipt, quota_bytes_left, pops }: StandingRequest,
-    answers: &AnswerSender,
+    answers: &HomeAnswerSender,
 ) -> Result<(), CallAborted> {
     let (executor, service) = (&context.executor, context.caller.service());
     let unpack = |(pop, waiters): (_, usize)| {
@@ -215,7 +213,7 @@ pub(super) async fn serve_standing(
         let Some(result_rx) =
             wait_for_element(executor, &parked, &registration.keys, &mut tried_versions, answers).await
         else {
-            let is_home = can_be_home(service, &parked.shard);
+            let is_home = sees_all_pushes(service, &parked.shard);
             let answer = if is_home {
                 BatchAnswer::Unwritten(UnwrittenReplies::default())
             } else {
@@ -252,8 +250,14 @@ pub(super) async fn serve_standing(
     Err(CallAborted)
 }
 
+/// A home that may miss commits has to leave its requests to another, since no batch of theirs would show that.
+fn sees_all_pushes(service: &Service, shard: &ShardId) -> bool {
+    let reaches_majority = service.peers.get().is_some_and(|peers| peers.reaches_majority(shard));
+    reaches_majority && can_be_home(service, shard) && service.has_all_rows(shard)
+}
+
 /// Whether the origin answers a ping before its call or its connection ends. A node that is merely slow keeps its elements, and their order.
-async fn is_alive(service: &Service, origin: &NodeId, answers: &AnswerSender) -> bool {
+async fn is_alive(service: &Service, origin: &NodeId, answers: &HomeAnswerSender) -> bool {
     let pong = async { service.peers.get()?.call_bare(&PeerMessage::Ping, origin).await.ok()?.recv().await?.ok() };
     tokio::select! {
         biased;
@@ -270,10 +274,10 @@ async fn wait_for_element(
     parked: &ParkedRequest,
     keys: &[Address],
     tried_versions: &mut Vec<Option<Ballot>>,
-    answers: &AnswerSender,
+    answers: &HomeAnswerSender,
 ) -> Option<oneshot::Receiver<HomeResult>> {
     let (service, (waker, mut woken)) = (&executor.service, oneshot::channel());
-    let is_over = || parked.withdrawn.is_cancelled() || answers.is_closed() || !can_be_home(service, &parked.shard);
+    let is_over = || parked.withdrawn.is_cancelled() || answers.is_closed() || !sees_all_pushes(service, &parked.shard);
     if is_over() {
         return None;
     }
@@ -282,7 +286,7 @@ async fn wait_for_element(
     for Address { shard, key } in keys {
         let row = service.peek_row_async(shard, key).await;
         versions.push(row.as_ref().map(|row| row.upd));
-        values.extend(row.map(|row| (key, row.value)));
+        values.insert(key, row.map(|row| row.value));
     }
     if std::mem::replace(tried_versions, versions) != *tried_versions {
         parked.wake(executor, &|key| values.get(key).cloned());

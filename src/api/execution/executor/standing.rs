@@ -197,8 +197,8 @@ impl Forwarder {
                 self.hand_back();
                 continue;
             };
-            // An element may be popped from here on, and a node that stops waits until it is delivered.
             let answer = self.stand(&home, &offer, receipt.as_mut().map(ReceiptNumber::next), &outdated).await;
+            // A node that stops waits until the elements are delivered.
             let _in_flight = self.service.track_request();
             needs_receipt = matches!(answer, Ok(BatchAnswer::NeedsReceipt));
             let found = self.find_outcome(&home, answer, receipt.as_mut()).await;

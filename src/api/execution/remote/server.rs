@@ -126,13 +126,17 @@ impl Service {
         if !self.peers.get().is_some_and(|peers| peers.reaches_majority(shard)) {
             return Err(ApiError::NoQuorum("no majority of its replicas is connected".to_owned()));
         }
-        let has_all_rows = || !self.store().is_missing_rows(shard) && self.store().free_space() != FreeSpace::Exhausted;
         let is_replica = self.peers.get().is_some_and(|peers| peers.is_replica(shard));
         let fetched = tokio::time::timeout(self.timeout(None) / 4, self.fetch_copy(shard));
-        if is_replica && matches!(fetched.await, Ok(Ok(()))) && has_all_rows() {
+        if is_replica && matches!(fetched.await, Ok(Ok(()))) && self.has_all_rows(shard) {
             return Ok(());
         }
         Err(ApiError::Busy("it does not have all rows now; try again".to_owned()))
+    }
+
+    /// Whether this node's copy lacks no old rows, and has room for new ones.
+    pub(in crate::api::execution) fn has_all_rows(&self, shard: &ShardId) -> bool {
+        !self.store().is_missing_rows(shard) && self.store().free_space() != FreeSpace::Exhausted
     }
 
     async fn send_rows(&self, shard: &ShardId, query: ListQuery, answers: &Sender<Bytes>) -> Result<(), ApiError> {

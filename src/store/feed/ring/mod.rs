@@ -74,6 +74,8 @@ struct Channel {
     latest: HashMap<Key, LatestEvent>,
     /// Every change after this event number is in `events`, so a watcher can resume from here or later. This is not the GC floor.
     floor: u64,
+    /// The events up to this number were dropped because of an unknown change, and not for room.
+    gap: u64,
     index: PrefixIndex,
     /// The number of watchers, including key watches.
     watchers: usize,
@@ -99,6 +101,11 @@ struct Watcher<Notifier> {
 }
 
 impl<Notifier> Watcher<Notifier> {
+    /// Whether it has missed a change, or has lost unread events to one.
+    fn has_gap(&self, channel: &Channel) -> bool {
+        self.has_missed_change || self.next_unread.is_some_and(|next| next <= channel.gap)
+    }
+
     fn is_concerned_by(&self, key: &Key) -> bool {
         self.keys.contains(key) || self.prefixes.iter().any(|prefix| key.as_str().starts_with(prefix.as_str()))
     }
@@ -316,7 +323,7 @@ impl<Notifier: Clone> Ring<Notifier> {
         self.skip_event_number();
         self.drop_events(shard);
         if let Some(channel) = self.channels.get_mut(shard) {
-            channel.floor = self.last_number;
+            (channel.floor, channel.gap) = (self.last_number, self.last_number);
         }
     }
 
@@ -473,8 +480,10 @@ impl<Notifier: Clone> Ring<Notifier> {
 
     /// Lets a watcher that has missed a change go on with the events that are left. Returns whether it had.
     pub(super) fn skip_gap(&mut self, id: WatcherId) -> bool {
-        let has_gap = self.watchers.get_mut(&id).is_some_and(|watcher| std::mem::take(&mut watcher.has_missed_change));
+        let Some(watcher) = self.watchers.get_mut(&id) else { return false };
+        let has_gap = self.channels.get(&watcher.shard).is_some_and(|channel| watcher.has_gap(channel));
         if has_gap {
+            watcher.has_missed_change = false;
             // A gap drops all earlier events of its shard.
             self.rewind(id, 0);
         }
@@ -504,7 +513,7 @@ impl<Notifier: Clone> Ring<Notifier> {
         }
         let Some(watcher) = self.watchers.get_mut(&id) else { return Err(WatchEnd::Lost) };
         let Some(channel) = self.channels.get(&watcher.shard) else { return Err(WatchEnd::Lost) };
-        if watcher.has_missed_change {
+        if watcher.has_gap(channel) {
             return Err(WatchEnd::Lost);
         }
         let Some(next) = watcher.next_unread else {
