@@ -64,8 +64,16 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Node {{ $labels.pod }} answers reads without a majority
-          description: '{{ $value | humanize }} keys a second come from its copy, and may be stale.'
+          description: '{{ $value | humanize }} keys a second come from its copy or from lapsed leases, and may be stale.'
           runbook: docs/alerts.md#outriggerstalereads
+      - alert: OutriggerRefusedReads
+        expr: sum by (pod) (rate(outrigger_refused_reads_total{job=~"@JOB@(-observers)?"}[3m])) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Node {{ $labels.pod }} refuses reads without a majority
+          description: '{{ $value | humanize }} keys a second are refused, because it has no copy of their shard.'
+          runbook: docs/alerts.md#outriggerrefusedreads
       - alert: OutriggerChangeStuck
         expr: max(outrigger_joint{job="@JOB@"}) == 1
         for: 15m

@@ -123,6 +123,28 @@ def live_voters(cluster, node):
     return [peer["live"] for peer in json.load(ask(cluster, "/v1/cluster", node))["nodes"] if peer["role"] == "voter"]
 
 
+class Reconnections:
+    number = 0
+
+    def count(self, _connection):
+        self.number += 1
+
+
+def test_only_named_shards_are_copied(tmp_path_factory):
+    with remote(tmp_path_factory, PATIENT | {"OUTRIGGER__STORE__COPY_SHARDS": "other/x,*/flags"}) as (cluster, nodes):
+        for namespace in ("flags", "sessions"):
+            fill(cluster.client(namespace, "voter-0"), 10)
+            assert cluster.client(namespace).dbsize() == 10
+        assert (has_file(cluster, "flags"), has_file(cluster, "sessions")) == (True, False)
+        nodes[3].kill()
+        nodes[4].kill()
+        with pytest.raises(redis.ResponseError, match="NOQUORUM"):
+            cluster.client("sessions").get("key:00007")
+        status = ask(cluster, "/v1/cluster").read()
+        assert b"are refused" in status and b"stale" not in status
+        assert cluster.client("flags").get("key:00007")
+
+
 def test_a_copy_that_outgrows_the_bound_is_given_up(tmp_path_factory):
     bound = {"OUTRIGGER__STORE__COPY_SIZE_MAX": "1MiB"}
     with deployed(tmp_path_factory, PATIENT | bound) as (cluster, _), ThreadPoolExecutor() as pool:
@@ -131,9 +153,22 @@ def test_a_copy_that_outgrows_the_bound_is_given_up(tmp_path_factory):
         popped = pool.submit(a.blpop, "jobs")
         until(lambda: has_file(cluster, "grows"))
         assert not is_remote(cluster, "grows")
+        events, written = a.pubsub(), []
+        events.psubscribe("__keyspace@0__:event:*")
+        assert events.get_message(timeout=PATIENCE)["type"] == "psubscribe"
+        # The client would hide a disconnection.
+        events.connection.register_connect_callback((reconnections := Reconnections()).count)
+
+        def write() -> bool:
+            written.append(b"event:%d" % len(written))
+            return voter.set(written[-1], 1)
+
         fill(voter, 100, 20_000)
-        until(lambda: a.get("k") == b"1" and not has_file(cluster, "grows"))
-        assert is_remote(cluster, "grows")
+        until(lambda: write() and a.get("k") == b"1" and not has_file(cluster, "grows"))
+        assert write() and is_remote(cluster, "grows")
+        heard = {events.get_message(timeout=PATIENCE)["channel"] for _ in written}
+        assert (heard, reconnections.number) == ({b"__keyspace@0__:" + key for key in written}, 0)
+        voter.delete(*written)
         voter.rpush("jobs", "job")
         assert popped.result() == (b"jobs", b"job")
         assert cluster.client("grows", "b").dbsize() == 101

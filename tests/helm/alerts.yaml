@@ -302,6 +302,12 @@ cases:
     fires: 17m
     labels: { severity: warning, pod: web }
     summary: Node web answers reads without a majority
+  - alert: OutriggerRefusedReads
+    series: [{ series: 'outrigger_refused_reads_total{job="prod/app-outrigger-observers", pod="web"}', values: '0x10 60+60x60' }]
+    quiet: 15m
+    fires: 17m
+    labels: { severity: warning, pod: web }
+    summary: Node web refuses reads without a majority
   - alert: OutriggerAccessOutdated
     series: [{ series: 'outrigger_access_outdated{job="J", pod="p-0"}', values: '0x10 1x60' }]
     quiet: 20m

@@ -401,6 +401,17 @@ def test_the_copy_size_is_for_observers_alone(size, passed):
     assert of_voters_and_observers(COPY_SIZE_MAX, {"observers": {"copySizeMax": size}}) == ([], passed)
 
 
+@pytest.mark.parametrize(("shards", "passed"), [([], []), (None, []), (["*/flags", "shop/cat*"], ["*/flags,shop/cat*"])])
+def test_the_shards_to_copy_are_for_observers_alone(shards, passed):
+    assert of_voters_and_observers("OUTRIGGER__STORE__COPY_SHARDS", {"observers": {"copyShards": shards}}) == ([], passed)
+
+
+@pytest.mark.parametrize("shards", ["shop/flags", ["flags"], ["shop/a,shop/b"]])
+def test_shards_to_copy_that_are_no_list_of_patterns_are_refused(shards):
+    with pytest.raises(HelmError, match="copyShards"):
+        render({"observers": {"copyShards": shards}})
+
+
 @pytest.mark.parametrize("size", ["1e9", "1.5", 1.5, -1, "none", False])
 def test_a_copy_size_that_the_program_cannot_read_is_refused(size):
     with pytest.raises(HelmError, match="copySizeMax"):

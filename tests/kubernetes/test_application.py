@@ -13,7 +13,7 @@ VALUES = {**PATIENT_TEST, "replicas": 1, "redisPort": 6379, "application": {"ima
 
 
 def test_the_application_is_scaled_by_hand_and_cannot_touch_the_votes(app: Installation) -> None:
-    observers = {"enabled": True, "copySizeMax": "16MiB", "sidecar": {"readyWithoutQuorum": True}}
+    observers = {"enabled": True, "copySizeMax": "0B", "copyShards": ["*/flags"], "sidecar": {"readyWithoutQuorum": True}}
     app.install({**VALUES, "observers": observers, "access": {"protectVoters": True}})
     app.scale(2, DEPLOYMENT)
     app.upgrade("podDisruptionBudget.enabled=false")

@@ -255,10 +255,19 @@ spec:
         severity: warning
     - alert: OutriggerStaleReads
       annotations:
-        description: '{{ $value | humanize }} keys a second come from its copy, and may be stale.'
+        description: '{{ $value | humanize }} keys a second come from its copy or from lapsed leases, and may be stale.'
         runbook: docs/alerts.md#outriggerstalereads
         summary: Node {{ $labels.pod }} answers reads without a majority
       expr: sum by (pod) (rate(outrigger_fresh_reads_total{job=~"prod/shop(-observers)?", by="fallback"}[3m])) > 0
+      for: 5m
+      labels:
+        severity: warning
+    - alert: OutriggerRefusedReads
+      annotations:
+        description: '{{ $value | humanize }} keys a second are refused, because it has no copy of their shard.'
+        runbook: docs/alerts.md#outriggerrefusedreads
+        summary: Node {{ $labels.pod }} refuses reads without a majority
+      expr: sum by (pod) (rate(outrigger_refused_reads_total{job=~"prod/shop(-observers)?"}[3m])) > 0
       for: 5m
       labels:
         severity: warning
