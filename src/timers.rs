@@ -98,6 +98,8 @@ pub(crate) const POLL_EVERY: Duration = secs(1);
 pub(crate) const POLL_RETRY: Duration = millis(100);
 /// A replica ends a subscription that is not polled for this long.
 pub(crate) const UNPOLLED_MAX: Duration = secs(10);
+/// What is watched for another node stays watched for this long after its last waiter, since a worker blocks again after each job.
+pub(crate) const WATCH_LINGER: Duration = secs(5);
 /// How long a node may take to catch up before a subscription begins or moves.
 pub(crate) const EVENTS_CATCH_UP_TIMEOUT: Duration = secs(2);
 /// How long a replica that stops waits for its subscriptions to move to another.

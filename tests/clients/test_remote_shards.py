@@ -119,6 +119,43 @@ def test_lists_and_waits_outlast_each_replica_and_name_the_setting_without_a_maj
                 cluster.client("ready").execute_command(*command)
 
 
+def test_a_long_command_or_a_slow_reader_holds_up_no_other_pod(without_copies):
+    a, b, c = (without_copies.client("beside", node) for node in "abc")
+    b.zadd("board", {f"member:{number:05}": number for number in range(5_000)})
+    b.rpush("long", *(bytes(10_000) for _ in range(90)))
+    unread = c.connection_pool.get_connection()
+    unread.send_packed_command(unread.pack_commands([("LRANGE", "long", 0, -1)] * 200))
+    with ThreadPoolExecutor() as pool:
+        # It runs until its timeout.
+        endless = pool.submit(a.eval, "redis.call('ZCARD', 'board') while true do end", 1, "own")
+        for number in range(20):
+            assert b.zincrby("board", 1, "member:04000") == 4001 + number
+            assert b.zrank("board", "member:00007") == 7
+            assert b.eval("return redis.call('RPUSH', KEYS[1], 'job')", 1, "jobs") == 1
+            assert b.blpop("jobs") == (b"jobs", b"job")
+        assert not endless.done()
+        assert isinstance(endless.exception(), redis.ResponseError)
+    unread.disconnect()
+
+
+def test_a_pipeline_of_reads_is_answered_while_others_hold_the_memory_for_input(tmp_path_factory):
+    small = {"OUTRIGGER__NODE__MEMORY_MAX": "64MiB"}
+    with deployed(tmp_path_factory, PATIENT | small, pod_variables={"OUTRIGGER__STORE__COPY_SIZE_MAX": "0B"}) as (
+        cluster,
+        _,
+    ):
+        client = cluster.client("input", socket_timeout=PATIENCE)
+        assert client.get("k") is None
+        unfinished = []
+        for size in [900_000] * 20 + [100_000] * 20 + [20_000] * 20:
+            unfinished.append(client.connection_pool.get_connection())
+            unfinished[-1].send_packed_command([b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$%d\r\n" % size, bytes(size - 1)])
+        pipeline = client.pipeline(transaction=False)
+        for _ in range(10_000):
+            pipeline.get("k")
+        assert len(pipeline.execute(raise_on_error=False)) == 10_000
+
+
 def live_voters(cluster, node):
     return [peer["live"] for peer in json.load(ask(cluster, "/v1/cluster", node))["nodes"] if peer["role"] == "voter"]
 

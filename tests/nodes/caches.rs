@@ -66,17 +66,19 @@ async fn a_cache_evicts_its_oldest_keys_and_nothing_else() {
 /// Reads did not count, so the most used key went as soon as any. So did one that a single node kept writing.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cache_keeps_what_is_used_on_any_node() {
-    let mut cluster = Cluster::prepare_voters(4, 3);
+    let mut cluster = Cluster::prepare_voters(5, 3);
     cluster.nodes.iter().for_each(|node| node.reconfigure("[cluster]", &format!("{CACHE}[cluster]")));
+    cluster.nodes[4].reconfigure("[cluster]", "[store]\ncopy_size_max = \"0B\"\n[cluster]");
     start_all(&mut cluster.nodes).await;
     let (mut writer, value) = (client(&cluster.nodes[0], "acme/cache").await, "v".repeat(10_000));
-    writer.ask("MSET unused v leased v local v several v multi v script v; SET brief v EX 600").await;
+    writer.ask("MSET unused v leased v local v several v multi v remote v script v; SET brief v EX 600").await;
     let mut users = Vec::new();
     for (node, suffix, command) in [
         (3, "", "GET leased"),
         (3, "~local", "GET local"),
         (2, "~quorum", "MGET several brief"),
         (1, "", "MULTI; GET multi; EXEC"),
+        (4, "", "MULTI; GET remote; EXEC"),
         (3, "", "EVAL return(redis.call(ARGV[1],ARGV[2])) 0 GET script"),
         (0, "", "INCR counter"),
     ] {
@@ -91,7 +93,7 @@ async fn a_cache_keeps_what_is_used_on_any_node() {
     }
     let mut kept = writer.ask("KEYS [a-z]*").await;
     kept.sort();
-    assert_eq!(kept, ["brief", "counter", "leased", "local", "multi", "script", "several"]);
+    assert_eq!(kept, ["brief", "counter", "leased", "local", "multi", "remote", "script", "several"]);
     assert_eq!(writer.number("GET counter").await, 20);
 }
 

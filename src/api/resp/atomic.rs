@@ -63,8 +63,6 @@ pub(super) struct AtomicGroup {
     pub(super) raw_args: Option<Vec<Arc<OwnedArgs>>>,
     /// Whether the commands come from `MULTI`. Their replies then form one array.
     pub(super) is_multi: bool,
-    /// The database that the last `SELECT` in the transaction names, if there is one.
-    pub(super) selected_database: Option<u8>,
 }
 
 impl AtomicGroup {

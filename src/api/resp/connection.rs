@@ -352,6 +352,7 @@ impl Connection {
             client_id: self.session.id,
             span: self.span.as_ref().map(|span| span.as_parent().clone()),
             raw_args: self.raw_args.clone(),
+            unfollowed_keys: None,
         }
     }
 

@@ -36,6 +36,8 @@ pub(super) struct Context {
     pub(super) span: Option<SpanParent>,
     /// The command as the client sent it, if it may have to be forwarded to another node.
     pub(super) raw_args: Option<Arc<OwnedArgs>>,
+    /// The tracked keys of a script or transaction that has not waited for a replica to follow them.
+    pub(super) unfollowed_keys: Option<Arc<[Key]>>,
 }
 
 impl CommandResponse {
@@ -75,6 +77,7 @@ impl Context {
             client_id: 0,
             span: None,
             raw_args: None,
+            unfollowed_keys: None,
         }
     }
 

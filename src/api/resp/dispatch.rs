@@ -31,6 +31,7 @@ use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::execution::executor::{CommandKind, after_unknown_error};
 use crate::api::metrics::Class;
+use crate::types::Key;
 
 /// While a command or transaction of at least this size is being queued, another thread serves the other connections.
 const LONG_COMMAND_BYTES: usize = 256 * 1024;
@@ -63,7 +64,8 @@ impl Connection {
         if matches!(request, Request::Exclusive(_)) && self.waits_for_scripts(&request) {
             return StartResult::Deferred(request);
         }
-        if self.waits_for_tracking(&request) {
+        let unfollowed_keys = self.follow_beside(&request);
+        if unfollowed_keys.is_none() && self.waits_for_tracking(&request) {
             return StartResult::Deferred(request);
         }
         self.track_keys(&request);
@@ -76,7 +78,9 @@ impl Connection {
             Request::SubscriptionChange(change) => return self.change_subscriptions(change),
             Request::Publish(publish) if way == Way::Alone => self.publish(publish),
             Request::Publish(publish) => self.queue_publish(publish, bytes),
-            Request::Exclusive(exclusive) => self.begin_exclusive(exclusive, bytes, way),
+            Request::Exclusive(exclusive) => {
+                self.begin_exclusive(Context { unfollowed_keys, ..self.context() }, exclusive, bytes, way);
+            }
         }
         StartResult::Started
     }
@@ -91,6 +95,22 @@ impl Connection {
             }
         }
         self.script_search.running.is_some()
+    }
+
+    /// Has a replica follow the keys that a script or transaction tracks in a remote shard, while that runs at the home. Returns them,
+    /// unless all are followed already. Waiting for that first would be a third round trip.
+    fn follow_beside(&mut self, request: &Request) -> Option<Arc<[Key]>> {
+        use Exclusive::{Exec, Keys, Script};
+        let is_group = matches!(request, Request::Exclusive(Script(_) | Exec(_) | Keys(MultiKeyOp::Atomic(..))));
+        let shard = self.session.keyspace.single_shard().filter(|_| self.session.is_tracking && is_group)?;
+        let mut tracking = self.client.tracking.lock();
+        let tracking = tracking.as_mut().filter(|_| self.caller.service().reads_on_replicas(shard))?;
+        let (command, keys) = tracked_keys(request, self.session.command_count, &self.caller);
+        if !tracking.records(command) || keys.is_empty() {
+            return None;
+        }
+        let waits = tracking.follow_reads(&self.shared.trackers, &self.session.keyspace, command, keys.clone());
+        (!waits.is_empty()).then(|| keys.into())
     }
 
     /// Whether a replica has yet to follow the keys that the request tracks in a remote shard. Begins that if need be.
@@ -280,10 +300,9 @@ impl Connection {
         Ok(())
     }
 
-    fn begin_exclusive(&mut self, exclusive: Exclusive, bytes: usize, way: Way) {
+    fn begin_exclusive(&mut self, context: Context, exclusive: Exclusive, bytes: usize, way: Way) {
         // A queued command is charged to the task of its batch.
         self.time_slice.spend(if way == Way::Alone { LARGE_ITEM_STEPS } else { READ_STEPS });
-        let context = self.context();
         let order = match self.sequence_shard(&exclusive).filter(|_| way == Way::InSequence) {
             Some(shard) => Order::Sequence(shard.into_owned(), ReplySize::Unknown),
             None => Order::Exclusive,

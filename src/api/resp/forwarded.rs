@@ -1,5 +1,6 @@
 //! The Redis dialect as the executor sees it, which is mostly to rebuild the commands that other nodes forward.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -26,7 +27,8 @@ use crate::api::execution::executor::{
     BlockedPop, CommandKind, DialectHooks, ForwardedCommand, ForwardedItem, ForwardedWork, QueuedCommand, UnpackError,
 };
 use crate::api::execution::remote::messages::{ReadAnswer, ReadRequest};
-use crate::types::{Org, ShardId, ValueType};
+use crate::api::execution::transaction_buffer::RowVersion;
+use crate::types::{Ballot, Key, Org, ShardId, ValueType};
 
 impl From<Refusal> for UnpackError {
     fn from(_: Refusal) -> Self {
@@ -67,11 +69,13 @@ impl DialectHooks for Shared {
                 Context { raw_args: Some(raw_args), ..context }.pop_from_any_command(shard, pop, has_blocked)
             }
             ForwardedWork::Atomic { items, is_multi, watched } => {
-                let items = items.into_iter().map(|item| item.unpack(&context)).collect::<Result<_, _>>()?;
-                let group = AtomicGroup { items, is_multi, ..AtomicGroup::default() };
-                let watched =
-                    watched.into_iter().map(|(key, version)| (key, WatchedRow { version, absent_since: None }));
-                context.command(shard, keys, CommandKind::Atomic, RedisWork::Group(group, watched.collect()))
+                let work = unpack_group(&context, items, is_multi, watched, &BTreeMap::new())?;
+                context.command(shard, keys, CommandKind::Atomic, work)
+            }
+            ForwardedWork::MultiAfterAbsence { items, watched, since } => {
+                let is_multi = true;
+                let work = unpack_group(&context, items, is_multi, watched, &since.into_iter().collect())?;
+                context.command(shard, keys, CommandKind::Atomic, work)
             }
             ForwardedWork::Transaction(_) => return Err(UnpackError::Refused),
         };
@@ -105,6 +109,21 @@ impl DialectHooks for Shared {
         let pop = waiter.pop_command(source);
         Some((Box::new(waiter), pop))
     }
+}
+
+fn unpack_group(
+    context: &Context,
+    items: Vec<ForwardedItem>,
+    is_multi: bool,
+    watched: Vec<(Key, RowVersion)>,
+    absent_since: &BTreeMap<Key, Ballot>,
+) -> Result<RedisWork, UnpackError> {
+    let items = items.into_iter().map(|item| item.unpack(context)).collect::<Result<_, _>>()?;
+    let row = |(key, version)| {
+        let absent_since = absent_since.get(&key).copied();
+        (key, WatchedRow { version, absent_since })
+    };
+    Ok(RedisWork::Group(AtomicGroup { items, is_multi, raw_args: None }, watched.into_iter().map(row).collect()))
 }
 
 impl ForwardedItem {

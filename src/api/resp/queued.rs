@@ -93,7 +93,8 @@ impl Context {
         has_blocked: bool,
     ) -> QueuedCommand {
         let keys = pop.wait.keys.iter().chain(&pop.wait.destination).cloned().collect::<BTreeSet<_>>();
-        self.command(shard, keys.into_iter().collect(), CommandKind::Pop { has_blocked }, RedisWork::PopFromAny(pop))
+        let kind = if pop.wait.awaited.is_read() { CommandKind::Read } else { CommandKind::Pop { has_blocked } };
+        self.command(shard, keys.into_iter().collect(), kind, RedisWork::PopFromAny(pop))
     }
 
     pub(super) fn read_kind(&self, shard: &ShardId) -> CommandKind {
@@ -155,9 +156,21 @@ impl Context {
             self.caller.check(Permission::Read(&shard))?;
             let watched = watched.keys.into_iter().map(|(address, row)| (address.key, row)).collect();
             let executor = Arc::clone(&self.shared.executor);
-            Ok(executor.submit(self.command(shard, keys, kind, RedisWork::Group(group, watched)), sequence))
+            let unfollowed =
+                self.unfollowed_keys.clone().map(|keys| (Arc::clone(self.caller.service()), shard.clone(), keys));
+            Ok((
+                executor.submit(self.command(shard, keys, kind, RedisWork::Group(group, watched)), sequence),
+                unfollowed,
+            ))
         });
-        async move { Ok(queued?.await?.unwrap_or_default()) }
+        async move {
+            let (result, unfollowed) = queued?;
+            let mut response = result.await?.unwrap_or_default();
+            if let Some((service, shard, keys)) = unfollowed {
+                tokio::spawn(service.report_missed_changes(shard, keys, std::mem::take(&mut response.read_versions)));
+            }
+            Ok(response)
+        }
     }
 
     /// Fails if the connection has chosen local writes, or may not write to the shard.
@@ -215,7 +228,7 @@ impl DialectCommand for RedisCommand {
                 })?;
                 // An error among the replies of a `MULTI` is not an error of `EXEC` itself.
                 let error = response.error.filter(|_| !group.is_multi);
-                Ok(Some(CommandResponse { error, selected_database: group.selected_database, ..response }))
+                Ok(Some(CommandResponse { error, ..response }))
             }
         }
     }
@@ -234,10 +247,6 @@ impl DialectCommand for RedisCommand {
 
     fn packed_bytes(&self) -> Option<usize> {
         match &self.work {
-            // A `SELECT` inside `MULTI` changes the connection's state, which a receipt cannot report.
-            RedisWork::Group(group, _) if group.selected_database.is_some() => None,
-            // A forwarded command cannot say since when a key has been absent.
-            RedisWork::Group(_, watched) if watched.values().any(|row| row.absent_since.is_some()) => None,
             RedisWork::Group(group, _) if group.is_multi => {
                 let ready_replies = group
                     .items
@@ -260,15 +269,15 @@ impl DialectCommand for RedisCommand {
                 may_write =
                     caller.may(Permission::Write(shard)) && caller.may(Permission::Write(&self.keyspace.base_shard()));
                 let raw_args = if group.is_multi { group.raw_args.as_deref()? } else { self.raw_args.as_slice() };
-                ForwardedWork::Atomic {
-                    items: group
-                        .items
-                        .iter()
-                        .zip(raw_args)
-                        .map(|(item, raw_args)| ForwardedItem::of(item, raw_args))
-                        .collect(),
-                    is_multi: group.is_multi,
-                    watched: watched.iter().map(|(key, row)| (key.clone(), row.version)).collect(),
+                let items =
+                    group.items.iter().zip(raw_args).map(|(item, args)| ForwardedItem::of(item, args)).collect();
+                let since: Vec<_> =
+                    watched.iter().filter_map(|(key, row)| Some((key.clone(), row.absent_since?))).collect();
+                let watched = watched.iter().map(|(key, row)| (key.clone(), row.version)).collect();
+                if since.is_empty() {
+                    ForwardedWork::Atomic { items, is_multi: group.is_multi, watched }
+                } else {
+                    ForwardedWork::MultiAfterAbsence { items, watched, since }
                 }
             }
         };

@@ -1,7 +1,7 @@
 //! Gathers a connection's run of reads (`read_run.rs`) in a shard of which this node has no copy.
 //!
 //! Each run costs a round trip or two unless all its keys are leased. So it takes in all reads of named keys that wait, with any number
-//! of keys. Its first sixteen unknown values show how many of them fit into the next run of the same pipeline.
+//! of keys. Its first sixteen unknown strings show how many of them fit into the next run of the same pipeline.
 
 use std::sync::Arc;
 
@@ -27,6 +27,8 @@ use crate::types::{Key, ShardId, Value};
 
 /// The most reads of a run.
 const RUN_READS_MAX: usize = 4_096;
+/// What a collection counts for if it is not remembered. Its row is small however many elements it has, so a run takes many.
+const UNKNOWN_COLLECTION_BYTES: usize = RUN_BYTES_MAX / 1_024;
 
 /// A run while it is being gathered.
 struct Gathering {
@@ -163,7 +165,10 @@ impl Connection {
             *value_bytes += match stored {
                 Some(_) => value.map_or(0, |value| expected_bytes(&read, value)),
                 None if run.keys.last() == Some(key) => 0,
-                None => self.order.sampled_value_bytes.unwrap_or(UNKNOWN_VALUE_BYTES),
+                None => self.order.sampled_value_bytes.unwrap_or(match &read {
+                    RunRead::OneKey(read) if read.expects_collection() => UNKNOWN_COLLECTION_BYTES,
+                    _ => UNKNOWN_VALUE_BYTES,
+                }),
             };
             let is_drafted = match (&read, &mut run.draft) {
                 (RunRead::OneKey(one_key), Some(draft)) if stored.is_some() && *value_bytes <= draft_bytes_max => {

@@ -69,19 +69,19 @@ impl Context {
     ) -> impl Future<Output = Result<CommandResponse, ApiError>> + use<> {
         let mut handler_context =
             HandlerContext { session: &mut session, caller: &self.caller, shared: &self.shared, client };
-        let submitted =
-            self.parse_queue(queue, &mut handler_context).map(|ParsedQueue { items, raw_args, keyspace }| {
-                // `session` is a copy, on which queued `SELECT`s have acted. The connection switches database only if the transaction runs.
-                let final_database = session.keyspace.database();
-                let selects = (final_database != self.keyspace.database()).then_some(final_database);
-                let context = Self { keyspace: keyspace.unwrap_or(self.keyspace), ..self };
-                context.atomically(
-                    AtomicGroup { items, raw_args, is_multi: true, selected_database: selects },
-                    watched,
-                    sequence,
-                )
-            });
-        async move { submitted?.await }
+        let parsed = self.parse_queue(queue, &mut handler_context);
+        // `session` is a copy, on which queued `SELECT`s have acted.
+        let selected = Some(session.keyspace.database()).filter(|database| *database != self.keyspace.database());
+        let submitted = parsed.map(|ParsedQueue { items, raw_args, keyspace }| {
+            let context = Self { keyspace: keyspace.unwrap_or(self.keyspace), ..self };
+            context.atomically(AtomicGroup { items, raw_args, is_multi: true }, watched, sequence)
+        });
+        async move {
+            let response = submitted?.await?;
+            // The connection switches database only if the transaction has run, so that its reply is an array that is not nil.
+            let has_run = matches!(&*response.encoded_reply, [b'*', b'0'..=b'9', ..]);
+            Ok(CommandResponse { selected_database: selected.filter(|_| has_run), ..response })
+        }
     }
 
     fn parse_queue(&self, queue: Queue, handler_context: &mut HandlerContext<'_>) -> Result<ParsedQueue, ApiError> {

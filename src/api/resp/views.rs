@@ -25,6 +25,11 @@ pub(super) trait ReadCommand: Send + Sync {
         None
     }
 
+    /// Whether only a collection is of the right type for it.
+    fn expects_collection(&self) -> bool {
+        false
+    }
+
     /// Whether the reply has to reserve memory for the whole value.
     fn sends_value(&self) -> bool {
         false

@@ -44,6 +44,12 @@ impl PeerCaller {
         transport.call(to, request.into()).await
     }
 
+    /// Whether the peer answers before its connection ends.
+    pub(super) async fn ping(&self, to: &NodeId) -> bool {
+        let Ok(mut parts) = self.call(to, &PeerMessage::Ping, &[]).await else { return false };
+        matches!(parts.recv().await, Some(Ok(_)))
+    }
+
     pub(super) fn links(&self) -> Vec<Link> {
         self.transport.upgrade().map(|transport| transport.links()).unwrap_or_default()
     }

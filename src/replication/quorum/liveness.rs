@@ -69,6 +69,14 @@ impl Liveness {
         Ok(WatchedCall { liveness: Arc::clone(self), node: node.clone(), patience, parts })
     }
 
+    /// Whether the peer answers a ping within the `patience`, or without one, before its connection ends.
+    pub(crate) async fn answers_ping(self: &Arc<Self>, node: &NodeId, patience: Option<Patience>) -> bool {
+        match patience {
+            Some(patience) => self.unless_silent(node, patience, self.caller.ping(node)).await == Ok(true),
+            None => self.caller.ping(node).await,
+        }
+    }
+
     /// The shard's home among the replicas that are connected and `is_eligible`. `None` if that is this node, or there is none.
     pub(crate) fn home(&self, shard: &ShardId, is_eligible: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
         self.first_for(shard, &home_key(), is_eligible)
@@ -129,8 +137,7 @@ impl Liveness {
             () = self.outwait(node, patience) => {}
         }
         let (caller, to) = (self.caller.clone(), node.clone());
-        let pong = async move { caller.call(&to, &PeerMessage::Ping, &[]).await.ok()?.recv().await };
-        self.avoid_until(node, PeerFault::Silent, pong);
+        self.avoid_until(node, PeerFault::Silent, async move { caller.ping(&to).await });
         Err(NoAnswer::Silent)
     }
 

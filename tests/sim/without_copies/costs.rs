@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::{POD, TRANSACTION_TRIPS, ask, check, expect, round_trips, slow_links};
+use super::{POD, TRANSACTION_TRIPS, VOTERS, ask, check, expect, round_trips, slow_links};
+use crate::network::IDLE_LIMIT;
 use crate::pods::{Client, Pods};
 
 /// Of a large collection, which lies in pages.
@@ -109,11 +110,9 @@ pub(super) fn every_read(world: &mut Pods) {
                 command = command.replace(&format!("{{{kind}}}"), &new);
             }
             let expected = ask(world, &mut voter, &command).1;
-            // These may read keys that they do not name, so they run at the home. A replica has to follow a tracked key before that.
-            let trips_max = 2 + u128::from(is_tracking && (read.starts_with("EVAL") || read.starts_with("SORT_RO")));
             for _ in ["cold", "remembered"] {
                 let client = if is_tracking { &mut tracking } else { &mut plain };
-                let reply = ask_within(world, client, &command, trips_max, 0);
+                let reply = ask_within(world, client, &command, 2, 0);
                 let is_same =
                     if RANDOM.contains(&&*name_of(read)) { reply.len() == expected.len() } else { reply == expected };
                 check(is_same, || format!("{command:.90}: {:.200} on the pod", reply.join(" ")));
@@ -134,6 +133,8 @@ pub(super) fn many_keys(world: &mut Pods) {
         |keys: std::ops::Range<usize>, line: &dyn Fn(usize) -> String| keys.map(line).collect::<Vec<_>>().join("\r\n");
     ask(world, &mut voter, &each(0..KEYS, &|n| format!("HSET job:{n} state {n}")));
     fill(world, &mut voter, "large", &(1..=ELEMENTS).collect::<Vec<_>>());
+    let members: String = (0..300).map(|n| format!(" {n} {}", element(n))).collect();
+    (0..40).for_each(|n| drop(ask(world, &mut voter, &format!("ZADD board:{n}{members}"))));
     slow_links(world);
     let sum =
         "local sum = 0 for n = 0, ARGV[1] - 1 do sum = sum + redis.call('HGET', 'job:' .. n, 'state') end return sum";
@@ -148,6 +149,7 @@ pub(super) fn many_keys(world: &mut Pods) {
         format!("EXISTS {}", each(700..1_000, &|n| format!("job:{n}")).replace("\r\n", " ")),
         format!("MULTI\r\n{paged}\r\n{}\r\nEXEC", reads(1_000..1_010)),
         paged.clone(),
+        each(0..40, &|n| format!("ZRANK board:{n} {}", element(n))),
         "KEYS job:14?".to_owned(),
     ] {
         let bytes_more = if lines.starts_with("KEYS") { 0 } else { 2 * KEYS * BYTES_PER_KEY };
@@ -175,5 +177,44 @@ pub(super) fn writes(world: &mut Pods) {
         world.pass(Duration::from_millis(100));
         // Changed pages go to the other replicas.
         ask_within(world, &mut pod, &lines, 1 + TRANSACTION_TRIPS, 4 * ELEMENTS * PADDING.len() * 2);
+    }
+}
+
+/// Those with `SELECT`, and those that watch an absent key.
+pub(super) fn transactions(world: &mut Pods) {
+    let (mut voter, mut pod) = (world.connect(0), world.connect(POD));
+    fill(world, &mut voter, "large", &(1..=ELEMENTS).collect::<Vec<_>>());
+    ask(world, &mut pod, "SPOP set:large");
+    slow_links(world);
+    let exec = |world: &mut Pods, pod: &mut Client, commands: &str| {
+        let lines = format!("MULTI\r\n{commands}\r\nEXEC");
+        ask_within(world, pod, &lines, 1 + TRANSACTION_TRIPS, 4 * ELEMENTS * PADDING.len()).pop().unwrap_or_default()
+    };
+    for (other_writes, reply) in [("PING", "8"), ("SET lock other; DEL lock", "QUEUED")] {
+        ask(world, &mut pod, "WATCH lock");
+        other_writes.split("; ").for_each(|line| drop(ask(world, &mut voter, line)));
+        let last = exec(world, &mut pod, &format!("HINCRBY hash:large {} 1", element(7)));
+        check(last == reply, || format!("after {other_writes}, the transaction's last word is {last}"));
+    }
+    for (other_writes, keys) in [("DEL set:large", "1"), ("PING", "0")] {
+        ask(world, &mut pod, "WATCH set:large");
+        ask(world, &mut voter, other_writes);
+        exec(world, &mut pod, &format!("ZINCRBY zset:large 1 {}\r\nSELECT 1", element(7)));
+        expect(world, &mut pod, "EXISTS zset:large", &[keys]);
+    }
+}
+
+/// Another replica would first have to catch up, and would not know the cursor.
+pub(super) fn scan(world: &mut Pods) {
+    let mut pod = world.connect(POD);
+    let pairs: String = (0..200).map(|n| format!(" key:{n} value")).collect();
+    expect(world, &mut world.connect(0), &format!("MSET{pairs}"), &["OK"]);
+    for away in 0..VOTERS {
+        slow_links(world);
+        world.weather.cut(&world.name(away), &world.name(POD));
+        let cursor = ask(world, &mut pod, "SCAN 0 COUNT 10").1.remove(0);
+        slow_links(world);
+        world.pass(IDLE_LIMIT);
+        ask_within(world, &mut pod, &format!("SCAN {cursor} COUNT 10"), 1, 0);
     }
 }

@@ -6,6 +6,7 @@ mod costs;
 mod events;
 mod outage;
 mod queues;
+mod tracking;
 
 use std::ops::Range;
 use std::time::Duration;
@@ -25,11 +26,17 @@ const TRANSACTION_TRIPS: u128 = 3;
 type Episode = (&'static str, fn(&mut Pods));
 
 /// These count, and nothing in them depends on the seed.
-const COSTS: [Episode; 5] = [
+const COSTS: [Episode; 11] = [
     ("every read takes two round trips", costs::every_read),
     ("many keys take two round trips", costs::many_keys),
     ("a write is sent as it came", costs::writes),
     ("a pop waits where the push runs", queues::pop_waits_at_home),
+    ("readers of a stream wait where it is written", queues::readers_wait_at_home),
+    ("idle workers share their tries", queues::idle_workers_share_tries),
+    ("no worker times out beside a job", queues::no_timeout_beside_jobs),
+    ("a tracked script misses no change", tracking::script_misses_no_change),
+    ("a scan stays on its replica", costs::scan),
+    ("a forwarded transaction keeps its meaning", costs::transactions),
     ("an outage leaves leased keys readable", outage::leased_keys_are_answered),
 ];
 

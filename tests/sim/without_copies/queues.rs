@@ -59,6 +59,65 @@ pub(super) fn pop_waits_at_home(world: &mut Pods) {
     world.hear(&mut idle[7], 1, "the worker that has waited longest gets the job");
 }
 
+pub(super) fn readers_wait_at_home(world: &mut Pods) {
+    const READ: &str = "XREAD BLOCK 0 STREAMS other stream $ $";
+    let mut writer = world.connect(OTHER_POD);
+    expect(world, &mut writer, "XADD stream 1 field old", &["1-0"]);
+    slow_links(world);
+    let mut readers: Vec<_> = (0..40).map(|n| world.connect(POD + n % 2)).collect();
+    for id in 2..5 {
+        readers.iter().for_each(|reader| reader.send(READ));
+        world.pass(BLOCKED_WITHIN);
+        let began = story::now();
+        let took = ask(world, &mut writer, &format!("XADD stream {id} field new")).0;
+        for reader in &mut readers {
+            let (served, mut replies) = world.hear(reader, 1, READ);
+            let (got, late) = (replies.pop().map(|said| words(READ, said)), (served - began).saturating_sub(took));
+            let is_entry = got.as_ref().is_some_and(|got| *got == ["stream", &format!("{id}-0"), "field", "new"]);
+            check(is_entry && round_trips(late) == 0, || format!("{got:?}, {late:?} after the writer's reply"));
+        }
+    }
+    expect(world, &mut readers[0], "XREAD BLOCK 500 STREAMS stream $", &[]);
+}
+
+/// As Sidekiq's threads do, each worker blocks again as soon as it has timed out.
+pub(super) fn idle_workers_share_tries(world: &mut Pods) {
+    const WORKERS: u32 = 200;
+    const POPS: usize = 5;
+    slow_links(world);
+    let before = world.weather.traffic(&world.name(POD)).0;
+    let mut workers = Vec::new();
+    for _ in 0..WORKERS {
+        workers.push(world.connect(POD));
+        workers.last().inspect(|worker| worker.send(&["BRPOP high default low 2"; POPS].join("\r\n")));
+        world.pass(2 * BLOCKED_WITHIN / WORKERS);
+    }
+    for worker in &mut workers {
+        let (_, replies) = world.hear(worker, POPS, "the pops time out");
+        check(replies.into_iter().all(|said| words("a pop", said).is_empty()), || "a pop has a reply".to_owned());
+    }
+    let requests = world.weather.traffic(&world.name(POD)).0 - before;
+    check(requests <= 12 * POPS, || format!("{requests} requests"));
+}
+
+/// The later workers join a group whose pod does not know of the jobs yet. The home serves fewer in their time than they are.
+pub(super) fn no_timeout_beside_jobs(world: &mut Pods) {
+    const POP: &str = "BLPOP jobs 0.5";
+    slow_links(world);
+    for voter in 0..VOTERS {
+        let (mut voter, mut workers) = (world.connect(voter), (0..100).map(|_| world.connect(POD)).collect::<Vec<_>>());
+        let (early, late) = workers.split_at_mut(20);
+        early.iter().for_each(|worker| worker.send(POP));
+        world.pass(Duration::from_millis(WAY_MS));
+        ask(world, &mut voter, &format!("RPUSH jobs{}", " job".repeat(200)));
+        late.iter().for_each(|worker| worker.send(POP));
+        let idle = late.iter_mut().map(|worker| job_of(world, worker)).filter(Vec::is_empty).count();
+        check(idle == 0, || format!("{idle} workers have timed out"));
+        ask(world, &mut voter, "DEL jobs");
+        world.pass(BLOCKED_WITHIN);
+    }
+}
+
 /// Begins to push the second job for a worker, and lets a random part of its way pass. The first job has made the pods' receipts.
 fn push_for_worker(world: &mut Pods, timeout: f64, before_push: impl FnOnce(&mut Pods)) -> (Client, Client) {
     let (mut pusher, mut worker) = (world.connect(OTHER_POD), block(world, POD, "BLPOP jobs 0"));

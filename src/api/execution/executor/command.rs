@@ -187,6 +187,10 @@ impl QueuedCommand {
         self.kind() == Some(CommandKind::LocalRead)
     }
 
+    pub(super) fn is_quorum_read(&self) -> bool {
+        self.kind() == Some(CommandKind::Read)
+    }
+
     pub(super) fn is_fresh_read(&self) -> bool {
         self.kind() == Some(CommandKind::FreshRead)
     }

@@ -134,6 +134,8 @@ pub(super) struct UnwrittenReplies {
     pub(super) replies: Vec<RecordedReply>,
     /// For an origin with a copy: the keys that they have read, each with the version of its last write that the home knows.
     pub(super) keys: Vec<(Key, Ballot)>,
+    /// For each reply: the version of each key that its script or transaction names. Empty for other commands, and if one is not known.
+    pub(super) named_versions: Vec<Vec<RowVersion>>,
     /// As in a receipt.
     pub(super) still_hot: Vec<Key>,
 }
@@ -170,8 +172,10 @@ pub(in crate::api) enum ForwardedWork {
     Atomic { items: Vec<ForwardedItem>, is_multi: bool, watched: Vec<(Key, RowVersion)> },
     /// A transaction with explicit conditions and changes, as in `/v1/txn`.
     Transaction(Transaction),
-    /// One try of a blocking pop on all its keys. It needs version 14 of the peers' protocol.
+    /// One try of a blocking pop on all its keys. This and the following need version 14 of the peers' protocol.
     PopFromAny(Arc<OwnedArgs>),
+    /// An `Atomic` `MULTI` that watches keys without a value. Any write of one above its version in `since` is a change.
+    MultiAfterAbsence { items: Vec<ForwardedItem>, watched: Vec<(Key, RowVersion)>, since: Vec<(Key, Ballot)> },
 }
 
 /// One command of `ForwardedWork::Atomic`.

@@ -18,7 +18,7 @@ use super::response::CommandResponse;
 use super::state::RunningBatch;
 use crate::api::admission::budget::Stop;
 use crate::api::execution::command::Address;
-use crate::api::execution::transaction_buffer::CommandEffect;
+use crate::api::execution::transaction_buffer::{CommandEffect, RowVersion, TransactionBuffer};
 use crate::api::messages::Publication;
 use crate::replication::forwarding::RunPermit;
 use crate::store::transaction::SMALL_KEYS_MAX;
@@ -58,6 +58,7 @@ impl BatchEvaluator<'_, '_> {
 
         let (mut replies, mut used_keys, mut error) = (Vec::new(), BTreeSet::new(), None);
         let (mut needs_receipt, mut is_deferred) = (forwarded.reply_bytes_max.is_none(), false);
+        let mut named_versions = Vec::new();
         for (index, command) in forwarded.commands.iter().enumerate() {
             let (response, effect) = match self.run_entry_command(command).await {
                 CommandRun::Done(response, effect) => (response, effect),
@@ -98,6 +99,9 @@ impl BatchEvaluator<'_, '_> {
             needs_receipt |= effect.writes;
             quota_left = quota_left.map(|left| left - growth);
             replies.push(reply);
+            if !needs_receipt {
+                named_versions.push(versions_of_named_keys(command, &self.execution.buffer));
+            }
             let keys: Vec<_> = self.execution.buffer.used_keys().cloned().collect();
             used_keys.extend(keys.iter().cloned());
             // The command may have pushed elements, for which clients are blocked in a pop.
@@ -122,7 +126,7 @@ impl BatchEvaluator<'_, '_> {
         let still_hot = forwarded.hot_keys.iter().filter(is_still_hot).cloned().collect();
         let Some((receipt_key, permit)) = permit.filter(|_| needs_receipt) else {
             let keys = used_keys.into_iter().map(|key| (key, Ballot::ZERO)).collect();
-            let unwritten = UnwrittenReplies { replies, keys, still_hot };
+            let unwritten = UnwrittenReplies { replies, keys, named_versions, still_hot };
             return Ok(Some(EntryResult::Forwarded(Ok(ForwardOutcome::Unwritten(unwritten)))));
         };
         let replies = forwarded.earlier_replies.iter().cloned().chain(replies).collect();
@@ -136,6 +140,12 @@ impl BatchEvaluator<'_, '_> {
         self.has_written = true;
         Ok(Some(EntryResult::Forwarded(Ok(ForwardOutcome::InReceipt))))
     }
+}
+
+/// Empty unless the command is a script or transaction, and has seen these keys as they were before its batch.
+fn versions_of_named_keys(command: &QueuedCommand, buffer: &TransactionBuffer) -> Vec<RowVersion> {
+    let version = |key| (command.is_atomic() && !buffer.is_written(key)).then(|| buffer.loaded_version(key));
+    command.keys.iter().map(version).collect::<Option<_>>().unwrap_or_default()
 }
 
 /// A forwarded command's result, in the form that its receipt stores.

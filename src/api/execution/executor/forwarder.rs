@@ -253,10 +253,16 @@ impl Forwarder {
         receipt: Option<&mut ReceiptHandle>,
     ) -> Result<ForwardResult, ApiError> {
         let last = match end {
-            Ok(BatchAnswer::Unwritten(UnwrittenReplies { replies, keys, still_hot })) => {
+            Ok(BatchAnswer::Unwritten(UnwrittenReplies { replies, keys, named_versions, still_hot })) => {
                 receipt.into_iter().for_each(ReceiptHandle::on_nothing_written);
                 let is_visible = self.catch_up_with_reads(keys).await;
-                return Ok(self.results(commands, replies, &still_hot, Ballot::ZERO, is_visible).await);
+                let mut forwarded = self.results(commands, replies, &still_hot, Ballot::ZERO, is_visible).await;
+                for ((command, result), versions) in commands.iter().zip(&mut forwarded.results).zip(named_versions) {
+                    if let Ok(Some(response)) = result {
+                        response.read_versions = command.keys.iter().cloned().zip(versions).collect();
+                    }
+                }
+                return Ok(forwarded);
             }
             Ok(BatchAnswer::Receipt((row, written))) => {
                 let ended = receipt.and_then(|receipt| Some((receipt.end_in(&row)?, receipt)));

@@ -26,7 +26,6 @@ use crate::api::execution::command::Address;
 use crate::api::execution::service::Service;
 use crate::api::listening::presence::ClientProbe;
 use crate::messagepack;
-use crate::replication::peer_protocol::PeerMessage;
 use crate::timers::HOME_PATIENCE;
 use crate::transport::Call;
 use crate::types::{Key, NodeId, ShardId};
@@ -182,21 +181,13 @@ async fn grant_lease(
 
 /// Returns once the origin fails to answer a ping, because it is dead or paused. The connection to it would take seconds to report that.
 async fn until_silent(service: &Service, origin: &NodeId) {
+    let Some(peers) = service.peers.get() else { return };
     loop {
         tokio::time::sleep(HOME_PATIENCE.heartbeat).await;
-        if !answers_ping(service, origin).await {
+        if !peers.liveness().answers_ping(origin, Some(HOME_PATIENCE)).await {
             return;
         }
     }
-}
-
-/// Whether the origin answers a ping.
-async fn answers_ping(service: &Service, origin: &NodeId) -> bool {
-    let Some(peers) = service.peers.get() else { return false };
-    let Ok(mut ping) = peers.liveness().call(origin, HOME_PATIENCE, &PeerMessage::Ping, &[]).await else {
-        return false;
-    };
-    ping.next().await.is_ok()
 }
 
 /// Waits for `work`, and meanwhile sends heartbeats to the origin. Fails if the origin has ended the call. Also gives up if batches on

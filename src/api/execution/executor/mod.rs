@@ -81,6 +81,7 @@ use self::schedule::LatchTable;
 pub(in crate::api) use self::sequence::after_unknown_error;
 pub(in crate::api) use self::shard_counts::CountGuard;
 use self::shard_counts::ShardCounts;
+pub(in crate::api) use self::standing::StandingPop;
 use self::standing::StandingPops;
 pub(in crate::api) use self::workers::{is_outage, retry_in_outage};
 use super::service::Service;

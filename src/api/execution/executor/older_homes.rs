@@ -30,7 +30,9 @@ impl OlderBatch {
 /// The request for as many of the commands as such a home knows. `None` if that is not even the first.
 pub(super) fn request(request: &BatchRequest) -> Option<PeerRequest> {
     let ReceiptNumber { key: receipt, number } = request.receipt.clone()?;
-    let is_known = |command: &&ForwardedCommand| !matches!(command.work, ForwardedWork::PopFromAny(_));
+    let is_known = |command: &&ForwardedCommand| {
+        !matches!(command.work, ForwardedWork::PopFromAny(_) | ForwardedWork::MultiAfterAbsence { .. })
+    };
     let batch = OlderBatch {
         shard: request.shard.clone(),
         receipt,

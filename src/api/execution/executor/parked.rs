@@ -10,7 +10,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -26,15 +25,12 @@ use crate::api::execution::command::Address;
 use crate::api::execution::service::Service;
 use crate::messagepack;
 use crate::replication::forwarding::Receipt;
-use crate::replication::peer_protocol::PeerMessage;
 use crate::store::feed::KeyWatch;
-use crate::timers::STANDING_PATIENCE;
+use crate::timers::{STANDING_PATIENCE, WATCH_LINGER};
 use crate::types::{Ballot, KeyMap, NodeId, ShardId};
 
 /// The most waiters of one kind that a request stands for.
 pub(super) const WAITERS_MAX: usize = 8;
-/// A key stays watched for this long after its last request, since the origin sends the next one after each job.
-const LINGER: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct ParkedRequests {
@@ -70,24 +66,31 @@ struct ParkedRequest {
     withdrawn: CancellationToken,
 }
 
+/// What the tries of a request will do with the elements that they find.
+#[derive(PartialEq, Eq)]
+enum Woken {
+    ToRead,
+    ToTake,
+}
+
 impl ParkedRequest {
-    /// Queues tries of those pops that seem to find an element, if the request is parked. Returns whether it has.
-    fn wake(&self, executor: &Arc<Executor>, value_of: ValuesAtHand<'_>) -> bool {
+    /// Queues tries of those pops that seem to find an element, if the request is parked. `None` if it has queued none.
+    fn wake(&self, executor: &Arc<Executor>, value_of: ValuesAtHand<'_>) -> Option<Woken> {
         let mut waker = self.waker.lock();
-        if waker.is_none() {
-            return false;
-        }
-        let mut tries = ReceivedBatch::new(self.receipt.clone(), Vec::new());
+        waker.as_ref()?;
+        let (mut tries, mut woken) = (ReceivedBatch::new(self.receipt.clone(), Vec::new()), Woken::ToRead);
         for (index, (pop, waiters)) in self.pops.iter().enumerate() {
             if let Some(command) = pop.try_of_ready_key(value_of) {
                 tries.commands.extend(std::iter::repeat_n(Arc::new(command), *waiters));
                 tries.waiting_pops.resize(tries.commands.len(), index);
+                if !pop.is_quorum_read() {
+                    woken = Woken::ToTake;
+                }
             }
         }
         tries.quota_bytes_left = self.quota_bytes_left;
-        let Some(waker) = waker.take_if(|_| !tries.commands.is_empty()) else { return false };
-        let _ = waker.send(executor.enqueue_forwarded(&self.shard, tries));
-        true
+        let _ = waker.take_if(|_| !tries.commands.is_empty())?.send(executor.enqueue_forwarded(&self.shard, tries));
+        Some(woken)
     }
 }
 
@@ -128,12 +131,19 @@ impl ParkedRequests {
 }
 
 impl Executor {
-    /// Wakes the request that has waited longest for what the key has.
+    /// Wakes the requests that wait for what the key has, in the order of their arrival, up to the first that takes it. False if there is none.
     pub(super) fn wake_parked(self: &Arc<Self>, at: &Address, value_of: ValuesAtHand<'_>) -> bool {
         let table = self.parked.table.lock();
         let requests: Vec<_> = table.by_key.get(at).iter().flat_map(|queue| queue.requests.values()).cloned().collect();
         drop(table);
-        requests.iter().any(|parked| parked.wake(self, value_of))
+        let mut has_woken = false;
+        for woken in requests.iter().filter_map(|parked| parked.wake(self, value_of)) {
+            has_woken = true;
+            if woken == Woken::ToTake {
+                break;
+            }
+        }
+        has_woken
     }
 
     /// `None` if the feed has no room for the keys.
@@ -169,7 +179,7 @@ impl Executor {
         loop {
             if self.parked.is_awaited(&at) {
                 notifier.notified().await;
-            } else if tokio::time::timeout(LINGER, notifier.notified()).await.is_err() {
+            } else if tokio::time::timeout(WATCH_LINGER, notifier.notified()).await.is_err() {
                 let by_key = &mut self.parked.table.lock().by_key;
                 if by_key.get(&at).is_none_or(|queue| queue.requests.is_empty()) {
                     by_key.remove(&at);
@@ -258,10 +268,10 @@ fn sees_all_pushes(service: &Service, shard: &ShardId) -> bool {
 
 /// Whether the origin answers a ping before its call or its connection ends. A node that is merely slow keeps its elements, and their order.
 async fn is_alive(service: &Service, origin: &NodeId, answers: &HomeAnswerSender) -> bool {
-    let pong = async { service.peers.get()?.call_bare(&PeerMessage::Ping, origin).await.ok()?.recv().await?.ok() };
+    let Some(peers) = service.peers.get() else { return false };
     tokio::select! {
         biased;
-        pong = pong => pong.is_some(),
+        is_alive = peers.liveness().answers_ping(origin, None) => is_alive,
         () = answers.closed() => false,
     }
 }

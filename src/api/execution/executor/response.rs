@@ -1,9 +1,13 @@
 //! What a command returns to its connection.
 
+use std::collections::BTreeMap;
+
 use bytes::BytesMut;
 
 use super::batched_transaction::EvaluatedTransaction;
 use crate::api::admission::pool::Reservation;
+use crate::api::execution::transaction_buffer::RowVersion;
+use crate::types::Key;
 
 /// A finished reply.
 #[derive(Default)]
@@ -15,6 +19,8 @@ pub(in crate::api) struct CommandResponse {
     pub(in crate::api) reservation: Option<Reservation>,
     /// For a read that a batch on this node has run: whether each of its keys had a value.
     pub(in crate::api) lookups: Vec<bool>,
+    /// For a script or transaction that a home has run without writing: the versions of the keys that it names.
+    pub(in crate::api) read_versions: BTreeMap<Key, RowVersion>,
     /// The database that the connection has selected after a transaction.
     pub(in crate::api) selected_database: Option<u8>,
     /// The command has waited for an element, so its duration says nothing about this node's speed.

@@ -6,9 +6,15 @@
 //!
 //! A client may leave at once, unless its group would then have fewer waiters than the request stands for. Only those count that were there
 //! when it was sent, the *backers*. Otherwise the request is withdrawn first, so no element is popped for nobody.
+//!
+//! A client that joins an idle group puts its first try off until it times out. One try that finds nothing then answers for all clients that
+//! were waiting when it began, so the home does not see the timeouts of each.
+//!
+//! A group of `XREAD`s takes nothing. One reply serves all its clients, and they may always leave.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -65,6 +71,34 @@ struct WaiterGroup {
     backers: usize,
     /// For how many waiters the request stands.
     offered: usize,
+    /// False from when a request has served all that it stood for, until a client has found nothing. Meanwhile clients try by themselves.
+    is_idle: bool,
+    tries: Arc<SharedTries>,
+}
+
+/// Which clients of a group know that its keys were empty while they waited. Both are numbers of arrival.
+#[derive(Default)]
+struct SharedTries {
+    last_arrival: AtomicU64,
+    found_empty_upto: AtomicU64,
+}
+
+/// A blocking pop on all its keys, and the name of its group.
+pub(in crate::api) struct StandingPop {
+    name: Arc<[u8]>,
+    bytes: usize,
+    command: QueuedCommand,
+}
+
+impl StandingPop {
+    /// `None` if it cannot be forwarded.
+    pub(in crate::api) fn new(command: QueuedCommand) -> Option<Self> {
+        Some(Self {
+            name: rmp_serde::to_vec(&command.pack()?).ok()?.into(),
+            bytes: command.forwarded_bytes()?,
+            command,
+        })
+    }
 }
 
 struct WaiterEntry {
@@ -82,6 +116,7 @@ pub(in crate::api) struct StandingWaiter {
     shard: ShardId,
     group: Arc<[u8]>,
     arrival: u64,
+    tries: Arc<SharedTries>,
     result_rx: oneshot::Receiver<CommandResult>,
 }
 
@@ -100,10 +135,27 @@ impl StandingWaiter {
         if group.offered > 0 && self.arrival <= *last_backer {
             group.backers -= 1;
             if group.backers < group.offered {
-                group.leaving.insert(self.arrival, entry);
+                group.leaving.extend((!group.pop.is_quorum_read()).then_some((self.arrival, entry)));
                 outdated.notify_one();
             }
         }
+    }
+
+    /// The result of the try that this client has put off. `own_try` is made only if no other client's has found nothing meanwhile.
+    pub(in crate::api) async fn try_at_last<F: Future<Output = CommandResult>>(
+        &self,
+        own_try: impl FnOnce() -> F,
+    ) -> CommandResult {
+        let SharedTries { last_arrival, found_empty_upto } = &*self.tries;
+        if self.arrival <= found_empty_upto.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        let waiting = last_arrival.load(Ordering::Relaxed);
+        let result = own_try().await;
+        if matches!(result, Ok(None)) {
+            found_empty_upto.fetch_max(waiting, Ordering::Relaxed);
+        }
+        result
     }
 }
 
@@ -120,14 +172,21 @@ impl Executor {
         self.forwarder(shard).home().filter(|home| peers.is_current(home))
     }
 
-    /// Has a blocked client wait at the home, with a pop from any of its keys. `None` if there is no room for it.
+    /// Whether other clients wait at the home with this pop, and its keys seem to be empty.
+    pub(in crate::api) fn has_idle_group(&self, pop: &StandingPop) -> bool {
+        let by_shard = self.standing.0.lock();
+        let group = by_shard.get(&pop.command.shard).and_then(|waiters| waiters.groups.get(&pop.name));
+        group.is_some_and(|group| group.is_idle && !group.waiters.is_empty() && !group.pop.is_quorum_read())
+    }
+
+    /// Has a blocked client wait at the home. `None` if there is no room for it.
     /// The `guard` is kept for as long as the home may take an element for the client, even if that has left.
     pub(in crate::api) fn wait_at_home(
         self: &Arc<Self>,
-        pop: QueuedCommand,
+        StandingPop { name, bytes, command: pop }: StandingPop,
+        has_tried: bool,
         guard: Box<dyn Send>,
     ) -> Option<StandingWaiter> {
-        let (name, bytes): (Arc<[u8]>, _) = (rmp_serde::to_vec(&pop.pack()?).ok()?.into(), pop.forwarded_bytes()?);
         let (shard, mut by_shard) = (pop.shard.clone(), self.standing.0.lock());
         if !by_shard.contains_key(&shard) {
             if by_shard.len() >= SHARDS_MAX {
@@ -143,13 +202,16 @@ impl Executor {
             waiters.bytes += bytes;
             // This node's own pushes go to the home too.
             self.hot_keys.lock().pin(&shard, &pop.keys);
-            let (pop, (waiting, leaving)) = (Arc::new(pop), Default::default());
-            let group = WaiterGroup { pop, bytes, waiters: waiting, leaving, backers: 0, offered: 0 };
+            let (pop, (waiting, leaving, tries)) = (Arc::new(pop), Default::default());
+            let group =
+                WaiterGroup { pop, bytes, waiters: waiting, leaving, backers: 0, offered: 0, is_idle: false, tries };
             waiters.groups.insert(Arc::clone(&name), group);
         }
         let (group, (result_tx, result_rx)) = (waiters.groups.get_mut(&name)?, oneshot::channel());
         waiters.last_arrival += 1;
         group.waiters.insert(waiters.last_arrival, WaiterEntry { guard, result_tx });
+        group.tries.last_arrival.store(waiters.last_arrival, Ordering::Relaxed);
+        group.is_idle |= has_tried;
         // Otherwise an element ends the request anyway, and the next one stands for this client too.
         if group.offered == 0 {
             waiters.outdated.notify_one();
@@ -159,6 +221,7 @@ impl Executor {
             shard,
             group: name,
             arrival: waiters.last_arrival,
+            tries: Arc::clone(&group.tries),
             result_rx,
         })
     }
@@ -221,7 +284,8 @@ impl Forwarder {
         }
         (waiters.last_backer, waiters.outdated) = (waiters.last_arrival, Arc::default());
         let offer = waiters.groups.iter_mut().map(|(name, group)| {
-            (group.backers, group.offered) = (group.waiters.len(), group.waiters.len().min(WAITERS_MAX));
+            let offered_max = if group.pop.is_quorum_read() { 1 } else { WAITERS_MAX };
+            (group.backers, group.offered) = (group.waiters.len(), group.waiters.len().min(offered_max));
             group.leaving.clear();
             (Arc::clone(name), Arc::clone(&group.pop), group.offered)
         });
@@ -363,6 +427,10 @@ impl Forwarder {
         let is_visible = replies.is_empty() || self.make_visible(written, version).await;
         let (mut unwanted, mut guards) = (Vec::new(), Vec::new());
         for ((name, pop, _), reply) in replies {
+            if pop.is_quorum_read() {
+                self.deliver_to_all(name, pop, reply).await;
+                continue;
+            }
             let out = reply.out.clone().unwrap_or_default();
             let mut result = Some(self.result_of_reply(pop, reply, is_visible).await);
             while let Some(WaiterEntry { guard, result_tx }) = result.as_ref().and_then(|_| self.take_waiter(name)) {
@@ -380,6 +448,20 @@ impl Forwarder {
         }
     }
 
+    /// Gives the reply of a read to its group. Clients for whose copy of it there is no memory wait for the next request.
+    async fn deliver_to_all(&self, group: &[u8], read: &QueuedCommand, reply: RecordedReply) {
+        let bytes = reply.out.as_ref().map_or(0, |out| out.len());
+        while let Some(WaiterEntry { guard, result_tx }) = self.take_waiter(group) {
+            let is_visible = true;
+            let result = self.result_of_reply(read, reply.clone(), is_visible).await;
+            drop(guard);
+            drop(result_tx.send(result));
+            if read.caller.reply_reservation(&self.shard.org).resize(bytes).is_err() {
+                return;
+            }
+        }
+    }
+
     /// A backer if there is any, and of those rather one that stays.
     fn take_waiter(&self, group: &[u8]) -> Option<WaiterEntry> {
         let mut by_shard = self.executor.standing.0.lock();
@@ -388,6 +470,8 @@ impl Forwarder {
         let has_backer = group.waiters.first_key_value().is_some_and(|(arrival, _)| arrival <= last_backer);
         let leaving = if has_backer { None } else { group.leaving.pop_first() };
         group.backers = group.backers.saturating_sub(usize::from(has_backer));
+        group.offered = group.offered.saturating_sub(1);
+        group.is_idle &= group.offered > 0;
         leaving.or_else(|| group.waiters.pop_first()).map(|(_, entry)| entry)
     }
 }

@@ -4,25 +4,26 @@
 //! is alive. A watcher waits for the poll that names its prefix or key before it reads, or confirms a subscription. If changes may have
 //! been missed, as when the replica dies, all watchers start over. None are missed if the replica stops in order (`handover.rs`).
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 
 use super::call::without_copy_error;
 use super::lists::RemoteRows;
 use super::messages::{ChangesPoll, PollEnd, PollKind, PolledChange, PolledChanges, ReplicaQuery};
 use super::state::{EventNumbering, PollProgress, ShardFollower};
 use crate::api::error::ApiError;
+use crate::api::execution::checked::SnapshotRead;
 use crate::api::execution::service::Service;
+use crate::api::execution::transaction_buffer::RowVersion;
 use crate::store::feed::{Event, EventId, WatchEnd};
 use crate::store::{Frame, ListQuery, Subscriber};
-use crate::timers::{EVENTS_CATCH_UP_TIMEOUT, POLL_EVERY, POLL_RETRY};
+use crate::timers::{EVENTS_CATCH_UP_TIMEOUT, POLL_EVERY, POLL_RETRY, WATCH_LINGER};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
-/// A subscription outlasts its last watcher by this long, since a worker blocks again after each job.
-const LINGER: Duration = Duration::from_secs(5);
 /// Each subscriber notices a gap by itself, and one line is enough for all.
 const GAP_LOGGED_EVERY: Duration = Duration::from_secs(1);
 /// If the prefixes are longer than this together, the whole shard is followed instead.
@@ -104,6 +105,29 @@ impl Service {
             let poll = keys.iter().map(|key| interest.add(key, || known(key))).max();
             poll.unwrap_or(0).max(interest.prefixes_poll)
         })
+    }
+
+    /// For a command that has read these keys before they were followed, and has found the versions in `read`. Once they are followed, the
+    /// feed tells of each key that has another version by then, or of which that is not known.
+    pub(in crate::api) async fn report_missed_changes(
+        self: Arc<Self>,
+        shard: ShardId,
+        keys: Arc<[Key]>,
+        read: BTreeMap<Key, RowVersion>,
+    ) {
+        let mut rows = Vec::new();
+        if !read.is_empty() {
+            OptionFuture::from(self.follow_keys(&shard, &keys)).await;
+            if let Ok(SnapshotRead::Found(found)) = self.read_snapshot(&shard, &keys, None, None).await {
+                rows = found;
+            }
+        }
+        let mut versions = rows.into_iter().map(|row| row.map(|row| row.upd));
+        for key in &*keys {
+            if versions.next().is_none_or(|now| read.get(key) != Some(&now)) {
+                self.feed().note_changed_key(&shard, key);
+            }
+        }
     }
 
     /// Whether the feed will tell of the key's next change, after the wait of [`Self::follow_keys`].
@@ -242,7 +266,7 @@ impl Poller {
         if service.feed().is_watched(shard) {
             *watched_at = now;
         }
-        let ends = now > *watched_at + LINGER || service.is_draining() || !service.needs_follower(shard);
+        let ends = now > *watched_at + WATCH_LINGER || service.is_draining() || !service.needs_follower(shard);
         if ends {
             followers.remove(shard);
             follower.progress.send_replace(PollProgress { ended: u64::MAX, ..PollProgress::default() });

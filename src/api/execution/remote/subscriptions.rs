@@ -82,27 +82,12 @@ impl Service {
     async fn wake_subscriber(self: Arc<Self>, id: u64, node: NodeId, shard: ShardId) {
         let find = || self.remote.subscriptions.lock().get(&id).cloned();
         let waking = async {
-            while let Some((subscription, peers)) = find().zip(self.peers.get()) {
-                let wake = async {
-                    tokio::select! {
-                        () = subscription.watch.changed() => {}
-                        () = self.drain_begun() => {}
-                    }
-                    let woken = peers.call(&PeerMessage::RemoteShard, &node, &(&shard, ReplicaQuery::Wake)).await;
-                    if let Ok(mut call) = woken {
-                        call.recv().await;
-                    }
-                    if !self.is_draining() {
-                        // It is woken once more, to hear of that.
-                        self.drain_begun().await;
-                        return true;
-                    }
-                    if peers.is_current(&node) { std::future::pending().await } else { false }
-                };
+            while let Some(subscription) = find() {
+                let woken = tokio::time::timeout(UNPOLLED_MAX, self.wake_once(&subscription, &node, &shard));
                 tokio::select! {
                     biased;
                     () = subscription.polled.notified() => {}
-                    goes_on = tokio::time::timeout(UNPOLLED_MAX, wake) => if goes_on != Ok(true) { break },
+                    goes_on = woken => if goes_on != Ok(true) { break },
                 }
             }
         };
@@ -111,6 +96,25 @@ impl Service {
             () = self.drain_begun().then(|()| tokio::time::sleep(HANDOVER_WITHIN)) => {}
         }
         self.remote.subscriptions.lock().remove(&id);
+    }
+
+    /// Wakes the subscriber once there are changes, or this node stops. Returns true if it has to be woken again before its next poll, and
+    /// false if the subscription has to end.
+    async fn wake_once(&self, subscription: &PeerSubscription, node: &NodeId, shard: &ShardId) -> bool {
+        let Some(peers) = self.peers.get() else { return false };
+        tokio::select! {
+            () = subscription.watch.changed() => {}
+            () = self.drain_begun() => {}
+        }
+        if let Ok(mut call) = peers.call(&PeerMessage::RemoteShard, node, &(shard, ReplicaQuery::Wake)).await {
+            call.recv().await;
+        }
+        if !self.is_draining() {
+            self.drain_begun().await;
+            return true;
+        }
+        // A node before 0.5.0 cannot move its subscription.
+        if peers.is_current(node) { std::future::pending().await } else { false }
     }
 }
 

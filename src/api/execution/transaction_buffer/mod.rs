@@ -276,7 +276,7 @@ impl TransactionBuffer {
     }
 
     /// The version that the key had when it was loaded into the buffer.
-    pub(super) fn loaded_version(&self, key: &Key) -> RowVersion {
+    pub(in crate::api) fn loaded_version(&self, key: &Key) -> RowVersion {
         self.entries.get(key)?.loaded_version()
     }
 

@@ -2,7 +2,7 @@
 //! *waiter*, and holds nothing else.
 //!
 //! On a node that is no replica, it waits at the shard's home instead, where the pushes run (`executor/standing.rs`). The rest of this
-//! module serves the waiters of replicas, readers of streams without a group, and those that no home takes.
+//! module serves the waiters of replicas, `XREAD`s that have a copy to read, and those that no home takes.
 //!
 //! If a batch on this node leaves an element in a key, it serves the key's waiters in the same write. For elements that arrive in any
 //! other way, a task watches each key, and queues one *try* (a non-blocking attempt of the pop) for each element that it sees. Blocked
@@ -34,7 +34,9 @@ use self::waiters::{Waiter, is_transient};
 use crate::api::access::Permission;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, ClientGet, Consistency, Get, ReadConsistency};
-use crate::api::execution::executor::{CommandResult, is_outage, missing_outcome_error, spawn_unless_stopped};
+use crate::api::execution::executor::{
+    CommandResult, StandingPop, is_outage, missing_outcome_error, spawn_unless_stopped,
+};
 use crate::api::execution::remote::messages::SentRead;
 use crate::api::listening::presence::client_hung_up;
 use crate::api::resp::context::{CommandResponse, Context};
@@ -96,20 +98,24 @@ impl Context {
         if let Some(address) = sources.first() {
             self.caller.service().begin_first_copy(&address.shard).await;
         }
-        // Step 2: try without blocking. After a transient error the client blocks too, and is served by a later try.
-        let home_shard = self.shard_of_waiting_home(&pop, &sources);
-        let pop_from_any = |shard: &ShardId, has_blocked| {
-            self.clone().pop_from_any_command(shard.clone(), Arc::clone(&pop), has_blocked)
+        // Step 2: try without blocking, unless others wait at the home with this very command.
+        let (executor, home_shard) = (&self.shared.executor, self.shard_of_waiting_home(&pop, &sources));
+        let standing = home_shard.as_ref().and_then(|shard| self.standing_pop(shard, &pop));
+        let has_tried = !(standing.as_ref().is_some_and(|standing| executor.has_idle_group(standing))
+            && home_shard.as_ref().is_some_and(|shard| self.caller.charge_request(&shard.org).is_ok()));
+        let try_at_home = |shard: &ShardId, has_blocked| {
+            executor.submit(self.clone().pop_from_any_command(shard.clone(), Arc::clone(&pop), has_blocked), None)
         };
         let tried = match &home_shard {
-            Some(shard) => self.shared.executor.submit(pop_from_any(shard, false), None).await,
-            None => self.try_in_order(&pop, &sources).await,
+            _ if !has_tried => Ok(None),
+            Some(shard) if !pop.wait.awaited.is_read() => try_at_home(shard, false).await,
+            _ => self.try_in_order(&pop, &sources).await,
         };
-        match tried {
-            Ok(Some(response)) => return Ok(response),
+        match without_transient_error(tried) {
+            Ok(None) => {}
             Err(ApiError::SlowClient(_)) => return Ok(CommandResponse::close_without_reply()),
-            Err(why) if !is_transient(&why) => return Err(why),
-            _ => {}
+            Ok(Some(response)) => return Ok(response),
+            Err(why) => return Err(why),
         }
         let timed_out = async {
             match pop.wait.timeout {
@@ -129,24 +135,28 @@ impl Context {
             }
         });
         // Step 3: wait at the home. An element that it has taken meanwhile wins over the end of the wait.
-        if let Some(shard) = &home_shard
+        if let Some((shard, standing)) = home_shard.as_ref().zip(standing)
             && let counted = registration.count_as_blocked_at_home(&pop, &sources)
-            && let Some(mut waiter) = self.shared.executor.wait_at_home(pop_from_any(shard, true), Box::new(counted))
+            && let Some(mut waiter) = executor.wait_at_home(standing, has_tried, Box::new(counted))
         {
+            let right = if pop.wait.awaited.is_read() { Permission::Read(shard) } else { Permission::Write(shard) };
             let (served, over) = tokio::select! {
                 biased;
                 served = waiter.served() => (Some(served), None),
                 over = &mut wait_over => (None, Some(over)),
                 () = blocked_clients.pops_paused() => (None, None),
                 // The next try on this node says why.
-                () = self.caller.denied(Permission::Write(shard)) => (None, None),
+                () = self.caller.denied(right) => (None, None),
             };
             waiter.leave();
             let served = match served {
                 Some(served) => served,
                 None => waiter.served().await,
             };
-            if let Some(result) = served.or(over) {
+            if let Some(mut result) = served.or(over) {
+                if !has_tried && matches!(result, Ok(None)) {
+                    result = without_transient_error(waiter.try_at_last(|| try_at_home(shard, true)).await);
+                }
                 return Ok(self.response_after_wait(result));
             }
         }
@@ -167,11 +177,22 @@ impl Context {
     /// The shard of the pop's keys, if they are all in one, and the pop can wait at its home.
     fn shard_of_waiting_home(&self, pop: &BlockingPop, sources: &[Address]) -> Option<ShardId> {
         let shard = &sources.first()?.shard;
-        let may_wait = !pop.wait.awaited.is_read()
+        // A copy gets a new entry as soon as a reply of the home would come.
+        let may_wait = (!pop.wait.awaited.is_read() || self.caller.service().reads_on_replicas(shard))
             && self.raw_args.is_some()
             && !self.shared.blocked_clients.are_pops_paused()
             && sources.iter().all(|source| source.shard == *shard);
         (may_wait && self.shared.executor.home_for_waiting(shard).is_some()).then(|| shard.clone())
+    }
+
+    fn standing_pop(&self, shard: &ShardId, pop: &Arc<BlockingPop>) -> Option<StandingPop> {
+        let raw_args = self.resolved_xread(pop).map(Arc::new).or_else(|| self.raw_args.clone());
+        let has_blocked = true;
+        StandingPop::new(Self { raw_args, ..self.clone() }.pop_from_any_command(
+            shard.clone(),
+            Arc::clone(pop),
+            has_blocked,
+        ))
     }
 
     /// The reply of a client that has been blocked. A `result` of `None` means that the wait has timed out or was unblocked.
@@ -404,6 +425,11 @@ impl Context {
         let get = Get { at: address.clone(), consistency: Consistency::Local, timeout };
         Ok(self.caller.service().get(get).await?.map(|row| row.value))
     }
+}
+
+/// After a transient error a client blocks as if its keys were empty, and is served by a later try.
+fn without_transient_error(result: CommandResult) -> CommandResult {
+    result.or_else(|why| if is_transient(&why) { Ok(None) } else { Err(why) })
 }
 
 /// The last id of the stream in `value`. Anything else counts as an empty stream.

@@ -169,7 +169,7 @@ impl Tracking {
     }
 
     /// Whether the keys that the command with this number reads are recorded.
-    fn records(&self, command: u64) -> bool {
+    pub(super) fn records(&self, command: u64) -> bool {
         match self.mode {
             TrackingMode::AllReads => true,
             TrackingMode::OptIn => command == self.caching_command_number,

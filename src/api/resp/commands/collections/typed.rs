@@ -267,6 +267,10 @@ impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>) + Send + Sync> ReadComma
             }
     }
 
+    fn expects_collection(&self) -> bool {
+        true
+    }
+
     fn sends_value(&self) -> bool {
         matches!(self.cost, ReadCost::Elements(_))
     }
