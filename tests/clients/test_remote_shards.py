@@ -144,7 +144,7 @@ def test_a_pipeline_of_reads_is_answered_while_others_hold_the_memory_for_input(
         cluster,
         _,
     ):
-        client = cluster.client("input", socket_timeout=PATIENCE)
+        client = cluster.client("input", retry=None)
         assert client.get("k") is None
         unfinished = []
         for size in [900_000] * 20 + [100_000] * 20 + [20_000] * 20:

@@ -40,7 +40,8 @@ const COSTS: [Episode; 11] = [
     ("an outage leaves leased keys readable", outage::leased_keys_are_answered),
 ];
 
-const FAULTS: [Episode; 7] = [
+const FAULTS: [Episode; 8] = [
+    ("a dead home is waited for once", outage::dead_home_is_waited_for_once),
     ("a pop's home loses its majority", queues::home_loses_its_majority),
     ("a pop of a group is woken by any change", queues::consumers_are_woken),
     ("a pop's client, pod or home goes", queues::nothing_is_lost_or_doubled),
@@ -84,10 +85,14 @@ fn settings() -> Settings {
 }
 
 fn slow_links(world: &mut Pods) {
+    set_links(world, LAG);
+}
+
+fn set_links(world: &mut Pods, lag: Duration) {
     world.weather.steady();
     for one in 0..world.pods.len() {
         world.pods[one].disk.set_sync_takes(Duration::ZERO, Duration::ZERO);
-        (0..one).for_each(|other| world.weather.link(&world.name(one), &world.name(other), LAG));
+        (0..one).for_each(|other| world.weather.link(&world.name(one), &world.name(other), lag));
     }
     // The nodes measure their round trips anew.
     world.pass(Duration::from_secs(2));

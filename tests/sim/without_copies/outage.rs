@@ -1,8 +1,10 @@
-//! What a pod answers while it reaches no majority.
+//! What a pod answers while it reaches no majority, or its home is gone.
 
 use std::time::Duration;
 
-use super::{POD, VOTERS, check, expect};
+use rand::RngExt;
+
+use super::{OTHER_POD, POD, VOTERS, check, expect, set_links};
 use crate::counters::{self, BY_FALLBACK, REFUSED};
 use crate::network::IDLE_LIMIT;
 use crate::pods::Pods;
@@ -32,4 +34,30 @@ pub(super) fn leased_keys_are_answered(world: &mut Pods) {
         });
     }
     check(count(world) == [answered + 1, refused + 2], || format!("{:?} were answered and refused", count(world)));
+}
+
+/// The next home has not noticed the death yet, and may lack the last write. It must not wait for the dead one's lease.
+pub(super) fn dead_home_is_waited_for_once(world: &mut Pods) {
+    const PATIENCE: Duration = Duration::from_millis(200);
+    for voter in (0..VOTERS).cycle().take(3 * VOTERS) {
+        set_links(world, Duration::from_millis(2));
+        let mut clients = [POD, OTHER_POD].map(|pod| world.connect(pod));
+        for is_fatal in [false, false, false, true] {
+            let began = story::now();
+            clients.iter().for_each(|client| client.send("INCR rate\r\nEXPIRE rate 60"));
+            if is_fatal {
+                let moment = Duration::from_millis(world.random.random_range(0..20));
+                world.pass(moment);
+                world.kill(voter);
+            }
+            for client in &mut clients {
+                let took = world.hear(client, 2, "the counter").0 - began;
+                check(took < 2 * PATIENCE, || format!("the counter took {took:?}"));
+            }
+        }
+        world.boot(voter);
+        world.until_ready(world.pods.len());
+        // The pods give up their old connections, and dial anew.
+        world.pass(2 * IDLE_LIMIT);
+    }
 }

@@ -77,6 +77,16 @@ pub(super) fn readers_wait_at_home(world: &mut Pods) {
             check(is_entry && round_trips(late) == 0, || format!("{got:?}, {late:?} after the writer's reply"));
         }
     }
+    // One voter's writes reach the home only as commits.
+    for voter in 0..VOTERS {
+        readers.iter().for_each(|reader| reader.send(READ));
+        world.pass(BLOCKED_WITHIN);
+        ask(world, &mut world.connect(voter), "XADD stream * field new");
+        let mut served: Vec<_> = readers.iter_mut().map(|reader| world.hear(reader, 1, READ).0).collect();
+        served.sort_unstable();
+        let spread = served[served.len() - 1] - served[0];
+        check(round_trips(spread) == 0, || format!("the last reader was served {spread:?} after the first"));
+    }
     expect(world, &mut readers[0], "XREAD BLOCK 500 STREAMS stream $", &[]);
 }
 
