@@ -31,7 +31,6 @@ use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::execution::executor::{CommandKind, after_unknown_error};
 use crate::api::metrics::Class;
-use crate::types::Key;
 
 /// While a command or transaction of at least this size is being queued, another thread serves the other connections.
 const LONG_COMMAND_BYTES: usize = 256 * 1024;
@@ -64,10 +63,10 @@ impl Connection {
         if matches!(request, Request::Exclusive(_)) && self.waits_for_scripts(&request) {
             return StartResult::Deferred(request);
         }
-        let unfollowed_keys = self.follow_beside(&request);
-        if unfollowed_keys.is_none() && self.waits_for_tracking(&request) {
+        if self.waits_for_tracking(&request) {
             return StartResult::Deferred(request);
         }
+        let unfollowed_keys = self.unfollowed_keys.take();
         self.track_keys(&request);
         match request {
             Request::OnKey(key, single_key_op) => match self.session.keyspace.address(key) {
@@ -97,23 +96,9 @@ impl Connection {
         self.script_search.running.is_some()
     }
 
-    /// Has a replica follow the keys that a script or transaction tracks in a remote shard, while that runs at the home. Returns them,
-    /// unless all are followed already. Waiting for that first would be a third round trip.
-    fn follow_beside(&mut self, request: &Request) -> Option<Arc<[Key]>> {
-        use Exclusive::{Exec, Keys, Script};
-        let is_group = matches!(request, Request::Exclusive(Script(_) | Exec(_) | Keys(MultiKeyOp::Atomic(..))));
-        let shard = self.session.keyspace.single_shard().filter(|_| self.session.is_tracking && is_group)?;
-        let mut tracking = self.client.tracking.lock();
-        let tracking = tracking.as_mut().filter(|_| self.caller.service().reads_on_replicas(shard))?;
-        let (command, keys) = tracked_keys(request, self.session.command_count, &self.caller);
-        if !tracking.records(command) || keys.is_empty() {
-            return None;
-        }
-        let waits = tracking.follow_reads(&self.shared.trackers, &self.session.keyspace, command, keys.clone());
-        (!waits.is_empty()).then(|| keys.into())
-    }
-
     /// Whether a replica has yet to follow the keys that the request tracks in a remote shard. Begins that if need be.
+    ///
+    /// A script or transaction does not wait, because it takes two round trips at the home. Its keys are checked afterwards.
     pub(super) fn waits_for_tracking(&mut self, request: &Request) -> bool {
         let command = self.session.command_count;
         if self.session.is_tracking
@@ -122,12 +107,22 @@ impl Connection {
             && let Some(tracking) = &mut *self.client.tracking.lock()
         {
             let (command, keys) = tracked_keys(request, command, &self.caller);
-            self.change_waits.extend(tracking.follow_reads(
-                &self.shared.trackers,
-                &self.session.keyspace,
-                command,
-                keys,
-            ));
+            let (service, keyspace) = (self.caller.service(), &self.session.keyspace);
+            let waits = tracking.follow_reads(&self.shared.trackers, keyspace, command, keys.clone());
+            let is_group = matches!(
+                request,
+                Request::Exclusive(Exclusive::Script(_) | Exclusive::Exec(_) | Exclusive::Keys(MultiKeyOp::Atomic(..)))
+            );
+            if is_group
+                && !waits.is_empty()
+                && tracking.records(command)
+                && let Ok(shard) = keyspace.common_shard(&keys.iter().collect::<Vec<_>>())
+                && service.reads_on_replicas(&shard)
+            {
+                self.unfollowed_keys = Some(service.unfollowed_among(&shard, keys).into());
+            } else {
+                self.change_waits.extend(waits);
+            }
         }
         !self.change_waits.is_empty()
     }

@@ -65,8 +65,7 @@ impl DialectHooks for Shared {
                 else {
                     return Err(UnpackError::Refused);
                 };
-                let has_blocked = false;
-                Context { raw_args: Some(raw_args), ..context }.pop_from_any_command(shard, pop, has_blocked)
+                Context { raw_args: Some(raw_args), ..context }.pop_from_any_command(shard, pop)
             }
             ForwardedWork::Atomic { items, is_multi, watched } => {
                 let work = unpack_group(&context, items, is_multi, watched, &BTreeMap::new())?;

@@ -86,14 +86,9 @@ impl Context {
     }
 
     /// One try of a blocking pop on all its keys, which are in this shard.
-    pub(super) fn pop_from_any_command(
-        self,
-        shard: ShardId,
-        pop: Arc<BlockingPop>,
-        has_blocked: bool,
-    ) -> QueuedCommand {
+    pub(super) fn pop_from_any_command(self, shard: ShardId, pop: Arc<BlockingPop>) -> QueuedCommand {
         let keys = pop.wait.keys.iter().chain(&pop.wait.destination).cloned().collect::<BTreeSet<_>>();
-        let kind = if pop.wait.awaited.is_read() { CommandKind::Read } else { CommandKind::Pop { has_blocked } };
+        let kind = if pop.wait.awaited.is_read() { CommandKind::Read } else { CommandKind::Pop { has_blocked: false } };
         self.command(shard, keys.into_iter().collect(), kind, RedisWork::PopFromAny(pop))
     }
 

@@ -27,8 +27,8 @@ use crate::types::{Key, ShardId, Value};
 
 /// The most reads of a run.
 const RUN_READS_MAX: usize = 4_096;
-/// What a collection counts for if it is not remembered. Its row is small however many elements it has, so a run takes many.
-const UNKNOWN_COLLECTION_BYTES: usize = RUN_BYTES_MAX / 1_024;
+/// What a collection counts for if it is not remembered. Its row has at most an eighth of the size that a string may have.
+const UNKNOWN_COLLECTION_BYTES: usize = UNKNOWN_VALUE_BYTES / 8;
 
 /// A run while it is being gathered.
 struct Gathering {

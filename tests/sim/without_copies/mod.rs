@@ -26,12 +26,14 @@ const TRANSACTION_TRIPS: u128 = 3;
 type Episode = (&'static str, fn(&mut Pods));
 
 /// These count, and nothing in them depends on the seed.
-const COSTS: [Episode; 11] = [
+const COSTS: [Episode; 13] = [
     ("every read takes two round trips", costs::every_read),
     ("many keys take two round trips", costs::many_keys),
     ("a write is sent as it came", costs::writes),
     ("a pop waits where the push runs", queues::pop_waits_at_home),
     ("readers of a stream wait where it is written", queues::readers_wait_at_home),
+    ("readers that come and go starve nobody", queues::readers_come_and_go),
+    ("an unblocked worker takes nothing", queues::unblocked_worker),
     ("idle workers share their tries", queues::idle_workers_share_tries),
     ("no worker times out beside a job", queues::no_timeout_beside_jobs),
     ("a tracked script misses no change", tracking::script_misses_no_change),

@@ -90,12 +90,45 @@ pub(super) fn readers_wait_at_home(world: &mut Pods) {
     expect(world, &mut readers[0], "XREAD BLOCK 500 STREAMS stream $", &[]);
 }
 
+/// Each new reader makes the pod send its standing request anew.
+pub(super) fn readers_come_and_go(world: &mut Pods) {
+    slow_links(world);
+    let mut waiting = [block(world, POD, "XREAD BLOCK 0 STREAMS stream 0"), block(world, POD, "BLPOP jobs 0")];
+    let (voter, mut others) = (world.connect(0), Vec::new());
+    for n in 0..150 {
+        if n == 30 {
+            voter.send("XADD stream * field job\r\nRPUSH jobs job");
+        }
+        others.push(world.connect(POD));
+        others[n].send(&format!("XREAD BLOCK 300 STREAMS other:{n} 0"));
+        world.pass(Duration::from_millis(10));
+    }
+    check(waiting.iter_mut().all(|client| client.heard().len() == 1), || "a client still waits".to_owned());
+}
+
+/// It has joined the other without a try.
+pub(super) fn unblocked_worker(world: &mut Pods) {
+    slow_links(world);
+    for voter in 0..VOTERS {
+        let (_other, mut worker) = (block(world, POD, "BLPOP jobs 0"), world.connect(POD));
+        let id = ask(world, &mut worker, "CLIENT ID").1.concat();
+        worker.send("BLPOP jobs 0");
+        world.pass(BLOCKED_WITHIN);
+        expect(world, &mut world.connect(POD), &format!("CLIENT UNBLOCK {id}"), &["1"]);
+        ask(world, &mut world.connect(voter), "RPUSH jobs job job");
+        check(job_of(world, &mut worker).is_empty(), || "the unblocked worker has a job".to_owned());
+        world.pass(BLOCKED_WITHIN);
+        expect(world, &mut world.connect(voter), "LPOP jobs 9", &["job"]);
+    }
+}
+
 /// As Sidekiq's threads do, each worker blocks again as soon as it has timed out.
 pub(super) fn idle_workers_share_tries(world: &mut Pods) {
     const WORKERS: u32 = 200;
     const POPS: usize = 5;
     slow_links(world);
-    let before = world.weather.traffic(&world.name(POD)).0;
+    let pod = world.name(POD);
+    let (before, decisions_before) = (world.weather.traffic(&pod).0, counters::of(&pod, DECISION));
     let mut workers = Vec::new();
     for _ in 0..WORKERS {
         workers.push(world.connect(POD));
@@ -106,8 +139,9 @@ pub(super) fn idle_workers_share_tries(world: &mut Pods) {
         let (_, replies) = world.hear(worker, POPS, "the pops time out");
         check(replies.into_iter().all(|said| words("a pop", said).is_empty()), || "a pop has a reply".to_owned());
     }
-    let requests = world.weather.traffic(&world.name(POD)).0 - before;
+    let requests = world.weather.traffic(&pod).0 - before;
     check(requests <= 12 * POPS, || format!("{requests} requests"));
+    check(counters::of(&pod, DECISION) == decisions_before, || "the pod has written a receipt".to_owned());
 }
 
 /// The later workers join a group whose pod does not know of the jobs yet. The home serves fewer in their time than they are.

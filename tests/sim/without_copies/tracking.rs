@@ -33,4 +33,12 @@ pub(super) fn script_misses_no_change(world: &mut Pods) {
             });
         }
     }
+    let mut heard = Vec::new();
+    for user in 0..3 {
+        let script = "redis.call('GET', KEYS[1]) return redis.call('INCR', KEYS[2])";
+        expect(world, &mut reader, &format!("EVAL \"{script}\" 2 settings rate:{user}"), &["1"]);
+        world.pass(Duration::from_millis(500));
+        heard = listener.heard().into_iter().flat_map(|said| words("an invalidation", said)).collect();
+    }
+    check(!heard.contains(&"settings".to_owned()), || "a key that is followed and unchanged is invalidated".to_owned());
 }

@@ -10,7 +10,7 @@
 //! A client that joins an idle group puts its first try off until it times out. One try that finds nothing then answers for all clients that
 //! were waiting when it began, so the home does not see the timeouts of each.
 //!
-//! A group of `XREAD`s takes nothing. One reply serves all its clients, and they may always leave.
+//! A group of `XREAD`s takes nothing. One reply serves all its clients, and they leave without a withdrawal, since most come back at once.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -40,8 +40,8 @@ use crate::types::{Ballot, Key, NodeId, ShardId};
 const SHARDS_MAX: usize = 8;
 /// The most groups of one shard.
 const GROUPS_MAX: usize = 256;
-/// A request that has a receipt is withdrawn after this long, well before that expires.
-const RECEIPT_KEPT_FOR: Duration = Duration::from_secs(60);
+/// A request is withdrawn after this long, well before its receipt expires. The next one leaves out the groups that have no clients left.
+const RENEWED_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct StandingPops(Mutex<HashMap<ShardId, ShardWaiters>>);
@@ -134,8 +134,8 @@ impl StandingWaiter {
         let Some(entry) = group.waiters.remove(&self.arrival) else { return };
         if group.offered > 0 && self.arrival <= *last_backer {
             group.backers -= 1;
-            if group.backers < group.offered {
-                group.leaving.extend((!group.pop.is_quorum_read()).then_some((self.arrival, entry)));
+            if group.backers < group.offered && !group.pop.is_quorum_read() {
+                group.leaving.insert(self.arrival, entry);
                 outdated.notify_one();
             }
         }
@@ -197,6 +197,9 @@ impl Executor {
         let waiters = by_shard.entry(shard.clone()).or_default();
         if !waiters.groups.contains_key(&name) {
             if waiters.groups.len() >= GROUPS_MAX || waiters.bytes + bytes > FORWARDED_BYTES_MAX {
+                if waiters.groups.values().any(|group| group.waiters.is_empty()) {
+                    waiters.outdated.notify_one();
+                }
                 return None;
             }
             waiters.bytes += bytes;
@@ -310,7 +313,7 @@ impl Forwarder {
         receipt: Option<ReceiptNumber>,
         outdated: &Notify,
     ) -> Result<BatchAnswer, NoAnswer> {
-        let (id, has_receipt) = (rand::random(), receipt.is_some());
+        let id = rand::random();
         let pops = offer.iter().map(|(_, pop, waiters)| Some((pop.pack()?, *waiters))).collect::<Option<_>>();
         let quota = offer.first().ok_or(NoAnswer::Ended)?.1.caller.bytes_left(&self.shard).await;
         let (Some(pops), Ok(quota_bytes_left)) = (pops, quota) else { return Ok(HomeAnswer::RunAtOrigin.into()) };
@@ -330,11 +333,7 @@ impl Forwarder {
         let withdrawal = async {
             tokio::select! {
                 () = outdated.notified() => {}
-                () = tokio::time::sleep(RECEIPT_KEPT_FOR), if has_receipt => {}
-            }
-            // Without a receipt it can write nothing, so it is enough to end the call.
-            if !has_receipt {
-                return Ok(BatchAnswer::Unwritten(UnwrittenReplies::default()));
+                () = tokio::time::sleep(RENEWED_AFTER) => {}
             }
             let peers = self.service.peers.get().ok_or(NoAnswer::Ended)?;
             peers
@@ -448,16 +447,14 @@ impl Forwarder {
         }
     }
 
-    /// Gives the reply of a read to its group. Clients for whose copy of it there is no memory wait for the next request.
+    /// Gives the reply of a read to its group. A client for whose copy of it there is no memory has to wait on this node.
     async fn deliver_to_all(&self, group: &[u8], read: &QueuedCommand, reply: RecordedReply) {
         let bytes = reply.out.as_ref().map_or(0, |out| out.len());
         while let Some(WaiterEntry { guard, result_tx }) = self.take_waiter(group) {
-            let is_visible = true;
-            let result = self.result_of_reply(read, reply.clone(), is_visible).await;
             drop(guard);
-            drop(result_tx.send(result));
-            if read.caller.reply_reservation(&self.shard.org).resize(bytes).is_err() {
-                return;
+            if read.caller.reply_reservation(&self.shard.org).resize(bytes).is_ok() {
+                let is_visible = true;
+                drop(result_tx.send(self.result_of_reply(read, reply.clone(), is_visible).await));
             }
         }
     }

@@ -107,6 +107,15 @@ impl Service {
         })
     }
 
+    /// Those of the keys whose next change the feed might miss, if they were read now.
+    pub(in crate::api) fn unfollowed_among(&self, shard: &ShardId, mut keys: Vec<Key>) -> Vec<Key> {
+        if let Some(follower) = self.follower(shard) {
+            let interest = follower.interest.lock();
+            keys.retain(|key| !interest.is_followed(key));
+        }
+        keys
+    }
+
     /// For a command that has read these keys before they were followed, and has found the versions in `read`. Once they are followed, the
     /// feed tells of each key that has another version by then, or of which that is not known.
     pub(in crate::api) async fn report_missed_changes(
@@ -116,7 +125,7 @@ impl Service {
         read: BTreeMap<Key, RowVersion>,
     ) {
         let mut rows = Vec::new();
-        if !read.is_empty() {
+        if !read.is_empty() && !keys.is_empty() {
             OptionFuture::from(self.follow_keys(&shard, &keys)).await;
             if let Ok(SnapshotRead::Found(found)) = self.read_snapshot(&shard, &keys, None, None).await {
                 rows = found;

@@ -103,12 +103,14 @@ impl Context {
         let standing = home_shard.as_ref().and_then(|shard| self.standing_pop(shard, &pop));
         let has_tried = !(standing.as_ref().is_some_and(|standing| executor.has_idle_group(standing))
             && home_shard.as_ref().is_some_and(|shard| self.caller.charge_request(&shard.org).is_ok()));
-        let try_at_home = |shard: &ShardId, has_blocked| {
-            executor.submit(self.clone().pop_from_any_command(shard.clone(), Arc::clone(&pop), has_blocked), None)
+        // It counts as a first try whenever it is made, so that no receipt is written for a pop that is likely to find nothing.
+        let try_at_home = |shard: &ShardId| {
+            let command = self.clone().pop_from_any_command(shard.clone(), Arc::clone(&pop));
+            executor.submit(if has_tried { command } else { command.prepaid() }, None)
         };
         let tried = match &home_shard {
             _ if !has_tried => Ok(None),
-            Some(shard) if !pop.wait.awaited.is_read() => try_at_home(shard, false).await,
+            Some(shard) if !pop.wait.awaited.is_read() => try_at_home(shard).await,
             _ => self.try_in_order(&pop, &sources).await,
         };
         match without_transient_error(tried) {
@@ -131,7 +133,9 @@ impl Context {
                 () = timed_out => Ok(None),
                 () = self.caller.client_probe().hung_up() => Err(client_hung_up()),
                 () = blocked_clients.all_waits_ended() => Ok(Some(CommandResponse::close_without_reply())),
-                response = registration.unblocker.unblocked(self) => Ok(response),
+                response = registration.unblocker.unblocked(self) => {
+                    Ok(Some(response.unwrap_or_else(|| self.answer(|reply| reply.nil_array()))))
+                }
             }
         });
         // Step 3: wait at the home. An element that it has taken meanwhile wins over the end of the wait.
@@ -153,10 +157,13 @@ impl Context {
                 Some(served) => served,
                 None => waiter.served().await,
             };
-            if let Some(mut result) = served.or(over) {
-                if !has_tried && matches!(result, Ok(None)) {
-                    result = without_transient_error(waiter.try_at_last(|| try_at_home(shard, true)).await);
-                }
+            let mut result = served.or(over);
+            // The client has timed out, or has to wait on this node.
+            if !has_tried && matches!(result, None | Some(Ok(None))) && !blocked_clients.are_pops_paused() {
+                let tried = without_transient_error(waiter.try_at_last(|| try_at_home(shard)).await);
+                result = Some(tried).filter(|tried| !matches!(tried, Ok(None))).or(result);
+            }
+            if let Some(result) = result {
                 return Ok(self.response_after_wait(result));
             }
         }
@@ -187,15 +194,10 @@ impl Context {
 
     fn standing_pop(&self, shard: &ShardId, pop: &Arc<BlockingPop>) -> Option<StandingPop> {
         let raw_args = self.resolved_xread(pop).map(Arc::new).or_else(|| self.raw_args.clone());
-        let has_blocked = true;
-        StandingPop::new(Self { raw_args, ..self.clone() }.pop_from_any_command(
-            shard.clone(),
-            Arc::clone(pop),
-            has_blocked,
-        ))
+        StandingPop::new(Self { raw_args, ..self.clone() }.pop_from_any_command(shard.clone(), Arc::clone(pop)))
     }
 
-    /// The reply of a client that has been blocked. A `result` of `None` means that the wait has timed out or was unblocked.
+    /// The reply of a client that has been blocked. A `result` of `None` means that the wait has timed out.
     fn response_after_wait(&self, result: CommandResult) -> CommandResponse {
         let response = match result {
             Ok(Some(response)) => response,
