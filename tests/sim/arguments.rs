@@ -78,6 +78,8 @@ pub(crate) struct Arguments {
     pub(crate) from: u64,
     count: Option<u64>,
     pub(crate) until: Until,
+    /// `--ignored`: what does not depend on a seed is left to a plain `cargo test`.
+    pub(crate) only_ignored: bool,
 }
 
 impl Arguments {
@@ -155,7 +157,7 @@ fn parse(arguments: &[String], seed: Option<&str>) -> Result<Task, String> {
     match seed {
         _ if checks.is_empty() => Ok(Task::Nothing),
         Some(seed) => Ok(Task::Replay(number("SEED", seed)?)),
-        None => Ok(Task::Checks(Arguments { tier, checks, from, count, until })),
+        None => Ok(Task::Checks(Arguments { tier, checks, from, count, until, only_ignored })),
     }
 }
 

@@ -128,7 +128,7 @@ fn check_one(check: Check, arguments: &Arguments, known: &mut Vec<Report>) -> bo
         Check::Bugs => every_bug_is_found(),
         Check::Refounding => arguments.seeds(check).all(refounding::holds),
         Check::Absences => absences::hold(arguments.seeds(check)),
-        Check::WithoutCopies => without_copies::hold(arguments.seeds(check)),
+        Check::WithoutCopies => without_copies::hold(arguments.seeds(check), !arguments.only_ignored),
         Check::OldKeys => old_keys::holds(arguments.from),
         Check::Fleet => fleet::holds(arguments.from),
     });

@@ -54,11 +54,11 @@ const FAULTS: [Episode; 8] = [
 ];
 
 /// `EPISODE` picks those whose name contains it.
-pub(crate) fn hold(seeds: Range<u64>) -> bool {
+pub(crate) fn hold(seeds: Range<u64>, with_costs: bool) -> bool {
     counters::install();
     let wanted = std::env::var("EPISODE").unwrap_or_default();
-    let costs = COSTS.map(|episode| (seeds.start, episode));
-    let worlds = costs.into_iter().chain(seeds.flat_map(|seed| FAULTS.map(|episode| (seed, episode))));
+    let costs = COSTS.map(|episode| (seeds.start, episode)).into_iter().filter(|_| with_costs);
+    let worlds = costs.chain(seeds.flat_map(|seed| FAULTS.map(|episode| (seed, episode))));
     let failed = worlds.filter(|(_, (name, _))| name.contains(&wanted)).filter(|(seed, (name, episode))| {
         let holds = Pods::live(*seed, settings(), |world| {
             for pod in [POD, OTHER_POD] {

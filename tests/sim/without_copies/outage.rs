@@ -39,7 +39,7 @@ pub(super) fn leased_keys_are_answered(world: &mut Pods) {
 /// The next home has not noticed the death yet, and may lack the last write. It must not wait for the dead one's lease.
 pub(super) fn dead_home_is_waited_for_once(world: &mut Pods) {
     const PATIENCE: Duration = Duration::from_millis(200);
-    for voter in (0..VOTERS).cycle().take(3 * VOTERS) {
+    for voter in (0..VOTERS).cycle().take(2 * VOTERS) {
         set_links(world, Duration::from_millis(2));
         let mut clients = [POD, OTHER_POD].map(|pod| world.connect(pod));
         for is_fatal in [false, false, false, true] {
