@@ -76,7 +76,12 @@ impl Service {
 
     /// Brings this node's copy up to date, unless that takes long. Returns whether it has.
     pub(super) async fn catch_up_for_events(&self, shard: &ShardId) -> bool {
-        matches!(tokio::time::timeout(EVENTS_CATCH_UP_TIMEOUT, self.catch_up_before_listing(shard)).await, Ok(Ok(())))
+        let caught_up = async {
+            self.catch_up_before_listing(shard).await.ok()?;
+            // The feed holds events back while the copy has only part of a transaction.
+            self.store().wait_for_repair(shard, EVENTS_CATCH_UP_TIMEOUT).await.ok()
+        };
+        matches!(tokio::time::timeout(EVENTS_CATCH_UP_TIMEOUT, caught_up).await, Ok(Some(())))
     }
 
     /// Counts and logs that a subscriber may have missed keyspace events.
