@@ -5,12 +5,10 @@
 //!
 //! An *attempt* is one run of the script. A `Stop` ends it. Except for a failure, the script then runs again with what it lacked.
 
-use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
+use super::fetched_lists::{FetchedLists, KeySelection};
 use super::transact::KEYS_PER_SECOND;
 use super::transaction_buffer::TransactionBuffer;
 use crate::api::access::caller::Caller;
@@ -18,7 +16,7 @@ use crate::api::admission::budget::{Budget, READ_STEPS, Stop};
 use crate::api::error::{ApiError, Written};
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::store::{KeyPage, ListQuery, Shard};
-use crate::types::{Ballot, Key, ShardId, ValueType};
+use crate::types::{Ballot, Key, ShardId};
 
 /// A script that loads more undeclared keys than this needs the longer timeout of a large transaction.
 const SHORT_TIMEOUT_KEYS_MAX: usize = KEYS_PER_SECOND;
@@ -39,19 +37,7 @@ pub(in crate::api) enum Listable {
     /// The copy to list. `None` if the shard is stored nowhere.
     CaughtUp(Option<Arc<Shard>>),
     /// The shard is remote, so each list is fetched from a replica.
-    Remote(Arc<Mutex<FetchedLists>>),
-}
-
-/// A prefix, and the type of the keys if only one is wanted.
-pub(super) type KeySelection = (String, Option<ValueType>);
-
-#[derive(Default)]
-pub(in crate::api) struct FetchedLists {
-    /// Each in the order of the keys' hashes.
-    pub(super) lists: HashMap<KeySelection, Arc<Vec<Key>>>,
-    pub(super) bytes: usize,
-    /// What the last attempt has stopped for.
-    pub(super) wanted: Option<KeySelection>,
+    Remote(Arc<FetchedLists>),
 }
 
 impl LocalCopy {
@@ -163,12 +149,7 @@ impl LocalCopy {
     /// The keys of a remote shard, or a `Stop` if they have to be fetched first. `None` for any other shard.
     fn fetched_list(&self, selection: KeySelection) -> Result<Option<Arc<Vec<Key>>>, Stop> {
         let Listable::Remote(fetched) = &self.listable else { return Ok(None) };
-        let mut fetched = fetched.lock();
-        if let Some(keys) = fetched.lists.get(&selection) {
-            return Ok(Some(Arc::clone(keys)));
-        }
-        fetched.wanted = Some(selection);
-        Err(Stop::NeedsCatchUp)
+        fetched.get(selection).map(Some)
     }
 
     /// The shard to list, or a `Stop` if the copy has to catch up first.

@@ -10,11 +10,11 @@
 //! | many keys, not atomically | `batch.rs`, `list/`, `scan.rs`, `clear.rs` |
 //! | waiting for changes | `watch.rs`; `locks.rs`, whose waiters queue in `key_locks.rs` |
 //! | large collections | `pages/` |
-//! | the keys that a script has not declared | `local_copy.rs` |
+//! | the keys that a script has not declared | `local_copy.rs`, `fetched_lists.rs` |
 //! | shards of which this node has no copy | `remote/` |
 //! | whole shards | `shards.rs`, `catalog.rs`, `backup.rs` |
 //! | features that older nodes lack | `protocol_levels.rs` |
-//! | commands that go to another node | `peers.rs` |
+//! | commands that go to another node | `peers.rs`. A long request travels by `long_requests.rs`, and a long answer by `parts.rs` |
 
 pub(super) mod attempts;
 pub(super) mod backup;
@@ -24,11 +24,13 @@ pub(super) mod checked;
 mod clear;
 pub mod command;
 pub(super) mod executor;
+mod fetched_lists;
 mod fresh;
 pub(super) mod key_locks;
 pub mod list;
 pub(super) mod local_copy;
 pub(super) mod locks;
+mod long_requests;
 pub(super) mod pages;
 mod parts;
 pub(super) mod peers;

@@ -10,11 +10,8 @@ use serde::Serialize;
 use crate::cluster::hello::{VERSION_WITH_NAMED_MESSAGES, VERSION_WITH_QUERIES};
 use crate::cluster::membership::majority;
 use crate::replication::peer_protocol::PeerMessage;
-use crate::replication::quorum::{
-    AnswerParts, ApiHandlers, DriverAccess, Liveness, NoAnswer, NodeHandshake, WatchedCall,
-};
+use crate::replication::quorum::{AnswerParts, ApiHandlers, DriverAccess, Liveness, NodeHandshake};
 use crate::replication::register::LeaseHolder;
-use crate::timers::Patience;
 use crate::transport::CallError;
 use crate::types::{Ballot, NodeId, ShardId, Slot};
 
@@ -69,18 +66,6 @@ impl Peers {
     /// The same for a message without a payload.
     pub(in crate::api) async fn call_bare(&self, kind: &PeerMessage, node: &NodeId) -> Result<AnswerParts, CallError> {
         self.driver.call(node, kind, &[]).await
-    }
-
-    /// The same for a request during which the node sends heartbeats. It counts as silent once the `patience` for those is used up.
-    pub(in crate::api) async fn call_watched(
-        &self,
-        kind: &PeerMessage,
-        node: &NodeId,
-        patience: Patience,
-        request: &impl Serialize,
-    ) -> Result<WatchedCall, NoAnswer> {
-        let payload = rmp_serde::to_vec(request).map_err(|_| NoAnswer::Ended)?;
-        self.liveness().call(node, patience, kind, &payload).await
     }
 
     pub(in crate::api) fn connected(&self) -> impl Iterator<Item = NodeId> {

@@ -15,6 +15,7 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::key_locks::KeyLocks;
+use super::long_requests::LongRequests;
 use super::peers::Peers;
 use super::remote::state::RemoteState;
 use crate::api::admission::fair::FairSemaphore;
@@ -93,6 +94,7 @@ pub struct Service {
     /// For forwarding commands to other nodes. Unset without a cluster.
     pub(in crate::api) peers: OnceLock<Arc<Peers>>,
     pub(super) remote: RemoteState,
+    pub(super) long_requests: LongRequests,
     serves_key_browser: AtomicBool,
     /// False with `durability = "os"`.
     pub(crate) syncs_writes: AtomicBool,
@@ -192,6 +194,7 @@ impl Service {
             quotas: ShardQuotas::default(),
             peers: OnceLock::new(),
             remote: RemoteState::default(),
+            long_requests: LongRequests::default(),
             serves_key_browser: AtomicBool::new(false),
             syncs_writes: AtomicBool::new(true),
             tracer: OnceLock::new(),
@@ -214,6 +217,7 @@ impl Service {
     pub(crate) fn set_peers(&self, peers: Arc<Peers>) {
         self.serve_access_times(&peers);
         self.serve_remote_shards(&peers);
+        self.serve_long_requests(&peers);
         self.follow_own_remote_writes();
         let _ = self.peers.set(peers);
     }

@@ -5,6 +5,7 @@
 
 use super::connection::Connection;
 use super::context::Context;
+use super::dispatch::TrackedStart;
 use super::operation::SingleKeyOp;
 use super::order::Order;
 use super::read_run::{DraftReplies, RUN_BYTES_MAX, ReadRun, RowSource, RunCommand, RunRead, UNKNOWN_VALUE_BYTES};
@@ -127,7 +128,7 @@ impl Connection {
         // With another number, a command in between was refused, and its reply follows the run's.
         let joins = self.session.command_count == number
             && matches!(&request, Request::OnKey(key, SingleKeyOp::Read(_)) if self.is_idle_key_of_shard(&run.shard, key));
-        if !joins || self.waits_for_tracking(&request) {
+        if !joins || matches!(self.follow_tracked_keys(&request), TrackedStart::Later) {
             self.waiting_request = Some((request, bytes));
             return None;
         }

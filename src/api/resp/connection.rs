@@ -49,7 +49,6 @@ use crate::api::execution::remote::follower::PollWait;
 use crate::api::messages::TopicKind;
 use crate::api::metrics::{Class, DialectMetrics};
 use crate::traces::TraceSpan;
-use crate::types::Key;
 
 /// No further command starts while this many bytes of replies wait for an earlier reply, or to be handed to the stream.
 pub(super) const OUTPUT_BYTES_MAX: usize = 1024 * 1024;
@@ -147,8 +146,6 @@ pub(super) struct Connection {
     pub(super) change_waits: Vec<PollWait>,
     /// The number of the last command that has waited for that.
     pub(super) followed_command: u64,
-    /// The tracked keys of the next command, if it does not wait for that.
-    pub(super) unfollowed_keys: Option<Arc<[Key]>>,
     /// Queues the commands after `MULTI`, and refuses commands after a failed login.
     pub(super) multi_and_login: MultiAndLogin,
     /// The keys of `WATCH`, with their versions.
@@ -216,7 +213,6 @@ impl Connection {
             waits_for_peers: false,
             change_waits: Vec::new(),
             followed_command: 0,
-            unfollowed_keys: None,
             multi_and_login: MultiAndLogin::default(),
             watched: SharedWatched::default(),
             reads_ahead: false,

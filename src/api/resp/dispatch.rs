@@ -31,9 +31,16 @@ use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::execution::executor::{CommandKind, after_unknown_error};
 use crate::api::metrics::Class;
+use crate::blocking::in_place_if_long;
+use crate::types::Key;
 
-/// While a command or transaction of at least this size is being queued, another thread serves the other connections.
-const LONG_COMMAND_BYTES: usize = 256 * 1024;
+/// How a request begins whose keys `CLIENT TRACKING` may record.
+pub(super) enum TrackedStart {
+    /// Not before a replica follows its keys.
+    Later,
+    /// At once. These keys of a script or transaction are not followed yet, and are checked after it has run.
+    Now(Option<Arc<[Key]>>),
+}
 
 impl Connection {
     /// Starts a request whose command had this many `bytes`, unless it has to wait for earlier commands.
@@ -63,10 +70,9 @@ impl Connection {
         if matches!(request, Request::Exclusive(_)) && self.waits_for_scripts(&request) {
             return StartResult::Deferred(request);
         }
-        if self.waits_for_tracking(&request) {
+        let TrackedStart::Now(unfollowed_keys) = self.follow_tracked_keys(&request) else {
             return StartResult::Deferred(request);
-        }
-        let unfollowed_keys = self.unfollowed_keys.take();
+        };
         self.track_keys(&request);
         match request {
             Request::OnKey(key, single_key_op) => match self.session.keyspace.address(key) {
@@ -96,19 +102,20 @@ impl Connection {
         self.script_search.running.is_some()
     }
 
-    /// Whether a replica has yet to follow the keys that the request tracks in a remote shard. Begins that if need be.
+    /// Has a replica follow the keys that the request tracks in a remote shard.
     ///
-    /// A script or transaction does not wait, because it takes two round trips at the home. Its keys are checked afterwards.
-    pub(super) fn waits_for_tracking(&mut self, request: &Request) -> bool {
+    /// A script or transaction does not wait for that, because it takes two round trips at the home.
+    pub(super) fn follow_tracked_keys(&mut self, request: &Request) -> TrackedStart {
         let command = self.session.command_count;
-        if self.session.is_tracking
+        if self.change_waits.is_empty()
+            && self.session.is_tracking
             && !self.caller.service().replicator.holds_every_shard()
             && std::mem::replace(&mut self.followed_command, command) != command
             && let Some(tracking) = &mut *self.client.tracking.lock()
         {
             let (command, keys) = tracked_keys(request, command, &self.caller);
             let (service, keyspace) = (self.caller.service(), &self.session.keyspace);
-            let waits = tracking.follow_reads(&self.shared.trackers, keyspace, command, keys.clone());
+            let waits = tracking.follow_reads(&self.shared.trackers, keyspace, command, &keys);
             let is_group = matches!(
                 request,
                 Request::Exclusive(Exclusive::Script(_) | Exclusive::Exec(_) | Exclusive::Keys(MultiKeyOp::Atomic(..)))
@@ -119,12 +126,11 @@ impl Connection {
                 && let Ok(shard) = keyspace.common_shard(&keys.iter().collect::<Vec<_>>())
                 && service.reads_on_replicas(&shard)
             {
-                self.unfollowed_keys = Some(service.unfollowed_among(&shard, keys).into());
-            } else {
-                self.change_waits.extend(waits);
+                return TrackedStart::Now(Some(service.unfollowed_among(&shard, keys).into()));
             }
+            self.change_waits.extend(waits);
         }
-        !self.change_waits.is_empty()
+        if self.change_waits.is_empty() { TrackedStart::Now(None) } else { TrackedStart::Later }
     }
 
     /// `CLIENT TRACKING`: records the request's keys before they are read, so that no change after the read is missed.
@@ -345,7 +351,7 @@ impl Connection {
             MultiKeyOp::Atomic(..) | MultiKeyOp::PutEach(_) | MultiKeyOp::DeleteEach(_) => {
                 let (group, sequence) =
                     (AtomicGroup::of(multi_key_op), (way == Way::InSequence).then_some(&mut self.sequence));
-                let job = without_stalling_others(bytes, || context.atomically(group, Watched::default(), sequence));
+                let job = in_place_if_long(bytes, || context.atomically(group, Watched::default(), sequence));
                 self.start(order, Class::Write, bytes, job);
             }
             MultiKeyOp::ReadEach(..) | MultiKeyOp::Query(..) if way == Way::InSequence => {
@@ -380,7 +386,7 @@ impl Connection {
     fn begin_script(&mut self, context: Context, call: ScriptCall, bytes: usize, way: Way, order: Order) {
         let sequence = (way == Way::InSequence).then_some(&mut self.sequence);
         let (may_write, group) = (call.may_write(), AtomicGroup::of(AtomicItem::Script(call)));
-        let job = without_stalling_others(bytes, || context.atomically(group, Watched::default(), sequence));
+        let job = in_place_if_long(bytes, || context.atomically(group, Watched::default(), sequence));
         if may_write {
             return self.start(order, Class::Write, bytes, job);
         }
@@ -398,7 +404,7 @@ impl Connection {
         let (bytes, session) = (bytes + queue.bytes, self.session.clone());
         self.time_slice.spend(queue.bytes);
         let sequence = (way == Way::InSequence).then_some(&mut self.sequence);
-        let job = without_stalling_others(bytes, || context.exec(queue, watched, session, &self.client, sequence));
+        let job = in_place_if_long(bytes, || context.exec(queue, watched, session, &self.client, sequence));
         self.start(order, Class::Write, bytes, job);
     }
 
@@ -413,9 +419,4 @@ impl Connection {
         let (presence, job) = (self.caller.client_probe().clone(), Box::pin(job));
         self.start(Order::Exclusive, class, bytes, async move { presence.unless_disconnected(job).await? });
     }
-}
-
-/// Runs work whose duration is proportional to the length of a command. During a long one, another thread serves other connections.
-fn without_stalling_others<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
-    if bytes >= LONG_COMMAND_BYTES { crate::blocking::in_place(work) } else { work() }
 }

@@ -11,6 +11,7 @@ use super::args::Refusal;
 use super::atomic::{AtomicGroup, AtomicItem};
 use super::context::{CommandResponse, Context};
 use super::inline::OwnedArgs;
+use super::keyspace::Keyspace;
 use super::operation::{MultiKeyOp, Operation};
 use super::queued::RedisWork;
 use super::reparse::parse_request;
@@ -24,11 +25,20 @@ use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::execution::executor::{
-    BlockedPop, CommandKind, DialectHooks, ForwardedCommand, ForwardedItem, ForwardedWork, QueuedCommand, UnpackError,
+    BlockedPop, CommandKind, DialectHooks, FORWARDED_BYTES_MAX, ForwardedCommand, ForwardedItem, ForwardedWork,
+    QueuedCommand, UnpackError,
 };
 use crate::api::execution::remote::messages::{ReadAnswer, ReadRequest};
+use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::RowVersion;
 use crate::types::{Ballot, Key, Org, ShardId, ValueType};
+
+/// Whether a command of this size may be sent to another node. A node with a copy runs a long one itself.
+pub(super) fn may_forward_bytes(service: &Service, keyspace: &Keyspace, bytes: usize) -> bool {
+    bytes <= FORWARDED_BYTES_MAX
+        || (!service.replicator.holds_every_shard()
+            && keyspace.single_shard().is_none_or(|shard| service.needs_follower(shard)))
+}
 
 impl From<Refusal> for UnpackError {
     fn from(_: Refusal) -> Self {

@@ -10,6 +10,7 @@ use super::admission::MultiAndLogin;
 use super::args::{Args, Limits, Refusal};
 use super::commands::{parse_steps, spec_named};
 use super::connection::Connection;
+use super::forwarded::may_forward_bytes;
 use super::inline::OwnedArgs;
 use super::input::READ_BYTES;
 use super::operation::{MultiKeyOp, SingleKeyOp};
@@ -18,7 +19,6 @@ use super::request::{Exclusive, Request};
 use super::spans;
 use crate::api::admission::budget::ITEM_STEPS;
 use crate::api::error::ApiError;
-use crate::api::execution::executor::FORWARDED_BYTES_MAX;
 use crate::types::Key;
 
 /// How much input is read ahead during a blocking pop. Over TCP, only the end of the input shows that the client has left, and it comes
@@ -108,7 +108,9 @@ impl Connection {
         let parsed = self.multi_and_login.parse_request(args, is_subscribed, limits);
         let size = bytes + args.len() * ARG_BYTES;
         // Copy what is needed of the arguments, before their input is consumed.
-        if size <= FORWARDED_BYTES_MAX && parsed.as_ref().is_ok_and(|(_, request)| self.may_be_forwarded(request)) {
+        if parsed.as_ref().is_ok_and(|(_, request)| self.may_be_forwarded(request))
+            && may_forward_bytes(self.caller.service(), &self.session.keyspace, size)
+        {
             self.raw_args = Some(Arc::new(OwnedArgs::copy(args)));
         }
         self.slow_log_args.set(args);

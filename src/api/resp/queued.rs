@@ -153,10 +153,9 @@ impl Context {
             let executor = Arc::clone(&self.shared.executor);
             let unfollowed =
                 self.unfollowed_keys.clone().map(|keys| (Arc::clone(self.caller.service()), shard.clone(), keys));
-            Ok((
-                executor.submit(self.command(shard, keys, kind, RedisWork::Group(group, watched)), sequence),
-                unfollowed,
-            ))
+            let mut command = self.command(shard, keys, kind, RedisWork::Group(group, watched));
+            command.wants_versions = unfollowed.is_some();
+            Ok((executor.submit(command, sequence), unfollowed))
         });
         async move {
             let (result, unfollowed) = queued?;

@@ -47,8 +47,7 @@ impl Connection {
         let (service, keyspace) = (self.caller.service(), &self.session.keyspace);
         let (shard, keys) = match request {
             Request::Exclusive(Exclusive::Exec(queue)) => {
-                let is_plain = queue.bytes <= FORWARDED_BYTES_MAX && self.watched.lock().is_empty();
-                (keyspace.single_shard().filter(|_| is_plain)?.clone(), queue.read_keys()?)
+                (keyspace.single_shard().filter(|_| self.watched.lock().is_empty())?.clone(), queue.read_keys()?)
             }
             _ => {
                 let keys = named_read_keys(request, self.raw_args.as_ref()?.args())?;

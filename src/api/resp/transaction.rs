@@ -11,6 +11,7 @@ use super::clients::Client;
 use super::commands::parse;
 use super::connection::COMMAND_BYTES_MAX;
 use super::context::{CommandResponse, Context};
+use super::forwarded::may_forward_bytes;
 use super::inline::OwnedArgs;
 use super::keyspace::{Keyspace, several_databases_error};
 use super::operation::Operation;
@@ -21,14 +22,13 @@ use super::timed::parse_item;
 use super::watched::Watched;
 use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
-use crate::api::execution::executor::FORWARDED_BYTES_MAX;
 use crate::api::execution::executor::Sequence;
 use crate::types::Key;
 
 /// The parsed commands of a transaction.
 struct ParsedQueue {
     items: Vec<AtomicItem>,
-    /// Each command's arguments as the client sent them. Kept only if the transaction is small enough to be forwarded to another node.
+    /// Each command's arguments as the client sent them. Kept only if the transaction may be forwarded to another node.
     raw_args: Option<Vec<Arc<OwnedArgs>>>,
     /// The database of the commands that use keys. `None` if there are no such commands.
     keyspace: Option<Keyspace>,
@@ -78,7 +78,8 @@ impl Context {
         });
         async move {
             let response = submitted?.await?;
-            // The connection switches database only if the transaction has run, so that its reply is an array that is not nil.
+            // The connection switches database only if the transaction has run. A home tells that by nothing but the reply, which then is
+            // an array that is not nil.
             let has_run = matches!(&*response.encoded_reply, [b'*', b'0'..=b'9', ..]);
             Ok(CommandResponse { selected_database: selected.filter(|_| has_run), ..response })
         }
@@ -87,7 +88,7 @@ impl Context {
     fn parse_queue(&self, queue: Queue, handler_context: &mut HandlerContext<'_>) -> Result<ParsedQueue, ApiError> {
         let mut parsed = ParsedQueue {
             items: Vec::with_capacity(queue.commands.len()),
-            raw_args: (queue.bytes <= FORWARDED_BYTES_MAX).then(Vec::new),
+            raw_args: may_forward_bytes(self.caller.service(), &self.keyspace, queue.bytes).then(Vec::new),
             keyspace: None,
         };
         let (mut reply_bytes, mut value_bytes) = (0, 0);

@@ -180,11 +180,15 @@ pub(crate) enum PeerMessage {
     Ping,
 
     // Calls that `api/` makes and serves. Its request follows as a second value, and its answers have no `Done`.
-    /// To a shard's home (rule 18): a `PeerRequest`, which is `Run`, `RunWithoutCopy`, `Lease` or `Hot`. Answered by parts of `HomeAnswer`.
+    /// To a shard's home (rules 18 and 25): a `PeerRequest`, which is `Execute`, `Stand`, `Withdraw`, `Lease` or `Hot`, or beside older
+    /// nodes `Run` or `RunWithoutCopy`. Answered by parts of `BatchAnswer`.
     Commands,
-    /// Between a node without a copy and a replica (rule 23): a `ReplicaQuery`, which is `Page`, `Rows`, `Scan`, `RandomKey`, `KeyCounts`,
-    /// `Usage`, `Poll` or `Wake`. Each says what answers it.
+    /// Between a node without a copy and a replica (rule 23): a `ReplicaQuery`, which is `Read`, `Search`, `Page`, `Rows`, `Scan`,
+    /// `RandomKey`, `KeyCounts`, `Usage`, `Changes`, `Poll` or `Wake`. Each says what answers it.
     RemoteShard,
+    /// In place of a `Commands` or `RemoteShard` that is too long for one call: an `UploadStep`, which is `Begin` or `Part`. Each is
+    /// confirmed by one part. The request's own answers follow on the call of `Begin`.
+    LongRequest,
     /// To all peers, for a Redis command: a `PeerQuery`, which is `NamedClients`, `Script`, `FlushScripts`, `InvalidateAll` or `CatchUp`.
     /// Answered by one part.
     Query,

@@ -107,6 +107,9 @@ fn calls() -> Vec<(PeerMessage, &'static str)> {
     ]
 }
 
+/// The calls that release 0.4.0 does not know.
+const LATER_CALLS: [PeerMessage; 1] = [PeerMessage::LongRequest];
+
 fn encode_alone(message: &PeerMessage, version: u16) -> Bytes {
     PeerBatch::new(HEADER, [message.clone()]).encode(version, Vec::new()).unwrap()
 }
@@ -119,7 +122,7 @@ fn name_of(message: &PeerMessage) -> String {
 fn every_message_has_a_sample() {
     let refusal = wire::decode::<PeerMessage>(b"\xa1?").unwrap_err().to_string();
     let names: BTreeSet<_> = refusal.split('`').skip(3).step_by(2).map(str::to_owned).collect();
-    let samples = batch_messages().into_iter().chain(calls().into_iter().map(|(call, _)| call));
+    let samples = batch_messages().into_iter().chain(calls().into_iter().map(|(call, _)| call)).chain(LATER_CALLS);
     assert_eq!(samples.map(|sample| name_of(&sample)).collect::<BTreeSet<_>>(), names);
 }
 
@@ -192,6 +195,9 @@ fn an_older_peer_gets_calls_under_the_names_that_it_knows() {
     }
     for call in [PeerMessage::Query, PeerMessage::AccessTimes, PeerMessage::RemoteShard] {
         assert_eq!(call.encode_call(10), None, "release 0.3.0 does not know {call:?}");
+    }
+    for call in LATER_CALLS {
+        assert_eq!(call.encode_call(VERSION_WITH_REMOTE_SHARDS), None, "release 0.4.0 does not know {call:?}");
     }
 }
 

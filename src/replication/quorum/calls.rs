@@ -60,6 +60,7 @@ impl PeerCaller {
 pub(crate) struct ApiHandlers {
     pub(crate) commands: ApiHandler,
     pub(crate) remote_shard: ApiHandler,
+    pub(crate) long_request: ApiHandler,
     pub(crate) query: ApiHandler,
     pub(crate) access_times: ApiHandler,
     pub(crate) publications: ApiHandler,
@@ -85,7 +86,7 @@ impl ApiHandler {
         *self.0.write() = Some(Box::new(handle));
     }
 
-    pub(super) fn handle(&self, call: Call) {
+    pub(crate) fn handle(&self, call: Call) {
         if let Some(handle) = &*self.0.read() {
             handle(call);
         }

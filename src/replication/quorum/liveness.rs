@@ -2,7 +2,8 @@
 //! of garbage share this judge, so a dead replica is found once. Its verdict is only a hint: two homes at once merely collide.
 //!
 //! - A peer is *silent* once it has sent nothing on a call for as long as the caller's [`Patience`]. It stays so exactly until it answers
-//!   a ping, or its connection ends. So after a pause all nodes return to it at the same moment.
+//!   a ping, or its connection ends. So after a pause all nodes return to it at the same moment. A node that turns to the next home
+//!   passes this verdict on, so that the next home does not wait for the silent one too.
 //! - A peer is *unfit* for a fixed time after it has said that it cannot serve, or has broken a call off.
 
 use std::collections::BTreeSet;
@@ -38,6 +39,8 @@ pub(crate) enum NoAnswer {
     Silent,
     /// The peer or the connection has ended the call.
     Ended,
+    /// The request is too long for the peer's release, or for the memory of either node. It has had no effect.
+    Refused,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -108,6 +111,17 @@ impl Liveness {
         self.faults.lock().contains(&(node.clone(), PeerFault::Silent))
     }
 
+    pub(crate) fn silent_peers(&self) -> Vec<NodeId> {
+        let faults = self.faults.lock();
+        faults.iter().filter(|(_, fault)| *fault == PeerFault::Silent).map(|(node, _)| node.clone()).collect()
+    }
+
+    /// This node has found the peer silent, or another node says that it has.
+    pub(crate) fn on_silent(self: &Arc<Self>, node: &NodeId) {
+        let (caller, to) = (self.caller.clone(), node.clone());
+        self.avoid_until(node, PeerFault::Silent, async move { caller.ping(&to).await });
+    }
+
     pub(crate) fn on_unfit(self: &Arc<Self>, node: &NodeId) {
         self.avoid_until(node, PeerFault::Unfit, tokio::time::sleep(UNFIT_FOR));
     }
@@ -136,8 +150,7 @@ impl Liveness {
             output = awaited => return Ok(output),
             () = self.outwait(node, patience) => {}
         }
-        let (caller, to) = (self.caller.clone(), node.clone());
-        self.avoid_until(node, PeerFault::Silent, async move { caller.ping(&to).await });
+        self.on_silent(node);
         Err(NoAnswer::Silent)
     }
 

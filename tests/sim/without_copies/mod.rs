@@ -4,6 +4,7 @@
 
 mod costs;
 mod events;
+mod long_commands;
 mod outage;
 mod queues;
 mod tracking;
@@ -26,10 +27,11 @@ const TRANSACTION_TRIPS: u128 = 3;
 type Episode = (&'static str, fn(&mut Pods));
 
 /// These count, and nothing in them depends on the seed.
-const COSTS: [Episode; 13] = [
+const COSTS: [Episode; 14] = [
     ("every read takes two round trips", costs::every_read),
     ("many keys take two round trips", costs::many_keys),
     ("a write is sent as it came", costs::writes),
+    ("a long command is sent as it came", long_commands::run_on_a_replica),
     ("a pop waits where the push runs", queues::pop_waits_at_home),
     ("readers of a stream wait where it is written", queues::readers_wait_at_home),
     ("readers that come and go starve nobody", queues::readers_come_and_go),
@@ -42,8 +44,9 @@ const COSTS: [Episode; 13] = [
     ("an outage leaves leased keys readable", outage::leased_keys_are_answered),
 ];
 
-const FAULTS: [Episode; 8] = [
+const FAULTS: [Episode; 9] = [
     ("a dead home is waited for once", outage::dead_home_is_waited_for_once),
+    ("a long command outlives its home", long_commands::run_once),
     ("a pop's home loses its majority", queues::home_loses_its_majority),
     ("a pop of a group is woken by any change", queues::consumers_are_woken),
     ("a pop's client, pod or home goes", queues::nothing_is_lost_or_doubled),

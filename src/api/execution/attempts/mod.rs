@@ -43,7 +43,7 @@ use super::local_copy::{Listable, LocalCopy, too_many_keys};
 use super::pages::RequestResources;
 use super::service::Service;
 use super::transaction_buffer::{RowVersion, TransactionBuffer};
-use crate::api::admission::budget::{Budget, Deadline, MissingPages, READ_STEPS, Stop, TimeSlice};
+use crate::api::admission::budget::{Deadline, MissingPages, READ_STEPS, Stop, TimeSlice};
 use crate::api::admission::fair::FairPermit;
 use crate::api::admission::load::{Demand, LoadPermit};
 use crate::api::admission::work_memory::MemoryUse;
@@ -51,8 +51,7 @@ use crate::api::error::ApiError;
 use crate::replication::register::{OnChosen, OnConflict};
 use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction};
 use crate::store::update::{Condition, Row, Writes};
-use crate::store::{Item, KeyPage, ListQuery};
-use crate::types::{Ballot, Key, ShardId, Value};
+use crate::types::{Ballot, Key, ShardId};
 
 /// The most attempts of one change while concurrent writes conflict with it.
 const ATTEMPTS_MAX: usize = 1_000;
@@ -353,17 +352,9 @@ impl Attempts<'_> {
             self.copy.listable = Listable::Remote(Arc::default());
             return Ok(());
         };
-        let Some((prefix, only_type)) = fetched.lock().wanted.take() else { return Ok(()) };
-        let query = ListQuery { prefix: prefix.clone(), after: None, keys_only: only_type.is_none() };
-        let has_type = move |item: &Item, _: &Budget| Ok(item.value.as_ref().map(Value::value_type) == only_type);
-        let bytes_max = self.service.memory_bounds().list_page.saturating_sub(fetched.lock().bytes);
-        let search = self.service.search_keys(&self.copy.shard, query, bytes_max, Box::new(has_type));
-        let in_time = tokio::time::timeout(self.deadline.left(), search).await;
-        let mut keys = in_time.map_err(|_| self.give_up_error())??;
-        keys.sort_by_cached_key(KeyPage::hash_of);
-        let mut fetched = fetched.lock();
-        fetched.bytes += keys.iter().map(|key| key.as_str().len()).sum::<usize>();
-        fetched.lists.insert((prefix, only_type), Arc::new(keys));
+        let in_time =
+            tokio::time::timeout(self.deadline.left(), fetched.fetch_wanted(self.service, &self.copy.shard)).await;
+        in_time.map_err(|_| self.give_up_error())??;
         self.snapshot_keys.clear();
         Ok(())
     }

@@ -130,11 +130,7 @@ async fn attempt_until_done(
         {
             return BatchEnd::ForProposer;
         }
-        // An origin that sends its commands here has found the home gone. One conflict may be with that home's last write.
-        let stands_in = matches!(batch.entry(0).map(|entry| &entry.source), Some(EntrySource::Forwarded(..)));
-        let needs_lease =
-            !hot_after_conflict.is_empty() && (!stands_in || attempts.proposals() >= SPLIT_AFTER_REFUSALS);
-        if needs_lease && lease.as_ref().is_none_or(HomeLease::has_ended) {
+        if !hot_after_conflict.is_empty() && lease.as_ref().is_none_or(HomeLease::has_ended) {
             // The batch cannot be forwarded, so ask the home to keep its own batches off the hot keys for a while.
             let attempt_duration = service.monotonic() - attempt_started_at;
             let request = Box::pin(HomeLease::request(batch, hot_after_conflict, attempt_duration));

@@ -62,8 +62,12 @@ pub(in crate::api) struct QueuedCommand {
     /// False for a forwarded command whose client may only read. If it turns out to write, the home undoes it and hands it back to its
     /// origin (`forwarded_execution.rs`).
     pub(in crate::api) may_write: bool,
+    /// Another node has forwarded it. If it writes, its reply is replicated too, in a receipt.
+    pub(super) is_forwarded: bool,
     /// For a command on one key: the size of the key's value when it was queued, if that is known.
     pub(in crate::api) stored_bytes: Option<usize>,
+    /// If a home runs it without writing, its response is to have the versions that it has read.
+    pub(in crate::api) wants_versions: bool,
 }
 
 pub(in crate::api) enum CommandWork {
@@ -167,7 +171,9 @@ impl QueuedCommand {
             charged: AtomicUsize::new(0),
             quota_charge: parking_lot::Mutex::default(),
             may_write: true,
+            is_forwarded: false,
             stored_bytes: None,
+            wants_versions: false,
         };
         // A blocked pop was charged for its first try, and a transaction before it was queued.
         if command.is_blocked_pop_retry() || command.kind().is_none() { command.prepaid() } else { command }
@@ -361,7 +367,9 @@ impl QueuedCommand {
             CommandWork::Lease { .. } => None,
         };
         // Reserve memory for replication's copies of the rows and for the reply now, so that a refusal comes before anything is written.
-        resources.memory.reserve(MemoryUse::Replication, REPLICATION_COPIES * buffer.bytes())?;
+        let recorded = response.as_ref().filter(|_| self.is_forwarded && buffer.effect().writes);
+        let replicated_bytes = buffer.bytes() + recorded.map_or(0, |response| response.encoded_reply.len());
+        resources.memory.reserve(MemoryUse::Replication, REPLICATION_COPIES * replicated_bytes)?;
         if let Some(response) = &mut response {
             if matches!(self.kind(), Some(CommandKind::LocalRead | CommandKind::FreshRead | CommandKind::Read)) {
                 response.lookups = self.keys.iter().map(|key| buffer.peek_kind(key).is_some()).collect();
@@ -385,7 +393,7 @@ impl QueuedCommand {
             CommandWork::Lease { .. } => return None,
         };
         Some(COMMAND_FRAMING_BYTES + key_bytes + script_bytes + argument_bytes)
-            .filter(|bytes| *bytes <= FORWARDED_BYTES_MAX)
+            .filter(|bytes| *bytes <= FORWARDED_BYTES_MAX || self.caller.service().reads_on_replicas(&self.shard))
     }
 
     /// Packs the command at its origin. `None` if it cannot be forwarded.

@@ -23,9 +23,10 @@ use crate::api::execution::transaction_buffer::RowVersion;
 use crate::replication::forwarding::{self, ReceiptHandle};
 use crate::store::transaction::Transaction;
 use crate::store::update::Row;
-use crate::types::{Ballot, Key, ShardId};
+use crate::types::{Ballot, Key, NodeId, ShardId};
 
-/// The most bytes of commands in one forwarded batch, and so also of one forwarded command. A call's request is limited to 1 MiB.
+/// The most bytes of commands that are forwarded together, so that they fit one call. A longer command travels alone, and only from a
+/// node without a copy.
 pub(in crate::api) const FORWARDED_BYTES_MAX: usize = 768 * 1024;
 
 /// The request of a call.
@@ -83,6 +84,10 @@ pub(super) struct BatchRequest {
     pub(super) has_copy: bool,
     /// The longest reply that the origin takes without a receipt. `None` if it takes none.
     pub(super) reply_bytes_max: Option<usize>,
+    /// The origin needs [`UnwrittenReplies::named_versions`].
+    pub(super) wants_versions: bool,
+    /// The replicas that the origin has found silent.
+    pub(super) silent: Vec<NodeId>,
 }
 
 /// The [`BatchRequest`] of nodes before 0.5.0 (`older_homes.rs`).
@@ -107,6 +112,8 @@ pub(super) struct StandingRequest {
     pub(super) quota_bytes_left: Option<u64>,
     /// Each pop, and for how many clients it stands.
     pub(super) pops: Vec<(ForwardedCommand, usize)>,
+    /// The replicas that the origin has found silent.
+    pub(super) silent: Vec<NodeId>,
 }
 
 pub(super) type HomeAnswer = forwarding::CallAnswer<RecordedReply>;
@@ -134,7 +141,8 @@ pub(super) struct UnwrittenReplies {
     pub(super) replies: Vec<RecordedReply>,
     /// For an origin with a copy: the keys that they have read, each with the version of its last write that the home knows.
     pub(super) keys: Vec<(Key, Ballot)>,
-    /// For each reply: the version of each key that its script or transaction names. Empty for other commands, and if one is not known.
+    /// If the origin wants them, for each reply: the version of each key that its script or transaction names. Empty for other commands,
+    /// and if one is not known.
     pub(super) named_versions: Vec<Vec<RowVersion>>,
     /// As in a receipt.
     pub(super) still_hot: Vec<Key>,

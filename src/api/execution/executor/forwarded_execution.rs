@@ -13,7 +13,7 @@ use super::batch_execution::{BatchEvaluator, CommandRun, EntryResult};
 use super::command::QueuedCommand;
 use super::forwarded_batch::{ReceiptNumber, UnwrittenReplies};
 use super::queue_entry::{EntrySource, ForwardError, ForwardOutcome};
-use super::receipt::{RECORDED_BYTES_MAX, RecordedReply};
+use super::receipt::RecordedReply;
 use super::response::CommandResponse;
 use super::state::RunningBatch;
 use crate::api::admission::budget::Stop;
@@ -85,8 +85,14 @@ impl BatchEvaluator<'_, '_> {
             let growth = reply.growth.unwrap_or(0);
             let exceeds_quota = quota_left.is_some_and(|left| growth > left);
             let is_forbidden = !command.may_write && (effect.writes || !reply.messages.is_empty());
-            let bytes_max = forwarded.reply_bytes_max.filter(|_| !needs_receipt && !effect.writes);
-            if is_forbidden || exceeds_quota || recorded_bytes(&reply) > bytes_max.unwrap_or(RECORDED_BYTES_MAX) {
+            let fits = match forwarded.reply_bytes_max.filter(|_| !needs_receipt && !effect.writes) {
+                Some(bytes_max) => recorded_bytes(&reply) <= bytes_max,
+                None => {
+                    let key_bytes: usize = self.execution.buffer.used_keys().map(|key| key.as_str().len()).sum();
+                    recorded_bytes(&reply) + key_bytes <= forwarded.receipt_bytes_max
+                }
+            };
+            if is_forbidden || exceeds_quota || !fits {
                 // The origin can refuse the command with the proper error, or run it without putting the reply into a row.
                 error = Some(ForwardError::RunAtOrigin);
             } else if effect.writes && permit.is_none() {
@@ -99,7 +105,7 @@ impl BatchEvaluator<'_, '_> {
             needs_receipt |= effect.writes;
             quota_left = quota_left.map(|left| left - growth);
             replies.push(reply);
-            if !needs_receipt {
+            if forwarded.wants_versions && !needs_receipt {
                 named_versions.push(versions_of_named_keys(command, &self.execution.buffer));
             }
             let keys: Vec<_> = self.execution.buffer.used_keys().cloned().collect();

@@ -85,8 +85,7 @@ impl HomeCall {
         patience: Patience,
         request: &PeerRequest,
     ) -> Result<Self, NoAnswer> {
-        let peers = service.peers.get().ok_or(NoAnswer::Ended)?;
-        let call = peers.call_watched(&PeerMessage::Commands, home, patience, request).await?;
+        let call = service.call_watched(&PeerMessage::Commands, home, patience, request).await?;
         let is_older = matches!(request, PeerRequest::Run(_) | PeerRequest::RunWithoutCopy(_));
         Ok(Self { call, partial: (!is_older).then(PartialAnswer::default) })
     }
@@ -197,6 +196,8 @@ impl Forwarder {
             reply_bytes_max: Some(
                 RECORDED_BYTES_MAX.max(self.service.pools.large_responses.max() / UNWRITTEN_MEMORY_DIVISOR),
             ),
+            wants_versions: commands.iter().any(|command| command.wants_versions),
+            silent: Vec::new(),
         };
         let mut needs_receipt = commands.iter().any(|command| command.is_likely_write(request.has_copy));
         loop {
@@ -218,6 +219,7 @@ impl Forwarder {
                 continue;
             }
             request.receipt = receipt.as_mut().map(ReceiptNumber::next);
+            request.silent = peers.liveness().silent_peers();
             request.scripts = script_texts(commands);
             request.scripts.retain(|text| self.executor.outbound.is_new_script(&home, &self.shard.org, text));
             let mut end = self.call(&home, is_current, &request, commands, receipt.as_ref()).await;
@@ -348,7 +350,10 @@ impl Forwarder {
         let request =
             if is_current { Some(PeerRequest::Execute(request.clone())) } else { older_homes::request(request) };
         let Some(request) = request else { return Ok(HomeAnswer::RunAtOrigin.into()) };
-        let mut call = HomeCall::open(&self.service, home, HOME_PATIENCE, &request).await?;
+        let mut call = match HomeCall::open(&self.service, home, HOME_PATIENCE, &request).await {
+            Err(NoAnswer::Refused) => return Ok(HomeAnswer::RunAtOrigin.into()),
+            opened => opened?,
+        };
         // The home keeps sending heartbeats for as long as it has the request, so the wait needs a deadline of its own.
         let deadline = self.service.deadline(3 * self.service.config().timeout_max);
         // Set once the home has reported that the request is over, and only its receipt is still awaited.

@@ -16,15 +16,19 @@ use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
 
 use super::command::{CommandResult, CommandWork, QueuedCommand};
-use super::forwarded_batch::{BatchAnswer, BatchRequest, ForwardedWork, HomeAnswer, PeerRequest, UnpackError};
+use super::forwarded_batch::{
+    BatchAnswer, BatchRequest, ForwardedWork, HomeAnswer, PeerRequest, StandingRequest, UnpackError,
+};
 use super::home_answers::{CallAborted, HomeAnswerSender, HomeContext, can_be_home, final_answer, sent_receipt};
 use super::queue_entry::{EntrySource, ForwardError, ForwardOutcome, HomeResult, LatchName, QueueEntry, ReceivedBatch};
+use super::receipt::{RECORDED_BYTES_MAX, long_receipt_bytes_max};
 use super::{Executor, parked};
 use crate::api::access::authorizer::Authorizer;
 use crate::api::access::caller::Caller;
 use crate::api::execution::command::Address;
 use crate::api::execution::service::Service;
 use crate::api::listening::presence::ClientProbe;
+use crate::blocking::in_place_if_long;
 use crate::messagepack;
 use crate::timers::HOME_PATIENCE;
 use crate::transport::Call;
@@ -54,7 +58,14 @@ pub(super) fn accept_forwarded_commands(executor: &Arc<Executor>) {
 
 /// Serves one call of an origin.
 async fn serve_call(context: HomeContext, Call { node, request, answers }: Call) -> Result<(), CallAborted> {
-    let request = messagepack::decode(&request).map_err(|_| CallAborted)?;
+    let request_bytes = request.len();
+    let request = in_place_if_long(request_bytes, || messagepack::decode(&request)).map_err(|_| CallAborted)?;
+    if let PeerRequest::Execute(BatchRequest { silent, .. }) | PeerRequest::Stand(StandingRequest { silent, .. }) =
+        &request
+        && let Some(peers) = context.executor.service.peers.get()
+    {
+        silent.iter().for_each(|replica| peers.liveness().on_silent(replica));
+    }
     let is_in_parts = matches!(request, PeerRequest::Execute(_) | PeerRequest::Stand(_));
     let answers = HomeAnswerSender { sender: answers, is_in_parts };
     let batch = match request {
@@ -78,13 +89,14 @@ async fn serve_call(context: HomeContext, Call { node, request, answers }: Call)
             return Ok(());
         }
     };
-    serve_batch(&context, &node, batch, &answers).await
+    serve_batch(&context, &node, batch, request_bytes, &answers).await
 }
 
 async fn serve_batch(
     context: &HomeContext,
     origin: &NodeId,
     batch: BatchRequest,
+    request_bytes: usize,
     answers: &HomeAnswerSender,
 ) -> Result<(), CallAborted> {
     let (service, shard, receipt, has_copy) =
@@ -92,7 +104,7 @@ async fn serve_batch(
     // Only an error of the first command is sent as an answer. The home can encode it only if that is a Redis command.
     let has_resp_reply =
         batch.commands.first().is_some_and(|first| !matches!(first.work, ForwardedWork::Transaction(_)));
-    let result_rx = match queue_forwarded(context, origin, batch) {
+    let result_rx = match in_place_if_long(request_bytes, || queue_forwarded(context, origin, batch)) {
         Ok(result_rx) => result_rx,
         Err(refusal) => return answers.send(*refusal).await,
     };
@@ -212,8 +224,9 @@ async fn with_heartbeat<T>(
 fn queue_forwarded(
     context: &HomeContext,
     origin: &NodeId,
-    BatchRequest { shard, receipt, hot_keys, quota_bytes_left, scripts, commands, reply_bytes_max, .. }: BatchRequest,
+    request: BatchRequest,
 ) -> Result<oneshot::Receiver<HomeResult>, Box<HomeAnswer>> {
+    let BatchRequest { shard, receipt, hot_keys, quota_bytes_left, scripts, commands, reply_bytes_max, .. } = request;
     let (service, executor) = (context.caller.service(), &context.executor);
     if !can_be_home(service, &shard) {
         return Err(HomeAnswer::CannotBeHome.into());
@@ -231,7 +244,10 @@ fn queue_forwarded(
             _ => Arc::clone(&context.dialect).unpack(command, &shard, &context.caller),
         };
         match command {
-            Ok(command) => unpacked.push(Arc::new(command)),
+            Ok(mut command) => {
+                command.is_forwarded = true;
+                unpacked.push(Arc::new(command));
+            }
             Err(UnpackError::UnknownScript) => return Err(HomeAnswer::NeedsScripts.into()),
             Err(UnpackError::Refused) => break,
         }
@@ -244,8 +260,18 @@ fn queue_forwarded(
     for key in &hot_keys {
         executor.hot_keys.lock().record_use(Address { shard: shard.clone(), key: key.clone() }, Some(origin), now);
     }
-    let arrived =
-        ReceivedBatch { hot_keys, quota_bytes_left, reply_bytes_max, ..ReceivedBatch::new(receipt, unpacked) };
+    let receipt_bytes_max = match reply_bytes_max {
+        Some(bytes_max) if !request.has_copy => bytes_max.min(long_receipt_bytes_max(service.memory_bounds())),
+        _ => RECORDED_BYTES_MAX,
+    };
+    let arrived = ReceivedBatch {
+        hot_keys,
+        quota_bytes_left,
+        reply_bytes_max,
+        receipt_bytes_max,
+        wants_versions: request.wants_versions,
+        ..ReceivedBatch::new(receipt, unpacked)
+    };
     Ok(executor.enqueue_forwarded(&shard, arrived))
 }
 

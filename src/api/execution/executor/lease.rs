@@ -35,7 +35,7 @@ impl HomeLease {
         let period = HOME_PATIENCE.total() + peers.liveness().round_trip(&home)?.saturating_mul(2) + ATTEMPTS * attempt;
         let request = PeerRequest::Lease(shard.clone(), keys, period);
         let granted = async {
-            let mut call = peers.call_watched(&PeerMessage::Commands, &home, HOME_PATIENCE, &request).await?;
+            let mut call = service.call_watched(&PeerMessage::Commands, &home, HOME_PATIENCE, &request).await?;
             loop {
                 let answer = call.next().await?;
                 match messagepack::decode(&answer) {

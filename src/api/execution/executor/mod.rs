@@ -52,6 +52,7 @@ mod sequence;
 mod shard_counts;
 mod standing;
 mod state;
+mod waiter_group;
 mod workers;
 
 use std::collections::BTreeSet;

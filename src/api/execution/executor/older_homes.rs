@@ -23,6 +23,8 @@ impl OlderBatch {
             commands,
             has_copy,
             reply_bytes_max: None,
+            wants_versions: false,
+            silent: Vec::new(),
         }
     }
 }

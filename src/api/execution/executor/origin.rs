@@ -49,7 +49,7 @@ pub(super) async fn forward(batch: &mut RunningBatch, mut hot: Vec<Key>) {
     loop {
         let next = forwardable(batch, commands.len());
         let Some((command, command_bytes)) =
-            next.filter(|(_, command_bytes)| bytes + command_bytes <= FORWARDED_BYTES_MAX)
+            next.filter(|(_, command_bytes)| commands.is_empty() || bytes + command_bytes <= FORWARDED_BYTES_MAX)
         else {
             break;
         };

@@ -126,7 +126,7 @@ impl Outbound {
 
     /// Whether the home is about to get this script for the first time, as far as this node remembers.
     pub(super) fn is_new_script(&self, home: &NodeId, org: &Org, text: &[u8]) -> bool {
-        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((home, org, text));
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((home, org, crc32c::crc32c(text)));
         let mut sent = self.sent_scripts.lock();
         if sent.len() >= SENT_SCRIPTS_MAX {
             sent.clear();

@@ -202,7 +202,7 @@ impl Executor {
 pub(super) async fn serve_standing(
     context: &HomeContext,
     origin: &NodeId,
-    StandingRequest { id, shard, receipt, quota_bytes_left, pops }: StandingRequest,
+    StandingRequest { id, shard, receipt, quota_bytes_left, pops, .. }: StandingRequest,
     answers: &HomeAnswerSender,
 ) -> Result<(), CallAborted> {
     let (executor, service) = (&context.executor, context.caller.service());

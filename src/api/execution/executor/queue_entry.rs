@@ -74,6 +74,10 @@ pub(super) struct ReceivedBatch {
     pub(super) quota_bytes_left: Option<u64>,
     /// The longest reply that the origin takes without a receipt. `None` if it takes none.
     pub(super) reply_bytes_max: Option<usize>,
+    /// The most that one command may add to the receipt.
+    pub(super) receipt_bytes_max: usize,
+    /// The origin needs the versions that scripts and transactions have read.
+    pub(super) wants_versions: bool,
     pub(super) commands: Vec<Arc<QueuedCommand>>,
     /// If the commands are tries for a standing request: the position of each one's pop there.
     pub(super) waiting_pops: Vec<usize>,
@@ -83,9 +87,17 @@ pub(super) struct ReceivedBatch {
 
 impl ReceivedBatch {
     pub(super) fn new(receipt: Option<ReceiptNumber>, commands: Vec<Arc<QueuedCommand>>) -> Self {
-        let (hot_keys, waiting_pops, earlier_replies) = Default::default();
-        let reply_bytes_max = Some(RECORDED_BYTES_MAX);
-        Self { receipt, hot_keys, quota_bytes_left: None, reply_bytes_max, commands, waiting_pops, earlier_replies }
+        Self {
+            receipt,
+            hot_keys: Vec::new(),
+            quota_bytes_left: None,
+            reply_bytes_max: Some(RECORDED_BYTES_MAX),
+            receipt_bytes_max: RECORDED_BYTES_MAX,
+            wants_versions: false,
+            commands,
+            waiting_pops: Vec::new(),
+            earlier_replies: Vec::new(),
+        }
     }
 }
 

@@ -6,10 +6,18 @@ use serde::{Deserialize, Serialize};
 
 use super::batched_transaction::EvaluatedTransaction;
 use crate::api::messages::Publication;
+use crate::memory::MemoryBounds;
+use crate::store::transaction::TRANSACTION_BYTES_MAX;
 use crate::types::Ballot;
 
-/// A forwarded command that writes has to run at its origin if its reply and messages are larger than this.
+/// A command that writes is better run at an origin with a copy if it would add more than this to the receipt, which goes to all copies.
 pub(super) const RECORDED_BYTES_MAX: usize = 1_280 * 1024;
+
+/// The same for an origin without a copy, which would have to fetch the command's rows. The receipt's next batch reads that row, so it may
+/// take only a quarter of what a command may hold.
+pub(super) fn long_receipt_bytes_max(memory: &MemoryBounds) -> usize {
+    RECORDED_BYTES_MAX.max(memory.command_data.min(TRANSACTION_BYTES_MAX) / 4)
+}
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RecordedReply {

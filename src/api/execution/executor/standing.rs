@@ -1,20 +1,11 @@
 //! The origin's side of *standing requests*: its blocked pops wait at their shard's home, where the pushes run (`parked.rs`).
 //!
-//! Clients that have sent the same command are alike, and form a *group*. One request for each shard names the groups, and for how many of
-//! each it stands: a few, however many wait. It ends when the home has served some, and the next is sent. So idle workers cost one open call,
-//! and write nothing.
-//!
-//! A client may leave at once, unless its group would then have fewer waiters than the request stands for. Only those count that were there
-//! when it was sent, the *backers*. Otherwise the request is withdrawn first, so no element is popped for nobody.
-//!
-//! A client that joins an idle group puts its first try off until it times out. One try that finds nothing then answers for all clients that
-//! were waiting when it began, so the home does not see the timeouts of each.
-//!
-//! A group of `XREAD`s takes nothing. One reply serves all its clients, and they leave without a withdrawal, since most come back at once.
+//! Clients that have sent the same command are alike, and form a *group* (`waiter_group.rs`). One request for each shard names the groups,
+//! and for how many of each it stands: a few, however many wait. It ends when the home has served some, and the next is sent. So idle
+//! workers cost one open call, and write nothing.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -28,6 +19,7 @@ use super::forwarded_batch::{
 use super::forwarder::{Forwarder, HomeCall};
 use super::parked::WAITERS_MAX;
 use super::receipt::RecordedReply;
+use super::waiter_group::{SharedTries, WaiterGroup};
 use crate::api::error::ApiError;
 use crate::replication::forwarding::claim::{Finished, PopClaim};
 use crate::replication::forwarding::{AfterCall, Receipt, ReceiptHandle};
@@ -50,37 +42,18 @@ pub(super) struct StandingPops(Mutex<HashMap<ShardId, ShardWaiters>>);
 #[derive(Default)]
 struct ShardWaiters {
     /// By their command, as it is sent.
-    groups: BTreeMap<Arc<[u8]>, WaiterGroup>,
+    groups: BTreeMap<Arc<[u8]>, StandingGroup>,
     /// The size of the groups' commands.
     bytes: usize,
     last_arrival: u64,
-    /// The waiters up to this one were there when the request was sent.
-    last_backer: u64,
     /// Notified if the request has to be withdrawn. Each request gets a new one.
     outdated: Arc<Notify>,
 }
 
-struct WaiterGroup {
+struct StandingGroup {
     pop: Arc<QueuedCommand>,
     bytes: usize,
-    /// By order of arrival.
-    waiters: BTreeMap<u64, WaiterEntry>,
-    /// Backers that leave as soon as the request has ended.
-    leaving: BTreeMap<u64, WaiterEntry>,
-    /// How many of `waiters` are backers.
-    backers: usize,
-    /// For how many waiters the request stands.
-    offered: usize,
-    /// False from when a request has served all that it stood for, until a client has found nothing. Meanwhile clients try by themselves.
-    is_idle: bool,
-    tries: Arc<SharedTries>,
-}
-
-/// Which clients of a group know that its keys were empty while they waited. Both are numbers of arrival.
-#[derive(Default)]
-struct SharedTries {
-    last_arrival: AtomicU64,
-    found_empty_upto: AtomicU64,
+    clients: WaiterGroup<WaiterEntry>,
 }
 
 /// A blocking pop on all its keys, and the name of its group.
@@ -116,7 +89,8 @@ pub(in crate::api) struct StandingWaiter {
     shard: ShardId,
     group: Arc<[u8]>,
     arrival: u64,
-    tries: Arc<SharedTries>,
+    /// `None` for a read, which never puts a try off.
+    tries: Option<Arc<SharedTries>>,
     result_rx: oneshot::Receiver<CommandResult>,
 }
 
@@ -129,15 +103,9 @@ impl StandingWaiter {
     /// Makes [`Self::served`] end soon.
     pub(in crate::api) fn leave(&self) {
         let mut by_shard = self.executor.standing.0.lock();
-        let Some(ShardWaiters { groups, last_backer, outdated, .. }) = by_shard.get_mut(&self.shard) else { return };
-        let Some(group) = groups.get_mut(&self.group) else { return };
-        let Some(entry) = group.waiters.remove(&self.arrival) else { return };
-        if group.offered > 0 && self.arrival <= *last_backer {
-            group.backers -= 1;
-            if group.backers < group.offered && !group.pop.is_quorum_read() {
-                group.leaving.insert(self.arrival, entry);
-                outdated.notify_one();
-            }
+        let Some(ShardWaiters { groups, outdated, .. }) = by_shard.get_mut(&self.shard) else { return };
+        if groups.get_mut(&self.group).is_some_and(|group| group.clients.leave(self.arrival)) {
+            outdated.notify_one();
         }
     }
 
@@ -146,14 +114,11 @@ impl StandingWaiter {
         &self,
         own_try: impl FnOnce() -> F,
     ) -> CommandResult {
-        let SharedTries { last_arrival, found_empty_upto } = &*self.tries;
-        if self.arrival <= found_empty_upto.load(Ordering::Relaxed) {
-            return Ok(None);
-        }
-        let waiting = last_arrival.load(Ordering::Relaxed);
+        let Some(tries) = &self.tries else { return own_try().await };
+        let Some(last_arrival) = tries.begin(self.arrival) else { return Ok(None) };
         let result = own_try().await;
         if matches!(result, Ok(None)) {
-            found_empty_upto.fetch_max(waiting, Ordering::Relaxed);
+            tries.on_found_empty(last_arrival);
         }
         result
     }
@@ -172,11 +137,16 @@ impl Executor {
         self.forwarder(shard).home().filter(|home| peers.is_current(home))
     }
 
+    /// Whether any client waits at the shard's home.
+    pub(in crate::api) fn has_standing_request(&self, shard: &ShardId) -> bool {
+        self.standing.0.lock().contains_key(shard)
+    }
+
     /// Whether other clients wait at the home with this pop, and its keys seem to be empty.
     pub(in crate::api) fn has_idle_group(&self, pop: &StandingPop) -> bool {
         let by_shard = self.standing.0.lock();
         let group = by_shard.get(&pop.command.shard).and_then(|waiters| waiters.groups.get(&pop.name));
-        group.is_some_and(|group| group.is_idle && !group.waiters.is_empty() && !group.pop.is_quorum_read())
+        group.is_some_and(|group| group.clients.is_idle())
     }
 
     /// Has a blocked client wait at the home. `None` if there is no room for it.
@@ -197,7 +167,7 @@ impl Executor {
         let waiters = by_shard.entry(shard.clone()).or_default();
         if !waiters.groups.contains_key(&name) {
             if waiters.groups.len() >= GROUPS_MAX || waiters.bytes + bytes > FORWARDED_BYTES_MAX {
-                if waiters.groups.values().any(|group| group.waiters.is_empty()) {
+                if waiters.groups.values().any(|group| group.clients.is_empty()) {
                     waiters.outdated.notify_one();
                 }
                 return None;
@@ -205,18 +175,14 @@ impl Executor {
             waiters.bytes += bytes;
             // This node's own pushes go to the home too.
             self.hot_keys.lock().pin(&shard, &pop.keys);
-            let (pop, (waiting, leaving, tries)) = (Arc::new(pop), Default::default());
-            let group =
-                WaiterGroup { pop, bytes, waiters: waiting, leaving, backers: 0, offered: 0, is_idle: false, tries };
-            waiters.groups.insert(Arc::clone(&name), group);
+            let clients = if pop.is_quorum_read() { WaiterGroup::of_readers() } else { WaiterGroup::of_takers() };
+            waiters.groups.insert(Arc::clone(&name), StandingGroup { pop: Arc::new(pop), bytes, clients });
         }
         let (group, (result_tx, result_rx)) = (waiters.groups.get_mut(&name)?, oneshot::channel());
         waiters.last_arrival += 1;
-        group.waiters.insert(waiters.last_arrival, WaiterEntry { guard, result_tx });
-        group.tries.last_arrival.store(waiters.last_arrival, Ordering::Relaxed);
-        group.is_idle |= has_tried;
+        group.clients.join(waiters.last_arrival, WaiterEntry { guard, result_tx }, has_tried);
         // Otherwise an element ends the request anyway, and the next one stands for this client too.
-        if group.offered == 0 {
+        if !group.clients.is_offered() {
             waiters.outdated.notify_one();
         }
         Some(StandingWaiter {
@@ -224,7 +190,7 @@ impl Executor {
             shard,
             group: name,
             arrival: waiters.last_arrival,
-            tries: Arc::clone(&group.tries),
+            tries: group.clients.tries(),
             result_rx,
         })
     }
@@ -277,7 +243,7 @@ impl Forwarder {
     fn next_offer(&self) -> Option<(OfferedPops, Arc<Notify>)> {
         let mut by_shard = self.executor.standing.0.lock();
         let waiters = by_shard.get_mut(&self.shard)?;
-        for (_, group) in waiters.groups.extract_if(.., |_, group| group.waiters.is_empty()) {
+        for (_, group) in waiters.groups.extract_if(.., |_, group| group.clients.is_empty()) {
             waiters.bytes -= group.bytes;
             self.executor.hot_keys.lock().unpin(&self.shard, &group.pop.keys);
         }
@@ -285,24 +251,23 @@ impl Forwarder {
             by_shard.remove(&self.shard);
             return None;
         }
-        (waiters.last_backer, waiters.outdated) = (waiters.last_arrival, Arc::default());
-        let offer = waiters.groups.iter_mut().map(|(name, group)| {
-            let offered_max = if group.pop.is_quorum_read() { 1 } else { WAITERS_MAX };
-            (group.backers, group.offered) = (group.waiters.len(), group.waiters.len().min(offered_max));
-            group.leaving.clear();
-            (Arc::clone(name), Arc::clone(&group.pop), group.offered)
-        });
+        waiters.outdated = Arc::default();
+        let offer = waiters
+            .groups
+            .iter_mut()
+            .map(|(name, group)| (Arc::clone(name), Arc::clone(&group.pop), group.clients.begin_offer(WAITERS_MAX)));
         Some((offer.collect(), Arc::clone(&waiters.outdated)))
     }
 
-    fn for_each_group(&self, change: impl FnMut(&mut WaiterGroup)) {
+    fn for_each_group(&self, change: impl FnMut(&mut WaiterGroup<WaiterEntry>)) {
         let mut by_shard = self.executor.standing.0.lock();
-        by_shard.get_mut(&self.shard).into_iter().flat_map(|waiters| waiters.groups.values_mut()).for_each(change);
+        let groups = by_shard.get_mut(&self.shard).into_iter().flat_map(|waiters| waiters.groups.values_mut());
+        groups.map(|group| &mut group.clients).for_each(change);
     }
 
     /// Makes all clients wait on this node.
     fn hand_back(&self) {
-        self.for_each_group(|group| group.waiters.clear());
+        self.for_each_group(WaiterGroup::hand_back);
     }
 
     /// Sends a request, and waits for its last answer. Withdraws it once it is `outdated`.
@@ -317,7 +282,8 @@ impl Forwarder {
         let pops = offer.iter().map(|(_, pop, waiters)| Some((pop.pack()?, *waiters))).collect::<Option<_>>();
         let quota = offer.first().ok_or(NoAnswer::Ended)?.1.caller.bytes_left(&self.shard).await;
         let (Some(pops), Ok(quota_bytes_left)) = (pops, quota) else { return Ok(HomeAnswer::RunAtOrigin.into()) };
-        let request = StandingRequest { id, shard: self.shard.clone(), receipt, quota_bytes_left, pops };
+        let silent = self.service.peers.get().ok_or(NoAnswer::Ended)?.liveness().silent_peers();
+        let request = StandingRequest { id, shard: self.shard.clone(), receipt, quota_bytes_left, pops, silent };
         let mut call = HomeCall::open(&self.service, home, STANDING_PATIENCE, &PeerRequest::Stand(request)).await?;
         // The first heartbeat says that the home knows the request, so that a withdrawal cannot overtake it.
         if let Some(last) = call.next().await? {
@@ -335,8 +301,7 @@ impl Forwarder {
                 () = outdated.notified() => {}
                 () = tokio::time::sleep(RENEWED_AFTER) => {}
             }
-            let peers = self.service.peers.get().ok_or(NoAnswer::Ended)?;
-            peers
+            self.service
                 .call_watched(&PeerMessage::Commands, home, HOME_PATIENCE, &PeerRequest::Withdraw(id))
                 .await?
                 .next()
@@ -406,17 +371,10 @@ impl Forwarder {
                 Ok(ended) => return Ok(ended.map(|ended| receipt.finish(ended, self.service.monotonic()))),
                 Err(why) if self.service.is_draining() => return Err(why),
                 // Clients may time out meanwhile. An element that turns up goes to another, or is put back.
-                Err(_) => self.end_offer(),
+                Err(_) => self.for_each_group(WaiterGroup::end_offer),
             }
             tokio::time::sleep(OUTAGE_BACK_OFF).await;
         }
-    }
-
-    fn end_offer(&self) {
-        self.for_each_group(|group| {
-            group.offered = 0;
-            group.leaving.clear();
-        });
     }
 
     /// Gives each reply to the client of its group that has waited longest, and puts back what no client takes.
@@ -439,7 +397,7 @@ impl Forwarder {
             }
             unwanted.extend(result.map(|_| (&**pop, out)));
         }
-        self.end_offer();
+        self.for_each_group(WaiterGroup::end_offer);
         if let Some(undo) = self.executor.undo_pops(&unwanted)
             && let Err(why) = self.executor.submit(undo, None).await
         {
@@ -459,16 +417,7 @@ impl Forwarder {
         }
     }
 
-    /// A backer if there is any, and of those rather one that stays.
     fn take_waiter(&self, group: &[u8]) -> Option<WaiterEntry> {
-        let mut by_shard = self.executor.standing.0.lock();
-        let ShardWaiters { groups, last_backer, .. } = by_shard.get_mut(&self.shard)?;
-        let group = groups.get_mut(group)?;
-        let has_backer = group.waiters.first_key_value().is_some_and(|(arrival, _)| arrival <= last_backer);
-        let leaving = if has_backer { None } else { group.leaving.pop_first() };
-        group.backers = group.backers.saturating_sub(usize::from(has_backer));
-        group.offered = group.offered.saturating_sub(1);
-        group.is_idle &= group.offered > 0;
-        leaving.or_else(|| group.waiters.pop_first()).map(|(_, entry)| entry)
+        self.executor.standing.0.lock().get_mut(&self.shard)?.groups.get_mut(group)?.clients.take()
     }
 }

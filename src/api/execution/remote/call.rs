@@ -32,7 +32,7 @@ impl ReplicaCall {
                 Ok(Some(encoded)) => break messagepack::decode(&encoded).ok(),
                 Ok(None) => {}
                 Err(NoAnswer::Silent) => return Err(no_answer(self.replica())),
-                Err(NoAnswer::Ended) => break None,
+                Err(NoAnswer::Ended | NoAnswer::Refused) => break None,
             }
             if let Some(memory) = &mut self.memory {
                 memory.resize(partial.len()).map_err(|why| Rejection::Busy(why.to_string()))?;
@@ -75,9 +75,15 @@ impl Service {
             _ => None,
         };
         let request = (shard, older.as_ref().unwrap_or(query));
-        let call = peers.call_watched(&PeerMessage::RemoteShard, replica, patience, &request).await;
+        let call = self.call_watched(&PeerMessage::RemoteShard, replica, patience, &request).await;
+        let call = call.map_err(|why| match why {
+            NoAnswer::Refused => {
+                Rejection::Busy(format!("there is no memory to send this long command to {replica}; try again"))
+            }
+            NoAnswer::Silent | NoAnswer::Ended => no_answer(replica),
+        })?;
         let memory = (!query.is_poll()).then(|| self.pools.large_responses.reservation_for(&shard.org));
-        let mut call = ReplicaCall { call: call.map_err(|_| no_answer(replica))?, memory };
+        let mut call = ReplicaCall { call, memory };
         Ok((call.next().await?, call))
     }
 

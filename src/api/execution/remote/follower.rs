@@ -1,8 +1,11 @@
 //! Brings the changes that this node's watchers need of a remote shard into its feed, from a subscription on one replica.
 //!
 //! One task for each shard polls, one poll at a time: when the replica wakes it, when watchers want more, and to see that the replica
-//! is alive. A watcher waits for the poll that names its prefix or key before it reads, or confirms a subscription. If changes may have
-//! been missed, as when the replica dies, all watchers start over. None are missed if the replica stops in order (`handover.rs`).
+//! is alive. If changes may have been missed, as when the replica dies, all watchers start over. None are missed if the replica stops in
+//! order (`handover.rs`).
+//!
+//! A watcher waits for the poll that names its prefix or key before it reads, or confirms a subscription. Only a tracked script or
+//! transaction does not, since that would be its third round trip. The versions that it has read are checked afterwards instead.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -129,8 +132,9 @@ impl Service {
         keys: Arc<[Key]>,
         read: BTreeMap<Key, RowVersion>,
     ) {
-        let mut rows = Vec::new();
-        if !read.is_empty() && !keys.is_empty() {
+        let (mut rows, mut memory) = (Vec::new(), self.pools.tracking.reservation_for(&shard.org));
+        let bytes = read.keys().map(|key| key.as_str().len() + size_of::<(Key, RowVersion)>()).sum();
+        if !read.is_empty() && !keys.is_empty() && memory.resize(bytes).is_ok() {
             OptionFuture::from(self.follow_keys(&shard, &keys)).await;
             if let Ok(SnapshotRead::Found(found)) = self.read_snapshot(&shard, &keys, None, None).await {
                 rows = found;

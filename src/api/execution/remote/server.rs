@@ -13,6 +13,7 @@ use crate::api::execution::list::PAGE_KEYS_MAX;
 use crate::api::execution::parts::{HEARTBEAT, send_parts};
 use crate::api::execution::peers::Peers;
 use crate::api::execution::service::Service;
+use crate::blocking::in_place_if_long;
 use crate::messagepack;
 use crate::store::{FreeSpace, ListQuery, PageQuery, Rejection};
 use crate::timers::{HOME_PATIENCE, REPLICA_PATIENCE};
@@ -32,7 +33,8 @@ impl Service {
     }
 
     async fn serve_remote_call(self: Arc<Self>, Call { node, request, answers }: Call) {
-        let Ok((shard, query)) = messagepack::decode::<ReplicaRequest>(&request) else { return };
+        let decoded = in_place_if_long(request.len(), || messagepack::decode::<ReplicaRequest>(&request));
+        let Ok((shard, query)) = decoded else { return };
         let patience = if matches!(query, ReplicaQuery::Read(..)) { HOME_PATIENCE } else { REPLICA_PATIENCE };
         let heartbeats = async {
             loop {

@@ -1,7 +1,7 @@
 //! Blocking pops, such as `BLPOP`. A pop first tries its keys in order. If all are empty, it waits in the queue of each key as a
 //! *waiter*, and holds nothing else.
 //!
-//! On a node that is no replica, it waits at the shard's home instead, where the pushes run (`executor/standing.rs`). The rest of this
+//! On a node that is no replica, it waits at the shard's home instead, where the pushes run (`at_home.rs`). The rest of this
 //! module serves the waiters of replicas, `XREAD`s that have a copy to read, and those that no home takes.
 //!
 //! If a batch on this node leaves an element in a key, it serves the key's waiters in the same write. For elements that arrive in any
@@ -13,6 +13,7 @@
 //! `blocked_clients` holds all waiters of this node (`waiters.rs`). A stopping node first pauses all pops, and later ends all
 //! waits.
 
+mod at_home;
 mod give_back;
 mod readiness;
 mod undo;
@@ -23,20 +24,19 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{Either, join_all};
+use futures_util::future::{Either, OptionFuture, join_all};
 use tokio::sync::Notify;
 
+use self::at_home::HomeWait;
 use self::readiness::Readiness;
 pub(super) use self::readiness::is_ready;
 pub(super) use self::undo::undo_command;
 pub(super) use self::waiters::BlockedClients;
-use self::waiters::{Waiter, is_transient};
+use self::waiters::{PopRegistration, Waiter, is_transient};
 use crate::api::access::Permission;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, ClientGet, Consistency, Get, ReadConsistency};
-use crate::api::execution::executor::{
-    CommandResult, StandingPop, is_outage, missing_outcome_error, spawn_unless_stopped,
-};
+use crate::api::execution::executor::{CommandResult, is_outage, missing_outcome_error, spawn_unless_stopped};
 use crate::api::execution::remote::messages::SentRead;
 use crate::api::listening::presence::client_hung_up;
 use crate::api::resp::context::{CommandResponse, Context};
@@ -86,31 +86,10 @@ impl Context {
         let started_at = self.caller.monotonic();
         // Gives the pop its arrival number, which orders the queues, and the handle by which `CLIENT UNBLOCK` can end it.
         let registration = blocked_clients.begin_pop(client, self.keyspace.shard.clone());
-        // Step 1: check rights. `XREAD` only reads; every other blocking command writes.
-        let sources = self.sources(&pop)?;
-        if pop.wait.awaited.is_read() {
-            sources.iter().try_for_each(|address| self.caller.check(Permission::Read(&address.shard)))?;
-            Box::pin(self.prepare_xread(&pop)).await?;
-        } else {
-            sources.iter().try_for_each(|address| self.check_edit(&address.shard))?;
-        }
-        // Where the pop waits depends on whether this node has a copy.
-        if let Some(address) = sources.first() {
-            self.caller.service().begin_first_copy(&address.shard).await;
-        }
-        // Step 2: try without blocking, unless others wait at the home with this very command.
-        let (executor, home_shard) = (&self.shared.executor, self.shard_of_waiting_home(&pop, &sources));
-        let standing = home_shard.as_ref().and_then(|shard| self.standing_pop(shard, &pop));
-        let has_tried = !(standing.as_ref().is_some_and(|standing| executor.has_idle_group(standing))
-            && home_shard.as_ref().is_some_and(|shard| self.caller.charge_request(&shard.org).is_ok()));
-        // It counts as a first try whenever it is made, so that no receipt is written for a pop that is likely to find nothing.
-        let try_at_home = |shard: &ShardId| {
-            let command = self.clone().pop_from_any_command(shard.clone(), Arc::clone(&pop));
-            executor.submit(if has_tried { command } else { command.prepaid() }, None)
-        };
-        let tried = match &home_shard {
-            _ if !has_tried => Ok(None),
-            Some(shard) if !pop.wait.awaited.is_read() => try_at_home(shard).await,
+        let sources = self.prepare_pop(&pop).await?;
+        let at_home = HomeWait::of(self, &pop, &sources);
+        let tried = match &at_home {
+            Some(at_home) if !pop.wait.awaited.is_read() => at_home.try_first().await,
             _ => self.try_in_order(&pop, &sources).await,
         };
         match without_transient_error(tried) {
@@ -119,55 +98,13 @@ impl Context {
             Ok(Some(response)) => return Ok(response),
             Err(why) => return Err(why),
         }
-        let timed_out = async {
-            match pop.wait.timeout {
-                Some(timeout) => {
-                    let elapsed = self.caller.monotonic().saturating_sub(started_at);
-                    tokio::time::sleep(timeout.saturating_sub(elapsed)).await;
-                }
-                None => std::future::pending().await,
-            }
-        };
-        let mut wait_over = pin!(async {
-            tokio::select! {
-                () = timed_out => Ok(None),
-                () = self.caller.client_probe().hung_up() => Err(client_hung_up()),
-                () = blocked_clients.all_waits_ended() => Ok(Some(CommandResponse::close_without_reply())),
-                response = registration.unblocker.unblocked(self) => {
-                    Ok(Some(response.unwrap_or_else(|| self.answer(|reply| reply.nil_array()))))
-                }
-            }
-        });
-        // Step 3: wait at the home. An element that it has taken meanwhile wins over the end of the wait.
-        if let Some((shard, standing)) = home_shard.as_ref().zip(standing)
-            && let counted = registration.count_as_blocked_at_home(&pop, &sources)
-            && let Some(mut waiter) = executor.wait_at_home(standing, has_tried, Box::new(counted))
+        let mut wait_over = pin!(self.end_of_wait(&pop, &registration, started_at));
+        if let Some(at_home) = at_home
+            && let Some(result) = at_home.wait(&registration, &sources, wait_over.as_mut()).await
         {
-            let right = if pop.wait.awaited.is_read() { Permission::Read(shard) } else { Permission::Write(shard) };
-            let (served, over) = tokio::select! {
-                biased;
-                served = waiter.served() => (Some(served), None),
-                over = &mut wait_over => (None, Some(over)),
-                () = blocked_clients.pops_paused() => (None, None),
-                // The next try on this node says why.
-                () = self.caller.denied(right) => (None, None),
-            };
-            waiter.leave();
-            let served = match served {
-                Some(served) => served,
-                None => waiter.served().await,
-            };
-            let mut result = served.or(over);
-            // The client has timed out, or has to wait on this node.
-            if !has_tried && matches!(result, None | Some(Ok(None))) && !blocked_clients.are_pops_paused() {
-                let tried = without_transient_error(waiter.try_at_last(|| try_at_home(shard)).await);
-                result = Some(tried).filter(|tried| !matches!(tried, Ok(None))).or(result);
-            }
-            if let Some(result) = result {
-                return Ok(self.response_after_wait(result));
-            }
+            return Ok(self.response_after_wait(result));
         }
-        // Step 4: or else join the queue of each key on this node. Dropping the guard that `block` returns leaves the queues.
+        // Join the queue of each key on this node. Dropping the guard that `block` returns leaves the queues.
         let watch =
             |address: &Address, notifier| spawn_unless_stopped(self.clone().watch_key(address.clone(), notifier));
         let (guard, mut result_rx) = blocked_clients.block(self, &pop, sources, registration.arrival_number, watch)?;
@@ -181,20 +118,39 @@ impl Context {
         Ok(self.response_after_wait(result.unwrap_or_else(|_| Err(missing_outcome_error()))))
     }
 
-    /// The shard of the pop's keys, if they are all in one, and the pop can wait at its home.
-    fn shard_of_waiting_home(&self, pop: &BlockingPop, sources: &[Address]) -> Option<ShardId> {
-        let shard = &sources.first()?.shard;
-        // A copy gets a new entry as soon as a reply of the home would come.
-        let may_wait = (!pop.wait.awaited.is_read() || self.caller.service().reads_on_replicas(shard))
-            && self.raw_args.is_some()
-            && !self.shared.blocked_clients.are_pops_paused()
-            && sources.iter().all(|source| source.shard == *shard);
-        (may_wait && self.shared.executor.home_for_waiting(shard).is_some()).then(|| shard.clone())
+    /// Checks the client's rights, and returns the pop's [`Self::sources`]. `XREAD` only reads; every other blocking command writes.
+    async fn prepare_pop(&self, pop: &BlockingPop) -> Result<Vec<Address>, ApiError> {
+        let sources = self.sources(pop)?;
+        if pop.wait.awaited.is_read() {
+            sources.iter().try_for_each(|address| self.caller.check(Permission::Read(&address.shard)))?;
+            Box::pin(self.prepare_xread(pop)).await?;
+        } else {
+            sources.iter().try_for_each(|address| self.check_edit(&address.shard))?;
+        }
+        // Where the pop waits depends on whether this node has a copy.
+        if let Some(address) = sources.first() {
+            self.caller.service().begin_first_copy(&address.shard).await;
+        }
+        Ok(sources)
     }
 
-    fn standing_pop(&self, shard: &ShardId, pop: &Arc<BlockingPop>) -> Option<StandingPop> {
-        let raw_args = self.resolved_xread(pop).map(Arc::new).or_else(|| self.raw_args.clone());
-        StandingPop::new(Self { raw_args, ..self.clone() }.pop_from_any_command(shard.clone(), Arc::clone(pop)))
+    /// Returns once the client has to stop waiting, with the result that it then gets. `started_at` is by the monotonic clock.
+    async fn end_of_wait(
+        &self,
+        pop: &BlockingPop,
+        registration: &PopRegistration<'_>,
+        started_at: Duration,
+    ) -> CommandResult {
+        let elapsed = self.caller.monotonic().saturating_sub(started_at);
+        let timed_out = pop.wait.timeout.map(|timeout| tokio::time::sleep(timeout.saturating_sub(elapsed)));
+        tokio::select! {
+            Some(()) = OptionFuture::from(timed_out) => Ok(None),
+            () = self.caller.client_probe().hung_up() => Err(client_hung_up()),
+            () = self.shared.blocked_clients.all_waits_ended() => Ok(Some(CommandResponse::close_without_reply())),
+            response = registration.unblocker.unblocked(self) => {
+                Ok(Some(response.unwrap_or_else(|| self.answer(|reply| reply.nil_array()))))
+            }
+        }
     }
 
     /// The reply of a client that has been blocked. A `result` of `None` means that the wait has timed out.

@@ -184,13 +184,13 @@ impl Tracking {
         trackers: &Trackers,
         keyspace: &Keyspace,
         command: u64,
-        keys: Vec<Key>,
+        keys: &[Key],
     ) -> Vec<PollWait> {
         let (mut by_shard, mut waits) = (BTreeMap::<_, Vec<_>>::new(), self.prefix_waits());
         if self.records(command) && keys.len() <= KEYS_MAX {
             for key in keys {
                 if let Ok(shard) = keyspace.shard_of(key.as_str()) {
-                    by_shard.entry(shard.into_owned()).or_default().push(key);
+                    by_shard.entry(shard.into_owned()).or_default().push(key.clone());
                 }
             }
         }
@@ -212,7 +212,7 @@ impl Tracking {
         reads.retain(|(command, _)| self.records(*command));
         let Some(&(command, _)) = reads.first() else { return self.prefix_waits() };
         let keys: Vec<_> = reads.into_iter().flat_map(|(_, keys)| keys).collect();
-        let waits = self.follow_reads(trackers, keyspace, command, keys.clone());
+        let waits = self.follow_reads(trackers, keyspace, command, &keys);
         self.record_reads(trackers, keyspace, command, &keys.iter().collect::<Vec<_>>());
         waits
     }

@@ -109,6 +109,7 @@ pub(in crate::replication::quorum) fn dispatch(message: PeerMessage, it: Arrival
 
         M::Commands => it.call()?.hand_to_api(|api| &api.commands),
         M::RemoteShard => it.call()?.hand_to_api(|api| &api.remote_shard),
+        M::LongRequest => it.call()?.hand_to_api(|api| &api.long_request),
         M::Query => it.call()?.hand_to_api(|api| &api.query),
         M::AccessTimes => it.call()?.hand_to_api(|api| &api.access_times),
         M::Publications => it.call()?.hand_to_api(|api| &api.publications),

@@ -1,0 +1,166 @@
+//! Calls to a home or a replica with a request of any length. One that is too long for the transport is sent in *parts*.
+//!
+//! The first call announces the request, and the peer reserves memory for it. Each part is then a call of its own, which the peer confirms,
+//! so a slow link is not taken for silence. The peer joins the parts, and answers the request on the first call.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Semaphore, mpsc};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::parts::HEARTBEAT;
+use super::peers::Peers;
+use super::service::Service;
+use crate::api::admission::pool::attach_reservation;
+use crate::messagepack;
+use crate::replication::peer_protocol::PeerMessage;
+use crate::replication::quorum::{NoAnswer, WatchedCall};
+use crate::timers::{CALL_REQUEST_TIMEOUT, HOME_PATIENCE, Patience};
+use crate::transport::{CALLS_PER_PEER_MAX, Call, REQUEST_BYTES_MAX};
+use crate::types::NodeId;
+
+/// The longest request that is sent in one piece. It leaves space for the message's name.
+const WHOLE_BYTES_MAX: usize = REQUEST_BYTES_MAX - 1024;
+const PART_BYTES_MAX: usize = 256 * 1024;
+/// How many long requests a node sends at once. Each needs a second call for its parts, so they must not take all of a peer's.
+const UPLOADS_MAX: usize = CALLS_PER_PEER_MAX / 8;
+
+const ACCEPTED: Bytes = Bytes::from_static(&[1]);
+const REFUSED: Bytes = Bytes::from_static(&[0]);
+
+/// The payload of [`PeerMessage::LongRequest`]. Each is answered by `ACCEPTED` or `REFUSED`.
+#[derive(Serialize, Deserialize)]
+enum UploadStep {
+    /// Announces a payload of this many bytes for the message `kind`. The id is random.
+    Begin {
+        id: u64,
+        kind: PeerMessage,
+        bytes: usize,
+    },
+    Part {
+        id: u64,
+        content: Bytes,
+    },
+}
+
+pub(super) struct LongRequests {
+    uploads: Semaphore,
+    /// Where the parts go of each request that is arriving, by its sender and id.
+    arriving: Mutex<HashMap<(NodeId, u64), mpsc::Sender<Bytes>>>,
+}
+
+impl Default for LongRequests {
+    fn default() -> Self {
+        Self { uploads: Semaphore::new(UPLOADS_MAX), arriving: Mutex::default() }
+    }
+}
+
+impl Service {
+    /// Sends `request` as the payload of the message `kind`. The node counts as silent once the `patience` for its heartbeats is used up.
+    pub(super) async fn call_watched(
+        &self,
+        kind: &PeerMessage,
+        node: &NodeId,
+        patience: Patience,
+        request: &impl Serialize,
+    ) -> Result<WatchedCall, NoAnswer> {
+        let peers = self.peers.get().ok_or(NoAnswer::Ended)?;
+        let payload = rmp_serde::to_vec(request).map_err(|_| NoAnswer::Ended)?;
+        if payload.len() <= WHOLE_BYTES_MAX {
+            return peers.liveness().call(node, patience, kind, &payload).await;
+        }
+        let mut memory = self.pools.input.reservation();
+        if !peers.is_current(node) || memory.resize(payload.len()).is_err() {
+            return Err(NoAnswer::Refused);
+        }
+        let _permit = self.long_requests.uploads.acquire().await;
+        Box::pin(upload(peers, kind, node, patience, payload.into())).await
+    }
+
+    /// From now on the node takes the long requests of others.
+    pub(super) fn serve_long_requests(&self, peers: &Peers) {
+        let service = Weak::clone(&self.this);
+        peers.handlers().long_request.set(move |call| {
+            if let Some(service) = service.upgrade() {
+                tokio::spawn(service.serve_upload_step(call));
+            }
+        });
+    }
+
+    async fn serve_upload_step(self: Arc<Self>, Call { node, request, answers }: Call) -> Option<()> {
+        match messagepack::decode(&request).ok()? {
+            UploadStep::Begin { id, kind, bytes } => {
+                let handlers = self.peers.get()?.handlers();
+                let handler = match kind {
+                    PeerMessage::Commands => &handlers.commands,
+                    PeerMessage::RemoteShard => &handlers.remote_shard,
+                    _ => return None,
+                };
+                let mut memory = self.pools.input.reservation();
+                if memory.resize(bytes).is_err() {
+                    return answers.send(REFUSED).await.ok();
+                }
+                let (parts_tx, parts_rx) = mpsc::channel(1);
+                self.long_requests.arriving.lock().insert((node.clone(), id), parts_tx);
+                let joined = join_parts(parts_rx, bytes, &answers).await;
+                self.long_requests.arriving.lock().remove(&(node.clone(), id));
+                // The handler sends no heartbeats while it parses the request, which may take long.
+                let heartbeats = AbortOnDropHandle::new(tokio::spawn(send_heartbeats(answers.clone())));
+                handler.handle(Call { node, request: attach_reservation(joined?, (memory, heartbeats)), answers });
+                Some(())
+            }
+            UploadStep::Part { id, content } => {
+                let parts_tx = self.long_requests.arriving.lock().get(&(node, id)).cloned()?;
+                parts_tx.send(content).await.ok()?;
+                answers.send(ACCEPTED).await.ok()
+            }
+        }
+    }
+}
+
+/// Returns the call on which the request will be answered.
+async fn upload(
+    peers: &Peers,
+    kind: &PeerMessage,
+    node: &NodeId,
+    patience: Patience,
+    payload: Bytes,
+) -> Result<WatchedCall, NoAnswer> {
+    let take_step = |step: UploadStep| async move {
+        let step = rmp_serde::to_vec(&step).map_err(|_| NoAnswer::Ended)?;
+        let mut call = peers.liveness().call(node, patience, &PeerMessage::LongRequest, &step).await?;
+        if call.next().await? == ACCEPTED { Ok(call) } else { Err(NoAnswer::Refused) }
+    };
+    let id = rand::random();
+    let call = take_step(UploadStep::Begin { id, kind: kind.clone(), bytes: payload.len() }).await?;
+    for part in payload.chunks(PART_BYTES_MAX) {
+        take_step(UploadStep::Part { id, content: payload.slice_ref(part) }).await?;
+    }
+    Ok(call)
+}
+
+/// `None` if the sender gives up or stalls, or sends more than the `bytes` that it has announced.
+async fn join_parts(mut parts: mpsc::Receiver<Bytes>, bytes: usize, answers: &mpsc::Sender<Bytes>) -> Option<Vec<u8>> {
+    answers.send(ACCEPTED).await.ok()?;
+    let mut joined = Vec::with_capacity(bytes);
+    while joined.len() < bytes {
+        let part = tokio::select! {
+            biased;
+            () = answers.closed() => None,
+            part = tokio::time::timeout(CALL_REQUEST_TIMEOUT, parts.recv()) => part.ok()?,
+        };
+        joined.extend_from_slice(&part.filter(|part| joined.len() + part.len() <= bytes)?);
+    }
+    Some(joined)
+}
+
+async fn send_heartbeats(answers: mpsc::Sender<Bytes>) {
+    loop {
+        tokio::time::sleep(HOME_PATIENCE.heartbeat).await;
+        let _ = answers.try_send(HEARTBEAT);
+    }
+}
