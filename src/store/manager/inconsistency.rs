@@ -21,8 +21,11 @@ pub(crate) struct InconsistencyFlag {
 impl InconsistencyFlag {
     /// Sets or clears the flag. If that changes it, the change feed begins to withhold the shard's events, or releases them.
     pub(crate) fn set(&self, is_inconsistent: bool) {
-        if self.shard.state.inconsistent.set(is_inconsistent) {
+        let flag = &self.shard.state.inconsistent;
+        if flag.is_set() != is_inconsistent {
+            // The feed comes first, so that whoever is woken by the flag finds the events.
             self.feed.set_withheld(self.shard.id(), is_inconsistent);
+            flag.set(is_inconsistent);
         }
     }
 
@@ -45,5 +48,41 @@ impl Store {
     pub(crate) async fn wait_for_repair(&self, id: &ShardId, within: Duration) -> Result<(), Rejection> {
         let Some(shard) = self.loaded_shard(id) else { return Ok(()) };
         tokio::time::timeout(within, shard.state.inconsistent.cleared()).await.map_err(|_| Rejection::inconsistent(id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::OnceLock;
+    use std::task::{Context, Wake};
+
+    use super::*;
+    use crate::store::feed::Watch;
+    use crate::store::tests::store_with_manual_clock;
+    use crate::store::update::Op;
+    use crate::types::{Ballot, Key};
+
+    /// Takes the watch's events at the very moment at which it is woken, as another thread might.
+    struct EagerWatcher(Watch, OnceLock<usize>);
+
+    impl Wake for EagerWatcher {
+        fn wake(self: Arc<Self>) {
+            self.1.get_or_init(|| self.0.take(usize::MAX, usize::MAX).unwrap().events.len());
+        }
+    }
+
+    /// A replica that waited for the repair could end a subscription before its last events were released.
+    #[tokio::test]
+    async fn events_are_released_before_anybody_hears_of_the_repair() {
+        let ((_dir, _clock, store), id) = (store_with_manual_clock(), ShardId::parse("acme", "a").unwrap());
+        let watch = store.feed().watch(&id, vec![String::new()], None, Arc::default()).unwrap();
+        let (watcher, flag) = (Arc::new(EagerWatcher(watch, OnceLock::new())), store.inconsistency_flag(&id));
+        flag.set(true);
+        store.feed().push_local_write(&id, &Key::parse("k").unwrap(), &Op::Put("v".into()), Ballot(1));
+        let (repaired, waker) = (pin!(store.wait_for_repair(&id, Duration::MAX)), Arc::clone(&watcher).into());
+        assert!(repaired.poll(&mut Context::from_waker(&waker)).is_pending());
+        flag.set(false);
+        assert_eq!(watcher.1.get(), Some(&1));
     }
 }
