@@ -286,7 +286,7 @@ Past these a request waits, or gets `BUSY` (503). A retry can succeed.
 | scripts and long transactions; other long computations; changes of thousands of elements | {count service::COMPUTATIONS_MAX} of each kind at once, half for one org |
 | reads of many keys, such as `KEYS` | {count service::BLOCKING_JOBS_MAX} at once, half for one org |
 | keys that blocked clients wait for | {count feed::KEY_WATCHES_MAX}, half for one org |
-| the reply of a write that a replica runs for a node without a copy, with the names of its keys | a quarter of {size transaction::TRANSACTION_BYTES_MAX}, less under a [`memory_max`](guide/memory.md). With a longer one the node runs the command itself, which is slower |
+| the reply of a write that a replica runs for a node without a copy, with the names of its keys | {size transaction::TRANSACTION_BYTES_MAX / 4}, less under a [`memory_max`](guide/memory.md). With a longer one the node runs the command itself, which is slower |
 | blocked pops that wait at a home | {count standing::GROUPS_MAX} different commands in each of {count standing::SHARDS_MAX} shards, for any number of clients. Others wait on their own node, which is slower |
 | requests with reads that a node without a copy has at replicas | {count service::REMOTE_READS_MAX} at once, half for one org |
 | whole lists of shards, and snapshots of watches | {count config::OPEN_SHARDS_MAX} at once, half for one org, {count readers::LIST_READERS_MAX} of one shard. Another waits {time list::SNAPSHOT_PERMIT_TIMEOUT} |

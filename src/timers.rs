@@ -78,6 +78,13 @@ impl Patience {
     pub(crate) const fn total(self) -> Duration {
         self.heartbeat.saturating_mul(self.missed_max)
     }
+
+    /// Adds the time that a request of this size takes on the slowest link that nodes allow for.
+    pub(crate) fn with_transfer_of(self, bytes: usize) -> Self {
+        const SLOWEST_BYTES_PER_SECOND: f64 = (1 << 20) as f64;
+        let heartbeats = bytes as f64 / SLOWEST_BYTES_PER_SECOND / self.heartbeat.as_secs_f64();
+        Self { missed_max: self.missed_max + heartbeats as u32, ..self }
+    }
 }
 
 /// For forwarded commands and reads: twice the period for which a container's CPU limit can stop the home.
@@ -88,6 +95,8 @@ pub(crate) const REPLICA_PATIENCE: Patience = Patience { heartbeat: millis(100),
 pub(crate) const STANDING_PATIENCE: Patience = Patience { heartbeat: millis(500), missed_max: 2 };
 /// For its subscription to changes, whose loss makes watchers start over.
 pub(crate) const POLL_PATIENCE: Patience = Patience { missed_max: 30, ..REPLICA_PATIENCE };
+/// For a long request, and for a home that has announced a large write. Its steps can keep a node with one thread from sending anything.
+pub(crate) const LARGE_PATIENCE: Patience = Patience { missed_max: 100, ..REPLICA_PATIENCE };
 /// For the question whether another replica can delete its share of the garbage. The answer has no heartbeats.
 pub(crate) const GARBAGE_PATIENCE: Patience = REPLICA_PATIENCE;
 /// For how long a peer that answers, but cannot serve, is avoided.
@@ -112,6 +121,9 @@ pub(crate) const CHUNK_TIMEOUT: Duration = secs(30);
 const HOME_SILENT_AFTER: Duration = HOME_PATIENCE.total();
 const REPLICA_SILENT_AFTER: Duration = REPLICA_PATIENCE.total();
 const POLL_SILENT_AFTER: Duration = POLL_PATIENCE.total();
+const LARGE_SILENT_AFTER: Duration = LARGE_PATIENCE.total();
+// A home that dies during a large write is found by the end of its connection.
+shorter!(IDLE_TIMEOUT < LARGE_SILENT_AFTER);
 // Callers turn to another replica well before the connection to a dead one ends.
 shorter!(HOME_SILENT_AFTER < REPLICA_SILENT_AFTER);
 shorter!(REPLICA_SILENT_AFTER < IDLE_TIMEOUT);

@@ -242,3 +242,12 @@ def test_a_node_stays_within_its_disk(tmp_path_factory, is_burst):
             assert cluster.client("large", node).append(keys[0], "") == 40_000
         assert not has_file(cluster, "large", "b")
         assert not is_remote(cluster, "ready")
+
+
+def test_a_read_that_is_too_long_for_the_voters_memory_runs_in_the_pod(tmp_path_factory):
+    """It got `BUSY`, with the advice to try again, for ever."""
+    of_pods = {"OUTRIGGER__NODE__MEMORY_MAX": "1GiB", "OUTRIGGER__STORE__COPY_SIZE_MAX": "0B"}
+    with deployed(tmp_path_factory, PATIENT | {"OUTRIGGER__NODE__MEMORY_MAX": "64MiB"}, pod_variables=of_pods) as (cluster, _):
+        a = cluster.client("long")
+        a.hset("large", mapping={number: "v" * 100 for number in range(2000)})
+        assert a.hmget("large", [7, *["f" * 500_000] * 24]) == [b"v" * 100, *[None] * 24]

@@ -1,33 +1,33 @@
 //! Calls to a home or a replica with a request of any length. One that is too long for the transport is sent in *parts*.
 //!
-//! The first call announces the request, and the peer reserves memory for it. Each part is then a call of its own, which the peer confirms,
-//! so a slow link is not taken for silence. The peer joins the parts, and answers the request on the first call.
+//! The first call announces the request, and the peer reserves memory for it. Each part is then a call of its own, which the peer confirms.
+//! The peer joins the parts, and answers the request on the first call.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc};
-use tokio_util::task::AbortOnDropHandle;
 
-use super::parts::HEARTBEAT;
 use super::peers::Peers;
 use super::service::Service;
-use crate::api::admission::pool::attach_reservation;
-use crate::messagepack;
+use crate::api::admission::work_memory::MemoryUse;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::{NoAnswer, WatchedCall};
-use crate::timers::{CALL_REQUEST_TIMEOUT, HOME_PATIENCE, Patience};
+use crate::timers::{CALL_REQUEST_TIMEOUT, LARGE_PATIENCE, Patience};
 use crate::transport::{CALLS_PER_PEER_MAX, Call, REQUEST_BYTES_MAX};
 use crate::types::NodeId;
+use crate::{blocking, messagepack};
 
 /// The longest request that is sent in one piece. It leaves space for the message's name.
 const WHOLE_BYTES_MAX: usize = REQUEST_BYTES_MAX - 1024;
 const PART_BYTES_MAX: usize = 256 * 1024;
 /// How many long requests a node sends at once. Each needs a second call for its parts, so they must not take all of a peer's.
 const UPLOADS_MAX: usize = CALLS_PER_PEER_MAX / 8;
+/// The sender keeps the arguments of a command, and their encoding.
+const SENDER_COPIES: usize = 2;
 
 const ACCEPTED: Bytes = Bytes::from_static(&[1]);
 const REFUSED: Bytes = Bytes::from_static(&[0]);
@@ -38,7 +38,7 @@ enum UploadStep {
     /// Announces a payload of this many bytes for the message `kind`. The id is random.
     Begin {
         id: u64,
-        kind: PeerMessage,
+        kind: Box<PeerMessage>,
         bytes: usize,
     },
     Part {
@@ -61,6 +61,7 @@ impl Default for LongRequests {
 
 impl Service {
     /// Sends `request` as the payload of the message `kind`. The node counts as silent once the `patience` for its heartbeats is used up.
+    /// That grows with the request.
     pub(super) async fn call_watched(
         &self,
         kind: &PeerMessage,
@@ -69,16 +70,19 @@ impl Service {
         request: &impl Serialize,
     ) -> Result<WatchedCall, NoAnswer> {
         let peers = self.peers.get().ok_or(NoAnswer::Ended)?;
-        let payload = rmp_serde::to_vec(request).map_err(|_| NoAnswer::Ended)?;
-        if payload.len() <= WHOLE_BYTES_MAX {
-            return peers.liveness().call(node, patience, kind, &payload).await;
+        let mut whole = Vec::new().limit(WHOLE_BYTES_MAX).writer();
+        if rmp_serde::encode::write(&mut whole, request).is_ok() {
+            let payload = whole.into_inner().into_inner();
+            return peers.liveness().call(node, patience.with_transfer_of(payload.len()), kind, &payload).await;
         }
-        let mut memory = self.pools.input.reservation();
-        if !peers.is_current(node) || memory.resize(payload.len()).is_err() {
+        if !peers.is_current(node) {
             return Err(NoAnswer::Refused);
         }
         let _permit = self.long_requests.uploads.acquire().await;
-        Box::pin(upload(peers, kind, node, patience, payload.into())).await
+        let payload = blocking::in_place(|| rmp_serde::to_vec(request)).map_err(|_| NoAnswer::Ended)?;
+        let memory = self.pools.work.new_reservation();
+        memory.reserve(MemoryUse::Replication, SENDER_COPIES * payload.len()).map_err(|_| NoAnswer::Refused)?;
+        Box::pin(upload(peers, kind, node, payload.into())).await
     }
 
     /// From now on the node takes the long requests of others.
@@ -95,7 +99,7 @@ impl Service {
         match messagepack::decode(&request).ok()? {
             UploadStep::Begin { id, kind, bytes } => {
                 let handlers = self.peers.get()?.handlers();
-                let handler = match kind {
+                let handler = match *kind {
                     PeerMessage::Commands => &handlers.commands,
                     PeerMessage::RemoteShard => &handlers.remote_shard,
                     _ => return None,
@@ -108,9 +112,7 @@ impl Service {
                 self.long_requests.arriving.lock().insert((node.clone(), id), parts_tx);
                 let joined = join_parts(parts_rx, bytes, &answers).await;
                 self.long_requests.arriving.lock().remove(&(node.clone(), id));
-                // The handler sends no heartbeats while it parses the request, which may take long.
-                let heartbeats = AbortOnDropHandle::new(tokio::spawn(send_heartbeats(answers.clone())));
-                handler.handle(Call { node, request: attach_reservation(joined?, (memory, heartbeats)), answers });
+                handler.handle(Call { node, request: memory.attach_to(joined?.into()), answers });
                 Some(())
             }
             UploadStep::Part { id, content } => {
@@ -123,20 +125,14 @@ impl Service {
 }
 
 /// Returns the call on which the request will be answered.
-async fn upload(
-    peers: &Peers,
-    kind: &PeerMessage,
-    node: &NodeId,
-    patience: Patience,
-    payload: Bytes,
-) -> Result<WatchedCall, NoAnswer> {
+async fn upload(peers: &Peers, kind: &PeerMessage, node: &NodeId, payload: Bytes) -> Result<WatchedCall, NoAnswer> {
     let take_step = |step: UploadStep| async move {
         let step = rmp_serde::to_vec(&step).map_err(|_| NoAnswer::Ended)?;
-        let mut call = peers.liveness().call(node, patience, &PeerMessage::LongRequest, &step).await?;
+        let mut call = peers.liveness().call(node, LARGE_PATIENCE, &PeerMessage::LongRequest, &step).await?;
         if call.next().await? == ACCEPTED { Ok(call) } else { Err(NoAnswer::Refused) }
     };
     let id = rand::random();
-    let call = take_step(UploadStep::Begin { id, kind: kind.clone(), bytes: payload.len() }).await?;
+    let call = take_step(UploadStep::Begin { id, kind: Box::new(kind.clone()), bytes: payload.len() }).await?;
     for part in payload.chunks(PART_BYTES_MAX) {
         take_step(UploadStep::Part { id, content: payload.slice_ref(part) }).await?;
     }
@@ -156,11 +152,4 @@ async fn join_parts(mut parts: mpsc::Receiver<Bytes>, bytes: usize, answers: &mp
         joined.extend_from_slice(&part.filter(|part| joined.len() + part.len() <= bytes)?);
     }
     Some(joined)
-}
-
-async fn send_heartbeats(answers: mpsc::Sender<Bytes>) {
-    loop {
-        tokio::time::sleep(HOME_PATIENCE.heartbeat).await;
-        let _ = answers.try_send(HEARTBEAT);
-    }
 }

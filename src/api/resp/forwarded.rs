@@ -33,7 +33,8 @@ use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::RowVersion;
 use crate::types::{Ballot, Key, Org, ShardId, ValueType};
 
-/// Whether a command of this size may be sent to another node. A node with a copy runs a long one itself.
+/// Whether a command of this size may be sent to another node. A long one may only if this node can lack a copy of its shard, which is
+/// not known yet on a connection to a whole org.
 pub(super) fn may_forward_bytes(service: &Service, keyspace: &Keyspace, bytes: usize) -> bool {
     bytes <= FORWARDED_BYTES_MAX
         || (!service.replicator.holds_every_shard()

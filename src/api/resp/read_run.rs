@@ -20,7 +20,7 @@ use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, known_label};
 use crate::api::execution::checked::{FoundRows, ReadSet, SnapshotRead};
 use crate::api::execution::command::{Address, ReadConsistency};
-use crate::api::execution::executor::{is_outage, retry_in_outage};
+use crate::api::execution::executor::{FORWARDED_BYTES_MAX, is_outage, retry_in_outage};
 use crate::api::execution::remote::messages::{SentRead, SentReply};
 use crate::store::VisibleValue;
 use crate::store::update::Row;
@@ -224,7 +224,7 @@ impl Context {
     }
 
     pub(super) async fn answer_reads(&mut self, run: ReadRun, mut source: RowSource, end: RunExtent) -> RunReplies {
-        let ReadRun { shard, keys, commands, sent, mut rows, .. } = run;
+        let ReadRun { shard, keys, commands, mut sent, mut rows, .. } = run;
         let (mut out, mut ends, mut stopped_by) = (BytesMut::new(), Vec::with_capacity(commands.len()), None);
         let (mut reservation, mut slice) = (self.caller.reply_reservation(&shard.org), TimeSlice::default());
         let mut keys_left = keys.as_slice();
@@ -232,10 +232,16 @@ impl Context {
             if matches!(source, RowSource::NextSnapshot) {
                 source = self.next_snapshot(&shard, keys_left, rows.take()).await;
             }
-            if let Some(sent) = sent.get(index..).filter(|sent| !sent.is_empty())
+            if let Some(unanswered) = sent.get(index..).filter(|unanswered| !unanswered.is_empty())
                 && self.is_for_replica(&shard, &source, &command)
             {
-                source = Box::pin(self.ask_replica(&shard, keys_left, sent, &source)).await;
+                source = Box::pin(self.ask_replica(&shard, keys_left, unanswered, &source)).await;
+                // A long command may never fit into a replica's memory, so this node then runs it.
+                if matches!(source, RowSource::Failed(ApiError::Busy(_)))
+                    && unanswered.iter().any(|read| read.bytes() > FORWARDED_BYTES_MAX)
+                {
+                    (source, sent) = (RowSource::OneByOne, Vec::new());
+                }
             }
             let (start, own_keys) = (out.len(), keys_left.split_off(..command.keys).unwrap_or_default());
             let mut result =

@@ -22,6 +22,7 @@ use crate::api::execution::executor::FORWARDED_BYTES_MAX;
 use crate::api::execution::remote::follower::PollWait;
 use crate::api::execution::remote::messages::SentRead;
 use crate::api::metrics::Class;
+use crate::blocking::in_place_if_long;
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::types::{Key, ShardId, Value};
 
@@ -147,7 +148,8 @@ impl Connection {
         };
         let not_a_read = || ApiError::Invalid("the command is no read of named keys".to_owned());
         let sent = sent.ok_or_else(not_a_read)?;
-        let (keys, read) = named_read(&sent, request, &self.caller).ok_or_else(not_a_read)?;
+        let (keys, read) =
+            in_place_if_long(sent.bytes(), || named_read(&sent, request, &self.caller)).ok_or_else(not_a_read)?;
         self.caller.check(Permission::Read(&run.shard))?;
         self.caller.charge_requests(&run.shard.org, keys.len())?;
         // Other reads count as uses when they are parsed.

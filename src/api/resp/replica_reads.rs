@@ -20,6 +20,7 @@ use crate::api::error::{ApiError, known_label};
 use crate::api::execution::command::ReadConsistency;
 use crate::api::execution::executor::retry_in_outage;
 use crate::api::execution::remote::messages::{ReadAnswer, ReadRequest, SentRead, SentReply};
+use crate::blocking::in_place_if_long;
 use crate::types::{Key, ShardId};
 
 /// The keys of a request with these `args`, if it does nothing but read them.
@@ -184,9 +185,11 @@ pub(super) async fn read_for_peer(
     let version = if is_resp3 { Version::Resp3 } else { Version::Resp2 };
     let mut context = Context { keyspace: keyspace.into(), version, ..Context::without_connection(caller, shared) };
     let mut run = ReadRun::new(shard, reads.len());
-    for (keys, read) in reads.iter().map_while(|sent| named_read(sent, None, &context.caller)) {
-        run.push(keys.into_iter(), read);
-    }
+    in_place_if_long(reads.iter().map(SentRead::bytes).sum(), || {
+        for (keys, read) in reads.iter().map_while(|sent| named_read(sent, None, &context.caller)) {
+            run.push(keys.into_iter(), read);
+        }
+    });
     if run.commands.is_empty() {
         return answer_other(context, reads.first()).await.map(|reply| vec![reply]);
     }

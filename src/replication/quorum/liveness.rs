@@ -180,6 +180,10 @@ impl WatchedCall {
         part.and_then(Result::ok).ok_or(NoAnswer::Ended)
     }
 
+    pub(crate) fn set_patience(&mut self, patience: Patience) {
+        self.patience = patience;
+    }
+
     pub(crate) fn node(&self) -> &NodeId {
         &self.node
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::{POD, VOTERS, check, expect, round_trips, set_links, slow_links, words};
+use super::{LAG, POD, VOTERS, check, expect, round_trips, set_links, slow_links, words};
 use crate::network::IDLE_LIMIT;
 use crate::pods::{Client, Pods};
 use crate::{counters, story};
@@ -35,7 +35,7 @@ fn last_reply(world: &mut Pods, pod: &mut Client, count: usize, what: &str) -> (
 fn expect_from_home(world: &mut Pods, pod: &mut Client, count: usize, what: &str, expected: &[String]) {
     let (reply, rounds) = last_reply(world, pod, count, what);
     check(reply == expected, || format!("{what} has replied {:.80}", reply.join(" ")));
-    check(rounds == 0, || format!("the pod has run {what} itself"));
+    check(rounds == 0, || format!("the pod has run or cancelled {what}"));
 }
 
 pub(super) fn run_on_a_replica(world: &mut Pods) {
@@ -67,13 +67,42 @@ pub(super) fn run_on_a_replica(world: &mut Pods) {
     check(values.first() == Some(&element(7)) && rounds <= 1 && trips <= 9, || {
         format!("the HMGET took {trips} round trips, and {rounds} rounds of the pod")
     });
+}
 
-    // It leaves no room for a receipt, so the pod runs it. That is no fault of the home, and no other is asked.
-    let widest = "EVAL \"for n = 1, 16384 do redis.call('SET', n, '') end return 1\" 0";
+/// The steps of a large write kept its home from sending heartbeats, so the pod cancelled it at one home after the other.
+pub(super) fn outlast_a_pause(world: &mut Pods) {
+    let mut pod = world.connect(POD);
+    expect(world, &mut pod, "RPUSH list first", &["1"]);
+    slow_links(world);
+    pod.send(&script_of_keys(300));
+    pause_voters(world, Duration::from_millis(700));
+    expect_from_home(world, &mut pod, 1, "a short script that writes many keys", &["1".to_owned()]);
+
+    slow_links(world);
+    send(&pod, "RPUSH list", (0..ELEMENTS).map(element));
+    pause_voters(world, Duration::from_millis(700));
+    expect_from_home(world, &mut pod, 1, "an RPUSH that is still being sent", &[(1 + ELEMENTS).to_string()]);
+
+    // This one leaves no room for a receipt, so the pod runs it. No other home is asked, and the first one's time is not held against it.
+    slow_links(world);
     let requests_before = world.weather.traffic(&world.name(POD)).0;
-    expect(world, &mut pod, widest, &["1"]);
+    pod.send(&script_of_keys(16_384));
+    pause_voters(world, Duration::from_millis(2_100));
+    let (reply, _) = last_reply(world, &mut pod, 1, "the widest script");
     let requests = world.weather.traffic(&world.name(POD)).0 - requests_before;
-    check(requests < VOTERS, || format!("the widest script took {requests} requests"));
+    check(reply == ["1"] && requests <= 1 + VOTERS, || format!("the widest script took {requests} requests"));
+}
+
+fn script_of_keys(count: usize) -> String {
+    format!("EVAL \"for n = 1, {count} do redis.call('SET', n, '') end return 1\" 0")
+}
+
+/// After one round trip, the pod hears nothing from them for so long.
+fn pause_voters(world: &mut Pods, time: Duration) {
+    world.pass(LAG * 5 / 2);
+    (0..VOTERS).for_each(|voter| world.weather.cut(&world.name(voter), &world.name(POD)));
+    world.pass(time);
+    world.weather.mend();
 }
 
 /// A voter dies at any moment of the command, and may be its home.

@@ -27,11 +27,12 @@ const TRANSACTION_TRIPS: u128 = 3;
 type Episode = (&'static str, fn(&mut Pods));
 
 /// These count, and nothing in them depends on the seed.
-const COSTS: [Episode; 14] = [
+const COSTS: [Episode; 15] = [
     ("every read takes two round trips", costs::every_read),
     ("many keys take two round trips", costs::many_keys),
     ("a write is sent as it came", costs::writes),
     ("a long command is sent as it came", long_commands::run_on_a_replica),
+    ("a large write is waited for", long_commands::outlast_a_pause),
     ("a pop waits where the push runs", queues::pop_waits_at_home),
     ("readers of a stream wait where it is written", queues::readers_wait_at_home),
     ("readers that come and go starve nobody", queues::readers_come_and_go),

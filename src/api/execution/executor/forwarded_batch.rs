@@ -127,6 +127,8 @@ pub(super) enum BatchAnswer {
     Unwritten(UnwrittenReplies),
     /// The first command writes, and has not run.
     NeedsReceipt,
+    /// The commands are about to be proposed as a large write, during which heartbeats may be missing. It is not the last answer.
+    LargeWrite,
 }
 
 impl From<HomeAnswer> for BatchAnswer {

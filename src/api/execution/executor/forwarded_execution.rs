@@ -144,6 +144,9 @@ impl BatchEvaluator<'_, '_> {
         buffer.get(receipt_key);
         buffer.put(receipt_key, Some(receipt));
         self.has_written = true;
+        if let Some(notice) = &forwarded.large_write {
+            notice.send_if_due(&self.batch.service, &self.execution.buffer).await;
+        }
         Ok(Some(EntryResult::Forwarded(Ok(ForwardOutcome::InReceipt))))
     }
 }

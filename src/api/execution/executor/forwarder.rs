@@ -38,7 +38,7 @@ use crate::replication::forwarding::{AfterCall, CancelStep, EndedBatch, Receipt,
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::{NoAnswer, WatchedCall};
 use crate::store::update::Row;
-use crate::timers::{HOME_PATIENCE, Patience};
+use crate::timers::{HOME_PATIENCE, LARGE_PATIENCE, Patience};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 use crate::{messagepack, telemetry};
 
@@ -90,7 +90,7 @@ impl HomeCall {
         Ok(Self { call, partial: (!is_older).then(PartialAnswer::default) })
     }
 
-    /// `None` for a heartbeat, or a part of a longer answer. Cancel-safe.
+    /// `None` for anything but the last answer, or for a part of that. Cancel-safe.
     pub(super) async fn next(&mut self) -> Result<Option<BatchAnswer>, NoAnswer> {
         let part = self.call.next().await?;
         let answer = match &mut self.partial {
@@ -100,8 +100,14 @@ impl HomeCall {
                 None => return Ok(None),
             },
         };
-        Ok(Some(answer.ok_or(NoAnswer::Ended)?)
-            .filter(|answer| !matches!(answer, BatchAnswer::Home(HomeAnswer::Working))))
+        match answer.ok_or(NoAnswer::Ended)? {
+            BatchAnswer::Home(HomeAnswer::Working) => Ok(None),
+            BatchAnswer::LargeWrite => {
+                self.call.set_patience(LARGE_PATIENCE);
+                Ok(None)
+            }
+            last => Ok(Some(last)),
+        }
     }
 }
 
@@ -275,7 +281,7 @@ impl Forwarder {
                 return Ok(self.results(commands, replies, &still_hot, version, is_visible).await);
             }
             Ok(BatchAnswer::Home(last)) => Some(last),
-            Ok(BatchAnswer::NeedsReceipt) | Err(_) => None,
+            Ok(BatchAnswer::NeedsReceipt | BatchAnswer::LargeWrite) | Err(_) => None,
         };
         let (next, receipt) = match receipt {
             Some(receipt) => (receipt.on_call_end(last), Some(receipt)),

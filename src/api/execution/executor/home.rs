@@ -20,6 +20,7 @@ use super::forwarded_batch::{
     BatchAnswer, BatchRequest, ForwardedWork, HomeAnswer, PeerRequest, StandingRequest, UnpackError,
 };
 use super::home_answers::{CallAborted, HomeAnswerSender, HomeContext, can_be_home, final_answer, sent_receipt};
+use super::large_write::LargeWriteNotice;
 use super::queue_entry::{EntrySource, ForwardError, ForwardOutcome, HomeResult, LatchName, QueueEntry, ReceivedBatch};
 use super::receipt::{RECORDED_BYTES_MAX, long_receipt_bytes_max};
 use super::{Executor, parked};
@@ -104,7 +105,7 @@ async fn serve_batch(
     // Only an error of the first command is sent as an answer. The home can encode it only if that is a Redis command.
     let has_resp_reply =
         batch.commands.first().is_some_and(|first| !matches!(first.work, ForwardedWork::Transaction(_)));
-    let result_rx = match in_place_if_long(request_bytes, || queue_forwarded(context, origin, batch)) {
+    let result_rx = match in_place_if_long(request_bytes, || queue_forwarded(context, origin, batch, answers)) {
         Ok(result_rx) => result_rx,
         Err(refusal) => return answers.send(*refusal).await,
     };
@@ -225,6 +226,7 @@ fn queue_forwarded(
     context: &HomeContext,
     origin: &NodeId,
     request: BatchRequest,
+    answers: &HomeAnswerSender,
 ) -> Result<oneshot::Receiver<HomeResult>, Box<HomeAnswer>> {
     let BatchRequest { shard, receipt, hot_keys, quota_bytes_left, scripts, commands, reply_bytes_max, .. } = request;
     let (service, executor) = (context.caller.service(), &context.executor);
@@ -270,6 +272,9 @@ fn queue_forwarded(
         reply_bytes_max,
         receipt_bytes_max,
         wants_versions: request.wants_versions,
+        large_write: answers
+            .is_in_parts
+            .then(|| LargeWriteNotice { origin: origin.clone(), answers: answers.sender.downgrade() }),
         ..ReceivedBatch::new(receipt, unpacked)
     };
     Ok(executor.enqueue_forwarded(&shard, arrived))

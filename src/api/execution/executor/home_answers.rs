@@ -100,7 +100,9 @@ pub(super) fn final_answer(context: &HomeContext, result: HomeResult, has_resp_r
             HomeAnswer::Failed(RecordedReply { out, error, ..RecordedReply::default() })
         }
         // The write is too large, perhaps only with its receipt. Another home would do no better.
-        Err(ForwardError::BatchFailed(ApiError::TooLarge(_) | ApiError::Invalid(_))) => HomeAnswer::RunAtOrigin,
+        Err(ForwardError::BatchFailed(ApiError::TooLarge(_) | ApiError::Invalid(_) | ApiError::Rejected(_))) => {
+            HomeAnswer::RunAtOrigin
+        }
         Err(ForwardError::BatchFailed(why)) => {
             // No command is at fault, so the trouble lies with this node, and the origin should avoid it for a while.
             HomeAnswer::after_failed_write(why.row().written != Written::No)?

@@ -35,6 +35,7 @@ mod fresh_reads;
 mod home;
 mod home_answers;
 mod hot_keys;
+mod large_write;
 mod lease;
 mod older_homes;
 mod origin;

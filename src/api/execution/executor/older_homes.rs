@@ -55,7 +55,7 @@ pub(super) fn encode_answer(answer: &BatchAnswer) -> Option<Bytes> {
         BatchAnswer::Receipt(sent) => {
             Some([rmp_serde::to_vec(&HomeAnswer::SeeReceipt).ok()?, rmp_serde::to_vec(sent).ok()?].concat().into())
         }
-        BatchAnswer::Unwritten(_) | BatchAnswer::NeedsReceipt => None,
+        BatchAnswer::Unwritten(_) | BatchAnswer::NeedsReceipt | BatchAnswer::LargeWrite => None,
     }
 }
 

@@ -111,7 +111,8 @@ pub(super) async fn forward(batch: &mut RunningBatch, mut hot: Vec<Key>) {
         }
     }
     // The home may have handed the next command back without running it. That one must run on this node, and not be forwarded again.
-    if let Some(next) = batch.entry_mut(0) {
-        next.is_local_only |= forwarded.next_runs_locally;
+    let now = batch.service.monotonic();
+    if let Some(next) = batch.entry_mut(0).filter(|_| forwarded.next_runs_locally) {
+        (next.is_local_only, next.handed_back_at) = (true, Some(now));
     }
 }

@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 use super::Executor;
 use super::command::{CommandKind, CommandResult, CommandWork, QueuedCommand};
 use super::forwarded_batch::{ReceiptNumber, UnwrittenReplies};
+use super::large_write::LargeWriteNotice;
 use super::receipt::{RECORDED_BYTES_MAX, RecordedReply};
 use super::sequence::{SequenceTag, after_unknown_error};
 use crate::api::error::ApiError;
@@ -42,6 +43,8 @@ pub(super) struct QueueEntry {
     pub(super) source: EntrySource,
     /// When the entry was queued, by the monotonic clock.
     pub(super) queued_at: Duration,
+    /// When a home handed the entry back, if one did.
+    pub(super) handed_back_at: Option<Duration>,
     /// Set if the command is part of its connection's sequence.
     pub(super) sequence: Option<Arc<SequenceTag>>,
     /// For a command on one key: the size of the key's current value, if it is known. It goes into the estimate of the batch's memory.
@@ -78,6 +81,8 @@ pub(super) struct ReceivedBatch {
     pub(super) receipt_bytes_max: usize,
     /// The origin needs the versions that scripts and transactions have read.
     pub(super) wants_versions: bool,
+    /// `None` if the origin knows no such notice.
+    pub(super) large_write: Option<LargeWriteNotice>,
     pub(super) commands: Vec<Arc<QueuedCommand>>,
     /// If the commands are tries for a standing request: the position of each one's pop there.
     pub(super) waiting_pops: Vec<usize>,
@@ -94,6 +99,7 @@ impl ReceivedBatch {
             reply_bytes_max: Some(RECORDED_BYTES_MAX),
             receipt_bytes_max: RECORDED_BYTES_MAX,
             wants_versions: false,
+            large_write: None,
             commands,
             waiting_pops: Vec::new(),
             earlier_replies: Vec::new(),
@@ -128,6 +134,7 @@ impl QueueEntry {
         Self {
             source,
             queued_at: since,
+            handed_back_at: None,
             sequence: None,
             stored_bytes: None,
             wait_span: None,
@@ -149,9 +156,10 @@ impl QueueEntry {
         self.commands().first().is_some_and(|command| matches!(command.work, CommandWork::Lease { .. }))
     }
 
-    /// Since when the entry has been waiting, not counting the wait for earlier commands of its own connection.
+    /// Since when the entry has been waiting, not counting the wait for earlier commands of its own connection, or for its home.
     pub(super) fn waits_since(&self) -> Duration {
-        self.sequence.as_ref().map_or(self.queued_at, |sequence| self.queued_at.max(*sequence.last_reply.lock()))
+        let since = self.handed_back_at.unwrap_or(self.queued_at);
+        self.sequence.as_ref().map_or(since, |sequence| since.max(*sequence.last_reply.lock()))
     }
 
     pub(super) fn needs_majority(&self) -> bool {

@@ -141,6 +141,16 @@ pub(in crate::api) enum SentRead {
     Transaction(Arc<Vec<OwnedArgs>>),
 }
 
+impl SentRead {
+    /// The approximate size.
+    pub(in crate::api) fn bytes(&self) -> usize {
+        match self {
+            Self::Command(args) => args.memory_bytes(),
+            Self::Transaction(commands) => commands.iter().map(OwnedArgs::memory_bytes).sum(),
+        }
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 pub(in crate::api) struct SentReply {
     pub(in crate::api) encoded: Bytes,

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::replication::quorum::{DriverAccess, NoAnswer};
-use crate::timers::{HOME_PATIENCE, POLL_PATIENCE, UNFIT_FOR};
+use crate::timers::{HOME_PATIENCE, UNFIT_FOR};
 
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_one_caller_finds_silent_is_avoided_by_all_until_it_answers() {
@@ -14,13 +14,13 @@ async fn a_replica_that_one_caller_finds_silent_is_avoided_by_all_until_it_answe
     let shard = shards.find(|shard| best(shard).as_ref() == Some(&home)).unwrap();
     let ask = async |patience| liveness.call(&home, patience, &PeerMessage::Ping, &[]).await?.next().await.map(drop);
 
-    // A caller with more patience than the pause takes finds nothing wrong.
+    // A caller whose request may take longer than the pause finds nothing wrong.
     b.behavior.is_slow.store(true, Ordering::SeqCst);
     let resume = async {
         tokio::time::sleep(2 * HOME_PATIENCE.total()).await;
         b.behavior.is_slow.store(false, Ordering::SeqCst);
     };
-    assert_eq!(tokio::join!(ask(POLL_PATIENCE), resume).0, Ok(()));
+    assert_eq!(tokio::join!(ask(HOME_PATIENCE.with_transfer_of(512 * 1024)), resume).0, Ok(()));
     assert_eq!(best(&shard).as_ref(), Some(&home));
 
     b.behavior.is_slow.store(true, Ordering::SeqCst);
