@@ -30,7 +30,7 @@ workload:
 
 # What runs beside Outrigger. It finds the socket in OUTRIGGER_SOCKET.
 application:
-  # Empty: Outrigger's own image, which prints every change (`outrigger watch`) where nothing else is said, as something to look at.
+  # Empty: no application, so the pods run their nodes alone. A command or args alone run in Outrigger's own image.
   image: ""
   imagePullPolicy: IfNotPresent
   command: []

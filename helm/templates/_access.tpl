@@ -46,7 +46,7 @@ Rules of access. `helm upgrade --reuse-values` brings no defaults for values tha
 {{- define "outrigger.applicationSecurityContext" -}}
 {{- $application := .Values.application -}}
 {{- $context := mergeOverwrite (deepCopy .Values.containerSecurityContext) $application.securityContext -}}
-{{- $isPlaceholder := and .Values.workload.create (not $application.image) (not $application.command) (not $application.args) -}}
+{{- $isPlaceholder := and .Values.workload.create (not (include "outrigger.hasApplication" .)) -}}
 {{- if and (include "outrigger.hasRules" .) (not $isPlaceholder) -}}
 {{- $own := include "outrigger.administrator" . | fromJson -}}
 {{- $runs := mergeOverwrite (deepCopy .Values.podSecurityContext) $context -}}

@@ -1,4 +1,14 @@
-{{/* The application's container, in the StatefulSet or in the Deployment. */}}
+{{/* Not empty if there is something to run beside the node. A command or arguments alone run in Outrigger's own image. */}}
+{{- define "outrigger.hasApplication" -}}
+{{- with .Values.application }}{{ if or .image .command .args }}true{{ end }}{{ end -}}
+{{- end -}}
+
+{{/*
+The application's container, in the StatefulSet or in the Deployment.
+
+Without an application it is needed only with hooks: `outrigger-join` makes the node an init container, and a pod needs an ordinary one.
+That placeholder watches a namespace that nobody uses, so it prints nothing.
+*/}}
 {{- define "outrigger.application" -}}
 {{- with .Values.application -}}
 - name: application
@@ -7,9 +17,7 @@
   {{- with .command }}
   command: {{- toYaml . | nindent 4 }}
   {{- end }}
-  {{- /* Under rules of access the placeholder prints no client's data into the log. */}}
-  {{- $watch := empty ($.Values.access).rules | ternary (list "watch") (list "watch" "--ns=placeholder") }}
-  {{- with (or .args (and (not .image) (not .command) $watch)) }}
+  {{- with empty (include "outrigger.hasApplication" $) | ternary (list "watch" "--ns=placeholder") .args }}
   args: {{- toYaml . | nindent 4 }}
   {{- end }}
   {{- $given := list }}
@@ -28,12 +36,7 @@
   {{ $key }}: {{- toYaml . | nindent 4 }}
   {{- end }}
   {{- end }}
-  {{- $context := include "outrigger.applicationSecurityContext" $ | fromYaml }}
-  {{- /* The placeholder gets in by the sidecar's rule of access. */}}
-  {{- if and ($.Values.observers).enabled ($.Values.access).rules (not (or .image .command .args)) }}
-  {{- $_ := set $context "runAsGroup" (include "outrigger.asObserver" (list $ "outrigger.administrator") | fromJson).gid }}
-  {{- end }}
-  securityContext: {{- toYaml $context | nindent 4 }}
+  securityContext: {{- include "outrigger.applicationSecurityContext" $ | nindent 4 }}
   volumeMounts:
     {{- include "outrigger.applicationVolumeMounts" $ | nindent 4 }}
     {{- if include "outrigger.needsTmp" $ }}
@@ -51,7 +54,7 @@
 {{- $paths := list -}}
 {{- range $application.volumeMounts }}{{ $paths = append $paths (clean .mountPath) }}{{ end -}}
 {{- $isReadOnly := (include "outrigger.applicationSecurityContext" . | fromYaml).readOnlyRootFilesystem -}}
-{{- if and (or $application.image $application.command $application.args) $isReadOnly (dig "tmp" true $application) (not (has "/tmp" $paths)) }}true{{ end -}}
+{{- if and (include "outrigger.hasApplication" .) $isReadOnly (dig "tmp" true $application) (not (has "/tmp" $paths)) }}true{{ end -}}
 {{- end -}}
 
 {{/*

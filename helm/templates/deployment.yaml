@@ -1,5 +1,6 @@
 {{- if (.Values.observers).enabled }}
 {{- $observers := .Values.observers }}
+{{- $hasApplication := include "outrigger.hasApplication" . }}
 {{- $name := printf "%s-app" (include "outrigger.fullname" .) }}
 {{- /*
 Whoever scales the Deployment keeps that number, until `observers.replicas` changes. So `replicas` is left out where it always was. Where it
@@ -46,7 +47,9 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
+        {{- if $hasApplication }}
         kubectl.kubernetes.io/default-container: application
+        {{- end }}
         {{- include "outrigger.observerPodAnnotations" . | nindent 8 }}
         {{- with merge dict ($observers.podAnnotations | default dict) .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
@@ -58,10 +61,15 @@ spec:
       {{- $_ := set $scheduling $key $value }}
       {{- end }}
       {{- include "outrigger.scheduling" $scheduling | nindent 6 }}
+      {{- if $hasApplication }}
       initContainers:
         {{- include "outrigger.observerSidecar" . | nindent 8 }}
       containers:
         {{- include "outrigger.application" . | nindent 8 }}
+      {{- else }}
+      containers:
+        {{- include "outrigger.asObserver" (list . "outrigger.node") | nindent 8 }}
+      {{- end }}
       volumes:
         {{- include "outrigger.observerVolumes" . | nindent 8 }}
         {{- if include "outrigger.needsTmp" . }}
@@ -93,7 +101,7 @@ spec:
     - type: ContainerResource
       containerResource:
         name: cpu
-        container: application
+        container: {{ empty $hasApplication | ternary "outrigger" "application" }}
         target: { type: Utilization, averageUtilization: {{ $scaling.targetCPUUtilizationPercentage }} }
     {{- end }}
   {{- with $scaling.behavior }}

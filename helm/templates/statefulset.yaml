@@ -1,4 +1,5 @@
 {{- if .Values.workload.create }}
+{{- $hasApplication := and (not (.Values.observers).enabled) (or (include "outrigger.hasApplication" .) (include "outrigger.join" .)) }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -21,7 +22,7 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
-        {{- if not (.Values.observers).enabled }}
+        {{- if $hasApplication }}
         kubectl.kubernetes.io/default-container: application
         {{- $skip := "eks.amazonaws.com/skip-containers" }}
         {{- if and (hasPrefix "s3:" ((.Values.backup).to | default "")) (not .Values.backup.credentialsSecret) (not (hasKey (.Values.podAnnotations | default dict) $skip)) }}
@@ -36,18 +37,18 @@ spec:
     spec:
       {{- include "outrigger.podSpec" . | nindent 6 }}
       {{- include "outrigger.scheduling" .Values | nindent 6 }}
-      {{- if (.Values.observers).enabled }}
-      containers:
-        {{- include "outrigger.node" . | nindent 8 }}
-      {{- else }}
+      {{- if $hasApplication }}
       initContainers:
         {{- include "outrigger.sidecar" . | nindent 8 }}
       containers:
         {{- include "outrigger.application" . | nindent 8 }}
+      {{- else }}
+      containers:
+        {{- include "outrigger.node" . | nindent 8 }}
       {{- end }}
       volumes:
         {{- include "outrigger.volumes" . | nindent 8 }}
-        {{- if and (not (.Values.observers).enabled) (include "outrigger.needsTmp" .) }}
+        {{- if and $hasApplication (include "outrigger.needsTmp" .) }}
         - { name: outrigger-tmp, emptyDir: {} }
         {{- end }}
         {{- with .Values.extraVolumes }}

@@ -13,6 +13,7 @@ ROOT = HERE.parent.parent
 CHART = ROOT / "helm"
 # An image that cannot follow its StatefulSet, so that hooks change the voters.
 OLD_IMAGE = {"image": {"tag": "0.1.0"}}
+APPLICATION = {"application": {"image": "shop"}}
 MONITORED = {"monitoring": {name: {"enabled": True} for name in ("podMonitor", "prometheusRule", "dashboard")}}
 
 

@@ -15,7 +15,7 @@ import jsonschema
 import kubernetes_validate
 import pytest
 import yaml
-from conftest import CHART, HERE, MONITORED, OLD_IMAGE, ROOT, merged, render
+from conftest import APPLICATION, CHART, HERE, MONITORED, OLD_IMAGE, ROOT, merged, render
 from helm_python import chart as sdk
 from helm_python.errors import HelmError
 
@@ -187,6 +187,14 @@ def pod_environment(manifests, pod, address):
     return environment
 
 
+def test_the_program_knows_every_variable_of_the_chart(program):
+    """It warned that the limit of the emptyDir has no effect."""
+    environment = pod_environment(render(case("one")), "app-outrigger-0", "10.0.0.7")
+    assert EMPTY_DIR_LIMIT in environment
+    command = [program, "check-config", CHART.parent / "config/outrigger.toml"]
+    assert "has no effect" not in subprocess.run(command, env=environment, capture_output=True, text=True).stderr
+
+
 def test_voters_are_of_the_founders_whatever_replicas_says():
     three = render({"replicas": 3})
     five = render({"replicas": 5, "cluster": {"initialReplicas": 3}}, upgrade=True)
@@ -230,7 +238,7 @@ def test_the_sidecar_is_native_and_first():
     assert first["name"] == "outrigger" and first["restartPolicy"] == "Always" and first["startupProbe"]
     assert then["name"] == "outrigger-join" and "restartPolicy" not in then
     assert then["args"] == ["cluster", "add", "$(NODE)", "--within=270s"]
-    off = render({"scaling": {"enabled": False}})
+    off = render({**APPLICATION, "scaling": {"enabled": False}})
     assert [container["name"] for container in off.one("StatefulSet")["spec"]["template"]["spec"]["initContainers"]] == ["outrigger"]
     assert not off.of("Job") and not off.of("Role")
 
@@ -260,7 +268,7 @@ def test_a_chart_of_ones_own_adds_the_sidecar(tmp_path):
     manifests = render(chart=own)
     check(manifests)
     spec = manifests.one("StatefulSet")["spec"]["template"]["spec"]
-    ours = render({"workload": {"name": "shop"}}).one("StatefulSet")["spec"]["template"]["spec"]
+    ours = render({"application": {"image": "shop", "tmp": False}, "workload": {"name": "shop"}}).one("StatefulSet")["spec"]["template"]["spec"]
     assert [container["name"] for container in spec["initContainers"]] == ["outrigger"]
     assert spec["initContainers"] == ours["initContainers"] and spec["volumes"] == ours["volumes"]
     assert manifests.one("ConfigMap", "app-outrigger-founding")["data"]["voters"] == "shop-0,shop-1,shop-2"
@@ -271,7 +279,6 @@ def test_an_application_of_ones_own_gets_no_arguments_of_ours():
     def application(values):
         return render({"application": values}).one("StatefulSet")["spec"]["template"]["spec"]["containers"][0]
 
-    assert application({})["args"] == ["watch"]
     assert "args" not in application({"image": "shop"}) and "command" not in application({"image": "shop"})
     assert "args" not in application({"command": ["/usr/bin/outrigger"]})
     assert application({"image": "shop", "args": ["--fast"]})["args"] == ["--fast"]
@@ -369,7 +376,7 @@ def test_kubectl_can_be_named_and_the_version_of_a_vendor_is_read() -> None:
 
 
 def test_a_redis_port_is_on_loopback_and_told_to_the_application():
-    manifests = render({"redisPort": 6379})
+    manifests = render({**APPLICATION, "redisPort": 6379})
     check(manifests)
     assert 'listen = "127.0.0.1:6379"' in manifests.toml()
     [application] = manifests.of("StatefulSet")[0]["spec"]["template"]["spec"]["containers"]

@@ -40,7 +40,7 @@ def test_an_upgrade_keeps_the_key_and_the_voters(helm, cluster):
     assert cluster.get("Secret", "app-outrigger-key")["data"] == key
     assert voters(cluster) == "app-outrigger-0,app-outrigger-1,app-outrigger-2"
     after = cluster.get(*STATEFUL_SET)["spec"]
-    assert after["template"]["spec"]["initContainers"][0]["image"] == "outrigger:0.2.0"
+    assert after["template"]["spec"]["containers"][0]["image"] == "outrigger:0.2.0"
     assert after["template"]["metadata"] == before["template"]["metadata"]
 
 
@@ -268,7 +268,7 @@ def test_a_new_key_and_founding_get_names_that_no_pod_has_seen(helm, cluster):
     def in_use():
         spec = cluster.get(*STATEFUL_SET)["spec"]["template"]["spec"]
         [secret] = [volume["secret"]["secretName"] for volume in spec["volumes"] if "secret" in volume]
-        return [("Secret", secret), ("ConfigMap", spec["initContainers"][0]["env"][1]["valueFrom"]["configMapKeyRef"]["name"])]
+        return [("Secret", secret), ("ConfigMap", spec["containers"][0]["env"][1]["valueFrom"]["configMapKeyRef"]["name"])]
 
     helm.install(CHART, "app", {})
     originals = in_use()

@@ -97,7 +97,7 @@ def test_the_charts_rule_fits_the_sidecar_and_not_the_application(values: Values
         ({"backup": {"to": "s3:/bucket"}}, "to"),
         ({"backup": {"to": "s3://b", "every": "1d", "keep": "23h59m"}}, "backup.keep"),
         ({"backup": {"to": "s3://b", "keep": "6m"}}, "m means minutes"),
-        ({"redisPort": 6379, "redisUrl": {"tokenKey": "acme"}}, "tokensSecret"),
+        ({"application": {"image": "shop"}, "redisPort": 6379, "redisUrl": {"tokenKey": "acme"}}, "tokensSecret"),
         ({"access": {"protectVoters": True, "rules": [{"anyone": True, "admin": True}]}}, "protectVoters"),
         ({"backup": {"restoreIfNew": True}}, "backup.to"),
         ({"monitoring": {"runbookUrl": "docs/alerts.md"}}, "runbookUrl"),

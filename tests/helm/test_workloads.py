@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from conftest import CHART, HERE, MONITORED, OLD_IMAGE, merged, render
+from conftest import APPLICATION, CHART, HERE, MONITORED, OLD_IMAGE, merged, render
 from test_chart import check, pod_environment
 
 Values = dict[str, Any]
@@ -46,6 +46,21 @@ def test_the_applications_service_and_ports_go_with_it_to_the_deployment() -> No
     assert manifests.one("StatefulSet")["spec"]["template"]["spec"]["containers"] == [manifests.sidecar()]
 
 
+@pytest.mark.parametrize("way", [{}, {"injection": {"enabled": True}}, {"observers": {"enabled": True, "autoscaling": {"enabled": True}}}])
+def test_without_an_image_the_nodes_run_alone(way: Values) -> None:
+    """A placeholder printed every stored value into the pod's log."""
+    manifests = render(way)
+    check(manifests)
+    assert "runs no application" in manifests.notes
+    for made in manifests.of("StatefulSet") + manifests.of("Deployment") + manifests.of("HorizontalPodAutoscaler"):
+        assert '"application"' not in json.dumps(made) and "initContainers" not in json.dumps(made)
+
+
+def test_the_placeholder_beside_hooks_watches_no_clients_data() -> None:
+    [placeholder] = render(OLD_IMAGE).one("StatefulSet")["spec"]["template"]["spec"]["containers"]
+    assert placeholder["args"] == ["watch", "--ns=placeholder"]
+
+
 @pytest.mark.parametrize(("given", "replicas"), [({}, None), ({"replicas": 0}, 0), ({"autoscaling": {"enabled": True}}, None)])
 def test_an_upgrade_leaves_the_replicas_to_an_autoscaler(given: Values, replicas: int | None) -> None:
     assert render(merged(OBSERVERS, {"observers": given})).one("Deployment")["spec"].get("replicas") == replicas
@@ -56,7 +71,7 @@ def test_a_chart_of_ones_own_adds_observers(tmp_path: Path) -> None:
     shutil.copytree(CHART, own / "charts/outrigger")
     manifests = render(chart=own)
     check(manifests)
-    ours = render(OBSERVERS).one("Deployment")["spec"]["template"]["spec"]["initContainers"]
+    ours = render(merged(OBSERVERS, APPLICATION)).one("Deployment")["spec"]["template"]["spec"]["initContainers"]
     for kind in ("Job", "DaemonSet"):
         assert manifests.one(kind)["spec"]["template"]["spec"]["initContainers"] == ours
 
@@ -78,7 +93,7 @@ def test_every_pod_passes_the_same_taints_and_quotas(way: Values) -> None:
 
 def test_the_application_gets_neither_the_backups_role_nor_the_nodes_token() -> None:
     def pod(values: Values) -> Values:
-        return render(values).one("StatefulSet")["spec"]["template"]
+        return render(merged(APPLICATION, values)).one("StatefulSet")["spec"]["template"]
 
     backed_up = {"backup": {"to": "s3://backups"}}
     assert "application" in pod(backed_up)["metadata"]["annotations"][SKIP].split(",")

@@ -2,6 +2,7 @@
 
 import json
 import os
+import secrets
 import subprocess
 import time
 from collections.abc import Callable
@@ -136,3 +137,13 @@ class Installation:
 
     def keys(self) -> set[str]:
         return {json.loads(row)["key"] for row in self.outrigger("list", "--json").splitlines()}
+
+    def no_log_shows_a_value(self) -> None:
+        """Stores one, waits until every running node has it, and searches the logs of all containers."""
+        value = secrets.token_hex()
+        until("a value is stored", lambda: self.outrigger("put", "session", value) is not None)
+        running = self.get("pods", "--field-selector=status.phase=Running")["items"]
+        pods = [pod["metadata"]["name"] for pod in running]
+        until("all have it", lambda: all(self.outrigger("get", "session", pod=pod) == value for pod in pods))
+        for pod in pods:
+            assert value not in self.kubectl("logs", pod, "--all-containers"), pod

@@ -25,6 +25,7 @@ def test_the_application_is_scaled_by_hand_and_cannot_touch_the_votes(app: Insta
         return app.kubectl("exec", pod, "-c", "application", "--", "sh", "-c", script, request)
 
     until("it writes", lambda: send(r"AUTH default~quorum any\r\nSET k v\r\nQUIT\r\n").count("+OK") == 3)
+    app.no_log_shows_a_value()
     for request in (f"DELETE /v1/cluster/voters/{SET}-0", "POST /v1/cluster/recover?force=true"):
         assert " 403 " in send(request + r" HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
     with pytest.raises(CommandFailed, match=r"(?s)only pods of StatefulSet.*exit code 1\b"):
@@ -87,3 +88,15 @@ def test_a_pod_with_an_earlier_key_hides_no_new_one_and_is_named(app: Installati
     until("helm test names it", lambda: named in why_the_test_fails())
     app.kubectl("delete", "pod", "second")
     assert "in order" in app.outrigger("cluster", "check", "--within=2m")
+
+
+def test_an_installation_without_an_image_logs_no_value(app: Installation) -> None:
+    """A placeholder ran `outrigger watch` beside each voter, or in the Deployment."""
+    can_inject = "mutatingadmissionpolicies" in app.kubectl("api-resources")
+    app.install({"replicas": 1, "redisPort": 6379, "access": {"protectVoters": True}, "injection": {"enabled": can_inject}})
+    app.rolled_out(1)
+    app.no_log_shows_a_value()
+    app.upgrade("observers.enabled=true")
+    app.rolled_out(1)
+    app.rolled_out(1, DEPLOYMENT, OBSERVERS)
+    app.no_log_shows_a_value()

@@ -86,6 +86,7 @@ def test_includes_a_label_and_tls_under_rules_of_access(app: Installation, tmp_p
     address = app.get("service", name)["spec"]["clusterIP"]
     until("a write over TLS", lambda: inside(sys.executable, "-c", CLIENT, address, name, cert, token).count("+OK") == 2)
     assert read("remote") == "tls"
+    app.no_log_shows_a_value()
 
     if not can_inject:
         pytest.skip("all passed but injection: this Kubernetes has no MutatingAdmissionPolicy")

@@ -78,7 +78,7 @@ def test_too_few_pods_are_red_and_a_rollback_needs_no_quorum(app: Installation) 
 
 
 def test_uninstall_and_start_over_from_rendered_manifests(app: Installation, tmp_path: Path) -> None:
-    # The placeholder ignored SIGTERM as process 1: its pod would outlast the test's patience.
+    # A process 1 that ignores SIGTERM would outlast the test's patience.
     app.install({"replicas": 2, "terminationGracePeriodSeconds": 3600})
     app.settled(2)
     app.helm("uninstall", "app")
@@ -96,6 +96,7 @@ def test_uninstall_and_start_over_from_rendered_manifests(app: Installation, tmp
         app.kubectl("apply", "-f", tmp_path / "app.yaml")
         app.settled(replicas)
         app.nothing_is_lost()
+    app.no_log_shows_a_value()
 
 
 @pytest.mark.skipif("RELEASED_COMMIT" not in os.environ, reason="tests/released/build makes the released program")

@@ -241,7 +241,6 @@ spec:
   template:
     metadata:
       annotations:
-        kubectl.kubernetes.io/default-container: application
         outrigger/config-sha256: 405d9450d3c1b761bcc506d5380585bc11e8535242d562506e0a45407ec7c7e4
       labels:
         app.kubernetes.io/instance: app
@@ -250,25 +249,6 @@ spec:
     spec:
       automountServiceAccountToken: false
       containers:
-      - args:
-        - watch
-        env:
-        - name: OUTRIGGER_SOCKET
-          value: /run/outrigger/outrigger.sock
-        image: outrigger:0.5.0
-        imagePullPolicy: IfNotPresent
-        name: application
-        securityContext:
-          allowPrivilegeEscalation: false
-          capabilities:
-            drop:
-            - ALL
-          readOnlyRootFilesystem: true
-        volumeMounts:
-        - mountPath: /run/outrigger
-          name: outrigger-socket
-      enableServiceLinks: false
-      initContainers:
       - args:
         - serve
         - --config=/etc/outrigger/config/outrigger.toml
@@ -327,7 +307,6 @@ spec:
           requests:
             cpu: 100m
             memory: 128Mi
-        restartPolicy: Always
         securityContext:
           allowPrivilegeEscalation: false
           capabilities:
@@ -355,6 +334,7 @@ spec:
         - mountPath: /var/run/secrets/kubernetes.io/serviceaccount
           name: outrigger-api
           readOnly: true
+      enableServiceLinks: false
       securityContext:
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch

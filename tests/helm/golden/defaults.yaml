@@ -260,7 +260,6 @@ spec:
   template:
     metadata:
       annotations:
-        kubectl.kubernetes.io/default-container: application
         outrigger/config-sha256: 3b43c486a24724327ef456a0da174692b36bb106a1e7a20d4796d8bb2028fb10
       labels:
         app.kubernetes.io/instance: app
@@ -269,25 +268,6 @@ spec:
     spec:
       automountServiceAccountToken: false
       containers:
-      - args:
-        - watch
-        env:
-        - name: OUTRIGGER_SOCKET
-          value: /run/outrigger/outrigger.sock
-        image: outrigger:0.5.0
-        imagePullPolicy: IfNotPresent
-        name: application
-        securityContext:
-          allowPrivilegeEscalation: false
-          capabilities:
-            drop:
-            - ALL
-          readOnlyRootFilesystem: true
-        volumeMounts:
-        - mountPath: /run/outrigger
-          name: outrigger-socket
-      enableServiceLinks: false
-      initContainers:
       - args:
         - serve
         - --config=/etc/outrigger/config/outrigger.toml
@@ -346,7 +326,6 @@ spec:
           requests:
             cpu: 100m
             memory: 128Mi
-        restartPolicy: Always
         securityContext:
           allowPrivilegeEscalation: false
           capabilities:
@@ -374,6 +353,7 @@ spec:
         - mountPath: /var/run/secrets/kubernetes.io/serviceaccount
           name: outrigger-api
           readOnly: true
+      enableServiceLinks: false
       securityContext:
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch

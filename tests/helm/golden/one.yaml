@@ -105,7 +105,6 @@ spec:
   template:
     metadata:
       annotations:
-        kubectl.kubernetes.io/default-container: application
         outrigger/config-sha256: 4dd1218ae5034ef566cb6de4d5954a279f8394939337336e6702355e9773d778
       labels:
         app.kubernetes.io/instance: app
@@ -114,25 +113,6 @@ spec:
     spec:
       automountServiceAccountToken: false
       containers:
-      - args:
-        - watch
-        env:
-        - name: OUTRIGGER_SOCKET
-          value: /run/outrigger/outrigger.sock
-        image: outrigger:0.5.0
-        imagePullPolicy: IfNotPresent
-        name: application
-        securityContext:
-          allowPrivilegeEscalation: false
-          capabilities:
-            drop:
-            - ALL
-          readOnlyRootFilesystem: true
-        volumeMounts:
-        - mountPath: /run/outrigger
-          name: outrigger-socket
-      enableServiceLinks: false
-      initContainers:
       - args:
         - serve
         - --config=/etc/outrigger/config/outrigger.toml
@@ -191,7 +171,6 @@ spec:
           requests:
             cpu: 100m
             memory: 128Mi
-        restartPolicy: Always
         securityContext:
           allowPrivilegeEscalation: false
           capabilities:
@@ -216,6 +195,7 @@ spec:
         - mountPath: /etc/outrigger/identity
           name: outrigger-identity
           readOnly: true
+      enableServiceLinks: false
       securityContext:
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch

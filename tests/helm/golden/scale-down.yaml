@@ -357,6 +357,7 @@ spec:
       containers:
       - args:
         - watch
+        - --ns=placeholder
         env:
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock

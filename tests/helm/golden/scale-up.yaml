@@ -250,12 +250,10 @@ spec:
     spec:
       automountServiceAccountToken: false
       containers:
-      - args:
-        - watch
-        env:
+      - env:
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.5.0
+        image: shop
         imagePullPolicy: IfNotPresent
         name: application
         securityContext:
@@ -267,6 +265,8 @@ spec:
         volumeMounts:
         - mountPath: /run/outrigger
           name: outrigger-socket
+        - mountPath: /tmp
+          name: outrigger-tmp
       enableServiceLinks: false
       initContainers:
       - args:
@@ -413,6 +413,8 @@ spec:
                   apiVersion: v1
                   fieldPath: metadata.namespace
                 path: namespace
+      - emptyDir: {}
+        name: outrigger-tmp
   volumeClaimTemplates:
   - metadata:
       name: outrigger-data
