@@ -144,6 +144,8 @@ pub(crate) const PROBE_EVERY: Duration = millis(40);
 pub(crate) const VOTER_SILENT_AFTER: Duration = millis(500);
 /// Of the time between two looks at that, only this much counts. In a longer gap this node has stood still, and answers may be waiting.
 pub(crate) const COUNTED_GAP_MAX: Duration = millis(50);
+/// For so long after its vote for a bundle that is then chosen, a replica lets requests about those keys wait for it to be settled.
+pub(crate) const SETTLED_SOON: Duration = millis(150);
 /// How old an undecided vote gets before this node settles it, because its proposer may be gone. It is longer than the term of a lease
 /// (`replication/quorum/core/leases.rs`).
 pub(crate) const VOTE_STALE_AFTER: Duration = secs(1);
@@ -152,6 +154,8 @@ pub(crate) const SETTLE_ROUND_TIMEOUT: Duration = secs(2);
 /// How long a helper waits for the undecided votes of a shard.
 pub(crate) const SETTLED_WITHIN: Duration = secs(10);
 
+// The origin of a dead home's bundle cancels it without that wait.
+shorter!(SETTLED_SOON < HOME_SILENT_AFTER);
 shorter!(PROBE_EVERY + COUNTED_GAP_MAX < VOTER_SILENT_AFTER);
 // A helper outlasts a round that fails, and the next one.
 shorter!(VOTE_STALE_AFTER + SETTLE_ROUND_TIMEOUT + VOTE_STALE_AFTER + SETTLE_ROUND_TIMEOUT < SETTLED_WITHIN);

@@ -254,6 +254,12 @@ impl crate::replication::register::Acceptor {
 
 impl crate::replication::register::Proposer {
     #[doc(hidden)]
+    #[deprecated = "an internal method of an earlier release, now part of `outcome_of_chosen`"]
+    pub fn client_of_chosen(&self, ballot: crate::types::Ballot) -> Option<crate::replication::register::OpId> {
+        self.outcome_of_chosen(ballot).map(|(id, _)| id)
+    }
+
+    #[doc(hidden)]
     #[deprecated = "an internal name of an earlier release, now `on_start_failed`"]
     pub fn not_begun(&mut self, address: &crate::replication::register::Address, why: &crate::store::Rejection) {
         self.on_start_failed(address, why);

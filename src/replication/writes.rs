@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use super::{Decision, Proposal, Replicator};
-use crate::replication::register::{Contended, OnChosen, OnConflict};
+use crate::replication::register::{Contended, OnConflict, OnOutcomeChosen};
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Outcome, Verdict, Writes};
 use crate::store::{Error, Rejection, Shard};
@@ -68,7 +68,7 @@ pub(crate) async fn transact(
     transaction: Transaction,
     timeout: Option<Duration>,
     on_conflict: OnConflict,
-    on_chosen: Option<OnChosen>,
+    on_chosen: Option<OnOutcomeChosen>,
 ) -> Result<Result<TransactionOutcome, Contended>, Error> {
     let _reservation = shard.admit_transaction(&transaction)?;
     check_overload(replicator, shard, transaction.may_write())?;
@@ -77,7 +77,9 @@ pub(crate) async fn transact(
     let is_read = transaction.is_read();
     let decision = match on_conflict {
         OnConflict::Retry => Ok(replicator.transact(shard.id(), transaction, timeout).await),
-        OnConflict::ReturnToCaller => replicator.try_transact(shard.id(), transaction, timeout, on_chosen).await,
+        OnConflict::ReturnToCaller => {
+            replicator.try_transact_with_notice(shard.id(), transaction, timeout, on_chosen).await
+        }
     };
     let Ok(decision) = decision else { return Ok(Err(Contended)) };
     let transacted = result(decision)?;

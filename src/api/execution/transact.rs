@@ -16,7 +16,7 @@ use crate::api::admission::budget::Stop;
 use crate::api::admission::load::{Demand, LoadPermit, MULTI_KEY_ROW_FACTOR};
 use crate::api::admission::work_memory::{MemoryUse, REPLICATION_COPIES, WorkMemory};
 use crate::api::error::{ApiError, Written};
-use crate::replication::register::{Contended, OnChosen, OnConflict};
+use crate::replication::register::{Contended, OnConflict, OnOutcomeChosen};
 use crate::replication::writes;
 use crate::store::transaction::{
     InvalidTransaction, TRANSACTION_BYTES_MAX, TRANSACTION_PARTS_MAX, Transaction, TransactionOutcome,
@@ -103,7 +103,7 @@ impl Service {
         transaction: Transaction,
         timeout: Duration,
         on_conflict: OnConflict,
-        on_chosen: Option<OnChosen>,
+        on_chosen: Option<OnOutcomeChosen>,
     ) -> Result<Result<TransactionOutcome, Contended>, ApiError> {
         let max = self.memory_bounds().transaction;
         // Under a small memory limit, this node allows less than the protocol does.

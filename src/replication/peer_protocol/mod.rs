@@ -69,6 +69,9 @@ pub(crate) enum PeerMessage {
     ConditionalAccept(Bundle),
     /// From a large transaction's proposer to the replicas: the round of this ballot needs its keys no longer. Not answered.
     ReleaseClaim(ShardId, Ballot),
+    /// From a proposer to the replicas: a Prepare of this ballot follows once its ceiling is on disk, so theirs may rise meanwhile (rule 2).
+    /// Not answered, and not sent to peers before version 14.
+    ExpectPrepare(Ballot),
     /// From an observer to one replica, which passes these announcements of chosen records on to the other observers. Not answered.
     Relay(
         #[serde(deserialize_with = "at_most::<_, _, BATCH_MESSAGES_MAX>")] Vec<Message>,

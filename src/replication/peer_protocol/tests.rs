@@ -107,8 +107,9 @@ fn calls() -> Vec<(PeerMessage, &'static str)> {
     ]
 }
 
-/// The calls that release 0.4.0 does not know.
+/// The messages that release 0.4.0 does not know.
 const LATER_CALLS: [PeerMessage; 1] = [PeerMessage::LongRequest];
+const LATER_IN_BATCHES: [PeerMessage; 1] = [PeerMessage::ExpectPrepare(Ballot(1))];
 
 fn encode_alone(message: &PeerMessage, version: u16) -> Bytes {
     PeerBatch::new(HEADER, [message.clone()]).encode(version, Vec::new()).unwrap()
@@ -122,14 +123,15 @@ fn name_of(message: &PeerMessage) -> String {
 fn every_message_has_a_sample() {
     let refusal = wire::decode::<PeerMessage>(b"\xa1?").unwrap_err().to_string();
     let names: BTreeSet<_> = refusal.split('`').skip(3).step_by(2).map(str::to_owned).collect();
-    let samples = batch_messages().into_iter().chain(calls().into_iter().map(|(call, _)| call)).chain(LATER_CALLS);
+    let samples = batch_messages().into_iter().chain(calls().into_iter().map(|(call, _)| call));
+    let samples = samples.chain(LATER_CALLS).chain(LATER_IN_BATCHES);
     assert_eq!(samples.map(|sample| name_of(&sample)).collect::<BTreeSet<_>>(), names);
 }
 
 #[test]
 fn a_batch_is_read_as_it_was_sent_in_every_version() {
     for version in PROTOCOL_VERSIONS.min..=NEWEST {
-        for message in batch_messages() {
+        for message in batch_messages().into_iter().chain(LATER_IN_BATCHES.into_iter().filter(|_| version == NEWEST)) {
             let read = PeerBatch::decode(&encode_alone(&message, version), Some(SENDER)).unwrap();
             assert_eq!(format!("{read:?}"), format!("{:?}", PeerBatch::new(HEADER, [message])), "version {version}");
         }

@@ -5,12 +5,12 @@ use std::fmt;
 use tokio::sync::oneshot;
 
 use crate::replication::Decision;
-use crate::replication::register::{Contended, OnChosen, OnConflict};
+use crate::replication::register::{Contended, OnConflict, OnOutcomeChosen};
 
 pub(crate) enum DecisionSender<T> {
     /// Lost rounds are retried until the deadline.
     Retrying(oneshot::Sender<Decision<T>>),
-    UnlessContended(oneshot::Sender<Result<Decision<T>, Contended>>, Option<OnChosen>),
+    UnlessContended(oneshot::Sender<Result<Decision<T>, Contended>>, Option<OnOutcomeChosen>),
 }
 
 impl<T> fmt::Debug for DecisionSender<T> {

@@ -38,6 +38,11 @@ impl Shard {
         }
     }
 
+    /// Forgets a row that is known to be outdated. Checking it would only cost the next read a round trip.
+    pub(crate) fn forget_remote_row(&self, key: &Key) {
+        self.context().cache.remove(self.state.remote_generation, key);
+    }
+
     /// Notes a replica's GC floor. A check confirms an absence only as of such a floor.
     pub(crate) fn raise_remote_gc_floor(&self, floor: Ballot) {
         self.state.remote_gc_floor.fetch_max(floor.0, Ordering::SeqCst);

@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::{POD, TRANSACTION_TRIPS, VOTERS, ask, check, expect, round_trips, slow_links};
+use super::{POD, VOTERS, WRITE_TRIPS, ask, check, expect, round_trips, slow_links};
 use crate::network::IDLE_LIMIT;
 use crate::pods::{Client, Pods};
 
 /// Of a large collection, which lies in pages.
-const ELEMENTS: usize = 3_000;
+pub(super) const ELEMENTS: usize = 3_000;
 const PADDING: &str =
     "........................................................................................................";
 /// What the nodes may say to each other besides a command and its reply, such as a collection's head from each replica. A large
 /// collection has sixteen times as much.
 const OVERHEAD_BYTES: usize = 20_000;
-const TYPES: [&str; 7] = ["string", "hash", "list", "set", "zset", "geo", "stream"];
+pub(super) const TYPES: [&str; 7] = ["string", "hash", "list", "set", "zset", "geo", "stream"];
 
 /// A use of each command that only reads. `{hash}` is a key of that type, and `{7}` its seventh element.
 const READS: &str = "
@@ -41,12 +41,12 @@ const READS: &str = "
 const RANDOM: [&str; 5] = ["RANDOMKEY", "HRANDFIELD", "SRANDMEMBER", "ZRANDMEMBER", "SCAN"];
 const SCRIPT: &str = "\"return redis.call('HGET', KEYS[1], ARGV[1])\"";
 
-fn element(n: usize) -> String {
+pub(super) fn element(n: usize) -> String {
     format!("{n:04}{PADDING}")
 }
 
 /// Makes a key of each type, named `<type>:<suffix>`.
-fn fill(world: &mut Pods, voter: &mut Client, suffix: &str, elements: &[usize]) {
+pub(super) fn fill(world: &mut Pods, voter: &mut Client, suffix: &str, elements: &[usize]) {
     for part in elements.chunks(250) {
         let all = |words: &dyn Fn(usize) -> String| part.iter().map(|n| words(*n)).collect::<Vec<_>>().join(" ");
         let mut lines = vec![
@@ -176,7 +176,7 @@ pub(super) fn writes(world: &mut Pods) {
     ] {
         world.pass(Duration::from_millis(100));
         // Changed pages go to the other replicas.
-        ask_within(world, &mut pod, &lines, 1 + TRANSACTION_TRIPS, 4 * ELEMENTS * PADDING.len() * 2);
+        ask_within(world, &mut pod, &lines, WRITE_TRIPS, 4 * ELEMENTS * PADDING.len() * 2);
     }
 }
 
@@ -188,7 +188,7 @@ pub(super) fn transactions(world: &mut Pods) {
     slow_links(world);
     let exec = |world: &mut Pods, pod: &mut Client, commands: &str| {
         let lines = format!("MULTI\r\n{commands}\r\nEXEC");
-        ask_within(world, pod, &lines, 1 + TRANSACTION_TRIPS, 4 * ELEMENTS * PADDING.len()).pop().unwrap_or_default()
+        ask_within(world, pod, &lines, WRITE_TRIPS, 4 * ELEMENTS * PADDING.len()).pop().unwrap_or_default()
     };
     for (other_writes, reply) in [("PING", "8"), ("SET lock other; DEL lock", "QUEUED")] {
         ask(world, &mut pod, "WATCH lock");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::{LAG, POD, VOTERS, check, expect, round_trips, set_links, slow_links, words};
+use super::{LAG, POD, VOTERS, ask, check, expect, round_trips, set_links, slow_links, words};
 use crate::network::IDLE_LIMIT;
 use crate::pods::{Client, Pods};
 use crate::{counters, story};
@@ -91,6 +91,17 @@ pub(super) fn outlast_a_pause(world: &mut Pods) {
     let (reply, _) = last_reply(world, &mut pod, 1, "the widest script");
     let requests = world.weather.traffic(&world.name(POD)).0 - requests_before;
     check(reply == ["1"] && requests <= 1 + VOTERS, || format!("the widest script took {requests} requests"));
+}
+
+/// Its home is busy until a large write is settled, and would seem silent to the next command.
+pub(super) fn are_answered_once_settled(world: &mut Pods) {
+    let mut pod = world.connect(POD);
+    expect(world, &mut pod, "RPUSH list first", &["1"]);
+    slow_links(world);
+    ask(world, &mut pod, &script_of_keys(300));
+    for voter in 0..VOTERS {
+        world.expect(voter, "GET 300", &[""]);
+    }
 }
 
 fn script_of_keys(count: usize) -> String {

@@ -8,6 +8,7 @@ mod long_commands;
 mod outage;
 mod queues;
 mod tracking;
+mod writes;
 
 use std::ops::Range;
 use std::time::Duration;
@@ -21,18 +22,23 @@ const VOTERS: usize = 3;
 const POD: usize = VOTERS;
 const OTHER_POD: usize = POD + 1;
 const LAG: Duration = Duration::from_millis(20);
-/// The most round trips of a transaction on a voter.
-const TRANSACTION_TRIPS: u128 = 3;
+/// The most round trips of a small write.
+const WRITE_TRIPS: u128 = 2;
 
 type Episode = (&'static str, fn(&mut Pods));
 
 /// These count, and nothing in them depends on the seed.
-const COSTS: [Episode; 15] = [
+const COSTS: [Episode; 20] = [
     ("every read takes two round trips", costs::every_read),
     ("many keys take two round trips", costs::many_keys),
     ("a write is sent as it came", costs::writes),
+    ("every write takes two round trips", writes::take_two_round_trips),
+    ("every write takes two syncs", writes::take_two_syncs),
+    ("a write is read at once", writes::are_read_at_once),
+    ("an answered write outlives its home", writes::outlive_their_home),
     ("a long command is sent as it came", long_commands::run_on_a_replica),
     ("a large write is waited for", long_commands::outlast_a_pause),
+    ("a large write is answered once it is settled", long_commands::are_answered_once_settled),
     ("a pop waits where the push runs", queues::pop_waits_at_home),
     ("readers of a stream wait where it is written", queues::readers_wait_at_home),
     ("readers that come and go starve nobody", queues::readers_come_and_go),

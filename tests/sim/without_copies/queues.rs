@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::{OTHER_POD, POD, TRANSACTION_TRIPS, VOTERS, ask, check, expect, round_trips, slow_links, words};
+use super::{OTHER_POD, POD, VOTERS, WRITE_TRIPS, ask, check, expect, round_trips, slow_links, words};
 use crate::counters::{self, DECISION};
 use crate::network::IDLE_LIMIT;
 use crate::pods::{Client, Pods};
@@ -46,7 +46,7 @@ pub(super) fn pop_waits_at_home(world: &mut Pods) {
             let (served, mut replies) = world.hear(&mut worker, 1, pop);
             check(replies.pop().is_some_and(|said| words(pop, said).contains(&"job".to_owned())), || pop.to_owned());
             let (trips, decisions) = (round_trips(served - began), decisions(world) - before);
-            check(!is_counted || (trips <= 1 + TRANSACTION_TRIPS && decisions == 1), || {
+            check(!is_counted || (trips <= WRITE_TRIPS && decisions == 1), || {
                 format!("{pop}: {trips} round trips, {decisions} decisions")
             });
         }

@@ -48,7 +48,7 @@ use crate::api::admission::fair::FairPermit;
 use crate::api::admission::load::{Demand, LoadPermit};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
-use crate::replication::register::{OnChosen, OnConflict};
+use crate::replication::register::OnConflict;
 use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction};
 use crate::store::update::{Condition, Row, Writes};
 use crate::types::{Ballot, Key, ShardId};
@@ -103,8 +103,8 @@ pub(in crate::api) struct Attempts<'a> {
     has_waited: bool,
     /// `None` if writes have only the usual timeout.
     pub(in crate::api) outage_grace: Option<OutageGrace>,
-    /// For the next write of several keys.
-    pub(in crate::api) on_chosen: Option<OnChosen>,
+    /// Is told when the next write of several keys is certain to take effect, with its version if that is known.
+    pub(in crate::api) on_chosen: Option<tokio::sync::oneshot::Sender<Option<Ballot>>>,
 }
 
 /// Lets a write wait for a majority beyond the usual timeout, so that its outcome is known after an outage.

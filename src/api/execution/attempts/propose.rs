@@ -6,13 +6,15 @@
 use std::sync::Weak;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
+
 use super::{Attempts, RowsByKey};
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::execution::transact;
 use crate::api::execution::transaction_buffer::unchanged_since;
-use crate::replication::register::OnConflict;
-use crate::store::transaction::Transaction;
+use crate::replication::register::{OnConflict, OnOutcomeChosen};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Change, Condition, Outcome, Update, Verdict};
 use crate::types::{Ballot, Key};
 
@@ -131,7 +133,7 @@ impl Attempts<'_> {
             transaction,
             timeout,
             on_conflict,
-            self.on_chosen.take(),
+            self.on_chosen.take().map(send_version),
         );
         let Ok(result) = Box::pin(proposing).await? else { return Ok(ProposalResult::Contended) };
         let version = version_of(&result.outcomes);
@@ -161,6 +163,12 @@ fn is_refused(outcome: &Outcome) -> bool {
 fn version_of<'a>(outcomes: impl IntoIterator<Item = &'a Outcome>) -> Ballot {
     let written = outcomes.into_iter().filter(|outcome| outcome.verdict == Verdict::Written);
     written.filter_map(|outcome| outcome.after.as_ref()).map(|row| row.upd).next().unwrap_or_default()
+}
+
+fn send_version(version_tx: oneshot::Sender<Option<Ballot>>) -> OnOutcomeChosen {
+    Box::new(|outcome: Option<&TransactionOutcome>| {
+        let _ = version_tx.send(outcome.map(|outcome| version_of(&outcome.outcomes)));
+    })
 }
 
 /// If the transaction is on a single key, moves its condition and its change into an update. That costs no more than any other write.

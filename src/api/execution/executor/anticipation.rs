@@ -24,9 +24,11 @@ pub(super) struct Anticipation {
 impl Anticipation {
     pub(super) fn of(batch: &RunningBatch, hot: &Key) -> Self {
         let latch = LatchName::of(&batch.shard, hot);
+        let of_key = batch.latched.entries.iter().filter(|queued| queued.latches.contains(&latch));
         Self {
             hot: Address { shard: batch.shard.clone(), key: hot.clone() },
-            entries: batch.latched.entries.iter().filter(|queued| queued.latches.contains(&latch)).count(),
+            // Those that are answered early are back by the time that the batch ends.
+            entries: of_key.filter(|queued| !queued.entry.is_answered_once_chosen()).count(),
             batch_began: batch.service.monotonic(),
         }
     }

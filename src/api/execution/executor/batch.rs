@@ -18,7 +18,7 @@ use super::batch_execution::{BatchEvaluator, BatchExecution, EntryResult};
 use super::batched_transaction::EvaluatedTransaction;
 use super::command::{CommandResult, CommandWork, QueuedCommand, missing_outcome_error};
 use super::lease::HomeLease;
-use super::queue_entry::{EntrySource, ForwardError, ForwardOutcome, QueueEntry};
+use super::queue_entry::{EntrySource, ForwardError, QueueEntry};
 use super::response::CommandResponse;
 use super::state::RunningBatch;
 use super::workers::retry_in_outage;
@@ -264,10 +264,7 @@ fn reply_to_entries(batch: &mut RunningBatch, entry_results: Vec<EntryResult>, v
                 drop(result_tx.send(result));
             }
             (Some(EntrySource::Forwarded(_, result_tx)), EntryResult::Forwarded(mut result)) => {
-                // Commands that have written nothing may still report a row that others of the batch have written.
-                if let Ok(ForwardOutcome::Unwritten(unwritten)) = &mut result {
-                    unwritten.replies.iter_mut().for_each(|reply| reply.set_version(version));
-                }
+                result.iter_mut().for_each(|outcome| outcome.set_version(version));
                 drop(result_tx.send(result));
             }
             _ => {}

@@ -49,7 +49,7 @@ pub(super) enum PeerRequest {
     Withdraw(u64),
 }
 
-/// The receipt's row on the home, and those of its keys that have been written since the batch began.
+/// The receipt's row, and those of its keys that the home's write changes.
 pub(super) type SentReceipt = (Row, Vec<Key>);
 
 /// The row in which the home records a batch's replies.
@@ -110,6 +110,7 @@ pub(super) struct StandingRequest {
     /// Without one, the home answers `NeedsReceipt` once there is an element.
     pub(super) receipt: Option<ReceiptNumber>,
     pub(super) quota_bytes_left: Option<u64>,
+    pub(super) has_copy: bool,
     /// Each pop, and for how many clients it stands.
     pub(super) pops: Vec<(ForwardedCommand, usize)>,
     /// The replicas that the origin has found silent.
@@ -137,7 +138,7 @@ impl From<HomeAnswer> for BatchAnswer {
     }
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct UnwrittenReplies {
     /// The replies to a prefix of the commands.
     pub(super) replies: Vec<RecordedReply>,

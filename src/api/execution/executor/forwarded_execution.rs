@@ -22,6 +22,7 @@ use crate::api::execution::transaction_buffer::{CommandEffect, RowVersion, Trans
 use crate::api::messages::Publication;
 use crate::replication::forwarding::RunPermit;
 use crate::store::transaction::SMALL_KEYS_MAX;
+use crate::store::update::Row;
 use crate::types::{Ballot, Key};
 
 impl BatchEvaluator<'_, '_> {
@@ -137,7 +138,9 @@ impl BatchEvaluator<'_, '_> {
         };
         let replies = forwarded.earlier_replies.iter().cloned().chain(replies).collect();
         let buffer = &mut self.execution.buffer;
+        let written_keys = used_keys.iter().filter(|key| buffer.is_written(key)).cloned().collect();
         let receipt = permit.into_row(replies, used_keys.into_iter().collect(), still_hot, buffer.time());
+        let outcome = ForwardOutcome::InReceipt((Row { value: receipt.clone(), upd: Ballot::ZERO }, written_keys));
         buffer.begin_command();
         // Reading the receipt makes its version a condition of the write. So the commands take effect only if the origin has not
         // cancelled them, and at most once.
@@ -147,7 +150,7 @@ impl BatchEvaluator<'_, '_> {
         if let Some(notice) = &forwarded.large_write {
             notice.send_if_due(&self.batch.service, &self.execution.buffer).await;
         }
-        Ok(Some(EntryResult::Forwarded(Ok(ForwardOutcome::InReceipt))))
+        Ok(Some(EntryResult::Forwarded(Ok(outcome))))
     }
 }
 

@@ -408,10 +408,12 @@ impl Forwarder {
     /// Makes this node's reads show a write of the home that has this `version`, and has used these keys. False if it cannot.
     pub(super) async fn make_visible(&self, keys: Vec<Key>, version: Ballot) -> bool {
         let Self { service, shard, .. } = self;
-        // Without a copy, reads ask a majority. Only leases, clients' caches and later messages need to know of the write.
+        // Without a copy, reads ask a majority. Only leases, caches and later messages need to know of the write.
         if service.replicator.is_remote(shard) {
-            service.store().shard(shard).note_remote_write(version);
+            let remembered = service.store().shard(shard);
+            remembered.note_remote_write(version);
             for key in keys.into_iter().filter(|key| !key.is_internal()) {
+                remembered.forget_remote_row(&key);
                 service.peers.get().inspect(|peers| peers.leases().give_up(shard, &key));
                 service.on_own_remote_write(shard, &key, version);
                 service.messages.note_commit(shard, key, version);

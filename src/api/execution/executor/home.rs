@@ -19,7 +19,7 @@ use super::command::{CommandResult, CommandWork, QueuedCommand};
 use super::forwarded_batch::{
     BatchAnswer, BatchRequest, ForwardedWork, HomeAnswer, PeerRequest, StandingRequest, UnpackError,
 };
-use super::home_answers::{CallAborted, HomeAnswerSender, HomeContext, can_be_home, final_answer, sent_receipt};
+use super::home_answers::{CallAborted, HomeAnswerSender, HomeContext, can_be_home, final_answer};
 use super::large_write::LargeWriteNotice;
 use super::queue_entry::{EntrySource, ForwardError, ForwardOutcome, HomeResult, LatchName, QueueEntry, ReceivedBatch};
 use super::receipt::{RECORDED_BYTES_MAX, long_receipt_bytes_max};
@@ -100,8 +100,7 @@ async fn serve_batch(
     request_bytes: usize,
     answers: &HomeAnswerSender,
 ) -> Result<(), CallAborted> {
-    let (service, shard, receipt, has_copy) =
-        (context.caller.service(), batch.shard.clone(), batch.receipt.clone(), batch.has_copy);
+    let (service, shard, has_copy) = (context.caller.service(), batch.shard.clone(), batch.has_copy);
     // Only an error of the first command is sent as an answer. The home can encode it only if that is a Redis command.
     let has_resp_reply =
         batch.commands.first().is_some_and(|first| !matches!(first.work, ForwardedWork::Transaction(_)));
@@ -110,27 +109,23 @@ async fn serve_batch(
         Err(refusal) => return answers.send(*refusal).await,
     };
     // The channel closes without a result if the batch's task was cancelled.
-    let mut result = with_heartbeat(&context.executor, answers, result_rx).await?.map_err(|_| CallAborted)?;
+    let mut result = match with_heartbeat(&context.executor, answers, result_rx).await?.map_err(|_| CallAborted)? {
+        Ok(ForwardOutcome::InReceipt(sent)) if !has_copy => return answers.send(BatchAnswer::Receipt(sent)).await,
+        result => result,
+    };
     let mut memory = context.caller.reply_reservation(&shard.org);
-    match (&mut result, receipt) {
-        (Ok(ForwardOutcome::InReceipt), Some(receipt)) if !has_copy => {
-            let sent = sent_receipt(service, &shard, &receipt.key).await.ok_or(CallAborted)?;
-            return answers.send(BatchAnswer::Receipt(sent)).await;
+    if let Ok(ForwardOutcome::Unwritten(unwritten)) = &mut result {
+        if !has_copy {
+            unwritten.keys = Vec::new();
         }
-        (Ok(ForwardOutcome::Unwritten(unwritten)), _) => {
-            if !has_copy {
-                unwritten.keys = Vec::new();
-            }
-            for (key, version) in &mut unwritten.keys {
-                let stored = service.last_found(&Address { shard: shard.clone(), key: key.clone() }).await;
-                *version = stored.ok_or(CallAborted)?.last_write();
-            }
-            let bytes = unwritten.replies.iter().filter_map(|reply| reply.out.as_ref()).map(Bytes::len).sum();
-            if let Err(why) = memory.resize(bytes) {
-                result = Err(ForwardError::CommandFailed(why));
-            }
+        for (key, version) in &mut unwritten.keys {
+            let stored = service.last_found(&Address { shard: shard.clone(), key: key.clone() }).await;
+            *version = stored.ok_or(CallAborted)?.last_write();
         }
-        _ => {}
+        let bytes = unwritten.replies.iter().filter_map(|reply| reply.out.as_ref()).map(Bytes::len).sum();
+        if let Err(why) = memory.resize(bytes) {
+            result = Err(ForwardError::CommandFailed(why));
+        }
     }
     if has_copy {
         // Send the commits at once, because the origin waits to see them in its copy.
@@ -272,6 +267,7 @@ fn queue_forwarded(
         reply_bytes_max,
         receipt_bytes_max,
         wants_versions: request.wants_versions,
+        is_answered_once_chosen: !request.has_copy && answers.is_in_parts,
         large_write: answers
             .is_in_parts
             .then(|| LargeWriteNotice { origin: origin.clone(), answers: answers.sender.downgrade() }),

@@ -4,23 +4,19 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::de::IgnoredAny;
 use tokio::sync::mpsc;
 
 use super::dialect::DialectHooks;
-use super::forwarded_batch::{BatchAnswer, HomeAnswer, SentReceipt};
+use super::forwarded_batch::{BatchAnswer, HomeAnswer};
 use super::queue_entry::{ForwardError, ForwardOutcome, HomeResult};
 use super::receipt::RecordedReply;
 use super::{Executor, older_homes};
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
-use crate::api::execution::command::Address;
 use crate::api::execution::parts::{HEARTBEAT, send_parts};
 use crate::api::execution::service::Service;
-use crate::messagepack;
-use crate::replication::forwarding::Receipt;
 use crate::timers::Patience;
-use crate::types::{Key, ShardId};
+use crate::types::ShardId;
 
 /// What serving a call needs. The `caller` has all rights, because the origin has checked those of its clients.
 pub(super) struct HomeContext {
@@ -74,20 +70,11 @@ impl HomeAnswerSender {
     }
 }
 
-/// The receipt's row after the batch's write.
-pub(super) async fn sent_receipt(service: &Service, shard: &ShardId, key: &Key) -> Option<SentReceipt> {
-    let row = service.last_found(&Address { shard: shard.clone(), key: key.clone() }).await?.row?.into_row()?;
-    let (Receipt::<IgnoredAny> { mut keys, .. }, copy) =
-        (messagepack::decode(row.value.as_bytes()).ok()?, service.store().shard(shard));
-    keys.retain(|key| copy.committed_in_memory(key).is_none_or(|stored| stored.last_write() >= row.upd));
-    Some((row, keys))
-}
-
 /// Translates the result of a forwarded batch into the last answer of its call. `None` if it is unknown whether the batch was written.
 /// Without an answer, the origin cancels the batch and turns to another home.
 pub(super) fn final_answer(context: &HomeContext, result: HomeResult, has_resp_reply: bool) -> Option<BatchAnswer> {
     let answer = match result {
-        Ok(ForwardOutcome::InReceipt) => HomeAnswer::SeeReceipt,
+        Ok(ForwardOutcome::InReceipt(_)) => HomeAnswer::SeeReceipt,
         Ok(ForwardOutcome::Unwritten(unwritten)) => return Some(BatchAnswer::Unwritten(unwritten)),
         Err(ForwardError::NeedsReceipt) => return Some(BatchAnswer::NeedsReceipt),
         Err(ForwardError::ReceiptUnusable) => HomeAnswer::ReceiptUnusable,

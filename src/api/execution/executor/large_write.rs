@@ -14,6 +14,10 @@ use crate::types::NodeId;
 
 const LARGE_BYTES_MIN: usize = 512 * 1024;
 
+pub(super) fn is_large_write(buffer: &TransactionBuffer) -> bool {
+    buffer.rows() > SMALL_KEYS_MAX || buffer.bytes() >= LARGE_BYTES_MIN
+}
+
 /// The call on which an origin waits for its batch. It does not keep that call open.
 pub(super) struct LargeWriteNotice {
     pub(super) origin: NodeId,
@@ -23,7 +27,7 @@ pub(super) struct LargeWriteNotice {
 impl LargeWriteNotice {
     /// Sends the notice if the buffer's write is large.
     pub(super) async fn send_if_due(&self, service: &Service, buffer: &TransactionBuffer) {
-        if (buffer.rows() > SMALL_KEYS_MAX || buffer.bytes() >= LARGE_BYTES_MIN)
+        if is_large_write(buffer)
             && let (Some(answers), Some(peers)) = (self.answers.upgrade(), service.peers.get())
             && let Ok(notice) = rmp_serde::to_vec(&BatchAnswer::LargeWrite)
             && send_parts(&answers, &notice).await

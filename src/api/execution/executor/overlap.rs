@@ -1,22 +1,24 @@
-//! Lets a connection's next batch begin as soon as the one before is chosen, a round trip before that is settled and visible.
+//! What happens as soon as a batch is chosen, a round trip before it is settled and visible (rule 26 of docs/protocol.md): its connection's
+//! next batch begins, and nodes without a copy get their answers.
 //!
 //! The order holds, because every round and check on the keys of a chosen bundle finds it (rules 14 and 19 of docs/protocol.md). What does
-//! not ask the replicas has to wait: a local read of those keys, a list, a message and a reply.
+//! not ask the replicas has to wait: a local read of those keys, a list, a message, and a reply to a node with a copy.
 //!
-//! If a chosen batch is not settled in time, its clients get `TIMEOUT`. It takes effect all the same, so the next one goes on, with its messages.
+//! If a chosen batch is not settled in time, the clients that still wait get `TIMEOUT`. It takes effect all the same, so the next one goes on, with its messages.
 
 use std::pin::pin;
 use std::sync::Arc;
 
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use super::batch_execution::BatchExecution;
-use super::queue_entry::LatchName;
+use super::batch_execution::{BatchExecution, EntryResult};
+use super::large_write::is_large_write;
+use super::queue_entry::{EntrySource, LatchName, QueueEntry};
 use super::sequence::SequenceTag;
 use super::state::RunningBatch;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::attempts::{Attempts, CommitResult};
-use crate::types::Key;
+use crate::types::{Ballot, Key};
 
 impl RunningBatch {
     /// Tries to commit an attempt, and returns once the batches before it have ended. The next batch waits likewise for the guard.
@@ -27,16 +29,22 @@ impl RunningBatch {
     ) -> (Result<CommitResult, ApiError>, Option<OwnedMutexGuard<()>>) {
         // An entry that has waited for undeclared keys may write them without their latches, where a local read would not wait for it.
         let may_overlap = execution.buffer.rows() > 1 && self.entries().all(|entry| entry.requeues == 0);
-        let chosen = self.sole_sequence().filter(|_| may_overlap).map(|sequence| {
-            let (chosen_tx, chosen) = oneshot::channel();
-            attempts.on_chosen = Some(Box::new(move || chosen_tx.send(()).unwrap_or_default()));
-            async move { Some(chosen.await.ok().map(|()| Arc::clone(&sequence.settling))?.lock_owned().await) }
-        });
+        let sequence = self.sole_sequence().filter(|_| may_overlap);
+        let (chosen_tx, chosen) = oneshot::channel();
+        // An origin's next command would find its home still busy with a large write, and take it for silent.
+        let answers_early =
+            !is_large_write(&execution.buffer) && self.entries().any(QueueEntry::is_answered_once_chosen);
+        attempts.on_chosen = (sequence.is_some() || answers_early).then_some(chosen_tx);
         let mut committing = pin!(attempts.try_commit(&execution.buffer));
         let result = tokio::select! {
             biased;
             result = &mut committing => result,
-            Some(settling) = async { chosen?.await } => {
+            Some(settling) = async {
+                if let Some(version) = chosen.await.ok()? {
+                    self.answer_origins(execution, version);
+                }
+                Some(Arc::clone(&sequence?.settling).lock_owned().await)
+            } => {
                 let is_used = |latch: &LatchName| matches!(latch, LatchName::Key(at) if execution.buffer.is_used(&at.key));
                 let ready = self.executor.schedule.lock().release(&mut self.latched, execution.entry_results.len(), is_used);
                 self.executor.start_all(ready);
@@ -47,6 +55,20 @@ impl RunningBatch {
         };
         self.wait_for_earlier_batches().await;
         (result, None)
+    }
+
+    /// Answers the origins that need not wait until the write of this `version` is settled. Their entries keep their latches until then.
+    fn answer_origins(&mut self, execution: &BatchExecution, version: Ballot) {
+        for (queued, result) in self.latched.entries.iter_mut().zip(&execution.entry_results) {
+            if queued.entry.is_answered_once_chosen()
+                && let EntrySource::Forwarded(_, result_tx) = &mut queued.entry.source
+                && let EntryResult::Forwarded(Ok(outcome)) = result
+            {
+                let (mut outcome, (unheard_tx, _)) = (outcome.clone(), oneshot::channel());
+                outcome.set_version(version);
+                drop(std::mem::replace(result_tx, unheard_tx).send(Ok(outcome)));
+            }
+        }
     }
 
     /// The sequence of all entries, if they are of one connection.

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::Executor;
 use super::command::{QueuedCommand, ValuesAtHand};
 use super::forwarded_batch::{BatchAnswer, HomeAnswer, ReceiptNumber, StandingRequest, UnwrittenReplies};
-use super::home_answers::{CallAborted, HomeAnswerSender, HomeContext, can_be_home, final_answer, sent_receipt};
+use super::home_answers::{CallAborted, HomeAnswerSender, HomeContext, can_be_home, final_answer};
 use super::queue_entry::{ForwardOutcome, HomeResult, ReceivedBatch};
 use super::receipt::RecordedReply;
 use crate::api::execution::command::Address;
@@ -59,6 +59,8 @@ struct ParkedRequest {
     shard: ShardId,
     receipt: Option<ReceiptNumber>,
     quota_bytes_left: Option<u64>,
+    /// Whether its origin has a copy of the shard.
+    has_copy: bool,
     /// Each pop, and how many clients wait with it.
     pops: Vec<(Arc<QueuedCommand>, usize)>,
     /// `Some` while it is parked. Whoever takes this queues its entry, and sends the channel of that entry's result.
@@ -88,7 +90,7 @@ impl ParkedRequest {
                 }
             }
         }
-        tries.quota_bytes_left = self.quota_bytes_left;
+        (tries.quota_bytes_left, tries.is_answered_once_chosen) = (self.quota_bytes_left, !self.has_copy);
         let _ = waker.take_if(|_| !tries.commands.is_empty())?.send(executor.enqueue_forwarded(&self.shard, tries));
         Some(woken)
     }
@@ -202,7 +204,7 @@ impl Executor {
 pub(super) async fn serve_standing(
     context: &HomeContext,
     origin: &NodeId,
-    StandingRequest { id, shard, receipt, quota_bytes_left, pops, .. }: StandingRequest,
+    StandingRequest { id, shard, receipt, quota_bytes_left, has_copy, pops, .. }: StandingRequest,
     answers: &HomeAnswerSender,
 ) -> Result<(), CallAborted> {
     let (executor, service) = (&context.executor, context.caller.service());
@@ -212,7 +214,7 @@ pub(super) async fn serve_standing(
     };
     let Some(pops) = pops.into_iter().map(unpack).collect() else { return answers.send(HomeAnswer::RunAtOrigin).await };
     let (waker, withdrawn) = Default::default();
-    let parked = Arc::new(ParkedRequest { shard, receipt, quota_bytes_left, pops, waker, withdrawn });
+    let parked = Arc::new(ParkedRequest { shard, receipt, quota_bytes_left, has_copy, pops, waker, withdrawn });
     let Some(registration) = executor.park((origin.clone(), id), &parked) else {
         return answers.send(HomeAnswer::RunAtOrigin).await;
     };
@@ -244,11 +246,13 @@ pub(super) async fn serve_standing(
         }
     };
     drop(registration);
-    let (Ok(ForwardOutcome::InReceipt), Some(receipt)) = (&result, &parked.receipt) else {
-        let has_resp_reply = false;
-        return answers.send(final_answer(context, result, has_resp_reply).ok_or(CallAborted)?).await;
+    let (sent, receipt) = match (result, &parked.receipt) {
+        (Ok(ForwardOutcome::InReceipt(sent)), Some(receipt)) => (sent, receipt),
+        (result, _) => {
+            let has_resp_reply = false;
+            return answers.send(final_answer(context, result, has_resp_reply).ok_or(CallAborted)?).await;
+        }
     };
-    let sent = sent_receipt(service, &parked.shard, &receipt.key).await.ok_or(CallAborted)?;
     if is_origin_alive && !answers.is_closed() {
         service.replicator.flush_to(origin);
         return answers.send(BatchAnswer::Receipt(sent)).await;

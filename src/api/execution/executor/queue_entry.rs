@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use super::Executor;
 use super::command::{CommandKind, CommandResult, CommandWork, QueuedCommand};
-use super::forwarded_batch::{ReceiptNumber, UnwrittenReplies};
+use super::forwarded_batch::{ReceiptNumber, SentReceipt, UnwrittenReplies};
 use super::large_write::LargeWriteNotice;
 use super::receipt::{RECORDED_BYTES_MAX, RecordedReply};
 use super::sequence::{SequenceTag, after_unknown_error};
@@ -22,7 +22,7 @@ use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::listening::presence::client_disconnected;
 use crate::traces::TraceSpan;
-use crate::types::{Key, ShardId};
+use crate::types::{Ballot, Key, ShardId};
 
 /// The name of a latch. The schedule runs commands that need the same latch in order.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -81,6 +81,8 @@ pub(super) struct ReceivedBatch {
     pub(super) receipt_bytes_max: usize,
     /// The origin needs the versions that scripts and transactions have read.
     pub(super) wants_versions: bool,
+    /// The origin has no copy that must show the write first, so it is answered once that is chosen (rule 26 of docs/protocol.md).
+    pub(super) is_answered_once_chosen: bool,
     /// `None` if the origin knows no such notice.
     pub(super) large_write: Option<LargeWriteNotice>,
     pub(super) commands: Vec<Arc<QueuedCommand>>,
@@ -99,6 +101,7 @@ impl ReceivedBatch {
             reply_bytes_max: Some(RECORDED_BYTES_MAX),
             receipt_bytes_max: RECORDED_BYTES_MAX,
             wants_versions: false,
+            is_answered_once_chosen: false,
             large_write: None,
             commands,
             waiting_pops: Vec::new(),
@@ -110,9 +113,21 @@ impl ReceivedBatch {
 pub(super) type HomeResult = Result<ForwardOutcome, ForwardError>;
 
 /// Where the replies to a forwarded batch are.
+#[derive(Clone)]
 pub(super) enum ForwardOutcome {
-    InReceipt,
+    InReceipt(SentReceipt),
     Unwritten(UnwrittenReplies),
+}
+
+impl ForwardOutcome {
+    /// Fills in the version of the batch's write, which is not known while its commands run.
+    pub(super) fn set_version(&mut self, version: Ballot) {
+        match self {
+            Self::InReceipt((row, _)) => row.upd = version,
+            // Commands that have written nothing may still report a row that others of the batch have written.
+            Self::Unwritten(unwritten) => unwritten.replies.iter_mut().for_each(|reply| reply.set_version(version)),
+        }
+    }
 }
 
 /// Why a forwarded batch has no replies, as far as the home knows.
@@ -150,6 +165,10 @@ impl QueueEntry {
             EntrySource::Client(command, _) => std::slice::from_ref(command),
             EntrySource::Forwarded(forwarded_batch, _) => &forwarded_batch.commands,
         }
+    }
+
+    pub(super) fn is_answered_once_chosen(&self) -> bool {
+        matches!(&self.source, EntrySource::Forwarded(batch, _) if batch.is_answered_once_chosen)
     }
 
     pub(super) fn is_lease(&self) -> bool {

@@ -283,7 +283,8 @@ impl Forwarder {
         let quota = offer.first().ok_or(NoAnswer::Ended)?.1.caller.bytes_left(&self.shard).await;
         let (Some(pops), Ok(quota_bytes_left)) = (pops, quota) else { return Ok(HomeAnswer::RunAtOrigin.into()) };
         let silent = self.service.peers.get().ok_or(NoAnswer::Ended)?.liveness().silent_peers();
-        let request = StandingRequest { id, shard: self.shard.clone(), receipt, quota_bytes_left, pops, silent };
+        let (shard, has_copy) = (self.shard.clone(), !self.service.replicator.is_remote(&self.shard));
+        let request = StandingRequest { id, shard, receipt, quota_bytes_left, has_copy, pops, silent };
         let mut call = HomeCall::open(&self.service, home, STANDING_PATIENCE, &PeerRequest::Stand(request)).await?;
         // The first heartbeat says that the home knows the request, so that a withdrawal cannot overtake it.
         if let Some(last) = call.next().await? {

@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 
 use super::{Core, Effect, Task, block_in_place_if_costly};
 use crate::clock::Now;
+use crate::replication::forwarding::RECEIPTS_PREFIX;
 use crate::replication::peer_protocol::PeerBatch;
 use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, OpId, Refusal, Sealed};
@@ -44,12 +45,15 @@ impl Core {
             }
             return;
         }
-        if let Some(id) = self.rounds.proposer().client_of_chosen(ballot) {
-            self.requests.on_transaction_chosen(id);
+        if let Some((id, outcome)) = self.rounds.proposer().outcome_of_chosen(ballot) {
+            self.requests.on_transaction_chosen(id, outcome);
         }
         // Back off if another node's round has claimed these keys.
         if self.rounds.defer_to_claim(now, message) {
             return;
+        }
+        if let BundleBody::Prepare { .. } = message.body {
+            self.announce_prepare(now, ballot, recipients.iter().copied());
         }
         let (epoch, short_learn) = (self.members.epoch(), learn_without_records(message));
         let mut patch = None;
@@ -69,7 +73,14 @@ impl Core {
     fn bundle_recipients(&mut self, now: Now, request: &BundleMessage) -> Vec<usize> {
         let Self { rounds, members, .. } = self;
         let me = members.active_slot().filter(|_| !rounds.acceptor().has_lost(&request.shard));
-        rounds.recipients(request, |replica| me == Some(replica) || members.takes_conditional_accepts(now, replica))
+        // An idle node keeps the Prepare, to tell its client for sure that nothing was written if the replicas are gone. What has become
+        // of a forwarded batch, its origin finds out by the receipt.
+        let is_receipt = |key: &Key| key.as_str().starts_with(RECEIPTS_PREFIX);
+        let is_forwarded = matches!(&request.body, BundleBody::Prepare { keys, .. } if keys.iter().any(is_receipt));
+        let is_ready = |replica| {
+            members.takes_conditional_accepts(replica) && (is_forwarded || members.has_voted_lately(now, replica))
+        };
+        rounds.recipients(request, |replica| me == Some(replica) || is_ready(replica))
     }
 
     /// What a conditional Accept is to this node: the `accept` if it has promised that ballot by now, or else a `Prepare`.
@@ -241,6 +252,15 @@ impl Core {
             // Treat the message as lost. The sender will retry.
             Err(_) => return,
         };
+        if let BundleBody::Read { .. } = body
+            && let bytes = message.transfer_cost()
+            && let Some(bundle) = keys.iter().zip(&stored).find_map(|(key, stored)| {
+                self.bundle_to_await(now, &Address { shard: shard.clone(), key: key.clone() }, stored, bytes)
+            })
+        {
+            let task = Task::Bundle { from, epoch, address, message, is_conditional: false };
+            return self.intent_waiters.add(bundle, task, bytes);
+        }
         if let BundleBody::Accept(bundle) = body {
             let records = bundle.records.iter().zip(&stored).map(|((key, record), stored)| (key, record, stored));
             if let Some(awaited) = self.leases.grantor.on_accept(now.monotonic, shard, records) {

@@ -57,6 +57,7 @@ pub(in crate::replication::quorum) fn dispatch(message: PeerMessage, it: Arrival
         M::Bundle(message) => it.of_member(|core, now, from| core.receive_bundle(now, from, message))?,
         M::ConditionalAccept(bundle) => it.of_member(|core, now, from| core.on_conditional_accept(now, from, bundle))?,
         M::ReleaseClaim(_, ballot) => it.of_member(|core, _, _| core.rounds.release_claim(ballot))?,
+        M::ExpectPrepare(ballot) => it.of_member(|core, now, _| core.rounds.expect_prepare(now, ballot, &core.files))?,
         M::Relay(keys, bundles) => it.of_member(|core, now, from| core.members.relay_for_observer(now, from, &keys, bundles))?,
 
         M::Check(check) => it.of_node(|core, now, node| core.on_check(now, node, check))?,

@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use super::{Arrival, Core, Effect, Task, dispatch};
 use crate::clock::Now;
+use crate::cluster::hello::VERSION_WITH_NAMED_MESSAGES;
 use crate::replication::patch;
 use crate::replication::peer_protocol::{PeerBatch, PeerMessage};
 use crate::replication::quorum::traced::RoundMessage;
@@ -133,6 +134,9 @@ impl Core {
         let replica_set = self.rounds.replica_set(&request.address.shard);
         // A majority of the replicas must get the request without delay, even if some of them count as lagging.
         self.members.ensure_prompt_majority(&replica_set);
+        if let Body::Prepare { .. } = request.body {
+            self.announce_prepare(now, ballot, replica_set.replicas.iter().copied());
+        }
         // A ballot may be sent only if the durable ceiling covers it, so that a restart never issues it again.
         let may_send_now = is_read || ballot <= self.rounds.acceptor().ceiling();
         if may_send_now && let Err(broken) = self.rounds.check_outgoing(request) {
@@ -152,6 +156,15 @@ impl Core {
                 self.vote(now, to, message, stored);
             } else {
                 self.members.send_patched(now, to, message, patched.as_ref());
+            }
+        }
+    }
+
+    /// If this Prepare makes this node raise its ceiling, has the `replicas` raise theirs at the same time, and not afterwards.
+    pub(super) fn announce_prepare(&self, now: Now, ballot: Ballot, replicas: impl Iterator<Item = usize>) {
+        if ballot > self.rounds.acceptor().latest_ceiling() {
+            for to in replicas.filter(|replica| self.members.peer_speaks(*replica, VERSION_WITH_NAMED_MESSAGES)) {
+                self.members.send_at_once(now, to, PeerMessage::ExpectPrepare(ballot));
             }
         }
     }
@@ -244,6 +257,12 @@ impl Core {
             return self.members.send(now, from, Message { address: message.address, body });
         }
         let (epoch, Address { shard, key }) = (self.members.epoch(), &message.address);
+        if let Body::Read { .. } | Body::Prepare { .. } = message.body
+            && let bytes = message.estimated_bytes()
+            && let Some(bundle) = self.bundle_to_await(now, &message.address, stored, bytes)
+        {
+            return self.intent_waiters.add(bundle, Task::Message { from, epoch, message }, bytes);
+        }
         match &message.body {
             Body::Read { .. } if self.members.active_slot().is_none() => return,
             Body::Prepare { .. } => self.leases.grantor.on_prepare(now.monotonic, shard, key),

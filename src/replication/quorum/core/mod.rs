@@ -33,6 +33,7 @@ mod dispatch;
 mod effect;
 mod files;
 mod inputs;
+mod intent_waiters;
 mod leases;
 mod members;
 mod messages;
@@ -53,6 +54,7 @@ pub(super) use self::dispatch::{Arrival, dispatch};
 use self::effect::Effect;
 pub(super) use self::files::Appender;
 use self::files::{Files, Task};
+use self::intent_waiters::IntentWaiters;
 use self::leases::Leases;
 use self::members::Members;
 pub(super) use self::members::Time;
@@ -96,6 +98,7 @@ pub(super) struct Core {
     requests: Requests,
     checker: Checker<CheckClient>,
     leases: Leases,
+    intent_waiters: IntentWaiters,
     patcher: Patcher,
     traced: TracedRounds,
     /// A peer's batch with messages has arrived since the last slow tick.
@@ -129,6 +132,7 @@ impl Core {
             files: Files::new(appender, &handles),
             checker: Checker::new(handles.handshake.boot() << BOOT_SHIFT),
             leases: Leases::new(&handles),
+            intent_waiters: IntentWaiters::default(),
             patcher: Patcher::default(),
             traced: TracedRounds::default(),
             has_received_messages: false,
@@ -193,6 +197,7 @@ impl Core {
             || self.checker.waiting_reads() > 0
             || self.members.has_delayed_messages()
             || self.leases.holds_accepts()
+            || !self.intent_waiters.is_empty()
             || self.members.awaits_voters()
     }
 
@@ -303,6 +308,7 @@ impl Core {
         self.rounds.on_tick(now);
         self.checker.on_tick(now.monotonic);
         self.leases.on_tick();
+        self.release_intent_waiters(now);
     }
 
     /// Periodic work that runs ten times a second, and less often on an idle node.

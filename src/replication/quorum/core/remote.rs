@@ -26,6 +26,10 @@ impl Core {
                 let stored = self.files.remote_row(&address);
                 if let Some((ballot, request)) = self.rounds.start_round_without_copy(now, &address, stored.row) {
                     self.send_request(now, ballot, &request, None);
+                    // No batch of the journal takes the ceiling along here, so every half second a write would wait for it.
+                    if matches!(request.body, Body::Prepare { .. }) && !self.handles.clock.is_in_doubt() {
+                        self.rounds.extend_ceiling(now);
+                    }
                 }
             }
             Task::Chosen { address, record, decisions } => {

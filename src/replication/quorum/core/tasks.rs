@@ -53,6 +53,8 @@ impl Core {
             }
             Task::CommitBundle { bundle, completed, .. } => {
                 block_in_place_if_costly(bundle.processing_cost(), || self.commit_bundle(now, bundle, completed));
+                // On a busy key, the next bundle is right behind.
+                self.release_intent_waiters(now);
             }
             Task::LocalWrite { address, op, id } => {
                 match self.requests.journal_local_write(now, &address, op, id, stored, &mut self.rounds) {

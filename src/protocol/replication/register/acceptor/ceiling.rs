@@ -16,12 +16,24 @@ use crate::types::Ballot;
 const SHORT_CEILING_LEAD: Duration = Duration::from_millis(16);
 
 impl Acceptor {
-    /// Raises the ceiling if the clock has used up half of its lead. The driver calls this when a batch is about to be written anyway, so
-    /// that few ballots wait for a write of the ceiling alone.
+    /// Raises the ceiling if the clock has used up half of its lead. The driver calls this when a batch is about to be written anyway, and
+    /// after a Prepare in a shard without a copy, so that few ballots wait for a write of the ceiling alone.
     pub fn extend_ceiling(&mut self, now: Now) {
-        let latest_ceiling = self.ceilings_appended.back().map_or(self.ceiling, |(ceiling, _)| *ceiling);
-        if latest_ceiling.0 < now.wall.saturating_add(nanos(self.config.ceiling_lead) / 2) {
+        if self.latest_ceiling().0 < now.wall.saturating_add(nanos(self.config.ceiling_lead) / 2) {
             self.append_ceiling(self.usual_ceiling(now));
+        }
+    }
+
+    /// The highest ceiling that is on disk, or on its way there.
+    #[must_use]
+    pub fn latest_ceiling(&self) -> Ballot {
+        self.ceilings_appended.back().map_or(self.ceiling, |(ceiling, _)| *ceiling)
+    }
+
+    /// Raises the ceiling for a Prepare that has yet to come, unless that would be refused as too far ahead.
+    pub fn expect_prepare(&mut self, ballot: Ballot, now: Now) {
+        if !self.is_too_far_ahead(ballot, now) {
+            self.ensure_ceiling(ballot, now);
         }
     }
 

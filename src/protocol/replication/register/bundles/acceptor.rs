@@ -10,6 +10,7 @@
 //! - `stored` is what the shard holds of each key, in the order of the keys.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use super::index::UnsettledBundle;
 use super::{Bundle, BundleBody, address};
@@ -60,6 +61,13 @@ impl Acceptor {
         let intent_ballot = self.bundles.intent_ballot(address);
         let record_ballot = || self.single_key_vote_ballot(address).max(stored.ballot());
         intent_ballot > Ballot::ZERO && intent_ballot > record_ballot()
+    }
+
+    /// If the key's write intent is that of a bundle which is known to be chosen: the bundle's id, and since when this node has it.
+    pub fn chosen_intent(&self, address: &Address, stored: &Stored) -> Option<(Ballot, Duration)> {
+        let unsettled = self.bundles.with_intent_on(address)?;
+        (unsettled.is_known_chosen() && self.has_write_intent(address, stored))
+            .then_some((unsettled.bundle.id, unsettled.since))
     }
 
     /// The ballot of the key's record that this node has voted for, outside of any unsettled bundle, and not yet stored. Zero if none.

@@ -102,13 +102,15 @@ impl Proposer {
         matches!(phase, Some(BundlePhase::Reading(_) | BundlePhase::Preparing(_)))
     }
 
-    /// The client of the round of this ballot, if its transaction is chosen, and its conditions were met.
-    pub fn client_of_chosen(&self, ballot: Ballot) -> Option<OpId> {
+    /// The client of the round of this ballot, if its transaction is chosen, and its conditions were met. It comes with the answer that
+    /// the client will get once the bundle is settled (rule 26 of docs/protocol.md).
+    pub fn outcome_of_chosen(&self, ballot: Ballot) -> Option<(OpId, &TransactionOutcome)> {
         let round = self.transactions.running.get(&ballot)?;
         let (BundlePhase::Learning(voting), Purpose::Client(id)) = (&round.phase, round.job.purpose) else {
             return None;
         };
-        round.tries.get(voting.own_try?)?.outcome.succeeded.then_some(id)
+        let outcome = &round.tries.get(voting.own_try?)?.outcome;
+        outcome.succeeded.then_some((id, outcome))
     }
 
     /// Starts the waiting transactions whose keys are all free. If two share a key, the older goes first.

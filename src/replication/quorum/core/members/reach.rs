@@ -49,11 +49,13 @@ impl Members {
         self.peers.get(&slot).is_some_and(PeerState::can_vote)
     }
 
-    /// Whether the peer knows conditional Accepts, and has voted lately.
-    pub(crate) fn takes_conditional_accepts(&self, now: Now, slot: usize) -> bool {
-        let has_voted = |peer: &PeerState| peer.voted_at.is_some_and(|at| now.monotonic <= at + ANSWERED_LATELY);
-        let peer = self.peers.get(&slot).filter(|peer| peer.version() >= VERSION_WITH_CONDITIONAL_ACCEPTS);
-        peer.is_some_and(|peer| peer.can_vote() && has_voted(peer))
+    /// Whether the peer can vote, and knows conditional Accepts.
+    pub(crate) fn takes_conditional_accepts(&self, slot: usize) -> bool {
+        self.peers.get(&slot).is_some_and(|peer| peer.can_vote() && peer.version() >= VERSION_WITH_CONDITIONAL_ACCEPTS)
+    }
+
+    pub(crate) fn has_voted_lately(&self, now: Now, slot: usize) -> bool {
+        self.peers.get(&slot).and_then(|peer| peer.voted_at).is_some_and(|at| now.monotonic <= at + ANSWERED_LATELY)
     }
 
     /// The slots of the connected peers.

@@ -160,13 +160,13 @@ impl Requests {
         reply.send(Ok(decision));
     }
 
-    /// Tells a transaction's client, if it has asked, that the transaction will take effect.
-    pub(crate) fn on_transaction_chosen(&mut self, id: OpId) {
+    /// Tells a transaction's client, if it has asked, that the transaction will take effect with this outcome.
+    pub(crate) fn on_transaction_chosen(&mut self, id: OpId, outcome: &TransactionOutcome) {
         if let Some(client) = self.clients.get_mut(id)
             && let ReplyTo::LocalTransaction(DecisionSender::UnlessContended(_, on_chosen)) = &mut client.reply
             && let Some(on_chosen) = on_chosen.take()
         {
-            on_chosen();
+            on_chosen(Some(outcome));
         }
     }
 

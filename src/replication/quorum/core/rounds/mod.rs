@@ -137,6 +137,18 @@ impl Rounds {
         self.acceptor.seal(ballot, now, effect)
     }
 
+    /// Raises the ceiling if it will soon be reached, without anything waiting for that.
+    pub(crate) fn extend_ceiling(&mut self, now: Now) {
+        self.acceptor.extend_ceiling(now);
+    }
+
+    /// A peer is about to send a Prepare of this ballot.
+    pub(crate) fn expect_prepare(&mut self, now: Now, ballot: Ballot, files: &Files) {
+        if self.can_store_records(files) {
+            self.acceptor.expect_prepare(ballot, now);
+        }
+    }
+
     /// Seals an effect until all that is on its way to the journal now is durable, and so visible.
     pub(crate) fn seal_after_pending(&mut self, effect: Effect) -> Sealed<Effect> {
         self.acceptor.seal_until_all_durable(effect)

@@ -14,6 +14,11 @@ use crate::store::Rejection;
 use crate::store::transaction::TransactionOutcome;
 use crate::types::Ballot;
 
+/// What the client of this round is told, if its bundle is chosen and has yet to be settled (rule 26 of docs/protocol.md).
+pub(super) fn early_answer(proposer: &Proposer, ballot: Ballot) -> Option<(OpId, Answer)> {
+    proposer.outcome_of_chosen(ballot).map(|(id, outcome)| (id, Answer::Transaction(outcome.clone())))
+}
+
 impl World {
     /// Proposes the node's waiting local writes, carries out its proposer's actions, and writes its journal without a sync.
     pub(super) fn run_node(&mut self, n: usize) {
@@ -69,7 +74,10 @@ impl World {
             }
             // The request of a round on one key, and that of a round on all keys of a bundle.
             Action::Ask { ballot, message } => self.send_to_all(n, ballot, &Payload::Key(message)),
-            Action::AskAll { ballot, message } => self.send_to_all(n, ballot, &Payload::Bundle(message)),
+            Action::AskAll { ballot, message } => {
+                self.answers.extend(early_answer(&self.nodes[n].proposer, ballot).filter(|_| self.answers_once_chosen));
+                self.send_to_all(n, ballot, &Payload::Bundle(message));
+            }
             Action::Chosen { address, record, announce, decisions } => {
                 if announce {
                     self.announce_record(n, &address, &record);

@@ -1,6 +1,6 @@
 //! An exhaustive model check of transactions in small scenarios: three nodes, two or three keys, and a few clients with one request each.
 //! Messages arrive in any order, late or never, and nodes time out and crash. After each answer, the history must be linearizable:
-//! some order of all requests must respect real time and explain every answer.
+//! some order of all requests must respect real time and explain every answer. A transaction counts as answered once it is chosen.
 //!
 //! - A `Scenario` says what may happen. A `State` is one moment of it: the simulated cluster (`World`), and the clients' calls so far.
 //! - A *bundle* is the records of one transaction. A node that accepts it keeps a *write intent* on each key, until the bundle is settled.
@@ -104,6 +104,7 @@ impl State {
         let calls = vec![None; scenario.clients.len()];
         let mut world = World { on_conflict: scenario.on_conflict, ..World::new(VOTERS, scenario.fault) };
         world.has_conditional_accepts = scenario.has_conditional_accepts;
+        world.answers_once_chosen = true;
         if !scenario.may_widen {
             world.forbid_widening();
         }
@@ -180,7 +181,14 @@ impl State {
         let answers = std::mem::take(&mut next.world.answers);
         for (id, answer) in answers {
             let call = next.calls[client_of(id)].as_mut().expect("an answer needs a request");
-            assert!(call.answer.replace(answer).is_none(), "an answer came twice");
+            let first = call.answer.replace(answer.clone());
+            if first.is_some_and(|first| matches!(first, Answer::Update(_)) || !is_same_answer(&first, &answer)) {
+                return Err(format!("client {} has got two answers", client_of(id)));
+            }
+        }
+        if next.world.rejected_busy.iter().any(|id| next.calls[client_of(*id)].iter().any(|call| call.answer.is_some()))
+        {
+            return Err("a client that has its answer was rejected".to_owned());
         }
         if next.is_linearizable(scenario) { Ok(next) } else { Err(format!("no order explains {:?}", next.calls)) }
     }
@@ -535,6 +543,18 @@ fn faults_in_the_rule_of_conditional_accepts_are_caught() {
         let result = explore(&Scenario { fault: Some(fault), ..scenario }, STATES_MAX);
         assert!(result.is_err(), "no check catches {fault:?}");
     }
+}
+
+/// Rule 26. The read may come at any time, also between the transaction's answer and its Learn.
+#[test]
+fn a_transaction_may_be_answered_once_it_is_chosen_and_no_earlier() {
+    let clients = vec![(0, adds(&["x", "y"])), (1, ClientRequest::Update("x", Update::read()))];
+    let scenario = Scenario { name: "before a read", clients, budget: Budget::default(), ..scenarios().remove(0) };
+    for fault in [Fault::AnsweredAfterOneVote, Fault::IntentIgnored] {
+        let why = explore(&Scenario { fault: Some(fault), ..scenario.clone() }, STATES_MAX).unwrap_err();
+        assert!(why.starts_with("no order explains"), "{fault:?}: {why}");
+    }
+    check_scenarios(vec![scenario], |_| true);
 }
 
 impl Writers for (&Scenario, State) {

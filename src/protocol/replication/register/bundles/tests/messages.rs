@@ -9,7 +9,8 @@
 //!
 //! A `Fault` is a deliberate bug that a test injects, to show that the checks find it.
 
-use super::world::{Effect, Fault, World, address, shard};
+use super::driver::early_answer;
+use super::world::{Effect, Fault, VOTERS, World, address, shard};
 use crate::replication::register::*;
 use crate::store::update::Op;
 use crate::types::Ballot;
@@ -185,6 +186,13 @@ impl World {
             }
             (BundleBody::Learn(bundle), Some(Fault::NotedByProposerOnly)) if from != to => {
                 return self.send_now(to, from, Payload::of_bundle(BundleBody::Noted(bundle.ballot)));
+            }
+            (BundleBody::Accepted(ballot), Some(Fault::AnsweredAfterOneVote)) => {
+                let (ballot, mut hasty) = (*ballot, self.nodes[to].proposer.clone());
+                for voter in [from, (from + 1) % VOTERS] {
+                    hasty.on_bundle_message(self.now(to), voter, message.clone());
+                }
+                self.answers.extend(early_answer(&hasty, ballot));
             }
             // The third replica is taken to have answered the same.
             (BundleBody::Promised { .. }, Some(Fault::BallotReusedTooEarly)) if from != to => {

@@ -106,6 +106,8 @@ pub(super) enum Fault {
     NoOwnPromise,
     /// Rule 21: the proposer uses its ballot for another bundle once one replica has declined.
     BallotReusedTooEarly,
+    /// Rule 26: the client is answered once a single replica has accepted its bundle.
+    AnsweredAfterOneVote,
     /// Epochs: a joint epoch ends although no rows were compared.
     NoComparison,
     /// Epochs: rows are compared while an old voter's votes are open.
@@ -141,6 +143,8 @@ pub(super) struct World {
     pub(super) on_conflict: OnConflict,
     /// Whether the nodes send conditional Accepts, for transactions that may be returned.
     pub(super) has_conditional_accepts: bool,
+    /// Whether the client of a transaction is answered once that is chosen, and again once it is settled.
+    pub(super) answers_once_chosen: bool,
     pub(super) next_op: u64,
     /// The latest voters, and how far a change of them is.
     pub(super) voter_change: VoterChangeProgress,
@@ -184,6 +188,7 @@ impl World {
             rejected_busy: Vec::new(),
             on_conflict: OnConflict::Retry,
             has_conditional_accepts: false,
+            answers_once_chosen: false,
             next_op: 0,
             voter_change: VoterChangeProgress::new(voters, nodes),
             gc: None,
