@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use outrigger_protocol::replication::forwarding::RECEIPTS_PREFIX;
 use serde::{Deserialize, Serialize};
 
 use super::update::Op;
@@ -10,6 +9,8 @@ use crate::types::{Ballot, Expiry, Key};
 
 /// What each row counts beside its key and value, for its version and its place in the index.
 pub(crate) const COUNTED_BYTES_PER_ROW: u64 = 32;
+/// The keys of the receipts of forwarded commands. All other internal rows are parts of what clients store.
+const RECEIPTS_PREFIX: &str = "\0r";
 const NANOS_PER_MILLI: i64 = 1_000_000;
 
 /// The counts of some rows, or a difference of such counts. Sums wrap, so that any order of additions gives the same result.
@@ -115,7 +116,6 @@ impl Counts {
 }
 
 fn counted_bytes(key: &str, value_bytes: u64) -> i64 {
-    // All other internal rows are parts of what clients store.
     if key.starts_with(RECEIPTS_PREFIX) {
         0
     } else {

@@ -32,7 +32,7 @@ use crate::api::execution::local_copy::LocalCopy;
 use crate::api::execution::pages::RequestResources;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::store::update::{Outcome, Update};
-use crate::types::{Key, ShardId};
+use crate::types::{Key, ShardId, Value};
 
 struct RedisCommand {
     /// Weak, because it owns the executor in which this command waits.
@@ -279,12 +279,21 @@ impl DialectCommand for RedisCommand {
         Some(ForwardedCommand { keyspace: self.keyspace.pack(), is_resp3, may_write, keys: keys.clone(), work })
     }
 
-    fn try_of_ready_key(&self, command: &QueuedCommand, value_of: ValuesAtHand<'_>) -> Option<QueuedCommand> {
+    fn try_of_ready_key(&self, command: &QueuedCommand, values: ValuesAtHand<'_>) -> Option<QueuedCommand> {
         let RedisWork::PopFromAny(pop) = &self.work else { return None };
-        let mut sources = pop.wait.keys.iter().map(|key| Address { shard: command.shard.clone(), key: key.clone() });
-        let source = sources.find(|at| {
-            value_of(&at.key).is_some_and(|value| is_ready(command.caller.service(), at, value.as_ref(), &pop.wait))
-        })?;
+        let address = |key: &Key| Address { shard: command.shard.clone(), key: key.clone() };
+        let is_ready = |key: &Key, value: Option<Option<Value>>| {
+            value.is_some_and(|value| is_ready(command.caller.service(), &address(key), value.as_ref(), &pop.wait))
+        };
+        let keys = &pop.wait.keys;
+        let mut first = keys.iter().position(|key| is_ready(key, (values.seen)(key)))?;
+        // Keys are looked at after those that they take precedence over, so that no transaction is seen in part.
+        for (position, key) in keys.iter().enumerate().take(first).rev() {
+            if is_ready(key, (values.current)(key)) {
+                first = position;
+            }
+        }
+        let source = address(keys.get(first)?);
         let context = Context::without_connection(command.caller.clone(), self.shared.upgrade()?);
         let has_blocked = false;
         Some(Context { keyspace: self.keyspace.clone(), version: self.version, ..context }.pop_command(

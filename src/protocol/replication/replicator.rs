@@ -47,9 +47,6 @@ pub struct Contended;
 /// May be called once a transaction is certain to take effect with its conditions met, before it is visible. It must not block.
 pub type OnChosen = Box<dyn FnOnce() + Send + Sync>;
 
-/// [`OnChosen`], with the transaction's outcome if the replicator can tell it.
-pub type OnOutcomeChosen = Box<dyn FnOnce(Option<&TransactionOutcome>) + Send + Sync>;
-
 /// What a *fresh* read needs besides checks: leases, and to know when to fall back to this node's copy.
 #[async_trait]
 pub trait FreshReads: Send + Sync {
@@ -102,18 +99,6 @@ pub trait Replicator: Send + Sync + 'static {
         _on_chosen: Option<OnChosen>,
     ) -> Result<Decision<TransactionOutcome>, Contended> {
         Ok(self.transact(shard, transaction, timeout).await)
-    }
-
-    /// [`Replicator::try_transact`], for a caller that needs the outcome as soon as it is certain.
-    async fn try_transact_with_notice(
-        &self,
-        shard: &ShardId,
-        transaction: Transaction,
-        timeout: Option<Duration>,
-        on_chosen: Option<OnOutcomeChosen>,
-    ) -> Result<Decision<TransactionOutcome>, Contended> {
-        let on_chosen = on_chosen.map(|notify| Box::new(|| notify(None)) as OnChosen);
-        self.try_transact(shard, transaction, timeout, on_chosen).await
     }
 
     /// [`Replicator::try_transact`], with contention as a rejection.

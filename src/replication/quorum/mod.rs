@@ -94,7 +94,7 @@ use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{ChangeStatus, ScrubStatus};
-use crate::replication::register::{CheckOutcome, Contended, FreshReads, OnChosen, OnOutcomeChosen, ReadVersion};
+use crate::replication::register::{CheckOutcome, Contended, FreshReads, OnChosen, ReadVersion};
 use crate::replication::tombstone_gc::Failures;
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::digest::Root;
@@ -371,17 +371,6 @@ impl Replicator for QuorumReplicator {
         transaction: Transaction,
         timeout: Option<Duration>,
         on_chosen: Option<OnChosen>,
-    ) -> Result<Decision<TransactionOutcome>, Contended> {
-        let on_chosen = on_chosen.map(|notify| Box::new(|_: Option<&TransactionOutcome>| notify()) as OnOutcomeChosen);
-        self.try_transact_with_notice(shard, transaction, timeout, on_chosen).await
-    }
-
-    async fn try_transact_with_notice(
-        &self,
-        shard: &ShardId,
-        transaction: Transaction,
-        timeout: Option<Duration>,
-        on_chosen: Option<OnOutcomeChosen>,
     ) -> Result<Decision<TransactionOutcome>, Contended> {
         if let Err(why) = self.admit_transaction(shard, &transaction).await {
             return Ok(Decision::Reject(why));

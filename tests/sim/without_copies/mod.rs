@@ -28,7 +28,7 @@ const WRITE_TRIPS: u128 = 2;
 type Episode = (&'static str, fn(&mut Pods));
 
 /// These count, and nothing in them depends on the seed.
-const COSTS: [Episode; 20] = [
+const COSTS: [Episode; 21] = [
     ("every read takes two round trips", costs::every_read),
     ("many keys take two round trips", costs::many_keys),
     ("a write is sent as it came", costs::writes),
@@ -40,6 +40,7 @@ const COSTS: [Episode; 20] = [
     ("a large write is waited for", long_commands::outlast_a_pause),
     ("a large write is answered once it is settled", long_commands::are_answered_once_settled),
     ("a pop waits where the push runs", queues::pop_waits_at_home),
+    ("a pop's keys keep their priority", queues::keys_keep_their_priority),
     ("readers of a stream wait where it is written", queues::readers_wait_at_home),
     ("readers that come and go starve nobody", queues::readers_come_and_go),
     ("an unblocked worker takes nothing", queues::unblocked_worker),

@@ -45,6 +45,8 @@ pub(super) fn pop_waits_at_home(world: &mut Pods) {
             ask(world, &mut pusher, push);
             let (served, mut replies) = world.hear(&mut worker, 1, pop);
             check(replies.pop().is_some_and(|said| words(pop, said).contains(&"job".to_owned())), || pop.to_owned());
+            // A decision is counted once it is settled.
+            world.pass(BLOCKED_WITHIN);
             let (trips, decisions) = (round_trips(served - began), decisions(world) - before);
             check(!is_counted || (trips <= WRITE_TRIPS && decisions == 1), || {
                 format!("{pop}: {trips} round trips, {decisions} decisions")
@@ -57,6 +59,17 @@ pub(super) fn pop_waits_at_home(world: &mut Pods) {
     check(decisions(world) == before, || format!("idle workers caused {} decisions", decisions(world) - before));
     expect(world, &mut pusher, "RPUSH idle:7 job", &["1"]);
     world.hear(&mut idle[7], 1, "the worker that has waited longest gets the job");
+}
+
+/// The write of a voter that is not the home wakes the pop key by key, in the order of their names.
+pub(super) fn keys_keep_their_priority(world: &mut Pods) {
+    for voter in 0..VOTERS {
+        let (pop, mut pusher) = (format!("BLPOP urgent:{voter} later:{voter} 0"), world.connect(voter));
+        let mut worker = block(world, POD, &pop);
+        ask(world, &mut pusher, &format!("MULTI\r\nRPUSH later:{voter} 2\r\nRPUSH urgent:{voter} 1\r\nEXEC"));
+        let job = world.hear(&mut worker, 1, &pop).1.into_iter().flat_map(|said| words(&pop, said)).next_back();
+        check(job.as_deref() == Some("1"), || format!("{pop} has got job {job:?}"));
+    }
 }
 
 pub(super) fn readers_wait_at_home(world: &mut Pods) {

@@ -16,7 +16,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::command::{CommandResult, QueuedCommand};
+use super::command::{CommandResult, QueuedCommand, ValuesAtHand};
 use super::dialect::{BlockedPop, DialectHooks};
 use super::fresh_reads::FreshReadPlan;
 use super::queue_entry::{EntrySource, HomeResult, QueueEntry};
@@ -185,8 +185,9 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         let (RunningBatch { executor, shard, .. }, buffer) = (&*self.batch, &self.execution.buffer);
         let wake = |key: &Key| {
             let value_of = |key: &Key| buffer.peek_value(key).cloned().map(Some);
+            let values = ValuesAtHand { seen: &value_of, current: &value_of };
             buffer.peek_value(key).is_some_and(|value| value.is_collection())
-                && executor.wake_parked(&Address { shard: shard.clone(), key: key.clone() }, &value_of)
+                && executor.wake_parked(&Address { shard: shard.clone(), key: key.clone() }, values)
         };
         if executor.parked.has_any() && buffer.written_keys().any(wake) {
             self.batch.absorb_waiting();

@@ -126,7 +126,7 @@ pub(in crate::api) trait DialectCommand: Send + Sync {
     fn pack(&self, command: &QueuedCommand) -> Option<ForwardedCommand>;
 
     /// For a blocking pop: a try on the first of its keys that seems to have an element.
-    fn try_of_ready_key(&self, command: &QueuedCommand, value_of: ValuesAtHand<'_>) -> Option<QueuedCommand>;
+    fn try_of_ready_key(&self, command: &QueuedCommand, values: ValuesAtHand<'_>) -> Option<QueuedCommand>;
 
     /// For a blocking pop with this reply: the key and arguments of the command that puts its elements back. `None` if it removed none.
     fn undo(&self, command: &QueuedCommand, reply: &[u8]) -> Option<(Key, Arc<OwnedArgs>)>;
@@ -139,7 +139,16 @@ pub(in crate::api) trait DialectCommand: Send + Sync {
 }
 
 /// Gives a key's value, or that it has none. The outer `None` means that it is not at hand.
-pub(in crate::api) type ValuesAtHand<'a> = &'a dyn Fn(&Key) -> Option<Option<Value>>;
+type ValueLookup<'a> = &'a dyn Fn(&Key) -> Option<Option<Value>>;
+
+/// What the keys of a blocked pop seem to hold.
+#[derive(Clone, Copy)]
+pub(in crate::api) struct ValuesAtHand<'a> {
+    /// What has been seen, and may be a reason to try the pop.
+    pub(in crate::api) seen: ValueLookup<'a>,
+    /// What a key holds now. The write that has filled one key may also have filled another, which the pop prefers.
+    pub(in crate::api) current: ValueLookup<'a>,
+}
 
 /// Decides the race between a command's first run and its client's timeout.
 #[derive(Debug, Default)]
@@ -225,8 +234,8 @@ impl QueuedCommand {
     }
 
     /// See [`DialectCommand::try_of_ready_key`].
-    pub(super) fn try_of_ready_key(&self, value_of: ValuesAtHand<'_>) -> Option<Self> {
-        if let CommandWork::Dialect(_, command) = &self.work { command.try_of_ready_key(self, value_of) } else { None }
+    pub(super) fn try_of_ready_key(&self, values: ValuesAtHand<'_>) -> Option<Self> {
+        if let CommandWork::Dialect(_, command) = &self.work { command.try_of_ready_key(self, values) } else { None }
     }
 
     /// See [`DialectCommand::undo`].

@@ -27,7 +27,7 @@ use crate::messagepack;
 use crate::replication::forwarding::Receipt;
 use crate::store::feed::KeyWatch;
 use crate::timers::{STANDING_PATIENCE, WATCH_LINGER};
-use crate::types::{Ballot, KeyMap, NodeId, ShardId};
+use crate::types::{Ballot, Key, KeyMap, NodeId, ShardId, Value};
 
 /// The most waiters of one kind that a request stands for.
 pub(super) const WAITERS_MAX: usize = 8;
@@ -77,12 +77,12 @@ enum Woken {
 
 impl ParkedRequest {
     /// Queues tries of those pops that seem to find an element, if the request is parked. `None` if it has queued none.
-    fn wake(&self, executor: &Arc<Executor>, value_of: ValuesAtHand<'_>) -> Option<Woken> {
+    fn wake(&self, executor: &Arc<Executor>, values: ValuesAtHand<'_>) -> Option<Woken> {
         let mut waker = self.waker.lock();
         waker.as_ref()?;
         let (mut tries, mut woken) = (ReceivedBatch::new(self.receipt.clone(), Vec::new()), Woken::ToRead);
         for (index, (pop, waiters)) in self.pops.iter().enumerate() {
-            if let Some(command) = pop.try_of_ready_key(value_of) {
+            if let Some(command) = pop.try_of_ready_key(values) {
                 tries.commands.extend(std::iter::repeat_n(Arc::new(command), *waiters));
                 tries.waiting_pops.resize(tries.commands.len(), index);
                 if !pop.is_quorum_read() {
@@ -134,18 +134,23 @@ impl ParkedRequests {
 
 impl Executor {
     /// Wakes the requests that wait for what the key has, in the order of their arrival, up to the first that takes it. False if there is none.
-    pub(super) fn wake_parked(self: &Arc<Self>, at: &Address, value_of: ValuesAtHand<'_>) -> bool {
+    pub(super) fn wake_parked(self: &Arc<Self>, at: &Address, values: ValuesAtHand<'_>) -> bool {
         let table = self.parked.table.lock();
         let requests: Vec<_> = table.by_key.get(at).iter().flat_map(|queue| queue.requests.values()).cloned().collect();
         drop(table);
         let mut has_woken = false;
-        for woken in requests.iter().filter_map(|parked| parked.wake(self, value_of)) {
+        for woken in requests.iter().filter_map(|parked| parked.wake(self, values)) {
             has_woken = true;
             if woken == Woken::ToTake {
                 break;
             }
         }
         has_woken
+    }
+
+    /// For the key of a parked request, whose row was read when it was parked, and so is likely to be in memory.
+    fn committed_value(&self, shard: &ShardId, key: &Key) -> Option<Value> {
+        self.service.peek_row(shard, key).map(|row| row.value)
     }
 
     /// `None` if the feed has no room for the keys.
@@ -190,7 +195,13 @@ impl Executor {
             }
             if self.parked.is_awaited(&at)
                 && let row = self.service.peek_row_async(&at.shard, &at.key).await
-                && self.wake_parked(&at, &|key| (*key == at.key).then(|| row.as_ref().map(|row| &row.value).cloned()))
+                && self.wake_parked(
+                    &at,
+                    ValuesAtHand {
+                        seen: &|key| (*key == at.key).then(|| row.as_ref().map(|row| &row.value).cloned()),
+                        current: &|key| Some(self.committed_value(&at.shard, key)),
+                    },
+                )
                 && let Some(row) = row
             {
                 // The next push of that node comes here, and shares its write with the pop.
@@ -303,7 +314,8 @@ async fn wait_for_element(
         values.insert(key, row.map(|row| row.value));
     }
     if std::mem::replace(tried_versions, versions) != *tried_versions {
-        parked.wake(executor, &|key| values.get(key).cloned());
+        let current = &|key: &Key| Some(executor.committed_value(&parked.shard, key));
+        parked.wake(executor, ValuesAtHand { seen: &|key| values.get(key).cloned(), current });
     }
     drop(values);
     while !is_over() {

@@ -60,7 +60,7 @@ mod tries;
 mod updates;
 mod versions;
 
-pub use super::replicator::{Contended, FreshReads, OnChosen, OnOutcomeChosen};
+pub use super::replicator::{Contended, FreshReads, OnChosen};
 pub use acceptor::{Acceptor, AcceptorConfig, Commit, Entry, Learned, Restored};
 pub use action::Action;
 pub use bundles::LEGACY_ROUND_KEYS_MAX;
