@@ -47,9 +47,9 @@ impl Shard {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Result<TransactionOutcome, Error> {
-        Ok(writes::transact(&*self.decider(), self, transaction, timeout, OnConflict::Retry, None)
-            .await?
-            .map_err(Rejection::from)?)
+        let replicator = self.decider();
+        let decide = |transaction| async { Ok(replicator.transact(self.id(), transaction, timeout).await) };
+        Ok(writes::transact(&*replicator, self, transaction, timeout, decide).await?.map_err(Rejection::from)?)
     }
 
     /// Makes a [blind](Update::blind) update of `key` on this node alone. On return it is on this disk and visible to this node's clients.

@@ -253,8 +253,8 @@ impl crate::replication::register::Acceptor {
 }
 
 impl crate::replication::register::Proposer {
-    #[doc(hidden)]
-    #[deprecated = "an internal method of an earlier release, now part of `outcome_of_chosen`"]
+    /// The client of the round of this ballot, if its transaction is chosen, and its conditions were met.
+    #[deprecated = "now part of `outcome_of_chosen`"]
     pub fn client_of_chosen(&self, ballot: crate::types::Ballot) -> Option<crate::replication::register::OpId> {
         self.outcome_of_chosen(ballot).map(|(id, _)| id)
     }

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use super::{Decision, Proposal, Replicator};
-use crate::replication::register::{Contended, OnConflict, OnOutcomeChosen};
+use crate::replication::register::{Contended, OnConflict};
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Outcome, Verdict, Writes};
 use crate::store::{Error, Rejection, Shard};
@@ -61,27 +61,20 @@ pub(crate) async fn update(
     Ok(Ok(outcome))
 }
 
-/// Proposes a transaction over keys of `shard`. What it wrote is durable on return.
-pub(crate) async fn transact(
+/// Takes a transaction over keys of `shard` to `decide`, which proposes it to the `replicator`. What it wrote is durable on return.
+pub(crate) async fn transact<F: Future<Output = Result<Decision<TransactionOutcome>, Contended>>>(
     replicator: &dyn Replicator,
     shard: &Shard,
     transaction: Transaction,
     timeout: Option<Duration>,
-    on_conflict: OnConflict,
-    on_chosen: Option<OnOutcomeChosen>,
+    decide: impl FnOnce(Transaction) -> F,
 ) -> Result<Result<TransactionOutcome, Contended>, Error> {
     let _reservation = shard.admit_transaction(&transaction)?;
     check_overload(replicator, shard, transaction.may_write())?;
     // The driver checks the size of the keys' values before it takes the transaction, and does not open the file itself.
     let _held_open = if keeps_file(replicator, shard) { Some(shard.opened().await?) } else { None };
     let is_read = transaction.is_read();
-    let decision = match on_conflict {
-        OnConflict::Retry => Ok(replicator.transact(shard.id(), transaction, timeout).await),
-        OnConflict::ReturnToCaller => {
-            replicator.try_transact_with_notice(shard.id(), transaction, timeout, on_chosen).await
-        }
-    };
-    let Ok(decision) = decision else { return Ok(Err(Contended)) };
+    let Ok(decision) = decide(transaction).await else { return Ok(Err(Contended)) };
     let transacted = result(decision)?;
     if !replicator.is_durable() && !is_read {
         shard.wait_for_applier_async(timeout).await?;

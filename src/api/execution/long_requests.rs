@@ -3,13 +3,11 @@
 //! The first call announces the request, and the peer reserves memory for it. Each part is then a call of its own, which the peer confirms.
 //! The peer joins the parts, and answers the request on the first call.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use bytes::{BufMut, Bytes};
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 
 use super::peers::Peers;
 use super::service::Service;
@@ -17,15 +15,13 @@ use crate::api::admission::work_memory::MemoryUse;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::{NoAnswer, WatchedCall};
 use crate::timers::{CALL_REQUEST_TIMEOUT, LARGE_PATIENCE, Patience};
-use crate::transport::{CALLS_PER_PEER_MAX, Call, REQUEST_BYTES_MAX};
+use crate::transport::{Call, REQUEST_BYTES_MAX};
 use crate::types::NodeId;
 use crate::{blocking, messagepack};
 
 /// The longest request that is sent in one piece. It leaves space for the message's name.
 const WHOLE_BYTES_MAX: usize = REQUEST_BYTES_MAX - 1024;
 const PART_BYTES_MAX: usize = 256 * 1024;
-/// How many long requests a node sends at once. Each needs a second call for its parts, so they must not take all of a peer's.
-const UPLOADS_MAX: usize = CALLS_PER_PEER_MAX / 8;
 /// The sender keeps the arguments of a command, and their encoding.
 const SENDER_COPIES: usize = 2;
 
@@ -47,18 +43,6 @@ enum UploadStep {
     },
 }
 
-pub(super) struct LongRequests {
-    uploads: Semaphore,
-    /// Where the parts go of each request that is arriving, by its sender and id.
-    arriving: Mutex<HashMap<(NodeId, u64), mpsc::Sender<Bytes>>>,
-}
-
-impl Default for LongRequests {
-    fn default() -> Self {
-        Self { uploads: Semaphore::new(UPLOADS_MAX), arriving: Mutex::default() }
-    }
-}
-
 impl Service {
     /// Sends `request` as the payload of the message `kind`. The node counts as silent once the `patience` for its heartbeats is used up.
     /// That grows with the request.
@@ -78,7 +62,7 @@ impl Service {
         if !peers.is_current(node) {
             return Err(NoAnswer::Refused);
         }
-        let _permit = self.long_requests.uploads.acquire().await;
+        let _permit = self.uploads.sending.acquire().await;
         let payload = blocking::in_place(|| rmp_serde::to_vec(request)).map_err(|_| NoAnswer::Ended)?;
         let memory = self.pools.work.new_reservation();
         memory.reserve(MemoryUse::Replication, SENDER_COPIES * payload.len()).map_err(|_| NoAnswer::Refused)?;
@@ -109,14 +93,14 @@ impl Service {
                     return answers.send(REFUSED).await.ok();
                 }
                 let (parts_tx, parts_rx) = mpsc::channel(1);
-                self.long_requests.arriving.lock().insert((node.clone(), id), parts_tx);
+                self.uploads.arriving.lock().insert((node.clone(), id), parts_tx);
                 let joined = join_parts(parts_rx, bytes, &answers).await;
-                self.long_requests.arriving.lock().remove(&(node.clone(), id));
+                self.uploads.arriving.lock().remove(&(node.clone(), id));
                 handler.handle(Call { node, request: memory.attach_to(joined?.into()), answers });
                 Some(())
             }
             UploadStep::Part { id, content } => {
-                let parts_tx = self.long_requests.arriving.lock().get(&(node, id)).cloned()?;
+                let parts_tx = self.uploads.arriving.lock().get(&(node, id)).cloned()?;
                 parts_tx.send(content).await.ok()?;
                 answers.send(ACCEPTED).await.ok()
             }

@@ -14,7 +14,7 @@
 //! | shards of which this node has no copy | `remote/` |
 //! | whole shards | `shards.rs`, `catalog.rs`, `backup.rs` |
 //! | features that older nodes lack | `protocol_levels.rs` |
-//! | commands that go to another node | `peers.rs`. A long request travels by `long_requests.rs`, and a long answer by `parts.rs` |
+//! | commands that go to another node | `peers.rs`. A long request travels by `long_requests.rs` and `uploads.rs`, and a long answer by `parts.rs` |
 
 pub(super) mod attempts;
 pub(super) mod backup;
@@ -42,5 +42,6 @@ pub mod service;
 mod shards;
 pub(super) mod transact;
 pub(super) mod transaction_buffer;
+mod uploads;
 pub mod watch;
 mod writes;

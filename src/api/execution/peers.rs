@@ -24,6 +24,10 @@ impl Peers {
         Arc::new(Self { driver })
     }
 
+    pub(super) fn driver(&self) -> &dyn DriverAccess {
+        &*self.driver
+    }
+
     pub(in crate::api) fn liveness(&self) -> &Arc<Liveness> {
         self.driver.liveness()
     }

@@ -15,9 +15,9 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::key_locks::KeyLocks;
-use super::long_requests::LongRequests;
 use super::peers::Peers;
 use super::remote::state::RemoteState;
+use super::uploads::RequestUploads;
 use crate::api::admission::fair::FairSemaphore;
 use crate::api::admission::load::Load;
 use crate::api::admission::pools::Pools;
@@ -94,7 +94,7 @@ pub struct Service {
     /// For forwarding commands to other nodes. Unset without a cluster.
     pub(in crate::api) peers: OnceLock<Arc<Peers>>,
     pub(super) remote: RemoteState,
-    pub(super) long_requests: LongRequests,
+    pub(super) uploads: RequestUploads,
     serves_key_browser: AtomicBool,
     /// False with `durability = "os"`.
     pub(crate) syncs_writes: AtomicBool,
@@ -194,7 +194,7 @@ impl Service {
             quotas: ShardQuotas::default(),
             peers: OnceLock::new(),
             remote: RemoteState::default(),
-            long_requests: LongRequests::default(),
+            uploads: RequestUploads::default(),
             serves_key_browser: AtomicBool::new(false),
             syncs_writes: AtomicBool::new(true),
             tracer: OnceLock::new(),

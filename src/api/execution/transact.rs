@@ -16,8 +16,9 @@ use crate::api::admission::budget::Stop;
 use crate::api::admission::load::{Demand, LoadPermit, MULTI_KEY_ROW_FACTOR};
 use crate::api::admission::work_memory::{MemoryUse, REPLICATION_COPIES, WorkMemory};
 use crate::api::error::{ApiError, Written};
-use crate::replication::register::{Contended, OnConflict, OnOutcomeChosen};
-use crate::replication::writes;
+use crate::replication::quorum::OnOutcomeChosen;
+use crate::replication::register::{Contended, OnChosen, OnConflict};
+use crate::replication::{Decision, writes};
 use crate::store::transaction::{
     InvalidTransaction, TRANSACTION_BYTES_MAX, TRANSACTION_PARTS_MAX, Transaction, TransactionOutcome,
 };
@@ -121,14 +122,34 @@ impl Service {
         let is_read = transaction.is_read();
         let _in_flight = if is_read { None } else { Some(self.track_request_unless_draining()?) };
         let written_on_failure = if is_read { Written::No } else { Written::Unknown };
-        let shard = self.store().shard(shard);
-        let proposing = writes::transact(&*self.replicator, &shard, transaction, Some(timeout), on_conflict, on_chosen);
+        let decide = |transaction| self.decide_transaction(shard, transaction, Some(timeout), on_conflict, on_chosen);
+        let loaded = self.store().shard(shard);
+        let proposing = writes::transact(&*self.replicator, &loaded, transaction, Some(timeout), decide);
         match tokio::time::timeout(timeout + REPLICATOR_TIMEOUT_MARGIN, proposing).await {
             Ok(result) => {
                 result.map_err(|error| ApiError::from_proposal(error, written_on_failure, self.replicator.is_durable()))
             }
             Err(_) => Err(ApiError::Timeout(written_on_failure)),
         }
+    }
+
+    async fn decide_transaction(
+        &self,
+        shard: &ShardId,
+        transaction: Transaction,
+        timeout: Option<Duration>,
+        on_conflict: OnConflict,
+        on_chosen: Option<OnOutcomeChosen>,
+    ) -> Result<Decision<TransactionOutcome>, Contended> {
+        if on_conflict == OnConflict::Retry {
+            return Ok(self.replicator.transact(shard, transaction, timeout).await);
+        }
+        // Only the driver tells the outcome with its notice.
+        if let Some(peers) = self.peers.get().filter(|_| on_chosen.is_some()) {
+            return peers.driver().try_transact_with_notice(shard, transaction, timeout, on_chosen).await;
+        }
+        let on_chosen = on_chosen.map(|notify| Box::new(|| notify(None)) as OnChosen);
+        self.replicator.try_transact(shard, transaction, timeout, on_chosen).await
     }
 }
 

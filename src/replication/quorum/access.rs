@@ -2,18 +2,24 @@
 //! it gains. New needs go here.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use super::QuorumReplicator;
 use super::calls::{AnswerParts, ApiHandlers};
 use super::handshake::NodeHandshake;
+use super::input::Input;
 use super::liveness::Liveness;
+use super::reply::{DecisionSender, OnOutcomeChosen};
+use crate::replication::Decision;
 use crate::replication::peer_protocol::PeerMessage;
-use crate::replication::register::LeaseHolder;
+use crate::replication::register::{Contended, LeaseHolder};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::transport::{CallError, Link};
-use crate::types::NodeId;
+use crate::types::{NodeId, ShardId};
 
 #[async_trait]
 pub(crate) trait DriverAccess: Send + Sync {
@@ -33,6 +39,15 @@ pub(crate) trait DriverAccess: Send + Sync {
 
     /// The leases that this node holds.
     fn leases(&self) -> &Mutex<LeaseHolder>;
+
+    /// [`Replicator::try_transact`](crate::replication::Replicator::try_transact), for a caller that needs the outcome once it is chosen.
+    async fn try_transact_with_notice(
+        &self,
+        shard: &ShardId,
+        transaction: Transaction,
+        timeout: Option<Duration>,
+        on_chosen: Option<OnOutcomeChosen>,
+    ) -> Result<Decision<TransactionOutcome>, Contended>;
 }
 
 #[async_trait]
@@ -59,5 +74,20 @@ impl DriverAccess for QuorumReplicator {
 
     fn leases(&self) -> &Mutex<LeaseHolder> {
         &self.fresh.holder
+    }
+
+    async fn try_transact_with_notice(
+        &self,
+        shard: &ShardId,
+        transaction: Transaction,
+        timeout: Option<Duration>,
+        on_chosen: Option<OnOutcomeChosen>,
+    ) -> Result<Decision<TransactionOutcome>, Contended> {
+        if let Err(why) = self.admit_transaction(shard, &transaction).await {
+            return Ok(Decision::Reject(why));
+        }
+        let (reply, decision) = oneshot::channel();
+        let reply = DecisionSender::UnlessContended(reply, on_chosen);
+        self.try_submit(Input::Transact { shard: shard.clone(), transaction, timeout, reply }, decision).await
     }
 }

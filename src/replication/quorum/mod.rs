@@ -85,6 +85,7 @@ use self::input::Input;
 use self::lag::LagWatch;
 pub(crate) use self::liveness::{Liveness, NoAnswer, WatchedCall};
 use self::reply::DecisionSender;
+pub(crate) use self::reply::OnOutcomeChosen;
 pub use self::startup::DriverParts;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub use self::voters::installed::{InstalledMembership, StartError};
@@ -372,12 +373,8 @@ impl Replicator for QuorumReplicator {
         timeout: Option<Duration>,
         on_chosen: Option<OnChosen>,
     ) -> Result<Decision<TransactionOutcome>, Contended> {
-        if let Err(why) = self.admit_transaction(shard, &transaction).await {
-            return Ok(Decision::Reject(why));
-        }
-        let (reply, decision) = oneshot::channel();
-        let reply = DecisionSender::UnlessContended(reply, on_chosen);
-        self.try_submit(Input::Transact { shard: shard.clone(), transaction, timeout, reply }, decision).await
+        let on_chosen = on_chosen.map(|notify| Box::new(|_: Option<&TransactionOutcome>| notify()) as OnOutcomeChosen);
+        self.try_transact_with_notice(shard, transaction, timeout, on_chosen).await
     }
 
     async fn check_read(&self, shard: &ShardId, versions: Vec<ReadVersion>, timeout: Duration) -> CheckOutcome {

@@ -5,7 +5,11 @@ use std::fmt;
 use tokio::sync::oneshot;
 
 use crate::replication::Decision;
-use crate::replication::register::{Contended, OnConflict, OnOutcomeChosen};
+use crate::replication::register::{Contended, OnConflict};
+use crate::store::transaction::TransactionOutcome;
+
+/// [`OnChosen`](crate::replication::register::OnChosen), with the transaction's outcome if the replicator can tell it.
+pub(crate) type OnOutcomeChosen = Box<dyn FnOnce(Option<&TransactionOutcome>) + Send + Sync>;
 
 pub(crate) enum DecisionSender<T> {
     /// Lost rounds are retried until the deadline.

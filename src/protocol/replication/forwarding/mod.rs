@@ -26,8 +26,6 @@ use crate::messagepack;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Expiry, Key, Value};
 
-/// The prefix of the receipts' keys.
-pub const RECEIPTS_PREFIX: &str = "\0r";
 /// How long a receipt is kept after its last write, in nanoseconds. Far longer than a forwarded batch is in flight.
 const LIFETIME_NANOS: i64 = 600 * 1_000_000_000;
 /// A receipt that has not been written for this long is no longer used, and left to expire.

@@ -19,10 +19,10 @@ use std::collections::BTreeSet;
 
 use super::{Core, Effect, Task, block_in_place_if_costly};
 use crate::clock::Now;
-use crate::replication::forwarding::RECEIPTS_PREFIX;
 use crate::replication::peer_protocol::PeerBatch;
 use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, OpId, Refusal, Sealed};
+use crate::store::RECEIPTS_PREFIX;
 use crate::store::transaction::TransactionOutcome;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key, NodeId};
