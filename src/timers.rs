@@ -135,8 +135,8 @@ shorter!(POLL_EVERY + POLL_SILENT_AFTER < UNPOLLED_MAX);
 
 // Votes of a connected replica.
 
-/// A replica that has not answered for this long may be dead. It is no relay, and a round on it begins with a Prepare, so that its client is
-/// told for sure that nothing was written if the replicas are gone.
+/// A replica that has not answered for this long may be dead. It is no relay, and a round without a receipt begins with a Prepare, so that
+/// its client is told for sure that nothing was written if the replicas are gone.
 pub(crate) const ANSWERED_LATELY: Duration = millis(100);
 /// A read that waits has the voters probed at this interval.
 pub(crate) const PROBE_EVERY: Duration = millis(40);

@@ -17,7 +17,8 @@
 //!
 //! [`Core`] routes between the parts: `inputs` handles this node's requests, `dispatch`, `messages` and `bundles` the peers' messages,
 //! `tasks` work that needs a stored row, and `commits` chosen records and effects that waited for the journal. `patches`
-//! delta-encodes messages, `checks` and `leases` serve reads of a copy, and `traces` only observes.
+//! delta-encodes messages, `checks` and `leases` serve reads of a copy, `intent_waiters` holds requests back until a chosen bundle is
+//! settled, and `traces` only observes.
 //!
 //! - A *register* is the Paxos state of one key.
 //! - A *sealed* effect is held back until the journal entries that it depends on are on disk.
