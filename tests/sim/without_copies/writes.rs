@@ -102,10 +102,14 @@ pub(super) fn take_two_syncs(world: &mut Pods) {
     let mut pod = world.connect(POD);
     world.pass(PAUSE);
     ask(world, &mut pod, "SET first 1");
+    let took = ask(world, &mut pod, "SET second 1").0;
+    check(syncs(took) == 1, || format!("a lone write without a pause took {took:?}"));
+    // The pod's own disk is off the way for as long as it keeps writing.
+    world.pods[..VOTERS].iter().for_each(|voter| voter.disk.set_sync_takes(Duration::ZERO, Duration::ZERO));
     for number in 0..20 {
+        world.pass(2 * SYNC);
         let took = ask(world, &mut pod, &format!("SET next:{number} 1")).0;
-        check(syncs(took) == 1, || format!("a lone write without a pause took {took:?}"));
-        world.pass(SYNC);
+        check(syncs(took) == 0, || format!("a write has waited {took:?} for the pod's ceiling"));
     }
 }
 
