@@ -75,7 +75,9 @@ impl World {
             // The request of a round on one key, and that of a round on all keys of a bundle.
             Action::Ask { ballot, message } => self.send_to_all(n, ballot, &Payload::Key(message)),
             Action::AskAll { ballot, message } => {
-                self.answers.extend(early_answer(&self.nodes[n].proposer, ballot).filter(|_| self.answers_once_chosen));
+                if let Some(early_answers) = &mut self.early_answers {
+                    early_answers.extend(early_answer(&self.nodes[n].proposer, ballot));
+                }
                 self.send_to_all(n, ballot, &Payload::Bundle(message));
             }
             Action::Chosen { address, record, announce, decisions } => {

@@ -89,6 +89,8 @@ struct Call {
     /// The clients that already had their answer when this request was made, with bit n for client n.
     predecessors: u8,
     answer: Option<Answer>,
+    /// Its round has ended with an answer. An early one does not count.
+    has_ended: bool,
 }
 
 #[derive(Clone)]
@@ -104,7 +106,7 @@ impl State {
         let calls = vec![None; scenario.clients.len()];
         let mut world = World { on_conflict: scenario.on_conflict, ..World::new(VOTERS, scenario.fault) };
         world.has_conditional_accepts = scenario.has_conditional_accepts;
-        world.answers_once_chosen = true;
+        world.early_answers = Some(Vec::new());
         if !scenario.may_widen {
             world.forbid_widening();
         }
@@ -178,12 +180,13 @@ impl State {
         if scenario.has_conditional_accepts && next.has_unsafe_vote() {
             return Err("a vote contradicts another, or a chosen record".to_owned());
         }
-        let answers = std::mem::take(&mut next.world.answers);
-        for (id, answer) in answers {
+        let early = next.world.early_answers.replace(Vec::new()).into_iter().flatten().map(|answer| (answer, false));
+        let last = std::mem::take(&mut next.world.answers).into_iter().map(|answer| (answer, true));
+        for ((id, answer), has_ended) in early.chain(last) {
             let call = next.calls[client_of(id)].as_mut().expect("an answer needs a request");
-            let first = call.answer.replace(answer.clone());
-            if first.is_some_and(|first| matches!(first, Answer::Update(_)) || !is_same_answer(&first, &answer)) {
-                return Err(format!("client {} has got two answers", client_of(id)));
+            assert!(!std::mem::replace(&mut call.has_ended, has_ended), "an answer came twice");
+            if call.answer.replace(answer.clone()).is_some_and(|first| !is_same_answer(&first, &answer)) {
+                return Err(format!("client {} has got two different answers", client_of(id)));
             }
         }
         if next.world.rejected_busy.iter().any(|id| next.calls[client_of(*id)].iter().any(|call| call.answer.is_some()))
@@ -232,7 +235,7 @@ impl State {
         for (answered, _) in self.made_calls().filter(|(_, call)| call.answer.is_some()) {
             predecessors |= 1 << answered;
         }
-        self.calls[client] = Some(Call { predecessors, answer: None });
+        self.calls[client] = Some(Call { predecessors, answer: None, has_ended: false });
         // Makes the request's id the one that `client_of` expects.
         self.world.next_op = client as u64;
         let (n, request) = scenario.clients[client].clone();

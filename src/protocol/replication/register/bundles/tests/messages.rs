@@ -192,7 +192,7 @@ impl World {
                 for voter in [from, (from + 1) % VOTERS] {
                     hasty.on_bundle_message(self.now(to), voter, message.clone());
                 }
-                self.answers.extend(early_answer(&hasty, ballot));
+                self.early_answers.get_or_insert_default().extend(early_answer(&hasty, ballot));
             }
             // The third replica is taken to have answered the same.
             (BundleBody::Promised { .. }, Some(Fault::BallotReusedTooEarly)) if from != to => {

@@ -143,8 +143,8 @@ pub(super) struct World {
     pub(super) on_conflict: OnConflict,
     /// Whether the nodes send conditional Accepts, for transactions that may be returned.
     pub(super) has_conditional_accepts: bool,
-    /// Whether the client of a transaction is answered once that is chosen, and again once it is settled.
-    pub(super) answers_once_chosen: bool,
+    /// What clients are told as soon as their transactions are chosen (rule 26). `None` if they wait for `answers`.
+    pub(super) early_answers: Option<Vec<(OpId, Answer)>>,
     pub(super) next_op: u64,
     /// The latest voters, and how far a change of them is.
     pub(super) voter_change: VoterChangeProgress,
@@ -188,7 +188,7 @@ impl World {
             rejected_busy: Vec::new(),
             on_conflict: OnConflict::Retry,
             has_conditional_accepts: false,
-            answers_once_chosen: false,
+            early_answers: None,
             next_op: 0,
             voter_change: VoterChangeProgress::new(voters, nodes),
             gc: None,
