@@ -78,7 +78,7 @@ pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
     if is_multi_threaded() { tokio::task::block_in_place(work) } else { work() }
 }
 
-/// [`in_place`] for work whose duration is proportional to the length of a command or request, if that has many `bytes`.
+/// [`in_place`] for work whose duration is proportional to the size of a command or message, if that has many `bytes`.
 pub(crate) fn in_place_if_long<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
     const LONG_BYTES: usize = 256 * 1024;
     if bytes >= LONG_BYTES { in_place(work) } else { work() }

@@ -146,6 +146,8 @@ pub(crate) const VOTER_SILENT_AFTER: Duration = millis(500);
 pub(crate) const COUNTED_GAP_MAX: Duration = millis(50);
 /// For so long after its vote for a bundle that is then chosen, a replica lets requests about those keys wait for it to be settled.
 pub(crate) const SETTLED_SOON: Duration = millis(150);
+/// How long a bundle's proposer waits for the note of the replica that has voted first, before it asks the spare one too.
+pub(crate) const SPARE_LEARN_DELAY: Duration = millis(10);
 /// How old an undecided vote gets before this node settles it, because its proposer may be gone. It is longer than the term of a lease
 /// (`replication/quorum/core/leases.rs`).
 pub(crate) const VOTE_STALE_AFTER: Duration = secs(1);
@@ -154,6 +156,7 @@ pub(crate) const SETTLE_ROUND_TIMEOUT: Duration = secs(2);
 /// How long a helper waits for the undecided votes of a shard.
 pub(crate) const SETTLED_WITHIN: Duration = secs(10);
 
+shorter!(SPARE_LEARN_DELAY < SETTLED_SOON);
 // The origin of a dead home's bundle cancels it without that wait.
 shorter!(SETTLED_SOON < HOME_SILENT_AFTER);
 shorter!(PROBE_EVERY + COUNTED_GAP_MAX < VOTER_SILENT_AFTER);

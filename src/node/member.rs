@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::Error;
 use super::directory::{has_owner_file, reset_key, write_owner_file};
@@ -265,14 +266,13 @@ impl Member {
     /// Waits until this node's disk is fenced from voting while the other nodes have a quorum to replace it, or until this node is an
     /// observer whose cluster was founded anew. The node must then be closed and started again, and joins as a new disk.
     pub async fn wait_until_restart_needed(&self) {
-        let mut status = self.view.replicator.watch();
         // Each field holds a reason: `barred` why the disk is fenced, and `no_quorum` why there is no quorum.
         let is_fenced_with_quorum = |status: &QuorumStatus| status.barred.is_some() && status.no_quorum.is_none();
         let mut superseded = self.view.handshake.superseded();
         // If the driver ends, `failed` reports that.
         tokio::select! {
             biased;
-            true = async { status.wait_for(is_fenced_with_quorum).await.is_ok() } => {
+            true = self.wait_for_status(is_fenced_with_quorum) => {
                 tracing::warn!(node = %self.view.node, "this disk must not vote any more: it starts over as another one");
             }
             () = async { drop(superseded.wait_for(|is_superseded| *is_superseded).await) } => {
@@ -288,9 +288,15 @@ impl Member {
 
     /// Ends when the node can serve nothing any more, with the reason.
     pub async fn failed(&self) -> String {
-        let mut status = self.view.replicator.watch();
-        while status.changed().await.is_ok() {}
+        self.wait_for_status(|_| false).await;
         "the replication driver ended; its panic is in the log above".to_owned()
+    }
+
+    /// False if the driver ends first. It waits in a task, because the caller may be the main thread, which each new status would wake.
+    async fn wait_for_status(&self, is_awaited: fn(&QuorumStatus) -> bool) -> bool {
+        let mut status = self.view.replicator.watch();
+        let waiting = tokio::spawn(async move { status.wait_for(is_awaited).await.is_ok() });
+        AbortOnDropHandle::new(waiting).await.unwrap_or(false)
     }
 
     /// Makes Redis clients wait from now until the future ends: once this node accepts writes, or has waited for a majority as long as a

@@ -40,7 +40,7 @@ mod throttle;
 mod tests;
 
 pub use config::{IDLE_EVICT_AFTER, KEY_BYTES_MAX, OPEN_SHARDS_MAX, StoreConfig, VALUE_BYTES_MAX};
-pub(crate) use counts::{COUNTED_BYTES_PER_ROW, KeyCounts, RECEIPTS_PREFIX, VisibleCounts};
+pub(crate) use counts::{COUNTED_BYTES_PER_ROW, KeyCounts, VisibleCounts};
 pub(crate) use directory::disk_budget::{DISK_FULL_MESSAGE, FreeSpace};
 pub(crate) use directory::files::OWN_DIRECTORY;
 pub use directory::files::copy_file;

@@ -36,7 +36,7 @@ impl Peers {
         self.driver.leases().lock()
     }
 
-    /// Whether the node is connected, and runs commands for others as this release does: reads, waiting pops, and batches without a receipt.
+    /// Whether the node is connected, and runs commands for others as this release does: reads, waiting pops, and receipts without a row.
     pub(in crate::api) fn is_current(&self, node: &NodeId) -> bool {
         self.handshake().peer_speaks(node, VERSION_WITH_NAMED_MESSAGES)
     }

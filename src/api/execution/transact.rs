@@ -16,7 +16,7 @@ use crate::api::admission::budget::Stop;
 use crate::api::admission::load::{Demand, LoadPermit, MULTI_KEY_ROW_FACTOR};
 use crate::api::admission::work_memory::{MemoryUse, REPLICATION_COPIES, WorkMemory};
 use crate::api::error::{ApiError, Written};
-use crate::replication::quorum::OnOutcomeChosen;
+use crate::replication::quorum::RoundOptions;
 use crate::replication::register::{Contended, OnChosen, OnConflict};
 use crate::replication::{Decision, writes};
 use crate::store::transaction::{
@@ -104,7 +104,7 @@ impl Service {
         transaction: Transaction,
         timeout: Duration,
         on_conflict: OnConflict,
-        on_chosen: Option<OnOutcomeChosen>,
+        options: Option<Box<RoundOptions>>,
     ) -> Result<Result<TransactionOutcome, Contended>, ApiError> {
         let max = self.memory_bounds().transaction;
         // Under a small memory limit, this node allows less than the protocol does.
@@ -122,7 +122,7 @@ impl Service {
         let is_read = transaction.is_read();
         let _in_flight = if is_read { None } else { Some(self.track_request_unless_draining()?) };
         let written_on_failure = if is_read { Written::No } else { Written::Unknown };
-        let decide = |transaction| self.decide_transaction(shard, transaction, Some(timeout), on_conflict, on_chosen);
+        let decide = |transaction| self.decide_transaction(shard, transaction, Some(timeout), on_conflict, options);
         let loaded = self.store().shard(shard);
         let proposing = writes::transact(&*self.replicator, &loaded, transaction, Some(timeout), decide);
         match tokio::time::timeout(timeout + REPLICATOR_TIMEOUT_MARGIN, proposing).await {
@@ -139,16 +139,17 @@ impl Service {
         transaction: Transaction,
         timeout: Option<Duration>,
         on_conflict: OnConflict,
-        on_chosen: Option<OnOutcomeChosen>,
+        options: Option<Box<RoundOptions>>,
     ) -> Result<Decision<TransactionOutcome>, Contended> {
         if on_conflict == OnConflict::Retry {
             return Ok(self.replicator.transact(shard, transaction, timeout).await);
         }
-        // Only the driver tells the outcome with its notice.
-        if let Some(peers) = self.peers.get().filter(|_| on_chosen.is_some()) {
-            return peers.driver().try_transact_with_notice(shard, transaction, timeout, on_chosen).await;
+        // Any other replicator knows only a notice without the outcome.
+        if let Some(peers) = self.peers.get().filter(|_| options.is_some()) {
+            return peers.driver().try_transact_with(shard, transaction, timeout, options).await;
         }
-        let on_chosen = on_chosen.map(|notify| Box::new(|| notify(None)) as OnChosen);
+        let on_chosen =
+            options.and_then(|options| options.on_chosen).map(|notify| Box::new(|| notify(None)) as OnChosen);
         self.replicator.try_transact(shard, transaction, timeout, on_chosen).await
     }
 }

@@ -17,7 +17,7 @@ use super::reparse::parse_request;
 use super::reply::Version;
 use super::request::Request;
 use super::views::ReplyNeeds;
-use super::wait::BlockingPop;
+use super::wait::{Awaited, BlockingPop};
 use super::watched::{Watched, WatchedRow};
 use super::workspace::{Fetch, Workspace};
 use crate::api::access::{Permission, limits};
@@ -26,13 +26,13 @@ use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, ReadConsistency};
 use crate::api::execution::executor::{
     CommandKind, CommandWork, DialectCommand, ForwardedCommand, ForwardedItem, ForwardedWork, QueuedCommand, Sequence,
-    ValuesAtHand,
+    ValueLookup,
 };
 use crate::api::execution::local_copy::LocalCopy;
 use crate::api::execution::pages::RequestResources;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::store::update::{Outcome, Update};
-use crate::types::{Key, ShardId, Value};
+use crate::types::{Key, ShardId};
 
 struct RedisCommand {
     /// Weak, because it owns the executor in which this command waits.
@@ -49,6 +49,8 @@ pub(super) enum RedisWork {
     Pop(Arc<BlockingPop>),
     /// The same on the first of its keys that has a value.
     PopFromAny(Arc<BlockingPop>),
+    /// The same for a client that has waited, to whom a value of another type is no error.
+    PopFromReady(Arc<BlockingPop>),
     /// The reply is nil unless the watched keys still have these versions.
     Group(AtomicGroup, BTreeMap<Key, WatchedRow>),
 }
@@ -193,8 +195,17 @@ impl DialectCommand for RedisCommand {
                 })
                 .map(Some)
             }
-            RedisWork::Pop(pop) | RedisWork::PopFromAny(pop) => {
-                workspace.blocking_pop_key = keys.first().filter(|_| matches!(self.work, RedisWork::Pop(_)));
+            RedisWork::Pop(pop) | RedisWork::PopFromAny(pop) | RedisWork::PopFromReady(pop) => {
+                workspace.blocking_pop_key = match (&self.work, &pop.wait.awaited) {
+                    (RedisWork::Pop(_), _) => keys.first(),
+                    (RedisWork::PopFromReady(_), Awaited::Element(kind)) => {
+                        let is_ready =
+                            |key: &&Key| workspace.buffer.get(key).is_some_and(|value| value.value_type() == *kind);
+                        let Some(key) = pop.wait.keys.iter().find(is_ready) else { return Ok(None) };
+                        Some(key)
+                    }
+                    _ => None,
+                };
                 // A pop only removes or moves data, which is allowed even at the quota.
                 workspace.buffer.set_removing_or_moving(true);
                 let mut has_found = false;
@@ -258,6 +269,7 @@ impl DialectCommand for RedisCommand {
             RedisWork::OnKey(_) => ForwardedWork::Edit(self.raw_args.clone()?),
             RedisWork::Pop(_) => ForwardedWork::Pop(self.raw_args.clone()?),
             RedisWork::PopFromAny(_) => ForwardedWork::PopFromAny(self.raw_args.clone()?),
+            RedisWork::PopFromReady(_) => return None,
             RedisWork::Group(group, watched) => {
                 // Only its run shows which rights it needs. Publishing needs the right to write to database 0.
                 may_write =
@@ -279,28 +291,19 @@ impl DialectCommand for RedisCommand {
         Some(ForwardedCommand { keyspace: self.keyspace.pack(), is_resp3, may_write, keys: keys.clone(), work })
     }
 
-    fn try_of_ready_key(&self, command: &QueuedCommand, values: ValuesAtHand<'_>) -> Option<QueuedCommand> {
+    fn try_if_ready(&self, command: &QueuedCommand, values: ValueLookup<'_>) -> Option<QueuedCommand> {
         let RedisWork::PopFromAny(pop) = &self.work else { return None };
-        let address = |key: &Key| Address { shard: command.shard.clone(), key: key.clone() };
-        let is_ready = |key: &Key, value: Option<Option<Value>>| {
-            value.is_some_and(|value| is_ready(command.caller.service(), &address(key), value.as_ref(), &pop.wait))
+        let is_ready = |key: &Key| {
+            let address = Address { shard: command.shard.clone(), key: key.clone() };
+            values(key).is_some_and(|value| is_ready(command.caller.service(), &address, value.as_ref(), &pop.wait))
         };
-        let keys = &pop.wait.keys;
-        let mut first = keys.iter().position(|key| is_ready(key, (values.seen)(key)))?;
-        // Keys are looked at after those that they take precedence over, so that no transaction is seen in part.
-        for (position, key) in keys.iter().enumerate().take(first).rev() {
-            if is_ready(key, (values.current)(key)) {
-                first = position;
-            }
-        }
-        let source = address(keys.get(first)?);
-        let context = Context::without_connection(command.caller.clone(), self.shared.upgrade()?);
-        let has_blocked = false;
-        Some(Context { keyspace: self.keyspace.clone(), version: self.version, ..context }.pop_command(
-            source,
-            Arc::clone(pop),
-            has_blocked,
-        ))
+        pop.wait.keys.iter().any(is_ready).then(|| {
+            let (shared, keyspace) = (Weak::clone(&self.shared), self.keyspace.clone());
+            let work = RedisWork::PopFromReady(Arc::clone(pop));
+            let retry = Self { shared, keyspace, version: self.version, raw_args: None, work };
+            let work = CommandWork::Dialect(CommandKind::Pop { has_blocked: false }, Box::new(retry));
+            QueuedCommand::new(command.caller.clone(), command.shard.clone(), command.keys.clone(), work)
+        })
     }
 
     fn undo(&self, command: &QueuedCommand, reply: &[u8]) -> Option<(Key, Arc<OwnedArgs>)> {

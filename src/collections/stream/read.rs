@@ -99,6 +99,12 @@ impl Stream {
         cell_count.min(1)..end.min(cell_count)
     }
 
+    /// Whether it has a consumer group. This reads no page.
+    pub fn has_groups(&self) -> bool {
+        // All cells after the entries belong to groups.
+        self.entries().end < self.len()
+    }
+
     /// The indexes of the entries whose id is in `ids`.
     pub fn entries_in(&self, ids: &RangeInclusive<StreamId>) -> Range<usize> {
         let all = self.entries();

@@ -166,7 +166,7 @@ impl Transaction {
     }
 
     /// Evaluates the transaction on the rows `before`, in the round of `ballot`. A key that is not among them has no
-    /// value. See [`Update::evaluate`]. Only writes count against a [`Condition::Below`], not a GC floor that has risen.
+    /// value. See [`Update::evaluate`]. Only writes count against a [`Condition::Below`], not a GC floor that has risen, unless the key is internal.
     #[must_use]
     pub fn evaluate(
         &self,
@@ -177,7 +177,9 @@ impl Transaction {
         let evaluate = |key: &Key, condition: &Condition, change: &Change| {
             let (row, version) = before.get(key).cloned().unwrap_or_default();
             let update = Update { condition: condition.clone(), change: change.clone() };
-            update.evaluate(row, version_if_written(version), ballot, value_bytes_max)
+            // To a client, a garbage collection is no write. A receipt has to take it for one, as it may have removed a cancellation.
+            let version = if key.is_internal() { version } else { version_if_written(version) };
+            update.evaluate(row, version, ballot, value_bytes_max)
         };
         let holds = |(key, condition): &(Key, Condition)| {
             evaluate(key, condition, &Change::Read).verdict != Verdict::ConditionFailed

@@ -60,6 +60,8 @@ pub(crate) enum PeerMessage {
     /// | `Prepare` | a proposer, the replicas | `Promised` or `Refused` |
     /// | `Accept` | a proposer, the replicas | `Accepted` or `Refused` |
     /// | `Learn` | a proposer, the replicas | `Noted` or `Refused` |
+    /// | `Accept` | a proposer, the learners that are no replicas (rule 28) | nothing |
+    /// | `Accepted`, `Noted` | also: a replica, the other replicas or the learners (rule 27) | nothing |
     /// | `Read` | a reader, the replicas | `Held` or `Refused` |
     /// | `Settled` | a proposer, the replicas that have the bundle | nothing |
     /// | `Chosen` | a proposer or a relay, the other nodes with a copy | nothing |
@@ -67,6 +69,9 @@ pub(crate) enum PeerMessage {
     /// From a proposer that is a replica to the other replicas: a bundle's Prepare and Accept in one (rule 21). Answered as the Accept if
     /// the keys hold nothing newer than what the bundle builds on, and otherwise as the Prepare.
     ConditionalAccept(Bundle),
+    /// From that proposer to the other replicas, just before: the members in these slots are the bundle's learners (rule 27). Not answered,
+    /// and not sent to peers before version 14.
+    Learners(Ballot, BTreeSet<usize>),
     /// From a large transaction's proposer to the replicas: the round of this ballot needs its keys no longer. Not answered.
     ReleaseClaim(ShardId, Ballot),
     /// From a proposer to the replicas: a Prepare of this ballot follows once its ceiling is on disk, so theirs may rise meanwhile (rule 2).
@@ -246,7 +251,9 @@ impl PeerMessage {
     pub(super) fn bundle_ballot(&self) -> Option<Ballot> {
         match self {
             Self::Bundle(message) => Some(message.ballot()),
-            Self::ConditionalAccept(Bundle { ballot, .. }) | Self::ReleaseClaim(_, ballot) => Some(*ballot),
+            Self::ConditionalAccept(Bundle { ballot, .. })
+            | Self::Learners(ballot, _)
+            | Self::ReleaseClaim(_, ballot) => Some(*ballot),
             _ => None,
         }
     }
@@ -256,7 +263,11 @@ impl PeerMessage {
         match self {
             Self::Key(message) => message.body.requires_same_epoch(),
             Self::Bundle(message) => message.requires_same_epoch(),
-            Self::ConditionalAccept(_) | Self::ReleaseClaim(..) | Self::Probe | Self::ProbeAnswer => true,
+            Self::ConditionalAccept(_)
+            | Self::Learners(..)
+            | Self::ReleaseClaim(..)
+            | Self::Probe
+            | Self::ProbeAnswer => true,
             _ => false,
         }
     }

@@ -109,7 +109,8 @@ fn calls() -> Vec<(PeerMessage, &'static str)> {
 
 /// The messages that release 0.4.0 does not know.
 const LATER_CALLS: [PeerMessage; 1] = [PeerMessage::LongRequest];
-const LATER_IN_BATCHES: [PeerMessage; 1] = [PeerMessage::ExpectPrepare(Ballot(1))];
+const LATER_IN_BATCHES: [PeerMessage; 2] =
+    [PeerMessage::ExpectPrepare(Ballot(1)), PeerMessage::Learners(Ballot(1), BTreeSet::new())];
 
 fn encode_alone(message: &PeerMessage, version: u16) -> Bytes {
     PeerBatch::new(HEADER, [message.clone()]).encode(version, Vec::new()).unwrap()

@@ -13,7 +13,7 @@ use super::calls::{AnswerParts, ApiHandlers};
 use super::handshake::NodeHandshake;
 use super::input::Input;
 use super::liveness::Liveness;
-use super::reply::{DecisionSender, OnOutcomeChosen};
+use super::reply::{DecisionSender, RoundOptions};
 use crate::replication::Decision;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::register::{Contended, LeaseHolder};
@@ -37,16 +37,19 @@ pub(crate) trait DriverAccess: Send + Sync {
 
     fn links(&self) -> Vec<Link>;
 
+    /// Whether so many of the shard's replicas are silent that fresh reads fall back.
+    fn lacks_majority(&self, shard: &ShardId) -> bool;
+
     /// The leases that this node holds.
     fn leases(&self) -> &Mutex<LeaseHolder>;
 
-    /// [`Replicator::try_transact`](crate::replication::Replicator::try_transact), for a caller that needs the outcome once it is chosen.
-    async fn try_transact_with_notice(
+    /// [`Replicator::try_transact`](crate::replication::Replicator::try_transact), with more options.
+    async fn try_transact_with(
         &self,
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
-        on_chosen: Option<OnOutcomeChosen>,
+        options: Option<Box<RoundOptions>>,
     ) -> Result<Decision<TransactionOutcome>, Contended>;
 }
 
@@ -72,22 +75,26 @@ impl DriverAccess for QuorumReplicator {
         self.caller.links()
     }
 
+    fn lacks_majority(&self, shard: &ShardId) -> bool {
+        self.fresh.lacks_majority(shard)
+    }
+
     fn leases(&self) -> &Mutex<LeaseHolder> {
         &self.fresh.holder
     }
 
-    async fn try_transact_with_notice(
+    async fn try_transact_with(
         &self,
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
-        on_chosen: Option<OnOutcomeChosen>,
+        options: Option<Box<RoundOptions>>,
     ) -> Result<Decision<TransactionOutcome>, Contended> {
         if let Err(why) = self.admit_transaction(shard, &transaction).await {
             return Ok(Decision::Reject(why));
         }
         let (reply, decision) = oneshot::channel();
-        let reply = DecisionSender::UnlessContended(reply, on_chosen);
+        let reply = DecisionSender::UnlessContended(reply, options);
         self.try_submit(Input::Transact { shard: shard.clone(), transaction, timeout, reply }, decision).await
     }
 }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio::sync::{mpsc, watch};
 
 use super::core::Core;
@@ -24,7 +25,7 @@ const BUSY_UPDATES_MIN: usize = 8;
 const BATCH_INPUTS_MIN: usize = 16;
 /// How many times in a row the driver yields to tasks that may have more inputs.
 const YIELDS_MAX: usize = 4;
-/// Timer interval for rounds in flight.
+/// The shortest time between two looks at the deadlines of the rounds in flight.
 const TICK: Duration = Duration::from_millis(2);
 /// After this many slow ticks with nothing to do, a node is idle.
 const QUIET_TICKS_MIN: usize = 20;
@@ -65,8 +66,9 @@ impl Driver {
     }
 
     pub(super) async fn run(mut self) {
-        let mut tick = tokio::time::interval(TICK);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // A timer that is merely not waited for would still wake the thread, so it exists only while something is due.
+        let mut tick = std::pin::pin!(OptionFuture::<tokio::time::Sleep>::from(None));
+        let (mut tick_due_at, mut last_tick) = (None, Duration::ZERO);
         let mut slow_tick = tokio::time::interval(SLOW_TICK);
         slow_tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // The timer that spaces out the announcements of commits to observers. `flush_paced` returns the pause until its next call.
@@ -80,8 +82,10 @@ impl Driver {
                     self.core.on_event(now, event);
                 }
                 Some(input) = self.inbox.recv() => self.handle_input(input),
-                _ = tick.tick(), if self.core.is_busy() => {
+                Some(()) = &mut tick => {
                     let now = self.core.now();
+                    (tick_due_at, last_tick) = (None, now.monotonic);
+                    tick.set(None.into());
                     self.core.on_tick(now);
                 }
                 () = &mut pace, if self.core.has_paced_announcements() => {
@@ -110,6 +114,10 @@ impl Driver {
             }
             let now = self.core.now();
             self.core.pump(now);
+            let due_at = self.core.next_tick().map(|at| at.max(last_tick + TICK));
+            if std::mem::replace(&mut tick_due_at, due_at) != due_at {
+                tick.set(due_at.map(|at| tokio::time::sleep(at.saturating_sub(now.monotonic))).into());
+            }
             // True if the node's readiness may have changed.
             let readiness_changed = self.core.take_readiness_changed();
             if readiness_changed {

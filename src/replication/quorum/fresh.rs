@@ -93,7 +93,7 @@ impl FreshReadState {
         if self.copies.is_remote(shard) { REFUSAL_WARNING } else { FALLBACK_WARNING }
     }
 
-    fn lacks_majority(&self, shard: &ShardId) -> bool {
+    pub(super) fn lacks_majority(&self, shard: &ShardId) -> bool {
         if self.is_about_to_ask.load(Ordering::Acquire) {
             return false;
         }

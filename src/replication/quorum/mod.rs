@@ -85,7 +85,7 @@ use self::input::Input;
 use self::lag::LagWatch;
 pub(crate) use self::liveness::{Liveness, NoAnswer, WatchedCall};
 use self::reply::DecisionSender;
-pub(crate) use self::reply::OnOutcomeChosen;
+pub(crate) use self::reply::{OnOutcomeChosen, RoundOptions};
 pub use self::startup::DriverParts;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub use self::voters::installed::{InstalledMembership, StartError};
@@ -374,7 +374,8 @@ impl Replicator for QuorumReplicator {
         on_chosen: Option<OnChosen>,
     ) -> Result<Decision<TransactionOutcome>, Contended> {
         let on_chosen = on_chosen.map(|notify| Box::new(|_: Option<&TransactionOutcome>| notify()) as OnOutcomeChosen);
-        self.try_transact_with_notice(shard, transaction, timeout, on_chosen).await
+        let options = on_chosen.is_some().then(|| Box::new(RoundOptions { on_chosen, ..RoundOptions::default() }));
+        self.try_transact_with(shard, transaction, timeout, options).await
     }
 
     async fn check_read(&self, shard: &ShardId, versions: Vec<ReadVersion>, timeout: Duration) -> CheckOutcome {

@@ -7,14 +7,25 @@ use tokio::sync::oneshot;
 use crate::replication::Decision;
 use crate::replication::register::{Contended, OnConflict};
 use crate::store::transaction::TransactionOutcome;
+use crate::types::NodeId;
 
 /// [`OnChosen`](crate::replication::register::OnChosen), with the transaction's outcome if the replicator can tell it.
 pub(crate) type OnOutcomeChosen = Box<dyn FnOnce(Option<&TransactionOutcome>) + Send + Sync>;
 
+/// Who waits for a transaction, apart from its caller's wait for the decision.
+#[derive(Default)]
+pub(crate) struct RoundOptions {
+    pub(crate) on_chosen: Option<OnOutcomeChosen>,
+    /// It has commands that other nodes have forwarded.
+    pub(crate) is_forwarded: bool,
+    /// Those of these nodes whose copy has to show it before they answer (rule 27 of docs/protocol.md).
+    pub(crate) learners: Vec<NodeId>,
+}
+
 pub(crate) enum DecisionSender<T> {
     /// Lost rounds are retried until the deadline.
     Retrying(oneshot::Sender<Decision<T>>),
-    UnlessContended(oneshot::Sender<Result<Decision<T>, Contended>>, Option<OnOutcomeChosen>),
+    UnlessContended(oneshot::Sender<Result<Decision<T>, Contended>>, Option<Box<RoundOptions>>),
 }
 
 impl<T> fmt::Debug for DecisionSender<T> {

@@ -20,14 +20,12 @@ impl WaitableFlag {
         *self.is_set.lock()
     }
 
-    /// Returns whether the flag changed.
-    pub(in crate::store) fn set(&self, is_set: bool) -> bool {
+    pub(in crate::store) fn set(&self, is_set: bool) {
         let was_set = std::mem::replace(&mut *self.is_set.lock(), is_set);
         if was_set && !is_set {
             self.threads.notify_all();
             self.tasks.send_replace(());
         }
-        was_set != is_set
     }
 
     /// Waits until the flag is cleared. It may be set again by the time this returns.

@@ -6,13 +6,14 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use quinn::EndpointConfig;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use quinn::{EndpointConfig, TokioRuntime};
 use quinn_proto::HashedConnectionIdGenerator;
 use ring::{digest, hmac};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::keep_alive::DATAGRAM_BUFFER_BYTES;
+use super::runtime::QuietRuntime;
 use super::shared::QuicState;
 use super::{Config, Error};
 use crate::timers::{IDLE_TIMEOUT, KEEP_ALIVE};
@@ -94,7 +95,7 @@ fn transport() -> quinn::TransportConfig {
 pub(super) fn open(config: &Config, server: quinn::ServerConfig) -> Result<quinn::Endpoint, Error> {
     let failed = |source| Error::Listen { listen: config.listen, source };
     let socket = bind(config.listen).map_err(failed)?;
-    quinn::Endpoint::new(endpoint_config(&config.reset_key), Some(server), socket, Arc::new(TokioRuntime))
+    quinn::Endpoint::new(endpoint_config(&config.reset_key), Some(server), socket, Arc::new(QuietRuntime))
         .map_err(failed)
 }
 

@@ -25,6 +25,7 @@ mod keep_alive;
 mod key_check;
 mod lanes;
 mod link;
+mod runtime;
 mod shared;
 #[cfg(test)]
 mod tests;

@@ -30,6 +30,8 @@ pub(super) struct Faults {
     pub(super) reserves_nothing: bool,
     quota_pages: u64,
     pub(super) sync_takes: (Duration, Duration),
+    /// If set, the syncs of the journal's segments are counted here, and no other sync takes time.
+    pub(super) journal_syncs: Option<u64>,
     pub(super) op_takes: Duration,
     /// Changes until the cut.
     pub(super) fuse: Option<u64>,
@@ -45,6 +47,7 @@ impl Default for Faults {
             reserves_nothing: false,
             quota_pages: QUOTA_BYTES / PAGE_BYTES as u64,
             sync_takes: SYNC_TAKES,
+            journal_syncs: None,
             op_takes: Duration::ZERO,
             fuse: None,
         }
@@ -137,6 +140,17 @@ impl SimDisk {
     /// What a sync takes, from the least to the most.
     pub(crate) fn set_sync_takes(&self, least: Duration, most: Duration) {
         self.shared.state.lock().faults.sync_takes = (least, most);
+    }
+
+    /// From now on a sync of the journal takes this time, and any other takes none.
+    pub(crate) fn time_only_journal(&self, takes: Duration) {
+        let faults = &mut self.shared.state.lock().faults;
+        (faults.sync_takes, faults.journal_syncs) = ((takes, takes), Some(0));
+    }
+
+    /// How often the journal has been synced since `time_only_journal`.
+    pub(crate) fn journal_syncs(&self) -> u64 {
+        self.shared.state.lock().faults.journal_syncs.unwrap_or_default()
     }
 
     /// What every operation takes on top.

@@ -340,7 +340,7 @@ impl File for SimFile {
     fn sync(&self) -> io::Result<()> {
         self.mounted.with(Doing::Change, |state| {
             state.fail_sync_of(Some(self.ino))?;
-            let (number, lies) = (state.begin_sync(self.mounted.now()), state.faults.lies);
+            let (number, lies) = (state.begin_sync(self.mounted.now(), self.ino), state.faults.lies);
             let completed = state.completed;
             let file = state.file(self.ino)?;
             if !lies {

@@ -182,9 +182,18 @@ impl State {
         }
     }
 
-    /// Begins a sync: its number.
-    pub(super) fn begin_sync(&mut self, now: Duration) -> u64 {
-        let (least, most) = self.faults.sync_takes;
+    fn is_journal(&self, ino: Ino) -> bool {
+        self.inodes.values().any(|inode| {
+            let Body::Directory(directory) = &inode.body else { return false };
+            directory.seen.iter().any(|(name, file)| *file == ino && name.starts_with("journal-"))
+        })
+    }
+
+    /// Begins a sync of this file or directory: its number.
+    pub(super) fn begin_sync(&mut self, now: Duration, ino: Ino) -> u64 {
+        let is_timed = self.faults.journal_syncs.is_none() || self.is_journal(ino);
+        self.faults.journal_syncs = self.faults.journal_syncs.map(|count| count + u64::from(is_timed));
+        let (least, most) = if is_timed { self.faults.sync_takes } else { Default::default() };
         let takes = if least < most { self.rng.random_range(least..=most) } else { least };
         self.issued += 1;
         self.busy_until = self.busy_until.max(now) + takes;
@@ -310,7 +319,7 @@ impl State {
 
     pub(super) fn sync_directory(&mut self, now: Duration, ino: Ino) -> io::Result<()> {
         self.directory(ino)?;
-        let (number, completed, lies) = (self.begin_sync(now), self.completed, self.faults.lies);
+        let (number, completed, lies) = (self.begin_sync(now, ino), self.completed, self.faults.lies);
         let directory = self.directory(ino)?;
         if !lies {
             directory.log.sync(number);

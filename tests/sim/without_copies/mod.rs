@@ -1,7 +1,9 @@
 //! Worlds whose pods have no copy of the shard, and follow a script: what their commands wait for, and what their clients survive.
+//! A few episodes count the same for pods with a copy.
 //!
 //! Every link has the same lag and nothing else takes time, so the time that a command takes is its number of round trips.
 
+mod copies;
 mod costs;
 mod events;
 mod long_commands;
@@ -28,12 +30,14 @@ const WRITE_TRIPS: u128 = 2;
 type Episode = (&'static str, fn(&mut Pods));
 
 /// These count, and nothing in them depends on the seed.
-const COSTS: [Episode; 21] = [
+const COSTS: [Episode; 23] = [
     ("every read takes two round trips", costs::every_read),
     ("many keys take two round trips", costs::many_keys),
     ("a write is sent as it came", costs::writes),
     ("every write takes two round trips", writes::take_two_round_trips),
     ("every write takes two syncs", writes::take_two_syncs),
+    ("a first write needs no other before it", writes::need_no_receipt_first),
+    ("a bundle takes four syncs in all", writes::take_four_syncs_in_all),
     ("a write is read at once", writes::are_read_at_once),
     ("an answered write outlives its home", writes::outlive_their_home),
     ("a long command is sent as it came", long_commands::run_on_a_replica),
@@ -52,6 +56,15 @@ const COSTS: [Episode; 21] = [
     ("an outage leaves leased keys readable", outage::leased_keys_are_answered),
 ];
 
+const COSTS_WITH_COPIES: [Episode; 6] = [
+    ("with copies, every write takes two round trips", writes::take_two_round_trips),
+    ("with copies, every write takes two syncs", copies::writes_take_two_syncs),
+    ("with copies, a voter's write of a hot key takes two round trips", copies::voters_learn_early),
+    ("with copies, a seldom job shares its write with the pop", copies::seldom_jobs_take_one_write),
+    ("with copies, an acknowledged write outlives its pod", copies::writes_outlive_their_pod),
+    ("with copies, a write that has failed holds nothing up", copies::failed_writes_are_dropped),
+];
+
 const FAULTS: [Episode; 9] = [
     ("a dead home is waited for once", outage::dead_home_is_waited_for_once),
     ("a long command outlives its home", long_commands::run_once),
@@ -68,24 +81,27 @@ const FAULTS: [Episode; 9] = [
 pub(crate) fn hold(seeds: Range<u64>, with_costs: bool) -> bool {
     counters::install();
     let wanted = std::env::var("EPISODE").unwrap_or_default();
-    let costs = COSTS.map(|episode| (seeds.start, episode)).into_iter().filter(|_| with_costs);
-    let worlds = costs.chain(seeds.flat_map(|seed| FAULTS.map(|episode| (seed, episode))));
-    let failed = worlds.filter(|(_, (name, _))| name.contains(&wanted)).filter(|(seed, (name, episode))| {
-        let holds = Pods::live(*seed, settings(), |world| {
-            for pod in [POD, OTHER_POD] {
-                expect(world, &mut world.connect(pod), "GET warm", &[]);
+    let (no_copies, copies) = (Some(0), None);
+    let costs = COSTS.map(|episode| (seeds.start, no_copies, episode)).into_iter();
+    let costs = costs.chain(COSTS_WITH_COPIES.map(|episode| (seeds.start, copies, episode))).filter(|_| with_costs);
+    let worlds = costs.chain(seeds.flat_map(|seed| FAULTS.map(|episode| (seed, no_copies, episode))));
+    let failed =
+        worlds.filter(|(.., (name, _))| name.contains(&wanted)).filter(|(seed, copy_size_max, (name, episode))| {
+            let holds = Pods::live(*seed, settings(*copy_size_max), |world| {
+                for pod in [POD, OTHER_POD] {
+                    expect(world, &mut world.connect(pod), "GET warm", &[]);
+                }
+                episode(world);
+            });
+            if !holds {
+                println!("seed {seed} FAILED: {name}");
             }
-            episode(world);
+            !holds
         });
-        if !holds {
-            println!("seed {seed} FAILED: {name}");
-        }
-        !holds
-    });
     failed.count() == 0
 }
 
-fn settings() -> Settings {
+fn settings(copy_size_max: Option<u64>) -> Settings {
     Settings {
         voters: VOTERS,
         observers: 2,
@@ -93,7 +109,7 @@ fn settings() -> Settings {
         segment_bytes: 16 << 20,
         configure: Box::new(|_| {}),
         backups: None,
-        copy_size_max: Some(0),
+        copy_size_max,
     }
 }
 
@@ -113,6 +129,11 @@ fn set_links(world: &mut Pods, lag: Duration) {
 
 fn round_trips(time: Duration) -> u128 {
     time.as_millis() / (2 * LAG.as_millis())
+}
+
+/// Whether a write has taken a message more than its round trips have.
+fn is_late_write(time: Duration) -> bool {
+    round_trips(time + LAG) > WRITE_TRIPS
 }
 
 /// The words of the replies to these lines, of which none may be an error.

@@ -15,11 +15,11 @@ const BLOCKED_WITHIN: Duration = Duration::from_secs(1);
 /// A job is with its worker after this long.
 const WAY_MS: u64 = 200;
 
-fn decisions(world: &Pods) -> u64 {
+pub(super) fn decisions(world: &Pods) -> u64 {
     (0..world.pods.len()).map(|place| counters::of(&world.name(place), DECISION)).sum()
 }
 
-fn block(world: &mut Pods, place: usize, command: &str) -> Client {
+pub(super) fn block(world: &mut Pods, place: usize, command: &str) -> Client {
     let worker = world.connect(place);
     worker.send(command);
     world.pass(BLOCKED_WITHIN);
@@ -38,8 +38,7 @@ pub(super) fn pop_waits_at_home(world: &mut Pods) {
         ("BZPOPMIN other zset 0", "ZADD zset 1 job"),
         ("XREADGROUP GROUP group me BLOCK 0 STREAMS stream >", "XADD stream * field job"),
     ] {
-        // The first jobs make the pods' receipts.
-        for is_counted in [false, false, true] {
+        for _ in 0..2 {
             let mut worker = block(world, POD, pop);
             let (began, before) = (story::now(), decisions(world));
             ask(world, &mut pusher, push);
@@ -48,7 +47,7 @@ pub(super) fn pop_waits_at_home(world: &mut Pods) {
             // A decision is counted once it is settled.
             world.pass(BLOCKED_WITHIN);
             let (trips, decisions) = (round_trips(served - began), decisions(world) - before);
-            check(!is_counted || (trips <= WRITE_TRIPS && decisions == 1), || {
+            check(trips <= WRITE_TRIPS && decisions == 1, || {
                 format!("{pop}: {trips} round trips, {decisions} decisions")
             });
         }
@@ -70,6 +69,10 @@ pub(super) fn keys_keep_their_priority(world: &mut Pods) {
         let job = world.hear(&mut worker, 1, &pop).1.into_iter().flat_map(|said| words(&pop, said)).next_back();
         check(job.as_deref() == Some("1"), || format!("{pop} has got job {job:?}"));
     }
+    // A value of another type is an error only to a pop that has not waited.
+    let (mut worker, mut pusher) = (block(world, POD, "BLPOP text jobs 0"), world.connect(OTHER_POD));
+    ask(world, &mut pusher, "SET text 1\r\nRPUSH jobs job");
+    check(job_of(world, &mut worker) == ["job"], || "the worker has no job".to_owned());
 }
 
 pub(super) fn readers_wait_at_home(world: &mut Pods) {
@@ -175,7 +178,7 @@ pub(super) fn no_timeout_beside_jobs(world: &mut Pods) {
     }
 }
 
-/// Begins to push the second job for a worker, and lets a random part of its way pass. The first job has made the pods' receipts.
+/// Begins to push the second job for a worker, and lets a random part of its way pass.
 fn push_for_worker(world: &mut Pods, timeout: f64, before_push: impl FnOnce(&mut Pods)) -> (Client, Client) {
     let (mut pusher, mut worker) = (world.connect(OTHER_POD), block(world, POD, "BLPOP jobs 0"));
     expect(world, &mut pusher, "RPUSH jobs first", &["1"]);

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::costs::{ELEMENTS, TYPES, element, fill};
-use super::{LAG, OTHER_POD, POD, VOTERS, WRITE_TRIPS, ask, check, expect, round_trips, set_links, slow_links};
+use super::{LAG, OTHER_POD, POD, VOTERS, ask, check, expect, is_late_write, round_trips, set_links, slow_links};
 use crate::network::IDLE_LIMIT;
-use crate::pods::{Client, Pods};
+use crate::pods::Pods;
+use crate::story;
 
-const SYNC: Duration = Duration::from_millis(50);
+pub(super) const SYNC: Duration = Duration::from_millis(50);
 /// After so long, every node has to raise its ceiling.
-const PAUSE: Duration = Duration::from_millis(600);
+pub(super) const PAUSE: Duration = Duration::from_millis(600);
 
 /// A use of each command that writes. `{hash}` is a key of that type, `{7}` its seventh element, `{new}` a key that does not exist, and
 /// `{old}` one to which another node has just written a number.
@@ -42,24 +43,24 @@ const WRITES: &str = "
 const UNCOUNTED: [&str; 3] = ["flushdb", "flushall", "restore"];
 const ADD_JOB: &str = "\"redis.call('HSET', KEYS[1], 'data', 1) return redis.call('LPUSH', KEYS[2], KEYS[1])\"";
 
-fn slow_disks(world: &mut Pods) {
+/// Other files than the journal are synced every few seconds, whatever the writes are.
+pub(super) fn slow_disks(world: &mut Pods) {
     set_links(world, Duration::ZERO);
-    world.pods.iter().for_each(|pod| pod.disk.set_sync_takes(SYNC, SYNC));
+    world.pods.iter().for_each(|pod| pod.disk.time_only_journal(SYNC));
 }
 
-fn syncs(time: Duration) -> u128 {
+pub(super) fn syncs(time: Duration) -> u128 {
     time.as_millis() / SYNC.as_millis()
 }
 
-fn connect_with_receipt(world: &mut Pods) -> Client {
-    let mut pod = world.connect(POD);
-    ask(world, &mut pod, "MSET a 1 b 1");
-    pod
-}
-
-/// Runs each write after a pause, on small and on large collections, and has `judge` say what is wrong with its time.
-fn time_every_write(world: &mut Pods, slow_down: fn(&mut Pods), judge: fn(Duration) -> Option<String>) {
-    let (mut voter, mut pod) = (world.connect(0), connect_with_receipt(world));
+/// Runs each write after this `pause`, on small and on large collections, and has `judge` say what is wrong with its time.
+pub(super) fn time_every_write(
+    world: &mut Pods,
+    slow_down: fn(&mut Pods),
+    pause: Duration,
+    judge: fn(Duration) -> Option<String>,
+) {
+    let (mut voter, mut pod) = (world.connect(0), world.connect(POD));
     let writes: Vec<_> = WRITES.split([';', '\n']).map(str::trim).filter(|write| !write.is_empty()).collect();
     let names = writes.iter().map(|write| write.split(' ').next().unwrap().to_lowercase());
     let covered: BTreeSet<_> = names.chain(UNCOUNTED.map(str::to_owned)).collect();
@@ -80,11 +81,9 @@ fn time_every_write(world: &mut Pods, slow_down: fn(&mut Pods), judge: fn(Durati
             lines = TYPES
                 .iter()
                 .fold(lines, |lines, kind| lines.replace(&format!("{{{kind}}}"), &format!("{kind}:{size}")));
-            if lines.contains("{old}") {
-                ask(world, &mut voter, &format!("SET old:{number} 1"));
-            }
+            ask(world, &mut voter, &format!("SET old:{number} 1"));
             lines = lines.replace("{old}", &format!("old:{number}")).replace("{new}", &format!("new:{number}:{size}"));
-            world.pass(PAUSE);
+            world.pass(pause);
             late.extend(judge(ask(world, &mut pod, &lines).0).map(|why| format!("{lines:.60}: {why}")));
         }
     }
@@ -92,13 +91,39 @@ fn time_every_write(world: &mut Pods, slow_down: fn(&mut Pods), judge: fn(Durati
 }
 
 pub(super) fn take_two_round_trips(world: &mut Pods) {
-    time_every_write(world, slow_links, |took| {
-        (round_trips(took) > WRITE_TRIPS).then(|| format!("{} round trips", round_trips(took)))
-    });
+    time_every_write(world, slow_links, PAUSE, |took| is_late_write(took).then(|| format!("{took:?}")));
+}
+
+/// A pod's receipt is of no use after a minute without a write.
+pub(super) fn need_no_receipt_first(world: &mut Pods) {
+    let (mut pod, mut worker) = (world.connect(OTHER_POD), world.connect(POD));
+    slow_links(world);
+    for _ in 0..2 {
+        worker.send("BLPOP jobs 0");
+        world.pass(Duration::from_secs(125));
+        let began = story::now();
+        let took = ask(world, &mut pod, "RPUSH jobs job").0;
+        let served = world.hear(&mut worker, 1, "the job").0 - began;
+        check(!is_late_write(took.max(served)), || format!("the push took {took:?}, and the job {served:?}"));
+    }
+}
+
+/// Two replicas vote, the home votes and notes at once, and one of the others notes.
+pub(super) fn take_four_syncs_in_all(world: &mut Pods) {
+    const WRITES: u64 = 100;
+    let mut pod = world.connect(POD);
+    set_links(world, Duration::from_millis(1));
+    world.pods.iter().for_each(|pod| pod.disk.time_only_journal(Duration::ZERO));
+    for number in 0..WRITES {
+        expect(world, &mut pod, &format!("MSET a {number} b {number}"), &["OK"]);
+    }
+    // The others are the slow tick's, for the entries that say that a bundle is settled.
+    let count: u64 = world.pods[..VOTERS].iter().map(|voter| voter.disk.journal_syncs()).sum();
+    check(count < WRITES * 24 / 5, || format!("{count} syncs for {WRITES} writes"));
 }
 
 pub(super) fn take_two_syncs(world: &mut Pods) {
-    time_every_write(world, slow_disks, |took| (syncs(took) > 2).then(|| format!("{} syncs", syncs(took))));
+    time_every_write(world, slow_disks, PAUSE, |took| (syncs(took) > 2).then(|| format!("{} syncs", syncs(took))));
     let mut pod = world.connect(POD);
     world.pass(PAUSE);
     ask(world, &mut pod, "SET first 1");
@@ -115,7 +140,7 @@ pub(super) fn take_two_syncs(world: &mut Pods) {
 
 /// The replicas hold the request until the write is settled. A refusal would cost it a further round trip, as would a check of an old row.
 pub(super) fn are_read_at_once(world: &mut Pods) {
-    let mut pod = connect_with_receipt(world);
+    let mut pod = world.connect(POD);
     slow_links(world);
     for (number, (next, expected, trips_max)) in
         [("GET x", &["1"][..], 1), ("MGET x y", &["1", "2"], 1), ("INCR x", &["2"], 2)].into_iter().enumerate()
@@ -133,7 +158,7 @@ pub(super) fn are_read_at_once(world: &mut Pods) {
 
 /// A voter's messages to the others are lost from the time of its Learn on, and then it dies. One of them is the home.
 pub(super) fn outlive_their_home(world: &mut Pods) {
-    let mut pod = connect_with_receipt(world);
+    let mut pod = world.connect(POD);
     for voter in 0..VOTERS {
         for (number, read) in
             ["GET count", "KEYS count", "INCRBY count 0", "EVAL \"return redis.call('GET', 'count')\" 0"]

@@ -37,6 +37,7 @@ use std::sync::{Arc, Weak};
 use futures_util::FutureExt;
 
 use self::propose::ProposalResult;
+pub(in crate::api) use self::propose::send_version;
 use super::checked::depends_on_deletions;
 use super::command::{Address, Consistency, Get};
 use super::local_copy::{Listable, LocalCopy, too_many_keys};
@@ -48,6 +49,7 @@ use crate::api::admission::fair::FairPermit;
 use crate::api::admission::load::{Demand, LoadPermit};
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
+use crate::replication::quorum::RoundOptions;
 use crate::replication::register::OnConflict;
 use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction};
 use crate::store::update::{Condition, Row, Writes};
@@ -103,8 +105,8 @@ pub(in crate::api) struct Attempts<'a> {
     has_waited: bool,
     /// `None` if writes have only the usual timeout.
     pub(in crate::api) outage_grace: Option<OutageGrace>,
-    /// Is told when the next write of several keys is certain to take effect, with its version if that is known.
-    pub(in crate::api) on_chosen: Option<tokio::sync::oneshot::Sender<Option<Ballot>>>,
+    /// For the next write, if that is of several keys.
+    pub(in crate::api) round_options: Option<Box<RoundOptions>>,
 }
 
 /// Lets a write wait for a majority beyond the usual timeout, so that its outcome is known after an outage.
@@ -144,7 +146,7 @@ impl Service {
             wide_permit: None,
             has_waited: false,
             outage_grace: None,
-            on_chosen: None,
+            round_options: None,
         })
     }
 

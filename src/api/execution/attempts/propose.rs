@@ -134,7 +134,7 @@ impl Attempts<'_> {
             transaction,
             timeout,
             on_conflict,
-            self.on_chosen.take().map(send_version),
+            self.round_options.take(),
         );
         let Ok(result) = Box::pin(proposing).await? else { return Ok(ProposalResult::Contended) };
         let version = version_of(&result.outcomes);
@@ -166,7 +166,8 @@ fn version_of<'a>(outcomes: impl IntoIterator<Item = &'a Outcome>) -> Ballot {
     written.filter_map(|outcome| outcome.after.as_ref()).map(|row| row.upd).next().unwrap_or_default()
 }
 
-fn send_version(version_tx: oneshot::Sender<Option<Ballot>>) -> OnOutcomeChosen {
+/// A notice that a write is certain to take effect, with its version if that is known.
+pub(in crate::api) fn send_version(version_tx: oneshot::Sender<Option<Ballot>>) -> OnOutcomeChosen {
     Box::new(|outcome: Option<&TransactionOutcome>| {
         let _ = version_tx.send(outcome.map(|outcome| version_of(&outcome.outcomes)));
     })

@@ -105,9 +105,9 @@ async fn attempt_until_done(
                 Err(why) => return fail_first(batch, why),
             },
         };
-        // Step 2: forward instead, if the commands have turned out to use hot keys. A script may use keys that it has not named.
+        // Step 2: forward instead, if the commands have turned out to use hot keys, or to be quicker at the home.
         let hot = batch.executor.hot_among(&batch.shard, execution.buffer.keys());
-        if should_forward(batch, &hot) {
+        if should_forward(batch, &hot) || (origin::is_sooner_at_home(batch, &execution) && origin::may_forward(batch)) {
             return BatchEnd::ForHome(hot);
         }
         contention::record_local_use(batch, &execution);

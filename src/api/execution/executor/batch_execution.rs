@@ -16,7 +16,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::command::{CommandResult, QueuedCommand, ValuesAtHand};
+use super::command::{CommandResult, QueuedCommand};
 use super::dialect::{BlockedPop, DialectHooks};
 use super::fresh_reads::FreshReadPlan;
 use super::queue_entry::{EntrySource, HomeResult, QueueEntry};
@@ -44,6 +44,8 @@ pub(super) struct BatchExecution {
     pub(super) served_waiters: Vec<(Box<dyn BlockedPop>, CommandResult)>,
     /// The messages to publish, in this order, once the write has taken effect.
     pub(super) messages: Vec<Publication>,
+    /// A command has needed a thread of its own.
+    pub(super) was_long: bool,
 }
 
 /// The result of an entry: a local client's command, or a forwarded batch.
@@ -103,6 +105,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             entry_results: Vec::new(),
             served_waiters: Vec::new(),
             messages: Vec::new(),
+            was_long: false,
         };
         let (closes_at, slice) = (batch.service.monotonic() + WORK_MAX, TimeSlice::default());
         Self {
@@ -185,9 +188,8 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         let (RunningBatch { executor, shard, .. }, buffer) = (&*self.batch, &self.execution.buffer);
         let wake = |key: &Key| {
             let value_of = |key: &Key| buffer.peek_value(key).cloned().map(Some);
-            let values = ValuesAtHand { seen: &value_of, current: &value_of };
             buffer.peek_value(key).is_some_and(|value| value.is_collection())
-                && executor.wake_parked(&Address { shard: shard.clone(), key: key.clone() }, values)
+                && executor.wake_parked(&Address { shard: shard.clone(), key: key.clone() }, &value_of)
         };
         if executor.parked.has_any() && buffer.written_keys().any(wake) {
             self.batch.absorb_waiting();

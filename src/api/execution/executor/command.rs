@@ -125,8 +125,8 @@ pub(in crate::api) trait DialectCommand: Send + Sync {
 
     fn pack(&self, command: &QueuedCommand) -> Option<ForwardedCommand>;
 
-    /// For a blocking pop: a try on the first of its keys that seems to have an element.
-    fn try_of_ready_key(&self, command: &QueuedCommand, values: ValuesAtHand<'_>) -> Option<QueuedCommand>;
+    /// For a blocking pop: a try for its waiting client, if one of its keys seems to have an element.
+    fn try_if_ready(&self, command: &QueuedCommand, values: ValueLookup<'_>) -> Option<QueuedCommand>;
 
     /// For a blocking pop with this reply: the key and arguments of the command that puts its elements back. `None` if it removed none.
     fn undo(&self, command: &QueuedCommand, reply: &[u8]) -> Option<(Key, Arc<OwnedArgs>)>;
@@ -139,16 +139,7 @@ pub(in crate::api) trait DialectCommand: Send + Sync {
 }
 
 /// Gives a key's value, or that it has none. The outer `None` means that it is not at hand.
-type ValueLookup<'a> = &'a dyn Fn(&Key) -> Option<Option<Value>>;
-
-/// What the keys of a blocked pop seem to hold.
-#[derive(Clone, Copy)]
-pub(in crate::api) struct ValuesAtHand<'a> {
-    /// What has been seen, and may be a reason to try the pop.
-    pub(in crate::api) seen: ValueLookup<'a>,
-    /// What a key holds now. The write that has filled one key may also have filled another, which the pop prefers.
-    pub(in crate::api) current: ValueLookup<'a>,
-}
+pub(in crate::api) type ValueLookup<'a> = &'a dyn Fn(&Key) -> Option<Option<Value>>;
 
 /// Decides the race between a command's first run and its client's timeout.
 #[derive(Debug, Default)]
@@ -233,24 +224,14 @@ impl QueuedCommand {
         }
     }
 
-    /// See [`DialectCommand::try_of_ready_key`].
-    pub(super) fn try_of_ready_key(&self, values: ValuesAtHand<'_>) -> Option<Self> {
-        if let CommandWork::Dialect(_, command) = &self.work { command.try_of_ready_key(self, values) } else { None }
+    /// See [`DialectCommand::try_if_ready`].
+    pub(super) fn try_if_ready(&self, values: ValueLookup<'_>) -> Option<Self> {
+        if let CommandWork::Dialect(_, command) = &self.work { command.try_if_ready(self, values) } else { None }
     }
 
     /// See [`DialectCommand::undo`].
     pub(super) fn undo(&self, reply: &[u8]) -> Option<(Key, Arc<OwnedArgs>)> {
         if let CommandWork::Dialect(_, command) = &self.work { command.undo(self, reply) } else { None }
-    }
-
-    /// Whether it is worth creating a receipt before the command is forwarded. Of a script or a pop, only its run shows whether it writes.
-    /// A node that `has_copy` forwards a script only if others write its keys.
-    pub(super) fn is_likely_write(&self, has_copy: bool) -> bool {
-        match self.kind() {
-            None | Some(CommandKind::Edit { .. }) => true,
-            Some(CommandKind::Pop { has_blocked }) => has_blocked,
-            Some(_) => has_copy,
-        }
     }
 
     /// Whether this is a try on behalf of a blocked client.

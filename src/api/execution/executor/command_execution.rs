@@ -144,7 +144,7 @@ impl BatchEvaluator<'_, '_> {
             () = entry.abandoned(), if is_first => return Err(client_disconnected().into()),
             computed = service.compute(&org, &deadline, work) => computed?,
         };
-        self.execution.buffer = buffer;
+        (self.execution.buffer, self.execution.was_long) = (buffer, true);
         Ok(response)
     }
 

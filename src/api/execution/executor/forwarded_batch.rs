@@ -58,12 +58,15 @@ pub(super) struct ReceiptNumber {
     pub(super) key: Key,
     /// The home runs the batch only while the receipt has a lower number, and so at most once.
     pub(super) number: u64,
+    /// See [`ReceiptHandle::unwritten_since`].
+    pub(super) unwritten_since: Option<Ballot>,
 }
 
 impl ReceiptNumber {
-    /// Begins the receipt's next batch.
-    pub(super) fn next(receipt: &mut ReceiptHandle) -> Self {
-        Self { key: receipt.key().clone(), number: receipt.begin() }
+    /// Begins the receipt's next batch, at this `time` of the cluster.
+    pub(super) fn next(receipt: &mut ReceiptHandle, time: i64) -> Self {
+        let number = receipt.begin(time);
+        Self { key: receipt.key().clone(), number, unwritten_since: receipt.unwritten_since() }
     }
 }
 
@@ -71,8 +74,7 @@ impl ReceiptNumber {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct BatchRequest {
     pub(super) shard: ShardId,
-    /// Without one, the home stops before the first command that writes.
-    pub(super) receipt: Option<ReceiptNumber>,
+    pub(super) receipt: ReceiptNumber,
     /// The hot keys that are the reason for forwarding.
     pub(super) hot_keys: Vec<Key>,
     /// The bytes that remain of the org's quota on the origin. `None` if it has no quota.
@@ -107,8 +109,7 @@ pub(super) struct StandingRequest {
     /// Random.
     pub(super) id: u64,
     pub(super) shard: ShardId,
-    /// Without one, the home answers `NeedsReceipt` once there is an element.
-    pub(super) receipt: Option<ReceiptNumber>,
+    pub(super) receipt: ReceiptNumber,
     pub(super) quota_bytes_left: Option<u64>,
     pub(super) has_copy: bool,
     /// Each pop, and for how many clients it stands.
@@ -126,8 +127,6 @@ pub(super) enum BatchAnswer {
     Receipt(SentReceipt),
     /// Commands have run and written nothing, so the receipt is unchanged.
     Unwritten(UnwrittenReplies),
-    /// The first command writes, and has not run.
-    NeedsReceipt,
     /// The commands are about to be proposed as a large write, during which heartbeats may be missing. It is not the last answer.
     LargeWrite,
 }

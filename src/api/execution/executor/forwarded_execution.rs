@@ -41,21 +41,17 @@ impl BatchEvaluator<'_, '_> {
         if self.has_run_a_command && self.execution.buffer.rows() >= SMALL_KEYS_MAX {
             return Ok(None);
         }
-        let mut permit = None;
-        if let Some(ReceiptNumber { key, number }) = &forwarded.receipt {
-            if let Err(why) = self.shared_state.load(std::slice::from_ref(key), &mut self.execution.buffer).await {
-                let is_first_entry = self.entry_index == 0;
-                return if is_first_entry { Err(why) } else { Ok(None) };
-            }
-            permit = RunPermit::check::<RecordedReply>(self.execution.buffer.peek_value(key), *number)
-                .map(|permit| (key, permit));
-            if permit.is_none() {
-                // This copy of the row may be stale, so the answer has to depend on it.
-                self.execution.buffer.begin_command();
-                self.execution.buffer.get(key);
-                return Ok(Some(EntryResult::Forwarded(Err(ForwardError::ReceiptUnusable))));
-            }
+        let receipt_key = &forwarded.receipt.key;
+        if let Err(why) = self.shared_state.load(std::slice::from_ref(receipt_key), &mut self.execution.buffer).await {
+            let is_first_entry = self.entry_index == 0;
+            return if is_first_entry { Err(why) } else { Ok(None) };
         }
+        let Some(permit) = self.permit(&forwarded.receipt).await else {
+            // This copy of the row may be stale, so the answer has to depend on it.
+            self.execution.buffer.begin_command();
+            self.execution.buffer.get(receipt_key);
+            return Ok(Some(EntryResult::Forwarded(Err(ForwardError::ReceiptUnusable))));
+        };
 
         let (mut replies, mut used_keys, mut error) = (Vec::new(), BTreeSet::new(), None);
         let (mut needs_receipt, mut is_deferred) = (forwarded.reply_bytes_max.is_none(), false);
@@ -96,10 +92,6 @@ impl BatchEvaluator<'_, '_> {
             if is_forbidden || exceeds_quota || !fits {
                 // The origin can refuse the command with the proper error, or run it without putting the reply into a row.
                 error = Some(ForwardError::RunAtOrigin);
-            } else if effect.writes && permit.is_none() {
-                error = Some(ForwardError::NeedsReceipt);
-            }
-            if error.is_some() {
                 self.execution.buffer.undo_command();
                 break;
             }
@@ -131,26 +123,41 @@ impl BatchEvaluator<'_, '_> {
             executor.is_hot(&at) || executor.parked.is_awaited(&at)
         };
         let still_hot = forwarded.hot_keys.iter().filter(is_still_hot).cloned().collect();
-        let Some((receipt_key, permit)) = permit.filter(|_| needs_receipt) else {
+        if !needs_receipt {
             let keys = used_keys.into_iter().map(|key| (key, Ballot::ZERO)).collect();
             let unwritten = UnwrittenReplies { replies, keys, named_versions, still_hot };
             return Ok(Some(EntryResult::Forwarded(Ok(ForwardOutcome::Unwritten(unwritten)))));
-        };
+        }
         let replies = forwarded.earlier_replies.iter().cloned().chain(replies).collect();
         let buffer = &mut self.execution.buffer;
-        let written_keys = used_keys.iter().filter(|key| buffer.is_written(key)).cloned().collect();
+        // An origin with a copy finds them there.
+        let is_wanted = |key: &&Key| forwarded.origin_with_copy.is_none() && buffer.is_written(key);
+        let written_keys = used_keys.iter().filter(is_wanted).cloned().collect();
         let receipt = permit.into_row(replies, used_keys.into_iter().collect(), still_hot, buffer.time());
         let outcome = ForwardOutcome::InReceipt((Row { value: receipt.clone(), upd: Ballot::ZERO }, written_keys));
         buffer.begin_command();
         // Reading the receipt makes its version a condition of the write. So the commands take effect only if the origin has not
         // cancelled them, and at most once.
-        buffer.get(receipt_key);
+        if let (None, Some(since)) = (buffer.get(receipt_key), forwarded.receipt.unwritten_since) {
+            buffer.require_absent_since(receipt_key, since);
+        }
         buffer.put(receipt_key, Some(receipt));
         self.has_written = true;
         if let Some(notice) = &forwarded.large_write {
             notice.send_if_due(&self.batch.service, &self.execution.buffer).await;
         }
         Ok(Some(EntryResult::Forwarded(Ok(outcome))))
+    }
+
+    /// The permit for a batch whose receipt is loaded. `None` if it must not run.
+    async fn permit(&mut self, ReceiptNumber { key, number, unwritten_since }: &ReceiptNumber) -> Option<RunPermit> {
+        let row = self.execution.buffer.peek_value(key);
+        let Some(since) = unwritten_since.filter(|_| row.is_none()) else {
+            return RunPermit::check::<RecordedReply>(row, *number);
+        };
+        let stored =
+            self.batch.service.last_found(&Address { shard: self.batch.shard.clone(), key: key.clone() }).await;
+        RunPermit::to_create(*number, since, &stored?)
     }
 }
 

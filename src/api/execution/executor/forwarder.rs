@@ -148,23 +148,24 @@ impl Forwarder {
 
     /// Forwards the shard's queued batches until none is left. Batches that wait together are sent as one request.
     async fn run(&self) {
-        let (outbound, mut receipt) = (&self.executor.outbound, None);
+        let outbound = &self.executor.outbound;
         loop {
-            let batches =
-                outbound.take_batches(&self.shard, &mut receipt, FORWARDED_BYTES_MAX, self.service.monotonic());
+            let batches = outbound.take_batches(&self.shard, FORWARDED_BYTES_MAX);
             if batches.is_empty() {
                 return;
             }
             let commands: Vec<_> = batches.iter().flat_map(|batch| &batch.commands).collect();
             let hot = batches.iter().flat_map(|batch| &batch.hot_keys).cloned().collect();
-            let ForwardResult { results, mut next_runs_locally } =
-                match self.forward(&commands, hot, &mut receipt).await {
-                    Ok(forwarded) => forwarded,
-                    Err(why) => {
-                        batches.into_iter().for_each(|batch| drop(batch.result_tx.send(Err(why.clone()))));
-                        continue;
-                    }
-                };
+            let mut receipt = outbound.take_receipt(&self.shard, self.service.monotonic());
+            let forwarded = self.forward(&commands, hot, &mut receipt).await;
+            outbound.return_receipt(&self.shard, receipt);
+            let ForwardResult { results, mut next_runs_locally } = match forwarded {
+                Ok(forwarded) => forwarded,
+                Err(why) => {
+                    batches.into_iter().for_each(|batch| drop(batch.result_tx.send(Err(why.clone()))));
+                    continue;
+                }
+            };
             // The results cover a prefix of all the commands. Deal them out to the batches. `next_runs_locally` is about the first
             // command without a result, so only that command's batch gets it.
             let mut results = results.into_iter();
@@ -176,12 +177,12 @@ impl Forwarder {
         }
     }
 
-    /// Sends the commands to the home as one request. Creates a receipt if they need one. An error applies to all the commands.
+    /// Sends the commands to the home as one request. An error applies to all the commands.
     async fn forward(
         &self,
         commands: &[&Arc<QueuedCommand>],
         hot_keys: Vec<Key>,
-        receipt: &mut Option<ReceiptHandle>,
+        receipt: &mut ReceiptHandle,
     ) -> Result<ForwardResult, ApiError> {
         // Count as a request in flight, or fail if the node is stopping.
         let _in_flight = self.service.track_request_unless_draining()?;
@@ -190,56 +191,45 @@ impl Forwarder {
         else {
             return Ok(ForwardResult::run_locally());
         };
+        // What is left of the quota. The home hands back a command that would exceed it.
+        let quota_bytes_left = first.caller.bytes_left(&self.shard).await?;
+        // Meanwhile the home may have gone.
+        let (Some(home), Some(peers)) = (self.home(), self.service.peers.get()) else {
+            return Ok(ForwardResult::try_again());
+        };
+        let is_current = peers.is_current(&home);
+        if !is_current && receipt.unwritten_since().is_some() {
+            *receipt = match older_homes::create_receipt(&self.service, &self.shard).await {
+                // A full disk may refuse the receipt and still accept the commands.
+                Err(ApiError::DiskFull(_) | ApiError::Rejected(_)) => return Ok(ForwardResult::run_locally()),
+                // The commands wait for a majority on this node.
+                Err(why) if is_outage(&why) && self.outage_wait().is_some() => return Ok(ForwardResult::run_locally()),
+                created => created?,
+            };
+        }
         let mut request = BatchRequest {
             shard: self.shard.clone(),
-            receipt: None,
+            receipt: ReceiptNumber::next(receipt, self.service.store().time()),
             hot_keys,
-            // What is left of the quota. The home hands back a command that would exceed it.
-            quota_bytes_left: first.caller.bytes_left(&self.shard).await?,
-            scripts: Vec::new(),
+            quota_bytes_left,
+            scripts: script_texts(commands),
             commands: packed,
             has_copy: !self.service.replicator.is_remote(&self.shard),
             reply_bytes_max: Some(
                 RECORDED_BYTES_MAX.max(self.service.pools.large_responses.max() / UNWRITTEN_MEMORY_DIVISOR),
             ),
             wants_versions: commands.iter().any(|command| command.wants_versions),
-            silent: Vec::new(),
+            silent: peers.liveness().silent_peers(),
         };
-        let mut needs_receipt = commands.iter().any(|command| command.is_likely_write(request.has_copy));
-        loop {
-            // Meanwhile the home may have gone.
-            let (Some(home), Some(peers)) = (self.home(), self.service.peers.get()) else {
-                return Ok(ForwardResult::try_again());
-            };
-            let is_current = peers.is_current(&home);
-            if receipt.is_none() && (needs_receipt || !is_current) {
-                *receipt = match self.create_receipt().await {
-                    // A full disk may refuse the receipt and still accept the commands.
-                    Err(ApiError::DiskFull(_) | ApiError::Rejected(_)) => return Ok(ForwardResult::run_locally()),
-                    // The commands wait for a majority on this node.
-                    Err(why) if is_outage(&why) && self.outage_wait().is_some() => {
-                        return Ok(ForwardResult::run_locally());
-                    }
-                    created => Some(created?),
-                };
-                continue;
-            }
-            request.receipt = receipt.as_mut().map(ReceiptNumber::next);
-            request.silent = peers.liveness().silent_peers();
+        request.scripts.retain(|text| self.executor.outbound.is_new_script(&home, &self.shard.org, text));
+        let mut end = self.call(&home, is_current, &request, commands, receipt).await;
+        // Scripts are named by their digests. A text is sent again only if the home asks for it.
+        if matches!(&end, Ok(BatchAnswer::Home(answer)) if answer.allows_resend()) {
             request.scripts = script_texts(commands);
-            request.scripts.retain(|text| self.executor.outbound.is_new_script(&home, &self.shard.org, text));
-            let mut end = self.call(&home, is_current, &request, commands, receipt.as_ref()).await;
-            // Scripts are named by their digests. A text is sent again only if the home asks for it.
-            if matches!(&end, Ok(BatchAnswer::Home(answer)) if answer.allows_resend()) {
-                request.scripts = script_texts(commands);
-                end = self.call(&home, is_current, &request, commands, receipt.as_ref()).await;
-            }
-            needs_receipt = receipt.is_none() && matches!(end, Ok(BatchAnswer::NeedsReceipt));
-            if !needs_receipt {
-                self.judge_home(&home, &end);
-                return self.find_results(commands, end, request.has_copy, receipt.as_mut()).await;
-            }
+            end = self.call(&home, is_current, &request, commands, receipt).await;
         }
+        self.judge_home(&home, &end);
+        self.find_results(commands, end, request.has_copy, receipt).await
     }
 
     /// Has the home avoided for a while if it has broken the call off, or cannot serve.
@@ -258,11 +248,11 @@ impl Forwarder {
         commands: &[&Arc<QueuedCommand>],
         end: CallEnd,
         has_copy: bool,
-        receipt: Option<&mut ReceiptHandle>,
+        receipt: &mut ReceiptHandle,
     ) -> Result<ForwardResult, ApiError> {
         let last = match end {
             Ok(BatchAnswer::Unwritten(UnwrittenReplies { replies, keys, named_versions, still_hot })) => {
-                receipt.into_iter().for_each(ReceiptHandle::on_nothing_written);
+                receipt.on_nothing_written();
                 let is_visible = self.catch_up_with_reads(keys).await;
                 let mut forwarded = self.results(commands, replies, &still_hot, Ballot::ZERO, is_visible).await;
                 for ((command, result), versions) in commands.iter().zip(&mut forwarded.results).zip(named_versions) {
@@ -273,22 +263,17 @@ impl Forwarder {
                 return Ok(forwarded);
             }
             Ok(BatchAnswer::Receipt((row, written))) => {
-                let ended = receipt.and_then(|receipt| Some((receipt.end_in(&row)?, receipt)));
-                let (ended, receipt) = ended.ok_or_else(missing_outcome_error)?;
+                let ended = receipt.end_in(&row).ok_or_else(missing_outcome_error)?;
                 let (Receipt { replies, keys, still_hot, .. }, version) =
                     receipt.finish(ended, self.service.monotonic());
                 let is_visible = self.make_visible(if has_copy { keys } else { written }, version).await;
                 return Ok(self.results(commands, replies, &still_hot, version, is_visible).await);
             }
             Ok(BatchAnswer::Home(last)) => Some(last),
-            Ok(BatchAnswer::NeedsReceipt | BatchAnswer::LargeWrite) | Err(_) => None,
+            Ok(BatchAnswer::LargeWrite) | Err(_) => None,
         };
-        let (next, receipt) = match receipt {
-            Some(receipt) => (receipt.on_call_end(last), Some(receipt)),
-            None => (last.map_or(AfterCall::TryAgain, HomeAnswer::after_call), None),
-        };
-        match (next, receipt, commands.first()) {
-            (AfterCall::Cancel, Some(receipt), _) => {
+        match (receipt.on_call_end(last), commands.first()) {
+            (AfterCall::Cancel, _) => {
                 counter!(telemetry::SHIPMENTS_TAKEN_BACK).increment(1);
                 let cancelled = self.with_outage_retry(|| self.cancel(&*receipt)).await;
                 let ended = cancelled.ok().flatten().ok_or(ApiError::Timeout(Written::Unknown))?;
@@ -297,13 +282,12 @@ impl Forwarder {
                 let is_visible = self.make_visible(keys, version).await;
                 Ok(self.results(commands, replies, &still_hot, version, is_visible).await)
             }
-            (AfterCall::FailFirst(reply), _, Some(first)) => {
+            (AfterCall::FailFirst(reply), Some(first)) => {
                 let is_visible = true;
                 Ok(ForwardResult::of(vec![self.result_of_reply(first, reply, is_visible).await]))
             }
-            (AfterCall::RunLocally, ..) => Ok(ForwardResult::run_locally()),
-            // Without a receipt, nothing can have been written.
-            _ => Ok(ForwardResult::try_again()),
+            (AfterCall::RunLocally, _) => Ok(ForwardResult::run_locally()),
+            (AfterCall::TryAgain | AfterCall::FailFirst(_), _) => Ok(ForwardResult::try_again()),
         }
     }
 
@@ -329,18 +313,6 @@ impl Forwarder {
         Box::pin(retry_in_outage(&self.service, &ClientProbe::InMemory, wait, retry)).await
     }
 
-    /// Creates a receipt's row.
-    pub(super) async fn create_receipt(&self) -> Result<ReceiptHandle, ApiError> {
-        let (receipt, update) =
-            ReceiptHandle::create(rand::random(), self.service.monotonic(), self.service.store().time());
-        match self.service.write_internal_row(self.address(receipt.key()), update).await {
-            Ok(_) => Ok(receipt),
-            // None of the commands has left this node.
-            Err(ApiError::Timeout(_)) => Err(ApiError::Timeout(Written::No)),
-            Err(why) => Err(why),
-        }
-    }
-
     /// Sends the request, and waits for its number to show in the receipt, for a final answer, or until the home falls silent.
     async fn call(
         &self,
@@ -348,10 +320,10 @@ impl Forwarder {
         is_current: bool,
         request: &BatchRequest,
         commands: &[&Arc<QueuedCommand>],
-        receipt: Option<&ReceiptHandle>,
+        receipt: &ReceiptHandle,
     ) -> CallEnd {
         let peers = self.service.peers.get().ok_or(NoAnswer::Ended)?;
-        let watched = receipt.filter(|_| request.has_copy);
+        let watched = request.has_copy.then_some(receipt);
         let receipt_watch = watched.map(|receipt| self.executor.outbound.receipt_watches.listen(receipt.key()));
         let request =
             if is_current { Some(PeerRequest::Execute(request.clone())) } else { older_homes::request(request) };

@@ -15,11 +15,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
 
+use super::answer_sender::{CallAborted, HomeAnswerSender};
 use super::command::{CommandResult, CommandWork, QueuedCommand};
 use super::forwarded_batch::{
     BatchAnswer, BatchRequest, ForwardedWork, HomeAnswer, PeerRequest, StandingRequest, UnpackError,
 };
-use super::home_answers::{CallAborted, HomeAnswerSender, HomeContext, can_be_home, final_answer};
+use super::home_answers::{HomeContext, can_be_home, final_answer};
 use super::large_write::LargeWriteNotice;
 use super::queue_entry::{EntrySource, ForwardError, ForwardOutcome, HomeResult, LatchName, QueueEntry, ReceivedBatch};
 use super::receipt::{RECORDED_BYTES_MAX, long_receipt_bytes_max};
@@ -268,6 +269,7 @@ fn queue_forwarded(
         receipt_bytes_max,
         wants_versions: request.wants_versions,
         is_answered_once_chosen: !request.has_copy && answers.is_in_parts,
+        origin_with_copy: request.has_copy.then(|| origin.clone()),
         large_write: answers
             .is_in_parts
             .then(|| LargeWriteNotice { origin: origin.clone(), answers: answers.sender.downgrade() }),
@@ -284,8 +286,7 @@ impl Executor {
         batch: ReceivedBatch,
     ) -> oneshot::Receiver<HomeResult> {
         let named_keys = batch.commands.iter().flat_map(|command| &command.keys);
-        let keys: BTreeSet<_> =
-            named_keys.chain(&batch.hot_keys).chain(batch.receipt.iter().map(|receipt| &receipt.key)).collect();
+        let keys: BTreeSet<_> = named_keys.chain(&batch.hot_keys).chain([&batch.receipt.key]).collect();
         let latches = keys.into_iter().map(|key| LatchName::of(shard, key)).collect();
         let (result_tx, result_rx) = oneshot::channel();
         self.enqueue(

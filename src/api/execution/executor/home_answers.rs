@@ -1,21 +1,15 @@
 //! How a home answers the calls of origins, whether they bring batches (`home.rs`) or waiting pops (`parked.rs`).
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use tokio::sync::mpsc;
-
+use super::Executor;
 use super::dialect::DialectHooks;
 use super::forwarded_batch::{BatchAnswer, HomeAnswer};
 use super::queue_entry::{ForwardError, ForwardOutcome, HomeResult};
 use super::receipt::RecordedReply;
-use super::{Executor, older_homes};
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
-use crate::api::execution::parts::{HEARTBEAT, send_parts};
 use crate::api::execution::service::Service;
-use crate::timers::Patience;
 use crate::types::ShardId;
 
 /// What serving a call needs. The `caller` has all rights, because the origin has checked those of its clients.
@@ -25,58 +19,12 @@ pub(super) struct HomeContext {
     pub(super) caller: Caller,
 }
 
-/// The call is over without a final answer: the origin has ended it, or this node cannot serve it.
-pub(super) struct CallAborted;
-
-/// Sends the answers of one call.
-pub(super) struct HomeAnswerSender {
-    pub(super) sender: mpsc::Sender<Bytes>,
-    /// False for the requests that nodes before 0.5.0 know.
-    pub(super) is_in_parts: bool,
-}
-
-impl HomeAnswerSender {
-    /// Fails if the origin has ended the call.
-    pub(super) async fn send(&self, answer: impl Into<BatchAnswer>) -> Result<(), CallAborted> {
-        let answer = answer.into();
-        let is_sent = if self.is_in_parts {
-            let encoded = rmp_serde::to_vec(&answer).map_err(|_| CallAborted)?;
-            drop(answer);
-            send_parts(&self.sender, &encoded).await
-        } else {
-            self.sender.send(older_homes::encode_answer(&answer).ok_or(CallAborted)?).await.is_ok()
-        };
-        if is_sent { Ok(()) } else { Err(CallAborted) }
-    }
-
-    /// For a call whose answers are in parts. It does not wait for an origin that reads slowly.
-    pub(super) fn send_heartbeat(&self) {
-        let _ = self.sender.try_send(HEARTBEAT);
-    }
-
-    pub(super) async fn keep_alive(&self, patience: Patience) -> Infallible {
-        loop {
-            tokio::time::sleep(patience.heartbeat).await;
-            self.send_heartbeat();
-        }
-    }
-
-    pub(super) fn is_closed(&self) -> bool {
-        self.sender.is_closed()
-    }
-
-    pub(super) async fn closed(&self) {
-        self.sender.closed().await;
-    }
-}
-
 /// Translates the result of a forwarded batch into the last answer of its call. `None` if it is unknown whether the batch was written.
 /// Without an answer, the origin cancels the batch and turns to another home.
 pub(super) fn final_answer(context: &HomeContext, result: HomeResult, has_resp_reply: bool) -> Option<BatchAnswer> {
     let answer = match result {
         Ok(ForwardOutcome::InReceipt(_)) => HomeAnswer::SeeReceipt,
         Ok(ForwardOutcome::Unwritten(unwritten)) => return Some(BatchAnswer::Unwritten(unwritten)),
-        Err(ForwardError::NeedsReceipt) => return Some(BatchAnswer::NeedsReceipt),
         Err(ForwardError::ReceiptUnusable) => HomeAnswer::ReceiptUnusable,
         // The cause is local to this node, and may not apply at the origin.
         Err(ForwardError::RunAtOrigin | ForwardError::CommandFailed(ApiError::Busy(_))) => HomeAnswer::RunAtOrigin,

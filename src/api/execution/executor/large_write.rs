@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use tokio::sync::mpsc::WeakSender;
 
+use super::answer_sender::HomeAnswerSender;
 use super::forwarded_batch::BatchAnswer;
-use crate::api::execution::parts::send_parts;
 use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::store::transaction::SMALL_KEYS_MAX;
@@ -28,9 +28,8 @@ impl LargeWriteNotice {
     /// Sends the notice if the buffer's write is large.
     pub(super) async fn send_if_due(&self, service: &Service, buffer: &TransactionBuffer) {
         if is_large_write(buffer)
-            && let (Some(answers), Some(peers)) = (self.answers.upgrade(), service.peers.get())
-            && let Ok(notice) = rmp_serde::to_vec(&BatchAnswer::LargeWrite)
-            && send_parts(&answers, &notice).await
+            && let (Some(sender), Some(peers)) = (self.answers.upgrade(), service.peers.get())
+            && (HomeAnswerSender { sender, is_in_parts: true }).send(BatchAnswer::LargeWrite).await.is_ok()
         {
             // The notice has left this node once a later ping is answered.
             peers.liveness().answers_ping(&self.origin, Some(HOME_PATIENCE)).await;

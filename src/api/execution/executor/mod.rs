@@ -19,6 +19,7 @@
 //! A node without a copy forwards every batch that may write, without running it first. The blocked pops of a node that is no replica wait
 //! at the home too (`standing.rs`, `parked.rs`).
 
+mod answer_sender;
 mod anticipation;
 mod args;
 mod batch;
@@ -66,7 +67,7 @@ use parking_lot::Mutex;
 
 pub(in crate::api) use self::args::OwnedArgs;
 pub(in crate::api) use self::command::{
-    CommandKind, CommandResult, CommandWork, DialectCommand, QueuedCommand, ValuesAtHand, missing_outcome_error,
+    CommandKind, CommandResult, CommandWork, DialectCommand, QueuedCommand, ValueLookup, missing_outcome_error,
 };
 use self::contention::ContentionWatch;
 pub(in crate::api) use self::dialect::{BlockedPop, DialectHooks};
@@ -119,6 +120,18 @@ impl Executor {
     /// The shard's home among the replicas that answer, unless that is this node.
     fn home(&self, shard: &ShardId) -> Option<NodeId> {
         self.service.peers.get()?.liveness().best_replica(shard, &[])
+    }
+
+    /// Whether this node is no replica of the shard, and a home can write a bundle for it in two round trips. That takes a conditional
+    /// Accept (rule 21 of docs/protocol.md). In an outage only this node's own round can say that it has written nothing.
+    fn has_faster_home(&self, shard: &ShardId) -> bool {
+        const REPLICAS_MAX: usize = 3;
+        self.service.peers.get().filter(|peers| !peers.is_replica(shard)).is_some_and(|peers| {
+            let replicas = peers.other_replicas(shard);
+            replicas.len() <= REPLICAS_MAX
+                && replicas.iter().all(|replica| peers.is_current(replica))
+                && !peers.driver().lacks_majority(shard)
+        })
     }
 
     /// From now on the node also runs commands that other nodes forward to it.

@@ -10,15 +10,19 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
+use super::batch_execution::BatchExecution;
 use super::command::{QueuedCommand, missing_outcome_error};
 use super::forwarded_batch::FORWARDED_BYTES_MAX;
 use super::forwarder::Forwarder;
+use super::large_write::is_large_write;
 use super::outbound::OutboundBatch;
 use super::queue_entry::{EntrySource, QueueEntry};
 use super::state::RunningBatch;
+use crate::collections::stream::Stream;
+use crate::collections::{Collection as _, RawCollection};
 use crate::timers::HOME_PATIENCE;
 use crate::traces;
-use crate::types::Key;
+use crate::types::{Key, Value, ValueType};
 
 /// The entry's command and its size, if it can be forwarded. A home never forwards a command a second time.
 fn forwardable(batch: &RunningBatch, index: usize) -> Option<(&Arc<QueuedCommand>, usize)> {
@@ -35,6 +39,28 @@ pub(super) fn may_forward(batch: &RunningBatch) -> bool {
 /// Whether the batch goes to the home because this node has no copy, and could only guess the rows. Reads and messages alone stay.
 pub(super) fn lacks_copy(batch: &RunningBatch) -> bool {
     batch.service.replicator.is_remote(&batch.shard) && batch.entries().any(QueueEntry::needs_majority)
+}
+
+/// Whether the home would be done with this write sooner than this node, which has a copy. A bundle takes it a round trip less, and a
+/// blocked pop that waits there shares the write. But it has to run the commands again.
+pub(super) fn is_sooner_at_home(
+    batch: &RunningBatch,
+    BatchExecution { buffer, was_long, .. }: &BatchExecution,
+) -> bool {
+    let is_bundle = buffer.rows() > 1 && buffer.has_writes();
+    (is_bundle || buffer.changed_values().any(|(before, after)| may_end_a_wait(before, after)))
+        && !was_long
+        && !is_large_write(buffer)
+        && batch.executor.has_faster_home(&batch.shard)
+}
+
+/// Whether blocked pops may be waiting for a key to change in this way.
+fn may_end_a_wait(before: Option<&Value>, after: &Value) -> bool {
+    match after.value_type() {
+        ValueType::List | ValueType::SortedSet => before.is_none(),
+        ValueType::Stream => RawCollection::without_pages(after).is_ok_and(|form| Stream::of(form).has_groups()),
+        _ => false,
+    }
 }
 
 fn forwarder(batch: &RunningBatch) -> Forwarder {

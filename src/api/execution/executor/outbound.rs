@@ -34,7 +34,7 @@ struct ShardOutbound {
     waiting: VecDeque<OutboundBatch>,
     /// The number of forwarder tasks, which send batches to the home and wait for the results. Each has its own receipt.
     forwarders: usize,
-    /// Receipts that no forwarder is using. Reusing one saves the write that creates its row.
+    /// Receipts that no forwarder is using. Reusing them keeps their rows few.
     idle: Vec<ReceiptHandle>,
 }
 
@@ -94,15 +94,8 @@ impl Outbound {
         is_needed
     }
 
-    /// Takes the batches to forward together next, and puts an idle receipt into `receipt` if there is one. If no batches are returned,
-    /// the calling task has to end.
-    pub(super) fn take_batches(
-        &self,
-        shard: &ShardId,
-        receipt: &mut Option<ReceiptHandle>,
-        bytes_max: usize,
-        now: Duration,
-    ) -> Vec<OutboundBatch> {
+    /// Takes the batches to forward together next. If none are returned, the calling task has to end.
+    pub(super) fn take_batches(&self, shard: &ShardId, bytes_max: usize) -> Vec<OutboundBatch> {
         let mut by_shard = self.by_shard.lock();
         let Some(outbound) = by_shard.get_mut(shard) else { return Vec::new() };
         let (mut batches, mut bytes) = (Vec::new(), 0);
@@ -110,17 +103,7 @@ impl Outbound {
             bytes += batch.bytes;
             batches.push(batch);
         }
-        outbound.idle.extend(receipt.take());
-        outbound.idle.retain(|receipt| receipt.is_usable(now));
-        if batches.is_empty() {
-            outbound.forwarders -= 1;
-        } else {
-            *receipt = outbound.idle.pop();
-        }
-        // A new receipt is about to be created, which is rare: a good moment to drop the state of shards that no longer forward.
-        if receipt.is_none() && !batches.is_empty() {
-            by_shard.retain(|_, other| other.forwarders > 0 || other.idle.iter().any(|receipt| receipt.is_usable(now)));
-        }
+        outbound.forwarders -= usize::from(batches.is_empty());
         batches
     }
 
@@ -134,18 +117,22 @@ impl Outbound {
         sent.insert(hash)
     }
 
-    /// An idle receipt, for a standing request.
-    pub(super) fn take_receipt(&self, shard: &ShardId, now: Duration) -> Option<ReceiptHandle> {
+    /// An idle receipt, or else a new one.
+    pub(super) fn take_receipt(&self, shard: &ShardId, now: Duration) -> ReceiptHandle {
         let mut by_shard = self.by_shard.lock();
-        let idle = &mut by_shard.get_mut(shard)?.idle;
-        idle.retain(|receipt| receipt.is_usable(now));
-        idle.pop()
+        let idle = by_shard.get_mut(shard).and_then(|outbound| {
+            outbound.idle.retain(|receipt| receipt.is_usable(now));
+            outbound.idle.pop()
+        });
+        idle.unwrap_or_else(|| {
+            // This is rare: a good moment to drop the state of shards that no longer forward.
+            by_shard.retain(|_, other| other.forwarders > 0 || other.idle.iter().any(|receipt| receipt.is_usable(now)));
+            ReceiptHandle::new(rand::random(), now)
+        })
     }
 
-    pub(super) fn return_receipt(&self, shard: &ShardId, receipt: Option<ReceiptHandle>) {
-        if let Some(receipt) = receipt {
-            self.by_shard.lock().entry(shard.clone()).or_default().idle.push(receipt);
-        }
+    pub(super) fn return_receipt(&self, shard: &ShardId, receipt: ReceiptHandle) {
+        self.by_shard.lock().entry(shard.clone()).or_default().idle.push(receipt);
     }
 
     /// Called if a forwarder task has ended early. Drops the queued batches, so that none waits for that task.

@@ -13,11 +13,12 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use super::batch_execution::{BatchExecution, EntryResult};
 use super::large_write::is_large_write;
-use super::queue_entry::{EntrySource, LatchName, QueueEntry};
+use super::queue_entry::{EntrySource, ForwardOutcome, LatchName, QueueEntry};
 use super::sequence::SequenceTag;
 use super::state::RunningBatch;
 use crate::api::error::{ApiError, Written};
-use crate::api::execution::attempts::{Attempts, CommitResult};
+use crate::api::execution::attempts::{Attempts, CommitResult, send_version};
+use crate::replication::quorum::{OnOutcomeChosen, RoundOptions};
 use crate::types::{Ballot, Key};
 
 impl RunningBatch {
@@ -34,7 +35,8 @@ impl RunningBatch {
         // An origin's next command would find its home still busy with a large write, and take it for silent.
         let answers_early =
             !is_large_write(&execution.buffer) && self.entries().any(QueueEntry::is_answered_once_chosen);
-        attempts.on_chosen = (sequence.is_some() || answers_early).then_some(chosen_tx);
+        let on_chosen = (sequence.is_some() || answers_early).then(|| send_version(chosen_tx));
+        attempts.round_options = self.round_options(execution, on_chosen);
         let mut committing = pin!(attempts.try_commit(&execution.buffer));
         let result = tokio::select! {
             biased;
@@ -55,6 +57,24 @@ impl RunningBatch {
         };
         self.wait_for_earlier_batches().await;
         (result, None)
+    }
+
+    /// Tells the driver who waits for the write. `None` if only this batch does.
+    fn round_options(
+        &self,
+        execution: &BatchExecution,
+        on_chosen: Option<OnOutcomeChosen>,
+    ) -> Option<Box<RoundOptions>> {
+        let mut options = RoundOptions { on_chosen, ..RoundOptions::default() };
+        for (entry, result) in self.entries().zip(&execution.entry_results) {
+            if let EntrySource::Forwarded(forwarded, _) = &entry.source
+                && let EntryResult::Forwarded(Ok(ForwardOutcome::InReceipt(_))) = result
+            {
+                options.is_forwarded = true;
+                options.learners.extend(forwarded.origin_with_copy.clone());
+            }
+        }
+        (options.on_chosen.is_some() || options.is_forwarded).then(|| Box::new(options))
     }
 
     /// Answers the origins that need not wait until the write of this `version` is settled. Their entries keep their latches until then.

@@ -16,9 +16,10 @@ use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::Executor;
-use super::command::{QueuedCommand, ValuesAtHand};
+use super::answer_sender::{CallAborted, HomeAnswerSender};
+use super::command::{QueuedCommand, ValueLookup};
 use super::forwarded_batch::{BatchAnswer, HomeAnswer, ReceiptNumber, StandingRequest, UnwrittenReplies};
-use super::home_answers::{CallAborted, HomeAnswerSender, HomeContext, can_be_home, final_answer};
+use super::home_answers::{HomeContext, can_be_home, final_answer};
 use super::queue_entry::{ForwardOutcome, HomeResult, ReceivedBatch};
 use super::receipt::RecordedReply;
 use crate::api::execution::command::Address;
@@ -27,7 +28,7 @@ use crate::messagepack;
 use crate::replication::forwarding::Receipt;
 use crate::store::feed::KeyWatch;
 use crate::timers::{STANDING_PATIENCE, WATCH_LINGER};
-use crate::types::{Ballot, Key, KeyMap, NodeId, ShardId, Value};
+use crate::types::{Ballot, KeyMap, NodeId, ShardId};
 
 /// The most waiters of one kind that a request stands for.
 pub(super) const WAITERS_MAX: usize = 8;
@@ -57,10 +58,10 @@ struct ParkedQueue {
 
 struct ParkedRequest {
     shard: ShardId,
-    receipt: Option<ReceiptNumber>,
+    receipt: ReceiptNumber,
     quota_bytes_left: Option<u64>,
-    /// Whether its origin has a copy of the shard.
-    has_copy: bool,
+    /// Its origin, if that has a copy of the shard.
+    origin_with_copy: Option<NodeId>,
     /// Each pop, and how many clients wait with it.
     pops: Vec<(Arc<QueuedCommand>, usize)>,
     /// `Some` while it is parked. Whoever takes this queues its entry, and sends the channel of that entry's result.
@@ -77,12 +78,12 @@ enum Woken {
 
 impl ParkedRequest {
     /// Queues tries of those pops that seem to find an element, if the request is parked. `None` if it has queued none.
-    fn wake(&self, executor: &Arc<Executor>, values: ValuesAtHand<'_>) -> Option<Woken> {
+    fn wake(&self, executor: &Arc<Executor>, values: ValueLookup<'_>) -> Option<Woken> {
         let mut waker = self.waker.lock();
         waker.as_ref()?;
         let (mut tries, mut woken) = (ReceivedBatch::new(self.receipt.clone(), Vec::new()), Woken::ToRead);
         for (index, (pop, waiters)) in self.pops.iter().enumerate() {
-            if let Some(command) = pop.try_of_ready_key(values) {
+            if let Some(command) = pop.try_if_ready(values) {
                 tries.commands.extend(std::iter::repeat_n(Arc::new(command), *waiters));
                 tries.waiting_pops.resize(tries.commands.len(), index);
                 if !pop.is_quorum_read() {
@@ -90,7 +91,8 @@ impl ParkedRequest {
                 }
             }
         }
-        (tries.quota_bytes_left, tries.is_answered_once_chosen) = (self.quota_bytes_left, !self.has_copy);
+        (tries.quota_bytes_left, tries.origin_with_copy) = (self.quota_bytes_left, self.origin_with_copy.clone());
+        tries.is_answered_once_chosen = self.origin_with_copy.is_none();
         let _ = waker.take_if(|_| !tries.commands.is_empty())?.send(executor.enqueue_forwarded(&self.shard, tries));
         Some(woken)
     }
@@ -134,7 +136,7 @@ impl ParkedRequests {
 
 impl Executor {
     /// Wakes the requests that wait for what the key has, in the order of their arrival, up to the first that takes it. False if there is none.
-    pub(super) fn wake_parked(self: &Arc<Self>, at: &Address, values: ValuesAtHand<'_>) -> bool {
+    pub(super) fn wake_parked(self: &Arc<Self>, at: &Address, values: ValueLookup<'_>) -> bool {
         let table = self.parked.table.lock();
         let requests: Vec<_> = table.by_key.get(at).iter().flat_map(|queue| queue.requests.values()).cloned().collect();
         drop(table);
@@ -146,11 +148,6 @@ impl Executor {
             }
         }
         has_woken
-    }
-
-    /// For the key of a parked request, whose row was read when it was parked, and so is likely to be in memory.
-    fn committed_value(&self, shard: &ShardId, key: &Key) -> Option<Value> {
-        self.service.peek_row(shard, key).map(|row| row.value)
     }
 
     /// `None` if the feed has no room for the keys.
@@ -195,13 +192,7 @@ impl Executor {
             }
             if self.parked.is_awaited(&at)
                 && let row = self.service.peek_row_async(&at.shard, &at.key).await
-                && self.wake_parked(
-                    &at,
-                    ValuesAtHand {
-                        seen: &|key| (*key == at.key).then(|| row.as_ref().map(|row| &row.value).cloned()),
-                        current: &|key| Some(self.committed_value(&at.shard, key)),
-                    },
-                )
+                && self.wake_parked(&at, &|key| (*key == at.key).then(|| row.as_ref().map(|row| &row.value).cloned()))
                 && let Some(row) = row
             {
                 // The next push of that node comes here, and shares its write with the pop.
@@ -224,8 +215,8 @@ pub(super) async fn serve_standing(
         Some((Arc::new(pop), waiters.min(WAITERS_MAX)))
     };
     let Some(pops) = pops.into_iter().map(unpack).collect() else { return answers.send(HomeAnswer::RunAtOrigin).await };
-    let (waker, withdrawn) = Default::default();
-    let parked = Arc::new(ParkedRequest { shard, receipt, quota_bytes_left, has_copy, pops, waker, withdrawn });
+    let ((waker, withdrawn), origin_with_copy) = (Default::default(), has_copy.then(|| origin.clone()));
+    let parked = Arc::new(ParkedRequest { shard, receipt, quota_bytes_left, origin_with_copy, pops, waker, withdrawn });
     let Some(registration) = executor.park((origin.clone(), id), &parked) else {
         return answers.send(HomeAnswer::RunAtOrigin).await;
     };
@@ -257,19 +248,16 @@ pub(super) async fn serve_standing(
         }
     };
     drop(registration);
-    let (sent, receipt) = match (result, &parked.receipt) {
-        (Ok(ForwardOutcome::InReceipt(sent)), Some(receipt)) => (sent, receipt),
-        (result, _) => {
-            let has_resp_reply = false;
-            return answers.send(final_answer(context, result, has_resp_reply).ok_or(CallAborted)?).await;
-        }
+    let Ok(ForwardOutcome::InReceipt(sent)) = result else {
+        let has_resp_reply = false;
+        return answers.send(final_answer(context, result, has_resp_reply).ok_or(CallAborted)?).await;
     };
     if is_origin_alive && !answers.is_closed() {
         service.replicator.flush_to(origin);
         return answers.send(BatchAnswer::Receipt(sent)).await;
     }
     let Receipt { replies, .. } = messagepack::decode(sent.0.value.as_bytes()).map_err(|_| CallAborted)?;
-    if !put_back(context, &parked, receipt, replies).await {
+    if !put_back(context, &parked, replies).await {
         tracing::warn!(%origin, shard = %parked.shard, "elements that were popped for a silent node are not put back; it gets them if it is alive");
     }
     Err(CallAborted)
@@ -314,8 +302,7 @@ async fn wait_for_element(
         values.insert(key, row.map(|row| row.value));
     }
     if std::mem::replace(tried_versions, versions) != *tried_versions {
-        let current = &|key: &Key| Some(executor.committed_value(&parked.shard, key));
-        parked.wake(executor, ValuesAtHand { seen: &|key| values.get(key).cloned(), current });
+        parked.wake(executor, &|key| values.get(key).cloned());
     }
     drop(values);
     while !is_over() {
@@ -335,18 +322,14 @@ async fn wait_for_element(
 
 /// Undoes the pops of a receipt's batch by its next batch, unless the origin cancels that first. The replies of moves and of stream reads,
 /// whose elements are not gone, stay in the receipt. Returns false if elements are still popped.
-async fn put_back(
-    context: &HomeContext,
-    parked: &ParkedRequest,
-    receipt: &ReceiptNumber,
-    replies: Vec<RecordedReply>,
-) -> bool {
+async fn put_back(context: &HomeContext, parked: &ParkedRequest, replies: Vec<RecordedReply>) -> bool {
     let pop_of = |reply: &RecordedReply| Some((&*parked.pops.get(reply.waiting_pop?)?.0, reply.out.clone()?));
     let (undone, kept): (Vec<_>, Vec<_>) =
         replies.into_iter().partition(|reply| pop_of(reply).is_some_and(|(pop, out)| pop.undo(&out).is_some()));
     let popped: Vec<_> = undone.iter().filter_map(pop_of).collect();
     let Some(command) = context.executor.undo_pops(&popped) else { return undone.is_empty() };
-    let next = ReceiptNumber { key: receipt.key.clone(), number: receipt.number + 1 };
-    let batch = ReceivedBatch { earlier_replies: kept, ..ReceivedBatch::new(Some(next), vec![Arc::new(command)]) };
+    let next =
+        ReceiptNumber { key: parked.receipt.key.clone(), number: parked.receipt.number + 1, unwritten_since: None };
+    let batch = ReceivedBatch { earlier_replies: kept, ..ReceivedBatch::new(next, vec![Arc::new(command)]) };
     matches!(context.executor.enqueue_forwarded(&parked.shard, batch).await, Ok(Ok(_)))
 }

@@ -22,7 +22,7 @@ use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::listening::presence::client_disconnected;
 use crate::traces::TraceSpan;
-use crate::types::{Ballot, Key, ShardId};
+use crate::types::{Ballot, Key, NodeId, ShardId};
 
 /// The name of a latch. The schedule runs commands that need the same latch in order.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -69,8 +69,7 @@ pub(super) enum EntrySource {
 
 /// The commands that another node has forwarded for its clients.
 pub(super) struct ReceivedBatch {
-    /// Without one, no command may write.
-    pub(super) receipt: Option<ReceiptNumber>,
+    pub(super) receipt: ReceiptNumber,
     /// The hot keys that are the reason for forwarding.
     pub(super) hot_keys: Vec<Key>,
     /// The bytes that remain of the org's quota on the origin.
@@ -83,6 +82,8 @@ pub(super) struct ReceivedBatch {
     pub(super) wants_versions: bool,
     /// The origin has no copy that must show the write first, so it is answered once that is chosen (rule 26 of docs/protocol.md).
     pub(super) is_answered_once_chosen: bool,
+    /// The origin, if its copy must.
+    pub(super) origin_with_copy: Option<NodeId>,
     /// `None` if the origin knows no such notice.
     pub(super) large_write: Option<LargeWriteNotice>,
     pub(super) commands: Vec<Arc<QueuedCommand>>,
@@ -93,7 +94,7 @@ pub(super) struct ReceivedBatch {
 }
 
 impl ReceivedBatch {
-    pub(super) fn new(receipt: Option<ReceiptNumber>, commands: Vec<Arc<QueuedCommand>>) -> Self {
+    pub(super) fn new(receipt: ReceiptNumber, commands: Vec<Arc<QueuedCommand>>) -> Self {
         Self {
             receipt,
             hot_keys: Vec::new(),
@@ -102,6 +103,7 @@ impl ReceivedBatch {
             receipt_bytes_max: RECORDED_BYTES_MAX,
             wants_versions: false,
             is_answered_once_chosen: false,
+            origin_with_copy: None,
             large_write: None,
             commands,
             waiting_pops: Vec::new(),
@@ -136,8 +138,6 @@ pub(super) enum ForwardError {
     CommandFailed(ApiError),
     /// The origin has to run the first command itself.
     RunAtOrigin,
-    /// The first command writes, and the origin has named no receipt.
-    NeedsReceipt,
     /// The receipt has expired, or already has this batch's number or a later one. So the batch must not run.
     ReceiptUnusable,
     /// The write was not agreed on, for a reason that no single command is to blame for.

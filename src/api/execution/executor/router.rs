@@ -130,7 +130,9 @@ impl Executor {
             return service.transact(shard, transaction, timeout).await;
         }
         let (deadline, keys): (_, Vec<_>) = (self.deadline(timeout), transaction.keys().into_iter().cloned().collect());
-        if !keys.iter().any(|key| self.must_queue(&Address { shard: shard.clone(), key: key.clone() })) {
+        let is_for_home = self.has_faster_home(shard) && self.may_queue(shard);
+        if !is_for_home && !keys.iter().any(|key| self.must_queue(&Address { shard: shard.clone(), key: key.clone() }))
+        {
             match service.try_transact(shard, transaction.clone(), timeout, self.on_conflict(shard)).await? {
                 Ok(outcome) => return Ok(outcome),
                 Err(Contended) => self.record_preempted(shard, &keys).await,

@@ -214,26 +214,17 @@ impl PoppedReplies {
 impl Forwarder {
     /// Sends one standing request after the other, until no client waits.
     async fn keep_standing(self) {
-        let mut needs_receipt = false;
         while let Some((offer, outdated)) = self.next_offer() {
-            let mut receipt = self.executor.outbound.take_receipt(&self.shard, self.service.monotonic());
-            if receipt.is_none() && std::mem::take(&mut needs_receipt) {
-                receipt = self.create_receipt().await.ok();
-                if receipt.is_none() {
-                    self.hand_back();
-                    continue;
-                }
-            }
             let Some(home) = self.executor.home_for_waiting(&self.shard) else {
-                self.executor.outbound.return_receipt(&self.shard, receipt);
                 self.hand_back();
                 continue;
             };
-            let answer = self.stand(&home, &offer, receipt.as_mut().map(ReceiptNumber::next), &outdated).await;
+            let mut receipt = self.executor.outbound.take_receipt(&self.shard, self.service.monotonic());
+            let number = ReceiptNumber::next(&mut receipt, self.service.store().time());
+            let answer = self.stand(&home, &offer, number, &outdated).await;
             // A node that stops waits until the elements are delivered.
             let _in_flight = self.service.track_request();
-            needs_receipt = matches!(answer, Ok(BatchAnswer::NeedsReceipt));
-            let found = self.find_outcome(&home, answer, receipt.as_mut()).await;
+            let found = self.find_outcome(&home, answer, &mut receipt).await;
             self.executor.outbound.return_receipt(&self.shard, receipt);
             self.deliver(&offer, found).await;
         }
@@ -275,7 +266,7 @@ impl Forwarder {
         &self,
         home: &NodeId,
         offer: &OfferedPops,
-        receipt: Option<ReceiptNumber>,
+        receipt: ReceiptNumber,
         outdated: &Notify,
     ) -> Result<BatchAnswer, NoAnswer> {
         let id = rand::random();
@@ -320,26 +311,20 @@ impl Forwarder {
         &self,
         home: &NodeId,
         answer: Result<BatchAnswer, NoAnswer>,
-        receipt: Option<&mut ReceiptHandle>,
+        receipt: &mut ReceiptHandle,
     ) -> PoppedReplies {
         self.judge_home(home, &answer);
-        let (last, receipt) = match (answer, receipt) {
-            (Ok(BatchAnswer::Unwritten(UnwrittenReplies { replies, .. })), receipt) => {
-                receipt.into_iter().for_each(ReceiptHandle::on_nothing_written);
+        let last = match answer {
+            Ok(BatchAnswer::Unwritten(UnwrittenReplies { replies, .. })) => {
+                receipt.on_nothing_written();
                 return PoppedReplies { replies, ..PoppedReplies::default() };
             }
-            (Ok(BatchAnswer::Receipt((row, _))), Some(receipt)) => match receipt.end_in(&row) {
+            Ok(BatchAnswer::Receipt((row, _))) => match receipt.end_in(&row) {
                 Some(ended) => return PoppedReplies::of(receipt.finish(ended, self.service.monotonic())),
-                None => (None, Some(receipt)),
+                None => None,
             },
-            (Ok(BatchAnswer::Home(last)), receipt) => (Some(last), receipt),
-            (_, receipt) => (None, receipt),
-        };
-        let Some(receipt) = receipt else {
-            if let Some(AfterCall::RunLocally | AfterCall::FailFirst(_)) = last.map(HomeAnswer::after_call) {
-                self.hand_back();
-            }
-            return PoppedReplies::default();
+            Ok(BatchAnswer::Home(last)) => Some(last),
+            Ok(BatchAnswer::LargeWrite) | Err(_) => None,
         };
         match receipt.on_call_end(last) {
             AfterCall::Cancel => return self.claim(receipt).await,
@@ -354,7 +339,7 @@ impl Forwarder {
     async fn claim(&self, receipt: &mut ReceiptHandle) -> PoppedReplies {
         let claim = self.cancel_standing(receipt).await.ok().and_then(PopClaim::after_first_cancel);
         let Some(claim) = claim else { return PoppedReplies::default() };
-        receipt.begin();
+        receipt.begin(self.service.store().time());
         let finished = claim.after_second_cancel(self.cancel_standing(receipt).await.ok().flatten());
         finished.map_or_else(
             || {

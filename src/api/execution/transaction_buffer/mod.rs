@@ -310,6 +310,16 @@ impl TransactionBuffer {
             .map(|(key, _)| key)
     }
 
+    pub(in crate::api) fn has_writes(&self) -> bool {
+        self.entries.values().any(|entry| entry.is_written)
+    }
+
+    /// For each key that was written and has a value now: the value that was loaded, and the present one.
+    pub(in crate::api) fn changed_values(&self) -> impl Iterator<Item = (Option<&Value>, &Value)> {
+        let written = self.entries.values().filter(|entry| entry.is_written);
+        written.filter_map(|entry| Some((entry.loaded.as_ref().map(|row| &row.value), &entry.current.as_ref()?.value)))
+    }
+
     /// The entry of a key that the command reads. The transaction depends on the key's loaded row from now on.
     fn entry_to_read(&mut self, key: &Key) -> &mut BufferedKey {
         let entry = self.entry_to_use(key);

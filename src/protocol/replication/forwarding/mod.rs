@@ -4,6 +4,9 @@
 //! outcome. Each number is written to it once: by the home, in the same bundle as the effects of the commands, or by the origin, which
 //! thereby cancels them. Both write on the condition that the row is unchanged since they read it.
 //!
+//! A receipt needs no write before its first batch. Such a batch names a ballot from just before it began, and may create the row only if
+//! that has had no version above it.
+//!
 //! [`RunPermit`] is the home's side, and [`ReceiptHandle`] the origin's:
 //!
 //! ```text
@@ -23,6 +26,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::messagepack;
+use crate::store::Stored;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Expiry, Key, Value};
 
@@ -30,6 +34,8 @@ use crate::types::{Ballot, Expiry, Key, Value};
 const LIFETIME_NANOS: i64 = 600 * 1_000_000_000;
 /// A receipt that has not been written for this long is no longer used, and left to expire.
 const IDLE_MAX: Duration = Duration::from_secs(60);
+/// A first batch's ballot is this far in the past, so that its origin's next ballots are higher. Those are coarser than the clock.
+const UNWRITTEN_MARGIN_NANOS: i64 = 1_000_000;
 
 /// The content of a receipt's row.
 #[derive(Debug, Serialize, Deserialize)]
@@ -63,20 +69,34 @@ fn without_replies(number: u64, time: i64) -> Value {
 #[derive(Debug)]
 pub struct RunPermit {
     number: u64,
+    /// If the batch creates the row: the origin's [`ReceiptHandle::unwritten_since`].
+    unwritten_since: Option<Ballot>,
 }
 
 impl RunPermit {
     /// `None` if the batch with this `number` must not run. The `row` may be stale, but its version has to be a condition of the batch's
-    /// write. A home never creates the row, so a late request cannot run once that has expired.
+    /// write. Without a row there is no permit, so a late request cannot run once that has expired.
     #[must_use]
     pub fn check<R: DeserializeOwned>(row: Option<&Value>, number: u64) -> Option<Self> {
         let last_ended = decode::<R>(row?)?.number;
-        (last_ended < number).then_some(Self { number })
+        (last_ended < number).then_some(Self { number, unwritten_since: None })
+    }
+
+    /// The permit for a batch whose receipt has no row, and was [unwritten](ReceiptHandle::unwritten_since) when the batch began.
+    /// The key has `stored` a tombstone, an expired row or nothing. That may be stale, so the batch's write must have the condition that
+    /// the key is absent, and has not changed since `unwritten_since`.
+    #[must_use]
+    pub fn to_create(number: u64, unwritten_since: Ballot, stored: &Stored) -> Option<Self> {
+        // A try that has failed may have voted on the key's absence, under a high ballot but an old version.
+        let last_change = stored.row.as_ref().map_or(stored.floor, |row| row.upd);
+        (last_change <= unwritten_since).then_some(Self { number, unwritten_since: Some(unwritten_since) })
     }
 
     /// The row to write at `time`, in one bundle with the effects of the commands that have `replies`.
     #[must_use]
     pub fn into_row<R: Serialize>(self, replies: Vec<R>, keys: Vec<Key>, still_hot: Vec<Key>, time: i64) -> Value {
+        // The origin counts on the row's lifetime, whatever this node's clock says.
+        let time = self.unwritten_since.map_or(time, |since| time.max(since.nanos()));
         encode(&Receipt { number: self.number, replies, keys, still_hot }, time)
     }
 }
@@ -171,16 +191,30 @@ pub struct ReceiptHandle {
     number: u64,
     /// That batch is over, and nothing suggests that the row is gone.
     is_idle: bool,
-    /// When the row was last known to be written.
+    /// When the row was last known to be written, or else when the receipt was named.
     written_at: Duration,
+    /// `None` once the row is known to have been written.
+    unwritten_since: Option<Ballot>,
 }
 
 impl ReceiptHandle {
-    /// A new receipt, named by a random `token`. The update creates its row, and has to succeed before the first batch begins.
+    /// A new receipt without a row, named by a random `token`.
+    #[must_use]
+    pub fn new(token: u128, now: Duration) -> Self {
+        let key = Key::internal(format_args!("r{token:032x}"));
+        Self { key, number: 0, is_idle: true, written_at: now, unwritten_since: Some(Ballot::ZERO) }
+    }
+
+    /// A new receipt for a home before 0.5.0. The update creates its row, and has to succeed before the first batch begins.
     #[must_use]
     pub fn create(token: u128, now: Duration, time: i64) -> (Self, Update) {
-        let key = Key::internal(format_args!("r{token:032x}"));
-        (Self { key, number: 0, is_idle: true, written_at: now }, Update::put(without_replies(0, time)))
+        (Self { unwritten_since: None, ..Self::new(token, now) }, Update::put(without_replies(0, time)))
+    }
+
+    /// If the row did not exist when the last batch began: a ballot from before that time.
+    #[must_use]
+    pub fn unwritten_since(&self) -> Option<Ballot> {
+        self.unwritten_since
     }
 
     /// The key of the row.
@@ -196,7 +230,10 @@ impl ReceiptHandle {
     }
 
     /// Begins a batch, and returns its number.
-    pub fn begin(&mut self) -> u64 {
+    pub fn begin(&mut self, time: i64) -> u64 {
+        if let Some(since) = self.unwritten_since.as_mut().filter(|_| self.is_idle) {
+            *since = Ballot(time - UNWRITTEN_MARGIN_NANOS);
+        }
         self.is_idle = false;
         self.number += 1;
         self.number
@@ -227,7 +264,11 @@ impl ReceiptHandle {
     /// Starts to cancel the batch, from the row in the local copy. If that tells nothing, a majority is asked.
     #[must_use]
     pub fn cancel<R: DeserializeOwned>(&self, local_row: Option<&Row>, time: i64) -> CancelStep<R> {
-        local_row.and_then(|row| self.cancel_on(row, time)).unwrap_or_else(|| CancelStep::Propose(Update::read()))
+        local_row.and_then(|row| self.cancel_on(row, time)).unwrap_or_else(|| {
+            let create =
+                || Update { condition: Condition::Absent, change: Change::Put(without_replies(self.number, time)) };
+            CancelStep::Propose(if self.unwritten_since.is_some() { create() } else { Update::read() })
+        })
     }
 
     /// Goes on with the row that was just written, or else with the one that a majority has.
@@ -239,15 +280,22 @@ impl ReceiptHandle {
 
     fn cancel_on<R: DeserializeOwned>(&self, row: &Row, time: i64) -> Option<CancelStep<R>> {
         if decode::<R>(&row.value)?.number >= self.number {
-            return self.end_in(row).map(CancelStep::Ended);
+            return self.end_in(row).filter(|ended| self.is_conclusive(ended)).map(CancelStep::Ended);
         }
         let condition = Condition::UpdIs(row.upd);
         Some(CancelStep::Propose(Update { condition, change: Change::Put(without_replies(self.number, time)) }))
     }
 
+    /// A cancellation that creates the row proves nothing if the home's row may have expired before it. Nor does it stop the batch for
+    /// good unless its version is above the batch's ballot.
+    fn is_conclusive<R>(&self, EndedBatch(receipt, version): &EndedBatch<R>) -> bool {
+        let is_in_time = |since: Ballot| since < *version && version.nanos() < since.nanos() + LIFETIME_NANOS;
+        !receipt.replies.is_empty() || self.unwritten_since.is_none_or(is_in_time)
+    }
+
     /// Returns what took effect, and the version of that write.
     pub fn finish<R>(&mut self, EndedBatch(receipt, version): EndedBatch<R>, now: Duration) -> (Receipt<R>, Ballot) {
-        (self.is_idle, self.written_at) = (true, now);
+        (self.is_idle, self.written_at, self.unwritten_since) = (true, now, None);
         (receipt, version)
     }
 }

@@ -9,6 +9,7 @@ use super::*;
 
 const COMMANDS: usize = 2;
 const NOW: Duration = Duration::ZERO;
+const START: i64 = 1 << 40;
 
 /// A command's reply is its index.
 type Reply = usize;
@@ -20,6 +21,8 @@ enum Fault {
     TwoInFlight,
     HomeIgnoresNumber,
     HomeCreatesRow,
+    CreationIgnoresLastChange,
+    LateCancelIsConclusive,
     HomeWritesBlindly,
     ReceiptApartFromEffects,
     UnknownWriteIsRefusal,
@@ -38,6 +41,7 @@ enum Fault {
 struct Request {
     receipt: usize,
     number: u64,
+    unwritten_since: Option<Ballot>,
     /// It has the commands from this one on.
     first: usize,
     /// The origin listens to its call.
@@ -66,6 +70,8 @@ struct World {
     /// A cancellation whose proposer has given up, with its receipt.
     late_write: Option<(usize, Update)>,
     sends_left: u8,
+    /// Without a bound, cancellations could create a row again and again.
+    expiries_left: u8,
     runs: [u8; COMMANDS],
     /// How often each answered command has run, according to its reply.
     told: Vec<u8>,
@@ -85,8 +91,23 @@ impl World {
         self.rows[receipt].last().cloned().flatten()
     }
 
+    /// How often the receipt's row has expired.
+    fn expiries(&self, receipt: usize) -> i64 {
+        self.rows[receipt].iter().skip(1).filter(|row| row.is_none()).count() as i64
+    }
+
+    /// Each receipt has a time of its own, which passes when its row expires.
+    fn time(&self, receipt: usize) -> i64 {
+        START + self.expiries(receipt) * LIFETIME_NANOS
+    }
+
+    /// The version of the receipt's last row. An expired one keeps that until a round deletes it.
+    fn last_change(&self, receipt: usize) -> Ballot {
+        self.rows[receipt].iter().flatten().next_back().map_or(Ballot::ZERO, |row| row.upd)
+    }
+
     fn write(&mut self, receipt: usize, update: &Update) -> Outcome {
-        let version = Ballot((self.rows[receipt].len() as i64) << 16);
+        let version = Ballot(self.time(receipt) + ((self.rows[receipt].len() as i64) << 16));
         let outcome = update.evaluate(self.row(receipt), Ballot::ZERO, version, usize::MAX);
         if outcome.verdict == Verdict::Written {
             self.rows[receipt].push(outcome.after.clone());
@@ -101,26 +122,32 @@ impl World {
     fn send(&mut self, number: u64) {
         self.sends_left -= 1;
         self.origin = Origin::Calling(number);
+        let unwritten_since = self.handle().unwritten_since();
         self.requests.push(Request {
             receipt: self.receipt(),
             number,
+            unwritten_since,
             first: self.told.len(),
             is_heard: true,
             bundle: None,
         });
     }
 
-    fn forward(&mut self, fault: Option<Fault>) {
+    fn forward(&mut self, is_home_older: bool, fault: Option<Fault>) {
         if !self.handle.as_ref().is_some_and(|handle| handle.is_usable(NOW)) {
-            let (handle, update) = ReceiptHandle::create(0, NOW, 0);
-            self.handle = Some(handle);
             self.rows.push(vec![None]);
-            self.write(self.receipt(), &update);
+            self.handle = Some(ReceiptHandle::new(0, NOW));
+            if is_home_older {
+                let (handle, update) = ReceiptHandle::create(0, NOW, START);
+                self.handle = Some(handle);
+                self.write(self.receipt(), &update);
+            }
         }
         if fault == Some(Fault::NumberUsedAgain) {
             self.handle().number = 0;
         }
-        let number = self.handle().begin();
+        let time = self.time(self.receipt());
+        let number = self.handle().begin(time);
         self.send(number);
     }
 
@@ -174,8 +201,8 @@ impl World {
             CancelStep::Propose(update) => self.origin = Origin::Proposing(update),
             CancelStep::Ended(ended) => self.finish(ended),
             CancelStep::Unknown if fault == Some(Fault::ExpiredIsNotRun) => self.origin = Origin::Idle,
-            CancelStep::Unknown if self.row(self.receipt()).is_none() => self.origin = Origin::GaveUp,
-            CancelStep::Unknown => self.harm = Some("an outcome is unknown although a majority has the row"),
+            CancelStep::Unknown if self.expiries(self.receipt()) > 0 => self.origin = Origin::GaveUp,
+            CancelStep::Unknown => self.harm = Some("an outcome is unknown although no row has expired"),
         }
     }
 
@@ -188,28 +215,36 @@ impl World {
 
     /// The home executes the commands before `end`, with this `row` in its copy.
     fn execute(&mut self, index: usize, row: Option<&Row>, end: usize, fault: Option<Fault>) {
-        let Request { number, first, .. } = self.requests[index];
+        let Request { receipt, number, unwritten_since, first, .. } = self.requests[index];
         let shown = match (fault, row) {
             (Some(Fault::HomeCreatesRow), None) | (Some(Fault::HomeIgnoresNumber), Some(_)) => {
                 Some(without_replies(0, 0))
             }
             _ => row.map(|row| row.value.clone()),
         };
-        let Some(permit) = RunPermit::check::<Reply>(shown.as_ref(), number) else {
-            return self.answer(index, CallAnswer::ReceiptUnusable, fault);
+        let permit = match (&shown, unwritten_since) {
+            (None, Some(since)) => RunPermit::to_create(number, since, &Stored::default()),
+            _ => RunPermit::check::<Reply>(shown.as_ref(), number),
         };
+        let Some(permit) = permit else { return self.answer(index, CallAnswer::ReceiptUnusable, fault) };
         let condition = match fault {
             Some(Fault::HomeWritesBlindly) => Condition::Always,
             _ => row.map_or(Condition::Absent, |row| Condition::UpdIs(row.upd)),
         };
-        let change = Change::Put(permit.into_row((first..end).collect(), Vec::new(), Vec::new(), 0));
+        let change = Change::Put(permit.into_row((first..end).collect(), Vec::new(), Vec::new(), self.time(receipt)));
         self.requests[index].bundle = Some((Update { condition, change }, end));
     }
 
     /// The bundle is decided. If it is refused, the home executes the commands again.
     fn decide(&mut self, index: usize, fault: Option<Fault>) {
-        let Request { receipt, first, .. } = self.requests[index];
+        let Request { receipt, first, unwritten_since, .. } = self.requests[index];
         let (update, end) = self.requests[index].bundle.take().unwrap();
+        if update.condition == Condition::Absent
+            && unwritten_since.is_some_and(|since| self.last_change(receipt) > since)
+            && fault != Some(Fault::CreationIgnoresLastChange)
+        {
+            return;
+        }
         if self.write(receipt, &update).verdict == Verdict::Written || fault == Some(Fault::ReceiptApartFromEffects) {
             (first..end).for_each(|command| self.run(command));
             self.requests.remove(index);
@@ -241,9 +276,12 @@ impl Successors<'_> {
     fn of_origin(&mut self) {
         let (world, fault) = (self.world, self.fault);
         if world.origin == Origin::Idle && world.told.len() < COMMANDS && world.sends_left > 0 {
-            self.add(|next| next.forward(fault));
+            for is_home_older in [false, true] {
+                self.add(|next| next.forward(is_home_older, fault));
+            }
         }
         let (Some(handle), Some(local_rows)) = (&world.handle, world.rows.last()) else { return };
+        let time = world.time(world.receipt());
         match &world.origin {
             Origin::Idle | Origin::GaveUp => {}
             Origin::Calling(_) => {
@@ -258,8 +296,10 @@ impl Successors<'_> {
                 // Other clients' batch takes the receipt if it may, and ends first.
                 if handle.is_usable(NOW) || fault == Some(Fault::TwoInFlight) {
                     let mut other = handle.clone();
-                    other.begin();
-                    if let CancelStep::<Reply>::Propose(update) = other.cancel(world.row(world.receipt()).as_ref(), 0) {
+                    other.begin(time);
+                    if let CancelStep::<Reply>::Propose(update) =
+                        other.cancel(world.row(world.receipt()).as_ref(), time)
+                    {
                         self.add(|next| drop(next.write(world.receipt(), &update)));
                     }
                 }
@@ -267,10 +307,12 @@ impl Successors<'_> {
             Origin::Cancelling => {
                 for row in local_rows {
                     let step = if fault == Some(Fault::LocalRowIsMajority) {
-                        handle
-                            .on_cancel_outcome(&Update::read().evaluate(row.clone(), Ballot::ZERO, Ballot::ZERO, 0), 0)
+                        handle.on_cancel_outcome(
+                            &Update::read().evaluate(row.clone(), Ballot::ZERO, Ballot::ZERO, 0),
+                            time,
+                        )
                     } else {
-                        handle.cancel(row.as_ref(), 0)
+                        handle.cancel(row.as_ref(), time)
                     };
                     self.add(|next| next.follow(step, fault));
                 }
@@ -279,8 +321,9 @@ impl Successors<'_> {
             }
             Origin::Proposing(update) => {
                 self.add(|next| {
-                    let outcome = next.write(world.receipt(), update);
-                    next.follow(handle.on_cancel_outcome(&outcome, 0), fault);
+                    let (outcome, mut handle) = (next.write(world.receipt(), update), handle.clone());
+                    handle.unwritten_since.take_if(|_| fault == Some(Fault::LateCancelIsConclusive));
+                    next.follow(handle.on_cancel_outcome(&outcome, time), fault);
                 });
                 self.add(|next| {
                     next.late_write = Some((world.receipt(), update.clone()));
@@ -330,14 +373,20 @@ impl Successors<'_> {
                 next.write(*receipt, update);
             });
         }
-        for receipt in (0..world.rows.len()).filter(|receipt| world.row(*receipt).is_some()) {
-            self.add(|next| next.rows[receipt].push(None));
+        let may_expire = |receipt: &usize| world.row(*receipt).is_some() && world.expiries_left > 0;
+        for receipt in (0..world.rows.len()).filter(may_expire) {
+            self.add(|next| {
+                next.rows[receipt].push(None);
+                next.expiries_left -= 1;
+                // Its value has a time of expiry too, which has passed with this one.
+                next.late_write.take_if(|(of, _)| *of == receipt);
+            });
         }
     }
 }
 
-/// All worlds that so many requests can lead to, or what is wrong in one of them.
-fn explore(sends_left: u8, fault: Option<Fault>) -> Result<HashSet<World>, &'static str> {
+/// All worlds that so many requests and expiries can lead to, or what is wrong in one of them.
+fn explore(sends_left: u8, expiries_left: u8, fault: Option<Fault>) -> Result<HashSet<World>, &'static str> {
     let first = World {
         rows: Vec::new(),
         handle: None,
@@ -345,6 +394,7 @@ fn explore(sends_left: u8, fault: Option<Fault>) -> Result<HashSet<World>, &'sta
         requests: Vec::new(),
         late_write: None,
         sends_left,
+        expiries_left,
         runs: [0; COMMANDS],
         told: Vec::new(),
         harm: None,
@@ -363,8 +413,8 @@ fn explore(sends_left: u8, fault: Option<Fault>) -> Result<HashSet<World>, &'sta
     Ok(seen)
 }
 
-fn assert_safe(sends: u8) {
-    let worlds = explore(sends, None).unwrap();
+fn assert_safe(sends: u8, expiries: u8) {
+    let worlds = explore(sends, expiries, None).unwrap();
     println!("{} states", worlds.len());
     // In one world a receipt has served all batches, and in another it was replaced.
     let done = || worlds.iter().filter(|world| world.told == [1, 1]);
@@ -374,13 +424,13 @@ fn assert_safe(sends: u8) {
 
 #[test]
 fn commands_run_in_order_once_at_most_and_their_origin_knows_which() {
-    assert_safe(2);
+    assert_safe(2, 2);
 }
 
 #[test]
 #[ignore = "long"]
 fn a_third_request_does_no_harm() {
-    assert_safe(3);
+    assert_safe(3, 1);
 }
 
 #[test]
@@ -390,6 +440,8 @@ fn each_part_of_the_rule_is_needed() {
         Fault::TwoInFlight,
         Fault::HomeIgnoresNumber,
         Fault::HomeCreatesRow,
+        Fault::CreationIgnoresLastChange,
+        Fault::LateCancelIsConclusive,
         Fault::HomeWritesBlindly,
         Fault::ReceiptApartFromEffects,
         Fault::UnknownWriteIsRefusal,
@@ -401,7 +453,7 @@ fn each_part_of_the_rule_is_needed() {
         Fault::ExpiredIsNotRun,
         Fault::DuplicateIsAnswered,
     ] {
-        let harm = explore(2, Some(fault)).err().unwrap_or_else(|| panic!("{fault:?} goes unnoticed"));
+        let harm = explore(2, 2, Some(fault)).err().unwrap_or_else(|| panic!("{fault:?} goes unnoticed"));
         println!("{fault:?}: {harm}");
     }
 }
@@ -409,17 +461,40 @@ fn each_part_of_the_rule_is_needed() {
 #[test]
 fn a_receipt_is_used_again_only_soon_after_its_last_write() {
     let (mut handle, _) = ReceiptHandle::create(0, NOW, 0);
-    handle.begin();
+    handle.begin(0);
     handle.on_call_end(Some(CallAnswer::<Reply>::CannotBeHome));
     assert!(handle.is_usable(IDLE_MAX / 2) && !handle.is_usable(IDLE_MAX));
-    let row = Row { value: without_replies(handle.begin(), 0), upd: Ballot::ZERO };
+    let row = Row { value: without_replies(handle.begin(0), 0), upd: Ballot::ZERO };
     handle.finish(handle.end_in::<Reply>(&row).unwrap(), IDLE_MAX / 2);
     assert!(handle.is_usable(IDLE_MAX));
 }
 
 #[test]
+fn a_garbage_collection_since_a_first_batch_began_keeps_it_from_running() {
+    use crate::store::transaction::Transaction;
+    let (since, receipt) = (Ballot(START), ReceiptHandle::new(0, NOW).key);
+    let write =
+        Transaction { when: vec![(receipt.clone(), Condition::Below(Ballot(since.0 + 1)))], ..Transaction::default() };
+    for (floor, may_run) in [(since.overwritten(), true), (Ballot(2 * START).overwritten(), false)] {
+        let before = [(receipt.clone(), (None, floor))].into();
+        assert_eq!(write.evaluate(&before, Ballot(3 * START), 0).succeeded, may_run);
+        assert_eq!(RunPermit::to_create(1, since, &Stored { row: None, floor }).is_some(), may_run);
+    }
+}
+
+#[test]
+fn a_vote_on_the_absence_of_a_receipt_does_not_keep_its_first_batch_from_running() {
+    use crate::store::{StoredRow, update::Op};
+    for (upd, may_run) in [(Ballot(2), true), (Ballot(2 * START), false)] {
+        let row = Some(StoredRow { op: Op::Del, upd, ballot: Ballot(2 * START) });
+        assert_eq!(RunPermit::to_create(1, Ballot(START), &Stored { row, floor: Ballot::ZERO }).is_some(), may_run);
+    }
+}
+
+#[test]
 fn rows_and_answers_are_encoded_as_released() {
-    let row = RunPermit { number: 7 }.into_row(vec![5], vec![Key::parse("k").unwrap()], Vec::new(), 0);
+    let row =
+        RunPermit { number: 7, unwritten_since: None }.into_row(vec![5], vec![Key::parse("k").unwrap()], Vec::new(), 0);
     assert_eq!(row.as_bytes(), b"\x94\x07\x91\x05\x91\xa1k\x90");
     assert_eq!(without_replies(7, 0).as_bytes(), b"\x94\x07\x90\x90\x90");
     let answers = [CallAnswer::<Reply>::RunAtOrigin, CallAnswer::ReceiptUnusable, CallAnswer::CannotBeHome];

@@ -12,12 +12,13 @@
 //! `Round::updates`, or still in the key's queue. While a write that was sent out may take effect, giving up is reported as a timeout.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::action::Action;
 use super::contention::{REFUSED_AS_AHEAD, contention_error, no_answer_error};
 use super::message::{Address, Refusal};
 use super::proposer::Proposer;
-use super::round::{Phase, Round, RoundStatus};
+use super::round::{KeyQueue, Phase, Round, RoundStatus};
 use super::updates::OpId;
 use crate::clock::Now;
 use crate::replication::Decision;
@@ -112,7 +113,7 @@ impl Proposer {
     /// Advances time: ends the updates whose deadline has passed, and retries the rounds whose step or back-off is over.
     pub fn on_tick(&mut self, now: Now) {
         self.tick_transactions(now);
-        let due = self.keys.iter().filter(|(_, queue)| queue.is_due(now.monotonic));
+        let due = self.keys.iter().filter(|(_, queue)| queue.due_at() <= now.monotonic);
         let due: Vec<Address> = due.map(|(address, _)| address.clone()).collect();
         for address in due {
             self.end_expired_updates(now, &address);
@@ -123,6 +124,11 @@ impl Proposer {
                 RoundStatus::Ended => self.on_round_ended(&address),
             }
         }
+    }
+
+    /// The times of the monotonic clock from which on [`Proposer::on_tick`] has something to do, one for each key and transaction.
+    pub fn deadlines(&self) -> impl Iterator<Item = Duration> {
+        self.keys.values().map(KeyQueue::due_at).chain(self.transaction_deadlines())
     }
 
     /// Sends another Prepare, because a step got too few answers in time, or because a back-off is over.

@@ -221,9 +221,9 @@ impl Round {
         self.clients().next().is_none()
     }
 
-    /// Whether the step has timed out, the round has no client left, or a client's deadline has passed.
-    pub(super) fn is_due(&self, now: Duration) -> bool {
-        self.step_deadline <= now || self.has_no_clients() || self.clients().any(|pending| pending.deadline <= now)
+    /// When the step times out, or a client's deadline passes. Zero if the round has no client left.
+    fn due_at(&self) -> Duration {
+        self.step_deadline.min(self.clients().map(|pending| pending.deadline).min().unwrap_or_default())
     }
 
     /// Removes the clients whose deadline has passed.
@@ -260,9 +260,9 @@ impl KeyQueue {
         Self { round: None, waiting: VecDeque::with_capacity(1) }
     }
 
-    /// Whether the proposer's timer has work to do for this key.
-    pub(super) fn is_due(&self, now: Duration) -> bool {
-        self.waiting.iter().any(|pending| pending.deadline <= now)
-            || self.round.as_ref().is_none_or(|round| round.is_due(now))
+    /// From when on the proposer's timer has work to do for this key.
+    pub(super) fn due_at(&self) -> Duration {
+        let of_round = self.round.as_deref().map(Round::due_at).unwrap_or_default();
+        self.waiting.iter().map(|pending| pending.deadline).fold(of_round, Duration::min)
     }
 }

@@ -50,11 +50,26 @@ impl Proposer {
         if ballot.kind() != RoundKind::Single {
             return self.settle_bundle_of(now, voter, address, deadline);
         }
+        self.read_above(Some(voter), (address, ballot), id, deadline);
+    }
+
+    /// Settles this node's tentative record at `ballot` (rule 28 of docs/protocol.md). The replicas may never have heard of it, so the
+    /// key's record is chosen once more if it is lower.
+    pub fn settle_tentative(&mut self, address: Address, ballot: Ballot, id: OpId, deadline: Duration) {
+        self.read_above(None, (address, ballot), id, deadline);
+    }
+
+    fn read_above(
+        &mut self,
+        settles_vote_of: Option<usize>,
+        (address, ballot): (Address, Ballot),
+        id: OpId,
+        deadline: Duration,
+    ) {
         let is_free = !self.has_updates_for(&address) && !self.transactions.is_busy(&address);
         if is_free && self.check_quorum(&address.shard).is_ok() {
             let update = Update::read_above(ballot);
-            let pending =
-                PendingUpdate { id, update, deadline, settles_vote_of: Some(voter), on_conflict: OnConflict::Retry };
+            let pending = PendingUpdate { id, update, deadline, settles_vote_of, on_conflict: OnConflict::Retry };
             self.keys.entry(address.clone()).or_default().waiting.push_back(pending);
             self.actions.push(Action::Start(address));
         }

@@ -17,15 +17,15 @@
 
 use std::collections::BTreeSet;
 
-use super::{Core, Effect, Task, block_in_place_if_costly};
+use super::{Core, Effect, Task};
+use crate::blocking::in_place_if_long;
 use crate::clock::Now;
 use crate::replication::peer_protocol::PeerBatch;
 use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, OpId, Refusal, Sealed};
-use crate::store::RECEIPTS_PREFIX;
 use crate::store::transaction::TransactionOutcome;
 use crate::store::update::Op;
-use crate::types::{Ballot, Key, NodeId};
+use crate::types::{Ballot, Key, NodeId, ShardId};
 
 /// What a refusal names as the ballot to beat, if it is not due to a higher ballot.
 const NO_HIGHER_BALLOT: Ballot = Ballot::ZERO;
@@ -55,7 +55,13 @@ impl Core {
         if let BundleBody::Prepare { .. } = message.body {
             self.announce_prepare(now, ballot, recipients.iter().copied());
         }
+        if message.body.as_conditional_accept().is_some() {
+            self.name_learners(now, message, &recipients);
+        } else if let BundleBody::Accept(_) = message.body {
+            self.send_to_learners(now, message);
+        }
         let (epoch, short_learn) = (self.members.epoch(), learn_without_records(message));
+        let sufficient_peer = self.sufficient_peer(message);
         let mut patch = None;
         for to in recipients {
             let (message, patched) = match &short_learn {
@@ -66,17 +72,26 @@ impl Core {
             let effect = Effect::SendBundle { epoch, to, message: message.clone(), patched };
             // The request leaves only once the ceiling on disk covers its ballot, so that a restart cannot use the ballot again.
             let sealed = self.rounds.seal_until_ceiling_covers(now, ballot, effect);
-            self.run_when_durable(now, sealed);
+            if sufficient_peer.is_some_and(|peer| peer != to && self.members.me() != Some(to)) {
+                self.spare_learns.add(now, ballot, sealed);
+            } else {
+                self.run_when_durable(now, sealed);
+            }
         }
     }
 
+    /// This node's slot, unless it is fenced or has lost the shard's file.
+    pub(super) fn slot_if_voting(&self, shard: &ShardId) -> Option<usize> {
+        self.members.active_slot().filter(|_| !self.rounds.acceptor().has_lost(shard))
+    }
+
     fn bundle_recipients(&mut self, now: Now, request: &BundleMessage) -> Vec<usize> {
-        let Self { rounds, members, .. } = self;
-        let me = members.active_slot().filter(|_| !rounds.acceptor().has_lost(&request.shard));
+        let me = self.slot_if_voting(&request.shard);
+        let Self { rounds, members, requests, .. } = self;
         // An idle node keeps the Prepare, to tell its client for sure that nothing was written if the replicas are gone. What has become
         // of a forwarded batch, its origin finds out by the receipt.
-        let is_receipt = |key: &Key| key.as_str().starts_with(RECEIPTS_PREFIX);
-        let is_forwarded = matches!(&request.body, BundleBody::Prepare { keys, .. } if keys.iter().any(is_receipt));
+        let options = rounds.proposer().client_of(request.ballot()).and_then(|id| requests.options_of(id));
+        let is_forwarded = options.is_some_and(|options| options.is_forwarded);
         let is_ready = |replica| {
             members.takes_conditional_accepts(replica) && (is_forwarded || members.has_voted_lately(now, replica))
         };
@@ -123,7 +138,7 @@ impl Core {
         self.traced.on_chosen(|id| completed.as_ref().is_some_and(|(chosen, _)| *chosen == id));
         // If this node is an observer, a replica announces the bundle to the other observers for it.
         self.members.send_bundle_to_relay(now, &bundle);
-        // The two patches are each computed at most once. They differ, because subscribers, which are not replicas, got no `Accept`.
+        // The two patches are each computed at most once. They differ, because only replicas and learners got the `Accept`.
         let (mut for_replicas, mut for_subscribers) = (None, None);
         for to in self.members.announcement_targets(&bundle.shard, &self.rounds) {
             let shard = bundle.shard.clone();
@@ -134,7 +149,9 @@ impl Core {
             let message = BundleMessage { shard, body: BundleBody::Chosen(bundle.clone()) };
             let patched = if !self.members.accepts_patches(to) {
                 &None
-            } else if self.rounds.is_replica(Some(to), &bundle.shard) {
+            } else if self.rounds.is_replica(Some(to), &bundle.shard)
+                || self.learner.learners(bundle.ballot).any(|learner| learner == to)
+            {
                 for_replicas.get_or_insert_with(|| self.patch_bundle(&message))
             } else {
                 for_subscribers.get_or_insert_with(|| self.patch_for_subscribers(&message))
@@ -187,6 +204,9 @@ impl Core {
         // A request becomes a task for the acceptor, addressed by its first key. Announcements and answers are handled in their arms.
         let first_key = match body {
             BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => keys.first(),
+            BundleBody::Accept(bundle) if self.is_only_learner(shard) => {
+                return self.journal_tentative_bundle(now, bundle.clone());
+            }
             BundleBody::Accept(bundle) | BundleBody::Learn(bundle) => bundle.keys().next(),
             BundleBody::Chosen(bundle) => return self.on_bundle_announced(now, from, bundle.clone()),
             BundleBody::Settled(id) => {
@@ -220,12 +240,13 @@ impl Core {
         };
         // A peer's answer is ignored unless its votes count now.
         if self.members.accept_answer(now, from, voted_ballot) {
-            block_in_place_if_costly(message.processing_cost(), || self.rounds.on_bundle_answer(now, from, message));
+            self.hear_report(now, from, &message);
+            in_place_if_long(message.processing_cost(), || self.rounds.on_bundle_answer(now, from, message));
         }
     }
 
-    /// Handles another node's report that a majority has recorded the bundle as chosen.
-    fn on_bundle_announced(&mut self, now: Now, from: usize, bundle: Bundle) {
+    /// Handles the news that a majority has recorded the bundle of the proposer `from` as chosen.
+    pub(super) fn on_bundle_announced(&mut self, now: Now, from: usize, bundle: Bundle) {
         // If the sender is an observer that could not pick a relay itself, this node may have to act as one.
         self.members.relay_bundle_as_home(now, from, &bundle);
         let completed = self.rounds.on_settled_elsewhere(now, &bundle);
@@ -270,6 +291,7 @@ impl Core {
             }
         }
         let patched_keys = self.keys_to_patch(from, &message);
+        let voted = matches!(body, BundleBody::Accept(_)).then(|| (shard.clone(), message.ballot()));
         match self.rounds.vote_on_bundle(now, message, keys, &stored) {
             Ok(answer) => {
                 let effect = answer.map(|message| {
@@ -277,6 +299,10 @@ impl Core {
                     Effect::SendBundle { epoch, to: from, message, patched }
                 });
                 self.run_when_durable(now, effect);
+                // If another replica has voted already, the note shares this vote's sync.
+                if let Some((shard, ballot)) = voted {
+                    self.advance_learner(now, &shard, ballot);
+                }
             }
             Err(broken) => self.on_rule_violation(&broken),
         }
@@ -312,6 +338,7 @@ impl Core {
     /// Commits a settled bundle as the rows of its keys, and then answers its client.
     pub(super) fn commit_bundle(&mut self, now: Now, bundle: Bundle, completed: Option<(OpId, TransactionOutcome)>) {
         self.rounds.release_claim(bundle.ballot);
+        self.learner.forget(bundle.ballot);
         self.commit_predecessors(now, &bundle);
         let keys: Vec<Key> = bundle.keys().cloned().collect();
         // A bundle that the acceptor already holds is committed even if space is short.

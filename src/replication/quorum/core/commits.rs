@@ -9,12 +9,13 @@
 //! `stored` is the key's current row. A *gap* is a part of a transaction that this copy lacks.
 
 use super::effect::Group;
-use super::{Core, Effect, block_in_place_if_costly};
+use super::{Core, Effect};
+use crate::blocking::in_place_if_long;
 use crate::clock::Now;
 use crate::cluster::membership::Membership;
 use crate::replication::Decision;
 use crate::replication::peer_protocol::PeerMessage;
-use crate::replication::register::{Address, Body, Commit, Learned, Message, Record, Sealed};
+use crate::replication::register::{Address, Body, Commit, Learned, Learner, Message, Record, Sealed};
 use crate::store::Stored;
 use crate::store::transaction::KEY_COST_BYTES;
 
@@ -70,6 +71,7 @@ impl Core {
             },
             Effect::SendBundle { to, message, patched, .. } => match self.rounds.check_outgoing_bundle(&message) {
                 Ok(()) => {
+                    self.spread_report(now, &message);
                     let message = PeerMessage::of_bundle(message, self.members.me());
                     self.members.send_patched_bundle(now, to, message, patched.as_ref());
                 }
@@ -80,7 +82,7 @@ impl Core {
                 self.notify_waiters(now, &commit);
             }
             Effect::CommitGroup(group) => {
-                block_in_place_if_costly(group.commits.len() * KEY_COST_BYTES, move || {
+                in_place_if_long(group.commits.len() * KEY_COST_BYTES, move || {
                     self.commit_together(now, &group);
                 });
             }
@@ -130,6 +132,10 @@ impl Core {
     /// Switches to a newer configuration. The configuration is stored in an ordinary register, and takes effect on a node once it
     /// is chosen and on that node's disk.
     fn switch_configuration(&mut self, now: Now, membership: Membership) {
+        if membership.epoch() != self.members.epoch() {
+            // Reports count only within their epoch.
+            self.learner = Learner::default();
+        }
         let Self { files, rounds, members, requests, .. } = self;
         let former = members.begin_switch(now, membership, rounds);
         members.enforce_protocol_level(files);

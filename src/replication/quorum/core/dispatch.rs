@@ -56,6 +56,7 @@ pub(in crate::replication::quorum) fn dispatch(message: PeerMessage, it: Arrival
         M::Key(message) => it.of_member(|core, now, from| core.receive(now, from, message))?,
         M::Bundle(message) => it.of_member(|core, now, from| core.receive_bundle(now, from, message))?,
         M::ConditionalAccept(bundle) => it.of_member(|core, now, from| core.on_conditional_accept(now, from, bundle))?,
+        M::Learners(ballot, slots) => it.of_member(|core, now, _| core.learner.set_learners(now.monotonic, ballot, slots))?,
         M::ReleaseClaim(_, ballot) => it.of_member(|core, _, _| core.rounds.release_claim(ballot))?,
         M::ExpectPrepare(ballot) => it.of_member(|core, now, _| core.rounds.expect_prepare(now, ballot, &core.files))?,
         M::Relay(keys, bundles) => it.of_member(|core, now, from| core.members.relay_for_observer(now, from, &keys, bundles))?,

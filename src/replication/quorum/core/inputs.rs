@@ -13,7 +13,8 @@
 use tokio::sync::oneshot;
 
 use super::checks::CheckClient;
-use super::{Core, Task, block_in_place_if_costly};
+use super::{Core, Task};
+use crate::blocking::in_place_if_long;
 use crate::clock::Now;
 use crate::replication::Decision;
 use crate::replication::quorum::input::{GcRequest, Input, RecoveryRequest};
@@ -32,7 +33,7 @@ impl Core {
             }
             Input::Transact { shard, transaction, timeout, reply } => {
                 members.apply_backpressure(&shard, rounds);
-                block_in_place_if_costly(transaction.cost(), || {
+                in_place_if_long(transaction.cost(), || {
                     match requests.rejection_of_transaction(&shard, &transaction, members, rounds, files) {
                         Some(rejection) => requests.send_reply(reply, Decision::Reject(rejection)),
                         None => requests.transact(now, shard, transaction, timeout, reply, rounds),

@@ -158,6 +158,9 @@ impl Core {
                 self.members.send_patched(now, to, message, patched.as_ref());
             }
         }
+        if let Body::Accept { record, .. } = &request.body {
+            self.journal_tentative_record(now, &request.address, record);
+        }
     }
 
     /// If this Prepare makes this node raise its ceiling, has the `replicas` raise theirs at the same time, and not afterwards.

@@ -18,7 +18,7 @@
 //! [`Core`] routes between the parts: `inputs` handles this node's requests, `dispatch`, `messages` and `bundles` the peers' messages,
 //! `tasks` work that needs a stored row, and `commits` chosen records and effects that waited for the journal. `patches`
 //! delta-encodes messages, `checks` and `leases` serve reads of a copy, `intent_waiters` holds requests back until a chosen bundle is
-//! settled, and `traces` only observes.
+//! settled, `learners` and `tentative` let a copy show a write sooner, and `traces` only observes.
 //!
 //! - A *register* is the Paxos state of one key.
 //! - A *sealed* effect is held back until the journal entries that it depends on are on disk.
@@ -35,6 +35,7 @@ mod effect;
 mod files;
 mod inputs;
 mod intent_waiters;
+mod learners;
 mod leases;
 mod members;
 mod messages;
@@ -43,6 +44,7 @@ mod remote;
 mod requests;
 mod rounds;
 mod tasks;
+mod tentative;
 mod traces;
 
 use std::collections::BTreeSet;
@@ -56,6 +58,7 @@ use self::effect::Effect;
 pub(super) use self::files::Appender;
 use self::files::{Files, Task};
 use self::intent_waiters::IntentWaiters;
+use self::learners::SpareLearns;
 use self::leases::Leases;
 use self::members::Members;
 pub(super) use self::members::Time;
@@ -64,30 +67,23 @@ use self::rounds::Rounds;
 use super::handles::Handles;
 use super::traced::TracedRounds;
 use super::{InstalledMembership, QuorumConfig, QuorumStatus};
+use crate::blocking::in_place_if_long;
 use crate::clock::{Clock, Now};
 use crate::replication::Decision;
 use crate::replication::journal::WriterEvent;
 use crate::replication::patch::Patcher;
 use crate::replication::register::{
-    Acceptor, Action, Address, BrokenRule, Checker, Commit, LocalWrite, OpId, Proposer, Record, no_answer_error,
+    Acceptor, Action, Address, BrokenRule, Checker, Commit, Learner, LocalWrite, OpId, Proposer, Record,
+    no_answer_error,
 };
 use crate::store::Rejection;
 use crate::telemetry;
-use crate::timers::{OBSERVER_IDLE_TICK, VOTER_IDLE_TICK};
+use crate::timers::{OBSERVER_IDLE_TICK, VOTE_STALE_AFTER, VOTER_IDLE_TICK};
 use crate::types::{Ballot, ShardId};
 
 /// The numbers of frames (`files`), updates (`requests`) and checks must keep rising across restarts. So they start at the node's boot count,
 /// shifted left by this many bits.
 const BOOT_SHIFT: u32 = 40;
-
-/// From this cost on, handling one message or commit of a transaction takes milliseconds.
-const COSTLY_BYTES_MIN: usize = 1 << 20;
-
-/// Runs `work`, whose cost is given in bytes. If that is high, this thread first hands its other async tasks (reads, probes and peer
-/// connections) to another thread.
-fn block_in_place_if_costly<T>(cost: usize, work: impl FnOnce() -> T) -> T {
-    if cost >= COSTLY_BYTES_MIN { crate::blocking::in_place(work) } else { work() }
-}
 
 pub(super) struct Core {
     handles: Handles,
@@ -100,6 +96,8 @@ pub(super) struct Core {
     checker: Checker<CheckClient>,
     leases: Leases,
     intent_waiters: IntentWaiters,
+    learner: Learner,
+    spare_learns: SpareLearns,
     patcher: Patcher,
     traced: TracedRounds,
     /// A peer's batch with messages has arrived since the last slow tick.
@@ -134,6 +132,8 @@ impl Core {
             checker: Checker::new(handles.handshake.boot() << BOOT_SHIFT),
             leases: Leases::new(&handles),
             intent_waiters: IntentWaiters::default(),
+            learner: Learner::default(),
+            spare_learns: SpareLearns::default(),
             patcher: Patcher::default(),
             traced: TracedRounds::default(),
             has_received_messages: false,
@@ -156,7 +156,6 @@ impl Core {
         // If a change of voters is in progress, it has to wait for the votes that the restart left undecided.
         self.rounds.remember_pre_joint_votes(self.members.membership());
         self.files.hold_reads(undecided);
-        self.rounds.drop_unreplicated_votes(self.members.me(), self.members.membership(), &mut self.files);
         self.rounds.recover_lost_shards(&mut self.files);
         self.members.start(&mut self.rounds, &mut self.files);
     }
@@ -192,14 +191,18 @@ impl Core {
         self.requests.in_flight() + self.checker.waiting_reads()
     }
 
-    /// Whether the driver's fast timer is needed: rounds or checks are in flight, or messages are held back that must leave soon.
-    pub(super) fn is_busy(&self) -> bool {
-        self.rounds.proposer().is_busy()
-            || self.checker.waiting_reads() > 0
-            || self.members.has_delayed_messages()
-            || self.leases.holds_accepts()
-            || !self.intent_waiters.is_empty()
-            || self.members.awaits_voters()
+    /// The time of the monotonic clock from which on [`Core::on_tick`] and the next pump may have something to do. Zero if that is not
+    /// known, or not worth finding out.
+    pub(super) fn next_tick(&self) -> Option<Duration> {
+        /// With more rounds and checks in flight, the driver is hardly ever asleep anyway.
+        const COMPARED_MAX: usize = 8;
+        if self.leases.holds_accepts() || !self.intent_waiters.is_empty() || self.members.awaits_voters() {
+            return Some(Duration::ZERO);
+        }
+        let mut deadlines = self.rounds.proposer().deadlines().chain(self.checker.deadlines());
+        let of_rounds = deadlines.by_ref().take(COMPARED_MAX).min();
+        let of_rest = deadlines.next().map(|_| Duration::ZERO);
+        [of_rounds, of_rest, self.members.delayed_until(), self.spare_learns.deadline()].into_iter().flatten().min()
     }
 
     /// The interval of the slow tick while this node is idle.
@@ -335,7 +338,10 @@ impl Core {
         rounds.on_tick(now);
         requests.time_out_overdue(now, members, files);
         rounds.expire_claims(now, reachable);
-        requests.settle_stale_votes(now, members, rounds);
+        for (shard, keys, ballot) in requests.settle_stale_votes(now, members, rounds) {
+            self.end_tentative(now, &shard, keys, ballot);
+        }
+        self.learner.forget_before(now.monotonic.saturating_sub(VOTE_STALE_AFTER));
     }
 
     /// Starts fetching rows from the peers, for inconsistent copies and for commits that were dropped or missed.
@@ -389,6 +395,7 @@ impl Core {
                 self.receive_from(now, &self.members.name(), Some(me), message);
             }
         }
+        self.pump_spare_learns(now);
         self.end_answered_traces();
         self.pump_checks(now);
         if self.members.may_change_silence() {
@@ -439,7 +446,7 @@ impl Core {
             // The remaining actions belong to transactions. A node without a slot cannot run their rounds.
             Action::AskAll { .. } if self.members.me().is_none() => {}
             Action::AskAll { ballot, message } => {
-                block_in_place_if_costly(message.processing_cost(), || self.send_bundle_request(now, ballot, &message));
+                in_place_if_long(message.processing_cost(), || self.send_bundle_request(now, ballot, &message));
             }
             // A majority has recorded the bundle as chosen. `completed` is the local client's transaction that it completes, if any.
             Action::Settled { bundle, noted: informed_replicas, ended: completed } => {

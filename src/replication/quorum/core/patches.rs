@@ -56,10 +56,10 @@ impl Core {
         self.patch_against_bases(message, &bases.collect::<Vec<_>>())
     }
 
-    /// Patches for subscribers, which hold a copy without being replicas, and so got no `Accept`. Only pages serve as bases: they arrive
+    /// Patches for subscribers, which hold a copy without being replicas, and so do not have the bundle yet. Only pages serve as bases: they arrive
     /// only in bundles, so a copy has them all. The row of any other key may still be being fetched.
     pub(super) fn patch_for_subscribers(&mut self, message: &BundleMessage) -> Option<Arc<PatchedMessage>> {
-        let BundleBody::Chosen(bundle) = &message.body else { return None };
+        let (BundleBody::Accept(bundle) | BundleBody::Chosen(bundle)) = &message.body else { return None };
         if message.transfer_cost() > PATCHED_BYTES_MAX {
             return None;
         }

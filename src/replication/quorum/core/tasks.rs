@@ -1,7 +1,8 @@
 //! Runs *tasks*: work that needs a key's stored row. A task runs at once if the row is in memory or in an open file. If the file is
 //! closed or slow, another thread reads it while the task is parked.
 
-use super::{Core, Task, block_in_place_if_costly};
+use super::{Core, Task};
+use crate::blocking::in_place_if_long;
 use crate::clock::Now;
 use crate::replication::quorum::copies::CopyState;
 use crate::replication::register::{Address, OpId, Record};
@@ -46,13 +47,13 @@ impl Core {
             Task::Check { from, check, .. } => self.answer_check(now, &from, &check),
             Task::Bundle { epoch, .. } if epoch != self.members.epoch() => {}
             Task::Bundle { from, address, message, is_conditional, .. } => {
-                block_in_place_if_costly(message.processing_cost(), || {
+                in_place_if_long(message.processing_cost(), || {
                     let message = if is_conditional { self.accept_or_prepare(now, message) } else { message };
                     self.on_bundle_request(now, from, address, message);
                 });
             }
             Task::CommitBundle { bundle, completed, .. } => {
-                block_in_place_if_costly(bundle.processing_cost(), || self.commit_bundle(now, bundle, completed));
+                in_place_if_long(bundle.processing_cost(), || self.commit_bundle(now, bundle, completed));
                 // On a busy key, the next bundle is right behind.
                 self.release_intent_waiters(now);
             }
@@ -62,6 +63,7 @@ impl Core {
                     Err(rejection) => self.reply_to_update(now, id, Decision::Reject(rejection), Ballot::ZERO),
                 }
             }
+            Task::CloseVotes(address) => self.rounds.on_already_stored(&address, stored.ballot(), &mut self.files),
             // A chosen record from outside a round, such as a row that was fetched from a peer.
             Task::Install(address, record) => {
                 if self.install_record(now, &address, record, stored) {
@@ -156,6 +158,7 @@ impl Core {
             Task::Message { .. }
             | Task::Chosen { .. }
             | Task::Install(..)
+            | Task::CloseVotes(_)
             | Task::Bundle { .. }
             | Task::CommitBundle { .. } => {}
         }
@@ -205,7 +208,7 @@ impl Core {
                 }
             }
             Task::Check { from, check, .. } => self.abstain_from_check(now, &from, &check),
-            Task::Message { .. } | Task::Install(..) | Task::Bundle { .. } => {}
+            Task::Message { .. } | Task::Install(..) | Task::CloseVotes(_) | Task::Bundle { .. } => {}
             task @ (Task::Start(_) | Task::LocalWrite { .. }) => {
                 let try_again = "this node's file of the shard failed, and is being replaced; try again soon";
                 match self.members.reject_if_no_quorum_without_file(&task.address().shard, &self.rounds) {

@@ -89,7 +89,7 @@ impl World {
             None => {
                 self.origin = Origin::Done;
                 if let Some(claim) = PopClaim::after_first_cancel(finished) {
-                    self.handle.begin();
+                    self.handle.begin(0);
                     self.origin = Origin::Cancelling(Some(claim), None);
                 }
             }
@@ -111,7 +111,7 @@ impl World {
                 next.follow(claim.clone(), self.handle.on_cancel_outcome(&outcome, 0), fault);
             })],
             Origin::Done => vec![self.after(|next| {
-                next.handle.begin();
+                next.handle.begin(0);
                 if let CancelStep::<Reply>::Propose(update) = next.handle.cancel(self.rows.last(), 0) {
                     next.write(&update);
                 }
@@ -122,9 +122,13 @@ impl World {
     }
 
     /// The home runs a batch with this `row` in its copy.
-    fn execute(&mut self, number: u64, row: &Row, fault: Option<Fault>) {
-        let Some(permit) = RunPermit::check::<Reply>(Some(&row.value), number) else { return self.home = Home::Done };
-        let (mut replies, mut condition) = (vec![number == FIRST], Condition::UpdIs(row.upd));
+    fn execute(&mut self, number: u64, row: Option<&Row>, fault: Option<Fault>) {
+        let (permit, mut condition) = match row {
+            Some(row) => (RunPermit::check::<Reply>(Some(&row.value), number), Condition::UpdIs(row.upd)),
+            None => (RunPermit::to_create(number, Ballot::ZERO, &crate::store::Stored::default()), Condition::Absent),
+        };
+        let Some(permit) = permit else { return self.home = Home::Done };
+        let mut replies = vec![number == FIRST];
         match fault.filter(|_| number > FIRST) {
             Some(Fault::PutBackHasNoReply) => replies.clear(),
             Some(Fault::PutsBackBlindly) => condition = Condition::Always,
@@ -137,7 +141,8 @@ impl World {
     fn after_home(&self, fault: Option<Fault>) -> Vec<Self> {
         match &self.home {
             Home::Ready(number) => {
-                self.rows.iter().map(|row| self.after(|next| next.execute(*number, row, fault))).collect()
+                let rows = self.rows.iter().map(Some).chain((*number == FIRST).then_some(None));
+                rows.map(|row| self.after(|next| next.execute(*number, row, fault))).collect()
             }
             Home::Proposing(number, update) => vec![self.after(|next| {
                 let Outcome { verdict, after, .. } = next.write(update);
@@ -169,11 +174,10 @@ impl World {
 
 /// All worlds in which nothing more happens, or what is wrong on the way to one.
 fn explore(fault: Option<Fault>) -> Result<Vec<World>, &'static str> {
-    let (mut handle, creation) = ReceiptHandle::create(0, NOW, 0);
-    assert_eq!(handle.begin(), FIRST);
+    let mut handle = ReceiptHandle::new(0, NOW);
+    assert_eq!(handle.begin(0), FIRST);
     let (home, origin) = (Home::Ready(FIRST), Origin::Calling);
-    let mut first = World { rows: Vec::new(), handle, home, origin, in_queue: 1, delivered: 0 };
-    first.write(&creation);
+    let first = World { rows: Vec::new(), handle, home, origin, in_queue: 1, delivered: 0 };
     let (mut seen, mut open, mut ends) = (HashSet::new(), VecDeque::from([first]), Vec::new());
     while let Some(world) = open.pop_front() {
         let successors = [world.after_origin(fault), world.after_home(fault)].concat();
@@ -190,10 +194,10 @@ fn explore(fault: Option<Fault>) -> Result<Vec<World>, &'static str> {
 #[test]
 fn an_element_ends_in_the_queue_or_with_the_origin() {
     let ends = explore(None).unwrap();
-    let was_put_back = |world: &World| world.in_queue == 1 && world.rows.len() > 2;
+    let was_put_back = |world: &World| world.in_queue == 1 && world.rows.len() > 1;
     assert!(ends.iter().any(|world| world.origin == Origin::Dead && was_put_back(world)));
-    // The row was created, written by the pop, by the second cancellation and by the next batch.
-    assert!(ends.iter().any(|world| world.delivered == 1 && world.rows.len() == 4));
+    // The row was written by the pop, by the second cancellation and by the next batch.
+    assert!(ends.iter().any(|world| world.delivered == 1 && world.rows.len() == 3));
 }
 
 #[test]

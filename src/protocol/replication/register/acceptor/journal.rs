@@ -43,6 +43,10 @@ impl Acceptor {
         }
     }
 
+    pub(in crate::replication::register) fn is_durable(&self, lsn: Lsn) -> bool {
+        lsn <= self.durable
+    }
+
     /// Seals `inner` until everything appended so far is durable.
     pub fn seal_until_all_durable<T>(&mut self, inner: T) -> Sealed<T> {
         self.request_flush();

@@ -89,7 +89,7 @@ pub enum Entry {
     /// No ballot up to this is promised or accepted any more for keys of this shard.
     #[serde(rename = "r")]
     Refused(ShardId, Ballot),
-    /// The vote with this ballot no longer counts, because other replicas decide on its key now.
+    /// The vote with this ballot no longer counts, because other replicas decide on its key now. Nor does a tentative record.
     #[serde(rename = "d")]
     Dropped(Address, Ballot),
     /// A vote for a bundle: the records of one transaction.

@@ -11,13 +11,13 @@ use crate::replication::register::message::Address;
 use crate::types::{Ballot, ShardId};
 
 impl Acceptor {
-    /// Drops the open votes in the shards that this node no longer replicates, and returns their keys and ballots. Records that are known
-    /// to be chosen stay until they are applied.
+    /// Drops the open votes in all shards but those that are kept, and returns their keys and ballots. Records that are known to be chosen
+    /// stay until they are applied. It is for the shards that this node no longer replicates, or has only just begun to.
     ///
     /// The new replicas know what became of those votes. If one were still here when this node becomes a replica again, it might outrank
     /// what was chosen meanwhile.
-    pub fn drop_votes_of_former_shards(&mut self, is_replica_of: impl Fn(&ShardId) -> bool) -> Vec<(Address, Ballot)> {
-        self.drop_votes(|shard, _| !is_replica_of(shard))
+    pub fn drop_votes_of_former_shards(&mut self, is_kept: impl Fn(&ShardId) -> bool) -> Vec<(Address, Ballot)> {
+        self.drop_votes(|shard, _| !is_kept(shard))
     }
 
     /// Drops the open votes up to a GC floor that this node adopts (rule 24 of docs/protocol.md), and returns their keys and ballots.
@@ -25,15 +25,32 @@ impl Acceptor {
         self.drop_votes(|voted_in, ballot| voted_in == shard && ballot <= floor)
     }
 
+    /// Drops the key's tentative record or bundle with this ballot (rule 28 of docs/protocol.md), and returns its keys and ballots.
+    pub fn drop_tentative(&mut self, address: &Address, ballot: Ballot) -> Vec<(Address, Ballot)> {
+        let is_open = |vote: &PendingVote| !vote.chosen && vote.record.ballot == ballot;
+        let mut dropped = self.drop_bundles(|shard, voted| *shard == address.shard && voted == ballot);
+        dropped.extend(self.pending_vote(address).is_some_and(is_open).then(|| self.take_vote(address)).flatten());
+        self.journal_dropped(dropped)
+    }
+
     fn drop_votes(&mut self, is_obsolete: impl Fn(&ShardId, Ballot) -> bool) -> Vec<(Address, Ballot)> {
         let mut dropped = self.drop_bundles(&is_obsolete);
-        for (address, state) in &mut self.keys {
-            let is_dropped = |vote: &mut PendingVote| !vote.chosen && is_obsolete(&address.shard, vote.record.ballot);
-            let Some(pending) = state.pending.take_if(is_dropped) else { continue };
-            self.pending_record_count -= 1;
-            self.pending_bytes = self.pending_bytes.saturating_sub(pending.record.op.value_bytes());
-            dropped.push((address.clone(), pending.record.ballot));
-        }
+        let is_dropped = |(address, state): &(&Address, &KeyState)| {
+            state.pending.as_ref().is_some_and(|vote| !vote.chosen && is_obsolete(&address.shard, vote.record.ballot))
+        };
+        let addresses: Vec<Address> = self.keys.iter().filter(is_dropped).map(|(address, _)| address.clone()).collect();
+        dropped.extend(addresses.iter().filter_map(|address| self.take_vote(address)));
+        self.journal_dropped(dropped)
+    }
+
+    fn take_vote(&mut self, address: &Address) -> Option<(Address, Ballot)> {
+        let PendingVote { record, .. } = self.keys.get_mut(address)?.pending.take()?;
+        self.pending_record_count -= 1;
+        self.pending_bytes = self.pending_bytes.saturating_sub(record.op.value_bytes());
+        Some((address.clone(), record.ballot))
+    }
+
+    fn journal_dropped(&mut self, dropped: Vec<(Address, Ballot)>) -> Vec<(Address, Ballot)> {
         for (address, ballot) in &dropped {
             self.append(Entry::Dropped(address.clone(), *ballot));
         }

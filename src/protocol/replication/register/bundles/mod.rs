@@ -26,6 +26,7 @@ mod claims;
 mod conditional;
 mod heavy;
 mod index;
+mod learner;
 mod proposer;
 mod resolve;
 mod retry;
@@ -41,6 +42,7 @@ mod waiting;
 pub use claims::Claims;
 pub use heavy::check_transaction_size;
 pub(super) use index::Bundles;
+pub use learner::{Learner, LearnerStep};
 pub(super) use round::Transactions;
 
 use serde::{Deserialize, Serialize};

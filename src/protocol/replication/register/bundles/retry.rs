@@ -105,18 +105,11 @@ impl Proposer {
             return;
         }
         self.reject_late_waiting_jobs(now);
-        let must_end = |round: &BundleRound| {
-            let lost_quorum_before_any_try = round.tries.is_empty() && round.quorum_error.is_some();
-            round.job.deadline <= now.monotonic || lost_quorum_before_any_try
-        };
-        let due =
-            self.transactions.running.iter().filter(|(_, round)| {
-                round.step_deadline <= now.monotonic || must_end(round) || round.has_lost_to_rival()
-            });
+        let due = self.transactions.running.iter().filter(|(_, round)| round.due_at() <= now.monotonic);
         let due: Vec<Ballot> = due.map(|(ballot, _)| *ballot).collect();
         for ballot in due {
             let Some(mut round) = self.transactions.running.remove(&ballot) else { continue };
-            if must_end(&round) {
+            if round.ends_at() <= now.monotonic {
                 let decision = self.decision_on_giving_up(&mut round);
                 self.end_or_prolong(now, ballot, round, decision);
                 continue;
@@ -134,6 +127,12 @@ impl Proposer {
             }
             self.begin_bundle_prepare(now, round);
         }
+    }
+
+    /// The times at which `tick_transactions` has something to do.
+    pub(in crate::replication::register) fn transaction_deadlines(&self) -> impl Iterator<Item = Duration> {
+        let waiting = self.transactions.waiting.iter().map(|job| job.deadline);
+        self.transactions.running.values().map(BundleRound::due_at).chain(waiting)
     }
 
     /// Rejects the transactions whose deadline has passed while they waited for their keys.
@@ -217,6 +216,17 @@ impl Proposer {
 }
 
 impl BundleRound {
+    /// When it has to give up.
+    fn ends_at(&self) -> Duration {
+        let lost_quorum_before_any_try = self.tries.is_empty() && self.quorum_error.is_some();
+        if lost_quorum_before_any_try { Duration::ZERO } else { self.job.deadline }
+    }
+
+    /// When it gives up or starts over, unless an answer comes first.
+    fn due_at(&self) -> Duration {
+        if self.has_lost_to_rival() { Duration::ZERO } else { self.step_deadline.min(self.ends_at()) }
+    }
+
     /// The caller would rather forward the transaction than have it retried. That is safe only if nothing can have been written.
     fn may_return(&self) -> bool {
         self.job.on_conflict == OnConflict::ReturnToCaller && !self.tries.iter().any(BundleTry::may_take_effect)

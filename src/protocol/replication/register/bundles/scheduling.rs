@@ -84,6 +84,19 @@ impl Proposer {
         self.begin_settling(now, RoundJob::settling(&address.shard, vec![address.key], Some(voter), deadline));
     }
 
+    /// [`Proposer::settle_tentative`] for the bundle at `ballot`, which has intents on these keys.
+    pub fn settle_tentative_bundle(
+        &mut self,
+        now: Now,
+        shard: &ShardId,
+        keys: Vec<Key>,
+        ballot: Ballot,
+        deadline: Duration,
+    ) {
+        let job = RoundJob::settling(shard, keys, None, deadline);
+        self.begin_settling(now, RoundJob { clears_bundle: Some(ballot), ..job });
+    }
+
     fn begin_settling(&mut self, now: Now, job: RoundJob) {
         let is_free = job.addresses().all(|address| !self.transactions.is_busy(&address));
         if is_free && self.check_quorum(&job.shard).is_ok() {
@@ -102,15 +115,24 @@ impl Proposer {
         matches!(phase, Some(BundlePhase::Reading(_) | BundlePhase::Preparing(_)))
     }
 
+    /// Whether the round of this ballot waits for the replicas' notes.
+    pub fn is_learning(&self, ballot: Ballot) -> bool {
+        self.transactions.running.get(&ballot).is_some_and(|round| matches!(round.phase, BundlePhase::Learning(_)))
+    }
+
+    /// The client of the transaction whose round has this ballot.
+    pub fn client_of(&self, ballot: Ballot) -> Option<OpId> {
+        let Purpose::Client(id) = self.transactions.running.get(&ballot)?.job.purpose else { return None };
+        Some(id)
+    }
+
     /// The client of the round of this ballot, if its transaction is chosen, and its conditions were met. It comes with the answer that
     /// the client will get once the bundle is settled (rule 26 of docs/protocol.md).
     pub fn outcome_of_chosen(&self, ballot: Ballot) -> Option<(OpId, &TransactionOutcome)> {
         let round = self.transactions.running.get(&ballot)?;
-        let (BundlePhase::Learning(voting), Purpose::Client(id)) = (&round.phase, round.job.purpose) else {
-            return None;
-        };
+        let BundlePhase::Learning(voting) = &round.phase else { return None };
         let outcome = &round.tries.get(voting.own_try?)?.outcome;
-        outcome.succeeded.then_some((id, outcome))
+        outcome.succeeded.then_some((self.client_of(ballot)?, outcome))
     }
 
     /// Starts the waiting transactions whose keys are all free. If two share a key, the older goes first.

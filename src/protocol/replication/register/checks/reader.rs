@@ -172,7 +172,19 @@ impl<T> Checker<T> {
         }
     }
 
-    /// Ends overdue reads, and asks more replicas for slow checks. Call it every few milliseconds while reads wait.
+    /// The times from which on [`Checker::on_tick`] has something to do, one for each check.
+    pub fn deadlines(&self) -> impl Iterator<Item = Duration> {
+        self.sent.values().filter_map(|sent| {
+            let hedge = (!sent.targets.available.is_subset(&sent.asked)).then(|| sent.sent_at + self.hedge_delay());
+            sent.reads.iter().map(|read| read.deadline).chain(hedge).min()
+        })
+    }
+
+    fn hedge_delay(&self) -> Duration {
+        HEDGE_DELAY_MIN.max(self.round_trip * HEDGE_ROUND_TRIPS)
+    }
+
+    /// Ends overdue reads, and asks more replicas for slow checks.
     pub fn on_tick(&mut self, now: Duration) {
         for mut sent in std::mem::take(&mut self.sent).into_values() {
             for read in sent.reads.extract_if(.., |read| read.deadline <= now) {
@@ -211,7 +223,7 @@ impl<T> Checker<T> {
         // This node's own answer comes first. It costs no message, and may show that the check is in vain.
         let first = sent.targets.me.filter(|me| is_available(*me) && !has_vouched(*me));
         let is_fast = |slot| has_vouched(slot) || (is_available(slot) && self.fastest.contains(&slot));
-        let asks_all = age >= HEDGE_DELAY_MIN.max(self.round_trip * HEDGE_ROUND_TRIPS) || !quorums.is_met(is_fast);
+        let asks_all = age >= self.hedge_delay() || !quorums.is_met(is_fast);
         for &slot in &sent.targets.available {
             if first.map_or(asks_all || is_fast(slot), |me| me == slot) && sent.asked.insert(slot) {
                 self.actions.push(CheckAction::Ask(slot, Arc::clone(&sent.check)));

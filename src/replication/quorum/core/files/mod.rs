@@ -223,7 +223,8 @@ impl Files {
     pub(crate) fn hold_reads(&mut self, undecided: Vec<(Address, Ballot)>) {
         for (address, ballot) in undecided {
             self.store.mark_unsettled(&address.shard, &address.key);
-            self.unsettled.insert(address, ballot);
+            // A key may have both a record and a write intent.
+            self.unsettled.entry(address).and_modify(|other| *other = ballot.max(*other)).or_insert(ballot);
         }
     }
 

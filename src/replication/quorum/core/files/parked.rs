@@ -30,6 +30,8 @@ pub(crate) enum Task {
     Chosen { address: Address, record: Record, decisions: Vec<(OpId, Decision)> },
     /// A row from a peer that this node had missed.
     Install(Address, Record),
+    /// Closes the key's votes up to its row, or else up to the GC floor.
+    CloseVotes(Address),
     /// A message to this node's acceptor about several keys; the address is that of the first. An `Accept` that `is_conditional` has had
     /// no Prepare (rule 21 of docs/protocol.md).
     Bundle { from: usize, epoch: u64, address: Address, message: BundleMessage, is_conditional: bool },
@@ -46,6 +48,7 @@ impl Task {
         match self {
             Self::Message { message, .. } => &message.address,
             Self::Start(address)
+            | Self::CloseVotes(address)
             | Self::Chosen { address, .. }
             | Self::LocalWrite { address, .. }
             | Self::Bundle { address, .. }
@@ -77,7 +80,11 @@ impl Task {
         match self {
             Self::Message { message, .. } => matches!(message.body, Body::Commit { .. } | Body::Chosen { .. }),
             Self::Chosen { .. } | Self::Install(..) | Self::CommitBundle { .. } => true,
-            Self::Start(_) | Self::LocalWrite { .. } | Self::Bundle { .. } | Self::Check { .. } => false,
+            Self::Start(_)
+            | Self::CloseVotes(_)
+            | Self::LocalWrite { .. }
+            | Self::Bundle { .. }
+            | Self::Check { .. } => false,
         }
     }
 }

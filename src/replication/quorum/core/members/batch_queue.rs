@@ -281,9 +281,11 @@ impl BatchQueue {
         self.messages.is_empty() && self.bundles.is_empty()
     }
 
-    /// True while messages are delayed, so that another `flush_due` has to follow soon.
-    pub(super) fn has_delayed_messages(&self) -> bool {
-        self.delayed_since.is_some() && !self.is_blocked
+    /// When the next `flush_due` has to follow, if messages are delayed.
+    pub(super) fn delayed_until(&self) -> Option<Duration> {
+        let expects_more = self.is_lagging && self.messages.len() >= LONG_DELAY_MESSAGES_MIN;
+        let delay = if expects_more { LONG_DELAY } else { SHORT_DELAY };
+        self.delayed_since.filter(|_| !self.is_blocked).map(|since| since + delay)
     }
 
     /// Drops the queued votes and vote requests when the epoch changes, since they are valid only in the old one.
@@ -315,10 +317,8 @@ impl BatchQueue {
         let is_urgent =
             std::mem::take(&mut self.is_urgent) || !self.bundles.is_empty() || self.patches.has_pending_report();
         if !self.messages.is_empty() && !is_urgent && self.messages.iter().rev().all(may_wait) {
-            let delayed_since = *self.delayed_since.get_or_insert(now);
-            let expects_more = self.is_lagging && self.messages.len() >= LONG_DELAY_MESSAGES_MIN;
-            let delay = if expects_more { LONG_DELAY } else { SHORT_DELAY };
-            if now.saturating_sub(delayed_since) < delay {
+            self.delayed_since.get_or_insert(now);
+            if self.delayed_until().is_some_and(|until| now < until) {
                 return;
             }
         }
@@ -490,7 +490,7 @@ mod tests {
         let mut push_and_flush = |body: Option<&Body>, millis| {
             body.into_iter().for_each(|body| queue.push(message(body.clone()), None, HEADER, &*transport));
             queue.flush_due(Duration::from_millis(millis), HEADER, &*transport);
-            let is_delayed = queue.has_delayed_messages();
+            let is_delayed = queue.delayed_until().is_some();
             // Every send fails, so a blocked queue shows that one was attempted.
             let was_sent = std::mem::take(&mut queue.is_blocked);
             if was_sent {

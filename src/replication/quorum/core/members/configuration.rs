@@ -21,7 +21,7 @@ use crate::replication::peer_protocol::{PeerBatch, PeerMessage};
 use crate::replication::quorum::voters::installed::{FOUNDING_KEY, configuration_address, founding_id_in};
 use crate::replication::register::{Address, Body, Lineage, Message, Record};
 use crate::store::StoredRow;
-use crate::types::{Ballot, NodeId, Slot, StorageId};
+use crate::types::{Ballot, NodeId, ShardId, Slot, StorageId};
 
 /// Maximum number of buffered batches of later epochs. If one is dropped, its sender retries.
 const EARLY_BATCHES_MAX: usize = 256;
@@ -219,8 +219,13 @@ impl Members {
         self.find_own_slot(rounds);
         if is_new_epoch {
             rounds.set_voters(now, self.membership());
-            // Drop this node's votes on shards that it no longer replicates.
-            rounds.drop_unreplicated_votes(self.me, self.membership(), files);
+            // A former replica's votes count no longer, and a new replica's tentative records are not to count.
+            if let Some(me) = self.me {
+                let was_replica =
+                    |shard: &ShardId| former_slot.is_some_and(|slot| former.membership.is_replica(shard, slot));
+                let has_same_role = |shard: &ShardId| was_replica(shard) == self.membership().is_replica(shard, me);
+                rounds.drop_votes_unless(has_same_role, files);
+            }
             // An observer has refused a voter's new disk until now.
             self.handles.transport.redial();
         }

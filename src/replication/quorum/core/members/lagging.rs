@@ -14,11 +14,11 @@ use crate::replication::register::{Body, Message};
 const LATE_BATCHES_MIN: u32 = 16;
 
 impl Members {
-    /// Judges the peer in slot `from` by the oldest vote in its batch. It is lagging if that vote's round has already ended, and the other
-    /// prompt replicas form a quorum without it.
+    /// Judges the peer in slot `from` by the oldest vote or answer to a Read in its batch. It is lagging if that one's round has already
+    /// ended, and the other prompt replicas form a quorum without it.
     pub(crate) fn update_lagging(&mut self, from: usize, messages: &[Message], rounds: &Rounds) {
         let oldest = messages.iter().find_map(|message| match message.body {
-            Body::Accepted { ballot, .. } => Some((&message.address, ballot)),
+            Body::Accepted { ballot, .. } | Body::Held { round: ballot, .. } => Some((&message.address, ballot)),
             _ => None,
         });
         let Some((address, ballot)) = oldest else { return };

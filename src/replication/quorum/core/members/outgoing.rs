@@ -5,6 +5,7 @@
 //! patch's number, and is sent the full message.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::Members;
 use crate::clock::Now;
@@ -166,9 +167,9 @@ impl Members {
         }
     }
 
-    /// True while `flush_due` is delaying messages, so that another flush has to follow soon.
-    pub(crate) fn has_delayed_messages(&self) -> bool {
-        self.peers.values().any(|peer| peer.queue.has_delayed_messages())
+    /// When `flush_due` has to be called again, if it is delaying messages.
+    pub(crate) fn delayed_until(&self) -> Option<Duration> {
+        self.peers.values().filter_map(|peer| peer.queue.delayed_until()).min()
     }
 
     /// Takes the IDs of forwarded updates that were never sent.

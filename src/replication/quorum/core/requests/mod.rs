@@ -29,7 +29,7 @@ use crate::cluster::status::DecisionCounts;
 use crate::replication::Decision;
 use crate::replication::outbox::Outbox;
 use crate::replication::quorum::QuorumConfig;
-use crate::replication::quorum::reply::DecisionSender;
+use crate::replication::quorum::reply::{DecisionSender, RoundOptions};
 use crate::replication::register::{Address, Contended, OpId};
 use crate::store::transaction::TransactionOutcome;
 use crate::types::{Ballot, KeyMap};
@@ -97,7 +97,7 @@ impl Requests {
         Some(self.clients.get(id)?.forwarded.as_ref()?.home)
     }
 
-    fn next_op_id(&mut self) -> OpId {
+    pub(crate) fn next_op_id(&mut self) -> OpId {
         self.last_op += 1;
         OpId(self.last_op)
     }
@@ -160,11 +160,18 @@ impl Requests {
         reply.send(Ok(decision));
     }
 
+    pub(crate) fn options_of(&self, transaction: OpId) -> Option<&RoundOptions> {
+        match &self.clients.get(transaction)?.reply {
+            ReplyTo::LocalTransaction(DecisionSender::UnlessContended(_, options)) => options.as_deref(),
+            _ => None,
+        }
+    }
+
     /// Tells a transaction's client, if it has asked, that the transaction will take effect with this outcome.
     pub(crate) fn on_transaction_chosen(&mut self, id: OpId, outcome: &TransactionOutcome) {
         if let Some(client) = self.clients.get_mut(id)
-            && let ReplyTo::LocalTransaction(DecisionSender::UnlessContended(_, on_chosen)) = &mut client.reply
-            && let Some(on_chosen) = on_chosen.take()
+            && let ReplyTo::LocalTransaction(DecisionSender::UnlessContended(_, Some(options))) = &mut client.reply
+            && let Some(on_chosen) = options.on_chosen.take()
         {
             on_chosen(Some(outcome));
         }

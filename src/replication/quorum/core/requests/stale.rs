@@ -8,17 +8,26 @@ use crate::replication::register::Address;
 use crate::store::update::Update;
 use crate::timers::SETTLE_ROUND_TIMEOUT;
 use crate::timers::VOTE_STALE_AFTER;
-use crate::types::Ballot;
+use crate::types::{Ballot, Key, ShardId};
+
+/// The shard, the keys and the ballot of a tentative record or bundle.
+type StaleTentative = (ShardId, Vec<Key>, Ballot);
 
 /// The most single-key votes that one call begins to settle.
 const SETTLE_AT_ONCE: usize = 256;
 
 impl Requests {
     /// Starts a round for each vote that has been undecided for `VOTE_STALE_AFTER`: first for single keys, then for bundles. Does nothing if
-    /// this node has no slot or has stopped voting.
-    pub(crate) fn settle_stale_votes(&mut self, now: Now, members: &mut Members, rounds: &mut Rounds) {
-        if members.active_slot().is_none() {
-            return;
+    /// this node has no slot or has stopped voting. Returns the stale records and bundles that are no votes, but tentative.
+    pub(crate) fn settle_stale_votes(
+        &mut self,
+        now: Now,
+        members: &mut Members,
+        rounds: &mut Rounds,
+    ) -> Vec<StaleTentative> {
+        let (me, mut tentative) = (members.active_slot(), Vec::new());
+        if me.is_none() {
+            return tentative;
         }
         // Votes cast before `before` are stale. Those that a restart left undecided are dated at time zero, so they are settled at once:
         // local reads of their keys wait for them.
@@ -28,21 +37,29 @@ impl Requests {
             if rounds.acceptor().has_lost(&address.shard) {
                 continue;
             }
-            if !self.ask_peer_to_settle(now, &address, ballot, members, rounds) {
+            if !rounds.is_replica(me, &address.shard) {
+                tentative.push((address.shard, vec![address.key], ballot));
+            } else if !self.ask_peer_to_settle(now, &address, ballot, members, rounds) {
                 rounds.settle_vote(address, self.next_op_id(), deadline);
             }
         }
         for (shard, keys) in rounds.stale_bundles(now, before) {
-            // A peer is asked about one key only: the first on which this node still holds its vote for the bundle.
-            let mut addresses = keys.iter().map(|key| Address { shard: shard.clone(), key: key.clone() });
+            // A peer is asked about one key only: the first on which this node still holds its vote for the bundle, and not a later one's.
+            let addresses = keys.iter().map(|key| Address { shard: shard.clone(), key: key.clone() });
             let vote = addresses
-                .find_map(|address| rounds.acceptor().write_intent_ballot(&address).map(|ballot| (address, ballot)));
+                .filter_map(|address| rounds.acceptor().write_intent_ballot(&address).map(|ballot| (address, ballot)))
+                .min_by_key(|(_, ballot)| *ballot);
+            if !rounds.is_replica(me, &shard) {
+                tentative.extend(vote.map(|(_, ballot)| (shard, keys, ballot)));
+                continue;
+            }
             let has_asked_peer =
                 vote.is_some_and(|(address, ballot)| self.ask_peer_to_settle(now, &address, ballot, members, rounds));
             if !has_asked_peer {
                 rounds.settle_bundle(now, &shard, keys, deadline);
             }
         }
+        tentative
     }
 
     /// Asks another replica to settle the vote, if peers refuse this node's ballots as too far ahead of their clocks. Returns false if no

@@ -110,11 +110,14 @@ impl Rounds {
         self.waiters.drop_stuck(is_stuck);
     }
 
-    /// Drops this node's votes on shards that it no longer replicates. The new replicas know their outcome. `me` is this node's slot.
-    pub(crate) fn drop_unreplicated_votes(&mut self, me: Option<usize>, membership: &Membership, files: &mut Files) {
-        let Some(me) = me else { return };
-        let is_kept = |shard: &ShardId| membership.is_replica(shard, me);
+    /// Drops the open votes and tentative records of all shards but those that are kept. The replicas know the outcomes.
+    pub(crate) fn drop_votes_unless(&mut self, is_kept: impl Fn(&ShardId) -> bool, files: &mut Files) {
         let dropped = self.acceptor.drop_votes_of_former_shards(is_kept);
+        self.on_votes_dropped(dropped, files);
+    }
+
+    pub(crate) fn drop_tentative(&mut self, address: &Address, ballot: Ballot, files: &mut Files) {
+        let dropped = self.acceptor.drop_tentative(address, ballot);
         self.on_votes_dropped(dropped, files);
     }
 

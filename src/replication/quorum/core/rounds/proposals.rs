@@ -16,7 +16,7 @@ use crate::store::StoredRow;
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::Update;
 use crate::store::{Rejection, Stored};
-use crate::types::{Ballot, Key, ShardId, Slot};
+use crate::types::{Ballot, Key, RoundKind, ShardId, Slot};
 
 /// The most bundles that `stale_bundles` returns, to be settled in the background.
 const BUNDLES_AT_ONCE: usize = 64;
@@ -76,6 +76,22 @@ impl Rounds {
     pub(crate) fn settle_bundle(&mut self, now: Now, shard: &ShardId, keys: Vec<Key>, deadline: Duration) {
         // `true`: the write intents are on this node, so the quorum has to include its answer.
         self.proposer.settle_bundles(now, shard, keys, true, deadline);
+    }
+
+    /// Settles this node's tentative record or bundle with this `ballot`, by its keys.
+    pub(crate) fn settle_tentative(
+        &mut self,
+        now: Now,
+        shard: &ShardId,
+        keys: Vec<Key>,
+        ballot: Ballot,
+        id: OpId,
+        deadline: Duration,
+    ) {
+        match keys.first().filter(|_| ballot.kind() == RoundKind::Single).cloned() {
+            Some(key) => self.proposer.settle_tentative(Address { shard: shard.clone(), key }, ballot, id, deadline),
+            None => self.proposer.settle_tentative_bundle(now, shard, keys, ballot, deadline),
+        }
     }
 
     /// The shards and keys of some bundles that this node voted for earlier than `before`, and that no round is settling. Shards whose

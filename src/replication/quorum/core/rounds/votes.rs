@@ -17,7 +17,7 @@ use crate::clock::Now;
 use crate::replication::quorum::core::effect::{Effect, JournalledWrite};
 use crate::replication::quorum::core::files::Files;
 use crate::replication::register::{
-    Address, Body, BrokenRule, Bundle, BundleBody, BundleMessage, Message, Refusal, Sealed,
+    Address, Body, BrokenRule, Bundle, BundleBody, BundleMessage, Message, Record, Refusal, Sealed,
 };
 use crate::store::Stored;
 use crate::store::transaction::KEY_COST_BYTES;
@@ -103,6 +103,26 @@ impl Rounds {
             }
             message
         }))
+    }
+
+    /// Journals a record as a vote would, but for no answer (rule 28 of docs/protocol.md). The acceptor may refuse it.
+    pub(crate) fn journal_tentative_record(
+        &mut self,
+        now: Now,
+        address: &Address,
+        record: Record,
+        stored: &Stored,
+    ) -> Result<(), BrokenRule> {
+        self.acceptor.on_accept(now, address, record, stored).map(drop)
+    }
+
+    pub(crate) fn journal_tentative_bundle(
+        &mut self,
+        now: Now,
+        bundle: Bundle,
+        stored: &[Stored],
+    ) -> Result<(), BrokenRule> {
+        self.acceptor.on_accept_all(now, bundle, stored).map(drop)
     }
 
     /// The bundle with this id, if this node has voted for it and has not committed it yet.

@@ -9,7 +9,7 @@
 
 use super::world::{Fault, World, address, shard};
 use crate::replication::register::tests::{Voters, nodes};
-use crate::replication::register::{Lineage, Record};
+use crate::replication::register::{Learner, Lineage, Record};
 use crate::store::update::Op;
 use crate::store::{StoredRow, should_fetch, was_collected_by_peer};
 use crate::types::{Ballot, Key};
@@ -105,6 +105,7 @@ impl World {
     pub(super) fn inherit_or_drop_open_votes(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         let voters = node.voters;
+        node.learner = Learner::default();
         let open = node.acceptor.all_pending().filter(|_| voters.is_joint());
         node.inherited = open.map(|(address, ballot)| (address.key, ballot)).collect();
         let keeps_votes = voters.has(n);

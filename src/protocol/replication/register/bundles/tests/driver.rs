@@ -39,10 +39,13 @@ impl World {
     /// Sends a request to its replicas, once its ballot is under the sender's durable ceiling (rule 2 of docs/protocol.md).
     fn send_to_all(&mut self, n: usize, ballot: Ballot, payload: &Payload) {
         let (proposer, is_ready) = (&mut self.nodes[n].proposer, self.has_conditional_accepts);
-        let recipients = match payload {
+        let recipients: Vec<_> = match payload {
             Payload::Bundle(request) => proposer.recipients(request, |_| is_ready),
             Payload::Key(_) => proposer.electors(&shard()).replicas.iter().copied().collect(),
         };
+        if let Payload::Bundle(request) = payload {
+            self.involve_learners(n, request, &recipients);
+        }
         if let (Payload::Bundle(request), Some(Fault::OwnVoteTooEarly)) = (payload, self.fault)
             && let Some(bundle) = request.body.as_conditional_accept()
         {
@@ -55,9 +58,11 @@ impl World {
         }
     }
 
-    /// Sends `payload(to)` to each other replica `to`, without waiting for a sync. Used to announce what is chosen.
+    /// Sends `payload(to)` to each other replica or learner `to`, without waiting for a sync. Used to announce what is chosen.
     fn announce(&mut self, n: usize, payload: impl Fn(usize) -> Payload) {
-        for to in self.nodes[n].proposer.electors(&shard()).replicas.iter().copied().filter(|to| *to != n) {
+        let mut copies = self.nodes[n].proposer.electors(&shard()).replicas.clone();
+        copies.extend(self.learners.iter().flatten());
+        for to in copies.into_iter().filter(|to| *to != n) {
             self.network.push(self.packet(n, to, payload(to)));
         }
     }
@@ -155,6 +160,7 @@ impl World {
     }
 
     fn settle_bundle(&mut self, n: usize, bundle: Bundle) {
+        self.nodes[n].learner.forget(bundle.ballot);
         self.settle_predecessors(n, &bundle);
         let stored: Vec<_> = bundle.keys().map(|key| self.stored(n, key)).collect();
         let now = self.now(n);
@@ -185,7 +191,10 @@ impl World {
         match effect {
             // Drop requests and answers of an epoch that is over on this node.
             Effect::Send(packet) if packet.payload.is_of_epoch() && packet.epoch != self.nodes[n].voters.epoch => {}
-            Effect::Send(packet) => self.network.push(packet),
+            Effect::Send(packet) => {
+                self.network.push(packet.clone());
+                self.spread_report(&packet);
+            }
             Effect::AcknowledgeLocalWrite(key, upd) => self.acknowledge_local_write(n, key, upd),
             Effect::Answer(id, outcome) => self.answers.push((id, Answer::Transaction(outcome))),
             Effect::Commit(commits) => {
@@ -218,7 +227,14 @@ impl World {
     /// Syncs node `n`'s journal, and carries out the effects that waited for that.
     pub(super) fn sync(&mut self, n: usize) {
         let node = &mut self.nodes[n];
-        for effect in node.disk.sync(&mut node.acceptor) {
+        let effects = node.disk.sync(&mut node.acceptor);
+        // A node counts its own note from now on, although the report may be the last of the effects.
+        for effect in &effects {
+            if let Effect::Send(packet) = effect {
+                self.sent_reports.add(packet);
+            }
+        }
+        for effect in effects {
             self.run_effect(n, effect);
         }
         self.run_node(n);

@@ -67,6 +67,8 @@ struct Scenario {
     /// Whether a transaction that loses to another is retried, or returned to its client.
     on_conflict: OnConflict,
     has_conditional_accepts: bool,
+    /// A node that learns each bundle from the replicas' reports. Node 3 is no replica.
+    learner: Option<usize>,
 }
 
 /// What can happen next.
@@ -104,7 +106,9 @@ struct State {
 impl State {
     fn new(scenario: &Scenario) -> Self {
         let calls = vec![None; scenario.clients.len()];
-        let mut world = World { on_conflict: scenario.on_conflict, ..World::new(VOTERS, scenario.fault) };
+        let nodes = scenario.learner.map_or(VOTERS, |learner| VOTERS.max(learner + 1));
+        let mut world = World { on_conflict: scenario.on_conflict, ..World::new(nodes, scenario.fault) };
+        world.learners = scenario.learner.map(|learner| [learner].into());
         world.has_conditional_accepts = scenario.has_conditional_accepts;
         world.early_answers = Some(Vec::new());
         if !scenario.may_widen {
@@ -180,6 +184,9 @@ impl State {
         if scenario.has_conditional_accepts && next.has_unsafe_vote() {
             return Err("a vote contradicts another, or a chosen record".to_owned());
         }
+        if let Some(harm) = next.world.sent_reports.harm {
+            return Err(harm.to_owned());
+        }
         let early = next.world.early_answers.replace(Vec::new()).into_iter().flatten().map(|answer| (answer, false));
         let last = std::mem::take(&mut next.world.answers).into_iter().map(|answer| (answer, true));
         for ((id, answer), has_ended) in early.chain(last) {
@@ -218,6 +225,10 @@ impl State {
             // A read comes from its requester, and every kind of reply goes to it. Other messages always stay.
             let requester = match message.body {
                 _ if message.body.as_conditional_accept().is_some() => return true,
+                // A report that is not for the proposer.
+                BundleBody::Accepted(ballot) | BundleBody::Noted(ballot) if ballot.slot().replica() != *to => {
+                    return nodes[*to].table.rows.values().all(|row| row.ballot != ballot);
+                }
                 BundleBody::Read { .. } => from,
                 BundleBody::Held { .. }
                 | BundleBody::Promised { .. }
@@ -284,6 +295,7 @@ impl State {
         let mut hasher = Fingerprint::default();
         for node in &self.world.nodes {
             fingerprint::hash_acceptor_and_proposer(&node.acceptor, &node.proposer, &mut hasher);
+            node.learner.hash(&mut hasher);
             node.outbox.hash_state(&mut hasher);
             node.table.rows.len().hash(&mut hasher);
             for (key, row) in &node.table.rows {
@@ -406,6 +418,7 @@ fn scenarios() -> Vec<Scenario> {
         drops_messages_to_node_2: false,
         on_conflict: OnConflict::Retry,
         has_conditional_accepts: false,
+        learner: None,
     };
     let (both, no_failures) = (["x", "y"], Budget::default());
     let overtaking = Budget { overtaking: 1, ..no_failures };
@@ -558,6 +571,36 @@ fn a_transaction_may_be_answered_once_it_is_chosen_and_no_earlier() {
         assert!(why.starts_with("no order explains"), "{fault:?}: {why}");
     }
     check_scenarios(vec![scenario], |_| true);
+}
+
+/// The scenarios of rule 27. The rival writes one key of the transaction, at a lower ballot or at a higher one.
+fn learner_scenarios() -> Vec<Scenario> {
+    let above = conditional_scenarios().remove(0);
+    let alone = Scenario { clients: above.clients[..1].to_vec(), ..above.clone() };
+    let below = Scenario { clients: vec![(0, adds(&["x", "y"])), (1, above.clients[1].1.clone())], ..above.clone() };
+    let with_crash = Scenario { budget: Budget { crashes: 1, ..Budget::default() }, ..alone.clone() };
+    let scenarios = [
+        ("a learner that is no replica", 3, alone),
+        ("the same, and a crash", 3, with_crash),
+        ("a replica learns, above a single write", 2, above),
+        ("a replica learns, below a single write", 2, below),
+    ];
+    scenarios.map(|(name, learner, scenario)| Scenario { name, learner: Some(learner), ..scenario }).to_vec()
+}
+
+#[test]
+fn a_learner_acts_on_the_reports_of_a_majority_and_on_no_fewer() {
+    check_scenarios(learner_scenarios(), |index| index == 0);
+    for fault in [Fault::NotedOnOwnVote, Fault::SettledOnOneNote] {
+        let result = explore(&Scenario { fault: Some(fault), ..learner_scenarios().remove(0) }, STATES_MAX);
+        assert!(result.is_err(), "no check catches {fault:?}");
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn the_other_scenarios_of_learners_hold_in_every_state() {
+    check_scenarios(learner_scenarios(), |index| index > 0);
 }
 
 impl Writers for (&Scenario, State) {

@@ -174,7 +174,7 @@ impl World {
     }
 
     /// Like `receive_for_key`, for a message about several keys.
-    fn receive_for_bundle(&mut self, from: usize, to: usize, mut message: BundleMessage) {
+    pub(super) fn receive_for_bundle(&mut self, from: usize, to: usize, mut message: BundleMessage) {
         if let Some(bundle) = message.body.as_conditional_accept().cloned() {
             message.body = self.accept_or_prepare(to, bundle);
         }
@@ -204,6 +204,12 @@ impl World {
         let (now, ballot) = (self.now(to), message.ballot());
         let asks_for_vote =
             matches!(message.body, BundleBody::Prepare { .. } | BundleBody::Accept(_) | BundleBody::Learn(_));
+        if let BundleBody::Accept(bundle) = &message.body
+            && !self.is_voter(to)
+            && self.learners.as_ref().is_some_and(|learners| learners.contains(&to))
+        {
+            return self.journal_tentatively(to, bundle.clone());
+        }
         if asks_for_vote && !self.is_voter(to) {
             let refusal = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Barred };
             return self.send_now(to, from, Payload::of_bundle(refusal));
@@ -212,7 +218,7 @@ impl World {
             self.settle_predecessors(to, bundle);
         }
         let stored: Vec<_> = message.keys().iter().map(|key| self.stored(to, key)).collect();
-        let node = &mut self.nodes[to];
+        let (node, is_accept) = (&mut self.nodes[to], matches!(message.body, BundleBody::Accept(_)));
         let reply = match message.body {
             BundleBody::Read { round, keys } => node.acceptor.on_read_all(&shard(), round, &keys, &stored),
             BundleBody::Prepare { keys, .. } if from == to && self.fault == Some(Fault::NoOwnPromise) => {
@@ -231,9 +237,15 @@ impl World {
                 }
                 return;
             }
-            _ => return node.proposer.on_bundle_message(now, from, message),
+            _ => {
+                node.proposer.on_bundle_message(now, from, message.clone());
+                return self.hear_report(from, to, &message);
+            }
         };
         let reply = reply.map(|body| Effect::Send(self.packet(to, from, Payload::of_bundle(body))));
         self.run_when_durable(to, reply);
+        if is_accept {
+            self.on_bundle_journalled(to, ballot);
+        }
     }
 }

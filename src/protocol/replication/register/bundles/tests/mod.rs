@@ -3,6 +3,7 @@
 //! ```text
 //!   the cluster   world, driver, messages   nodes, disks and network      table        a node's shard file
 //!                 changes                   changes of voters             gc, outbox   garbage collection, local writes
+//!                 learners                  nodes that hear the replicas' reports
 //!   the clients   bank                      a workload, and the checks of its answers
 //!   the tests     random                    random orders of events       exhaustive   every order, in small scenarios
 //!                 scripted                  particular orders             contention   progress of competing writers
@@ -15,6 +16,7 @@ mod contention;
 mod driver;
 mod exhaustive;
 mod gc;
+mod learners;
 mod messages;
 mod outbox;
 mod random;

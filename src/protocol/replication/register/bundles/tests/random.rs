@@ -196,13 +196,14 @@ fn run(nodes: usize, events: &[Event], fault: Option<Fault>) {
     bank.heal_and_check();
 }
 
-/// Like `run`. Two transactions in three may have a conditional Accept.
+/// Like `run`. Two transactions in three may have a conditional Accept, and then the last node is their learner.
 fn run_with_conditional_accepts(nodes: usize, events: &[Event]) {
     let mut bank = Bank::new(nodes, None);
-    bank.world.has_conditional_accepts = true;
+    (bank.world.has_conditional_accepts, bank.world.learners) = (true, Some([nodes - 1].into()));
     for (index, event) in events.iter().enumerate() {
         bank.world.on_conflict = if index % 3 == 0 { OnConflict::Retry } else { OnConflict::ReturnToCaller };
         apply(&mut bank, event);
+        assert_eq!(bank.world.sent_reports.harm, None);
     }
     bank.world.on_conflict = OnConflict::Retry;
     bank.heal_and_check();

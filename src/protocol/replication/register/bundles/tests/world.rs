@@ -7,11 +7,12 @@
 //! `World` has more methods in `driver.rs` (`run_node`, `sync`), `messages.rs` (`deliver`), `changes.rs` (changes of voters), `gc.rs`
 //! (garbage collection) and `outbox.rs` (local writes).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::changes::VoterChangeProgress;
 use super::gc::GcProgress;
+use super::learners::SentReports;
 use super::messages::Packet;
 use super::table::Table;
 use crate::clock::{HybridClock, Now};
@@ -63,6 +64,7 @@ pub(super) enum Effect {
 pub(super) struct Node {
     pub(super) acceptor: Acceptor,
     pub(super) proposer: Proposer,
+    pub(super) learner: Learner,
     /// The shard file, as reads see it.
     pub(super) table: Table,
     /// The part of the table that survives a crash. The journal has the rest.
@@ -108,6 +110,10 @@ pub(super) enum Fault {
     BallotReusedTooEarly,
     /// Rule 26: the client is answered once a single replica has accepted its bundle.
     AnsweredAfterOneVote,
+    /// Rule 27: a replica notes a bundle as soon as it has voted for it.
+    NotedOnOwnVote,
+    /// Rule 27: a learner settles a bundle once a single replica has noted it.
+    SettledOnOneNote,
     /// Epochs: a joint epoch ends although no rows were compared.
     NoComparison,
     /// Epochs: rows are compared while an old voter's votes are open.
@@ -145,6 +151,9 @@ pub(super) struct World {
     pub(super) has_conditional_accepts: bool,
     /// What clients are told as soon as their transactions are chosen (rule 26). `None` if they wait for `answers`.
     pub(super) early_answers: Option<Vec<(OpId, Answer)>>,
+    /// The learners of each bundle with a conditional Accept (rule 27). `None` if only proposers count reports.
+    pub(super) learners: Option<BTreeSet<usize>>,
+    pub(super) sent_reports: SentReports,
     pub(super) next_op: u64,
     /// The latest voters, and how far a change of them is.
     pub(super) voter_change: VoterChangeProgress,
@@ -170,6 +179,7 @@ impl World {
             Node {
                 acceptor,
                 proposer,
+                learner: Learner::default(),
                 table: Table::default(),
                 synced: Table::default(),
                 disk: Disk::default(),
@@ -189,6 +199,8 @@ impl World {
             on_conflict: OnConflict::Retry,
             has_conditional_accepts: false,
             early_answers: None,
+            learners: None,
+            sent_reports: SentReports::default(),
             next_op: 0,
             voter_change: VoterChangeProgress::new(voters, nodes),
             gc: None,
@@ -285,6 +297,8 @@ impl World {
         for n in 0..self.nodes.len() {
             let (now, node) = (self.now(n), &mut self.nodes[n]);
             let deadline = now.monotonic + Duration::from_secs(2);
+            // What a learner has journalled tentatively (rule 28).
+            node.acceptor.drop_votes_of_former_shards(|_| node.voters.has(n));
             for (address, _) in node.acceptor.stale_votes(now.monotonic, SETTLE_BATCH_MAX) {
                 node.proposer.settle(address, SETTLING_OP, deadline);
             }
