@@ -129,32 +129,49 @@ class Refused(Exception):
     """A server answered with an error."""
 
 
-def ask(path: str, *commands: str | list[str]) -> list[Any]:
-    """The replies to commands, which are sent a thousand at a time."""
+class Connection(ExitStack):
+    """To a Unix socket, or to a port on loopback."""
 
-    def read() -> object:
-        line = replies.readline().decode()
+    def __init__(self, address: str | int) -> None:
+        super().__init__()
+        with ExitStack() as stack:
+            if isinstance(address, int):
+                self.client = stack.enter_context(socket.create_connection(("127.0.0.1", address), PATIENCE_SECONDS))
+                self.client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            else:
+                self.client = stack.enter_context(socket.socket(socket.AF_UNIX))
+                self.client.settimeout(PATIENCE_SECONDS)
+                self.client.connect(address)
+            self.address, self.replies = address, stack.enter_context(self.client.makefile("rb"))
+            self.push(stack.pop_all())
+
+    def read(self) -> object:
+        line = self.replies.readline().decode()
         if not line:
-            raise ConnectionError(f"{path} closed the connection")
+            raise ConnectionError(f"{self.address} closed the connection")
         kind, text = line[0], line[1:-2]
         if kind == "-":
             raise Refused(text)
         if kind in "$*" and text == "-1":
             return None
         if kind == "$":
-            return replies.read(int(text) + 2)[:-2].decode()
-        return [read() for _ in range(int(text))] if kind == "*" else text
+            return self.replies.read(int(text) + 2)[:-2].decode()
+        return [self.read() for _ in range(int(text))] if kind == "*" else text
 
-    answers = []
-    with socket.socket(socket.AF_UNIX) as client, client.makefile("rb") as replies:
-        client.settimeout(PATIENCE_SECONDS)
-        client.connect(path)
+    def ask(self, *commands: str | list[str]) -> list[Any]:
+        """The replies to commands, which are sent a thousand at a time."""
+        answers = []
         for start in range(0, len(commands), 1000):
             batch = [each.split() if isinstance(each, str) else each for each in commands[start : start + 1000]]
             texts = (f"*{len(words)}\r\n" + "".join(f"${len(w)}\r\n{w}\r\n" for w in words) for words in batch)
-            client.sendall("".join(texts).encode())
-            answers += [read() for _ in batch]
-    return answers
+            self.client.sendall("".join(texts).encode())
+            answers += [self.read() for _ in batch]
+        return answers
+
+
+def ask(address: str | int, *commands: str | list[str]) -> list[Any]:
+    with Connection(address) as connection:
+        return connection.ask(*commands)
 
 
 def soon(is_so: Callable[[], object], seconds: float = PATIENCE_SECONDS) -> bool:

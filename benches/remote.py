@@ -73,11 +73,12 @@ class Cluster(ExitStack):
         self.program, self.home = program, Path(self.enter_context(folder()))
         self.pods = [f"pod-{n}" for n in range(pods)]
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.environment = dict(os.environ)
         configure(self.home, self.pods, relay)
 
     def start(self, nodes: list[str], copy_size_max: str = "", first: str = "DEL ready") -> list[object]:
         """Returns each node's first answer that is no error."""
-        env = os.environ | ({"OUTRIGGER__STORE__COPY_SIZE_MAX": copy_size_max} if copy_size_max else {})
+        env = self.environment | ({"OUTRIGGER__STORE__COPY_SIZE_MAX": copy_size_max} if copy_size_max else {})
         for node in nodes:
             words = [str(self.program), "serve", "--exit-with-parent", f"--config={self.home}/{node}/node.toml"]
             with (self.home / node / "log").open("a") as log:
