@@ -206,6 +206,11 @@ class Member(Node):
             self.process.kill()
             self.process.wait()
 
+    def is_ready(self) -> bool:
+        """More than healthy: it has also compared its rows with a majority."""
+        status = json.loads(self.attempt("status", "--json").stdout or "{}")
+        return bool(status) and not status["unready"]
+
     def sees_all(self) -> bool:
         status = json.loads(self.attempt("status", "--json").stdout or "{}")
         return bool(status) and not status["unready"] and not status["degraded"]

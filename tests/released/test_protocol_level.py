@@ -137,7 +137,7 @@ def test_a_cluster_of_a_release_before_0_3_0_opens_whole_after_a_full_stop(
     # While c is down, and was last seen with the old program, the level stays and so does the way back.
     start([a, b], node.program)
     until(lambda: all("cannot rise to 10 yet: c " in member.log.read_text() for member in (a, b)))
-    until(lambda: a.attempt("health").returncode == 0)
+    until(a.is_ready)
     assert f"protocol level {level} " in a.run("status")
     assert client(a).set("plain", "goes on") and client(a).delete("plain")
     with pytest.raises(redis.ResponseError, match="a stream needs protocol level 10: c "):
