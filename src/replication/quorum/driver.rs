@@ -40,7 +40,7 @@ pub(super) struct Driver {
     status_tx: watch::Sender<QuorumStatus>,
     /// Tells local reads whether this node is behind.
     lag: Lag,
-    /// Tells other tasks whether this node is idle, so that they do their periodic work rarely too.
+    /// Passes the slow tick on to other tasks, for their periodic work.
     idle: IdleTimer,
     /// Slow ticks since the last request, write to the journal, or change of the status.
     quiet_ticks: usize,
@@ -140,7 +140,7 @@ impl Driver {
     }
 
     async fn finish(mut self) {
-        self.idle.tick(None);
+        self.idle.stop();
         // The next start may be of an older build, which votes at once.
         let terms_ended = tokio::time::sleep(self.core.give_up_leases());
         // Refuse the remaining inputs explicitly. No answer would mean "outcome unknown".
@@ -163,7 +163,7 @@ impl Driver {
         self.publish_status();
         self.quiet_ticks = if self.core.may_be_idle(&self.status_tx.borrow()) { self.quiet_ticks + 1 } else { 0 };
         let idle_tick = (self.quiet_ticks >= QUIET_TICKS_MIN).then(|| self.core.idle_tick());
-        self.idle.tick(idle_tick);
+        self.idle.tick(idle_tick.unwrap_or(SLOW_TICK));
         idle_tick
     }
 

@@ -117,9 +117,9 @@ pub(super) fn take_four_syncs_in_all(world: &mut Pods) {
     for number in 0..WRITES {
         expect(world, &mut pod, &format!("MSET a {number} b {number}"), &["OK"]);
     }
-    // The others are the slow tick's, for the entries that say that a bundle is settled.
+    // The others are for the ceilings before the first write.
     let count: u64 = world.pods[..VOTERS].iter().map(|voter| voter.disk.journal_syncs()).sum();
-    check(count < WRITES * 24 / 5, || format!("{count} syncs for {WRITES} writes"));
+    check(count <= 4 * WRITES + VOTERS as u64, || format!("{count} syncs for {WRITES} writes"));
 }
 
 pub(super) fn take_two_syncs(world: &mut Pods) {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Members;
+use super::peer::PeerState;
 use crate::clock::Now;
 use crate::cluster::hello::VERSION_WITH_CHECKS;
 use crate::replication::patch::PatchedMessage;
@@ -155,9 +156,12 @@ impl Members {
     /// Sends each peer its batch, but briefly delays commits, and the requests to a lagging replica.
     pub(crate) fn flush_due(&mut self, now: Now) {
         let batch_header = self.batch_header(now);
-        self.peers
-            .values_mut()
-            .for_each(|peer| peer.queue.flush_due(now.monotonic, batch_header, &*self.handles.transport));
+        // Once one delay is over, the other peers' commits leave too, and need no wake-up of their own.
+        let is_any_due = self.delayed_until().is_some_and(|until| until <= now.monotonic);
+        for PeerState { queue, .. } in self.peers.values_mut() {
+            queue.is_urgent |= is_any_due && !queue.is_lagging && queue.delayed_until().is_some();
+            queue.flush_due(now.monotonic, batch_header, &*self.handles.transport);
+        }
     }
 
     pub(crate) fn flush_to(&mut self, now: Now, node: &NodeId) {

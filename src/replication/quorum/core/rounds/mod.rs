@@ -46,6 +46,8 @@ pub(super) struct Rounds {
     waiters: Waiters,
     /// See [`Rounds::delay_next_read_answer`].
     must_delay_read_answer: bool,
+    /// A batch of the journal has become durable since the last slow tick.
+    has_synced: bool,
     metrics: RoundMetrics,
 }
 
@@ -71,6 +73,7 @@ impl Rounds {
             pre_joint_votes: BTreeMap::new(),
             waiters: Waiters::default(),
             must_delay_read_answer: false,
+            has_synced: false,
             metrics: RoundMetrics {
                 prepared: metrics::counter!(telemetry::ROUNDS, "kind" => "prepared"),
                 direct: metrics::counter!(telemetry::ROUNDS, "kind" => "direct"),
@@ -192,6 +195,7 @@ impl Rounds {
 
     /// Returns the effects that waited for this much of the journal.
     pub(crate) fn on_durable(&mut self, durable: Durable) -> impl Iterator<Item = Effect> + use<> {
+        self.has_synced = true;
         self.acceptor.on_durable(durable);
         self.sealed.release(durable)
     }
@@ -209,8 +213,10 @@ impl Rounds {
     }
 
     pub(crate) fn on_slow_tick(&mut self, now: Now) {
-        // Entries that no effect waits for are written lazily. Have them written now.
-        self.acceptor.request_flush();
+        // Entries that no effect waits for go with the journal's next batch. They get a sync of their own once the batches have ceased.
+        if !std::mem::take(&mut self.has_synced) {
+            self.acceptor.request_flush();
+        }
         self.acceptor.on_slow_tick(now);
     }
 
