@@ -46,7 +46,7 @@ metrics_table! {
     ROUNDS, Counter, "outrigger_rounds_total", "Rounds started, by kind: prepared, direct.";
     ROUNDS_REFUSED, Counter, "outrigger_rounds_refused_total", "Rounds that lost to another round and were retried.";
     FORWARDED, Counter, "outrigger_forwarded_total", "Updates that another replica proposed, because this node's ballots were ahead of the clocks.";
-    SHIPPED_COMMANDS, Counter, "outrigger_shipped_commands_total", "Commands that this node forwarded, because their keys are hot, it has no copy or they are a transaction, and the home of their shard ran.";
+    SHIPPED_COMMANDS, Counter, "outrigger_shipped_commands_total", "Commands that this node forwarded and the home of their shard ran: on hot keys, without a copy, transactions, and pushes that a blocked pop may wait for.";
     SHIPMENTS_TAKEN_BACK, Counter, "outrigger_shipments_taken_back_total", "Times that this node took forwarded commands back from a home that was unresponsive or gone.";
     FOLDED_UPDATES, Histogram, "outrigger_folded_updates", "Updates combined into one round.";
     FSYNC_SECONDS, Histogram, "outrigger_journal_fsync_seconds", "Time to write and sync one batch of the journal.";
