@@ -144,7 +144,7 @@ pub(crate) const PROBE_EVERY: Duration = millis(40);
 pub(crate) const VOTER_SILENT_AFTER: Duration = millis(500);
 /// Of the time between two looks at that, only this much counts. In a longer gap this node has stood still, and answers may be waiting.
 pub(crate) const COUNTED_GAP_MAX: Duration = millis(50);
-/// For so long after its vote for a bundle that is then chosen, a replica lets requests about those keys wait for it to be settled.
+/// For so long after its vote for a bundle, a replica lets requests about those keys wait for it to be settled.
 pub(crate) const SETTLED_SOON: Duration = millis(150);
 /// How long a bundle's proposer waits for the note of the replica that has voted first, before it asks the spare one too.
 pub(crate) const SPARE_LEARN_DELAY: Duration = millis(10);

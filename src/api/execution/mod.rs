@@ -3,7 +3,7 @@
 //!
 //! | for | files |
 //! | --- | --- |
-//! | the way of a write | `executor/`: batches, hot keys and their home |
+//! | the way of a write | `executor/`: batches, hot keys and their home. A batch may run on the `chosen_writes.rs` of those before it |
 //! | one key | `reads.rs`, `writes.rs` |
 //! | linearizable reads without a round | `checked.rs`; `fresh.rs` adds leases and the fallback, and serves a node whose copy is not current |
 //! | transactions | `transact.rs` commits one. `attempts/` runs commands on a `transaction_buffer/`, again if their rows have changed |
@@ -21,6 +21,7 @@ pub(super) mod backup;
 pub(super) mod batch;
 mod catalog;
 pub(super) mod checked;
+mod chosen_writes;
 mod clear;
 pub mod command;
 pub(super) mod executor;

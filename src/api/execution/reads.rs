@@ -208,9 +208,12 @@ impl Service {
         loaded.read_local_write(key).unwrap_or_else(remembered)
     }
 
-    /// A guess at the key's row, from the open file or from memory. It blocks if it has to read a slow file. A row whose size was just
-    /// looked up is in the row cache, and needs no such read.
+    /// A guess at the key's row, from a write that is about to be visible, the open file or memory. It blocks if it has to read a slow
+    /// file. A row whose size was just looked up is in the row cache, and needs no such read.
     pub(in crate::api) fn peek_row(&self, shard: &ShardId, key: &Key) -> Option<Row> {
+        if let Some(chosen) = self.chosen_writes.row(shard, key, self.store()) {
+            return chosen;
+        }
         match self.shard_if_open(shard) {
             Some(open) => open.read(key).ok().flatten(),
             None => self.peek_row_in_memory(shard, key),
@@ -219,6 +222,9 @@ impl Service {
 
     /// `peek_row` for an async task, which must not block. A slow file is read on another thread.
     pub(in crate::api) async fn peek_row_async(&self, shard: &ShardId, key: &Key) -> Option<Row> {
+        if let Some(chosen) = self.chosen_writes.row(shard, key, self.store()) {
+            return chosen;
+        }
         match self.shard_if_open(shard) {
             Some(open) => open.read_without_blocking(key).await.ok().flatten(),
             None => self.peek_row_in_memory(shard, key),

@@ -14,6 +14,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+use super::chosen_writes::ChosenWrites;
 use super::key_locks::KeyLocks;
 use super::peers::Peers;
 use super::remote::state::RemoteState;
@@ -95,6 +96,7 @@ pub struct Service {
     pub(in crate::api) peers: OnceLock<Arc<Peers>>,
     pub(super) remote: RemoteState,
     pub(super) uploads: RequestUploads,
+    pub(super) chosen_writes: Arc<ChosenWrites>,
     serves_key_browser: AtomicBool,
     /// False with `durability = "os"`.
     pub(crate) syncs_writes: AtomicBool,
@@ -195,6 +197,7 @@ impl Service {
             peers: OnceLock::new(),
             remote: RemoteState::default(),
             uploads: RequestUploads::default(),
+            chosen_writes: Arc::default(),
             serves_key_browser: AtomicBool::new(false),
             syncs_writes: AtomicBool::new(true),
             tracer: OnceLock::new(),

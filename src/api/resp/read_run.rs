@@ -1,7 +1,8 @@
 //! Answers a *run*: consecutive reads of one connection and one shard, which see one moment.
 //!
-//! Their rows are confirmed together (`execution/checked.rs`). If rounds keep losing to writers, they are read one after the other. A node
-//! without a copy sends the first read that needs pages to a replica, with all behind it (`replica_reads.rs`).
+//! Their rows are confirmed together (`execution/checked.rs`). If rounds lose to writers, the rows are read between the writers' batches, or
+//! one after the other if they are too many for that. A node without a copy sends the first read that needs pages to a replica, with all behind
+//! it (`replica_reads.rs`).
 
 use std::sync::Arc;
 
@@ -172,18 +173,27 @@ impl Context {
     ) -> Result<SnapshotRead, ApiError> {
         self.caller.check(Permission::Read(shard))?;
         let service = self.caller.service();
+        let read_contended = || Box::pin(self.shared.executor.read_contended(&self.caller, shard, keys));
         if self.read_consistency_of(shard) != ReadConsistency::Quorum {
-            return Ok(service.read_fresh(shard, keys, at_hand, None).await?.unwrap_or_else(|| {
+            let mut read = service.read_fresh(shard, keys, at_hand, None).await?;
+            if matches!(read, Some(SnapshotRead::Contended)) {
+                read = Box::pin(service.unless_majority_lost(shard, keys.len(), None, read_contended)).await?;
+            }
+            return Ok(read.unwrap_or_else(|| {
                 self.read_consistency = ReadConsistency::Local;
                 SnapshotRead::KeyByKey
             }));
         }
-        let Some(wait) = self.shared.executor.outage_wait(shard) else {
-            return service.read_snapshot(shard, keys, at_hand, None).await;
+        let at_hand = &parking_lot::Mutex::new(at_hand);
+        let attempt = |timeout| async move {
+            let at_hand = at_hand.lock().take();
+            match service.read_snapshot(shard, keys, at_hand, timeout).await? {
+                SnapshotRead::Contended => read_contended().await,
+                read => Ok(read),
+            }
         };
-        let at_hand = parking_lot::Mutex::new(at_hand);
-        let attempt = |timeout| service.read_snapshot(shard, keys, at_hand.lock().take(), Some(timeout));
-        Box::pin(retry_in_outage(service, self.caller.client_probe(), wait, attempt)).await
+        let Some(wait) = self.shared.executor.outage_wait(shard) else { return attempt(None).await };
+        Box::pin(retry_in_outage(service, self.caller.client_probe(), wait, |timeout| attempt(Some(timeout)))).await
     }
 
     pub(super) async fn next_snapshot(&mut self, shard: &ShardId, keys: &[Key], at_hand: Option<ReadSet>) -> RowSource {

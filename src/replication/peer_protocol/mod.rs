@@ -67,7 +67,8 @@ pub(crate) enum PeerMessage {
     /// | `Chosen` | a proposer or a relay, the other nodes with a copy | nothing |
     Bundle(BundleMessage),
     /// From a proposer that is a replica to the other replicas: a bundle's Prepare and Accept in one (rule 21). Answered as the Accept if
-    /// the keys hold nothing newer than what the bundle builds on, and otherwise as the Prepare.
+    /// the keys hold nothing newer than what the bundle builds on, and otherwise as the Prepare. It also stands for a `Learn` of each
+    /// unsettled bundle that it builds on (rule 29).
     ConditionalAccept(Bundle),
     /// From that proposer to the other replicas, just before: the members in these slots are the bundle's learners (rule 27). Not answered,
     /// and not sent to peers before version 14.

@@ -5,7 +5,7 @@ use std::fmt;
 use tokio::sync::oneshot;
 
 use crate::replication::Decision;
-use crate::replication::register::{Contended, OnConflict};
+use crate::replication::register::{Bundle, Contended, OnConflict};
 use crate::store::transaction::TransactionOutcome;
 use crate::types::NodeId;
 
@@ -16,6 +16,8 @@ pub(crate) type OnOutcomeChosen = Box<dyn FnOnce(Option<&TransactionOutcome>) + 
 #[derive(Default)]
 pub(crate) struct RoundOptions {
     pub(crate) on_chosen: Option<OnOutcomeChosen>,
+    /// Gets its bundle if the next transaction may build on that before it is settled (rule 29 of docs/protocol.md).
+    pub(crate) noted_tx: Option<oneshot::Sender<Bundle>>,
     /// It has commands that other nodes have forwarded.
     pub(crate) is_forwarded: bool,
     /// Those of these nodes whose copy has to show it before they answer (rule 27 of docs/protocol.md).

@@ -3,6 +3,7 @@
 //!
 //! Every link has the same lag and nothing else takes time, so the time that a command takes is its number of round trips.
 
+mod busy_queues;
 mod copies;
 mod costs;
 mod events;
@@ -30,7 +31,7 @@ const WRITE_TRIPS: u128 = 2;
 type Episode = (&'static str, fn(&mut Pods));
 
 /// These count, and nothing in them depends on the seed.
-const COSTS: [Episode; 23] = [
+const COSTS: [Episode; 27] = [
     ("every read takes two round trips", costs::every_read),
     ("many keys take two round trips", costs::many_keys),
     ("a write is sent as it came", costs::writes),
@@ -40,6 +41,10 @@ const COSTS: [Episode; 23] = [
     ("a bundle takes four syncs in all", writes::take_four_syncs_in_all),
     ("a write is read at once", writes::are_read_at_once),
     ("an answered write outlives its home", writes::outlive_their_home),
+    ("a busy queue commits in each round trip", busy_queues::commit_in_each_round_trip),
+    ("a busy queue serves pods in turn", busy_queues::serve_pods_in_turn),
+    ("a busy queue is read without a vote", busy_queues::are_read_without_a_vote),
+    ("two busy queues are read together", busy_queues::are_read_together),
     ("a long command is sent as it came", long_commands::run_on_a_replica),
     ("a large write is waited for", long_commands::outlast_a_pause),
     ("a large write is answered once it is settled", long_commands::are_answered_once_settled),
@@ -56,17 +61,19 @@ const COSTS: [Episode; 23] = [
     ("an outage leaves leased keys readable", outage::leased_keys_are_answered),
 ];
 
-const COSTS_WITH_COPIES: [Episode; 6] = [
+const COSTS_WITH_COPIES: [Episode; 7] = [
     ("with copies, every write takes two round trips", writes::take_two_round_trips),
     ("with copies, every write takes two syncs", copies::writes_take_two_syncs),
     ("with copies, a voter's write of a hot key takes two round trips", copies::voters_learn_early),
+    ("with copies, a busy queue serves pods in turn", busy_queues::serve_pods_in_turn),
     ("with copies, a seldom job shares its write with the pop", copies::seldom_jobs_take_one_write),
     ("with copies, an acknowledged write outlives its pod", copies::writes_outlive_their_pod),
     ("with copies, a write that has failed holds nothing up", copies::failed_writes_are_dropped),
 ];
 
-const FAULTS: [Episode; 9] = [
+const FAULTS: [Episode; 10] = [
     ("a dead home is waited for once", outage::dead_home_is_waited_for_once),
+    ("a busy queue outlives its home", busy_queues::lose_and_double_nothing),
     ("a long command outlives its home", long_commands::run_once),
     ("a pop's home loses its majority", queues::home_loses_its_majority),
     ("a pop of a group is woken by any change", queues::consumers_are_woken),

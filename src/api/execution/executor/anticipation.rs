@@ -3,10 +3,8 @@
 //! Clients that send a command for each reply otherwise fall into two groups, each of which waits out the other's round. A wait that was in
 //! vain is not repeated for a while, so other clients lose little.
 
-use std::time::Duration;
-
 use super::queue_entry::LatchName;
-use super::state::RunningBatch;
+use super::state::{Anticipation, RunningBatch};
 use crate::api::execution::command::Address;
 use crate::timers::HOME_PATIENCE;
 use crate::types::Key;
@@ -14,42 +12,53 @@ use crate::types::Key;
 /// After a wait in vain, the key's batches go without one for this many times as long.
 const REST_FACTOR: u32 = 16;
 
-/// What a batch that begins expects to come back: clients of this node, and at the home also the other nodes.
-pub(super) struct Anticipation {
-    hot: Address,
-    entries: usize,
-    batch_began: Duration,
-}
+impl RunningBatch {
+    /// The batch begins, and has this `hot` key.
+    pub(super) fn anticipate(&mut self, hot: &Key) {
+        let latch = LatchName::of(&self.shard, hot);
+        self.anticipation = Some(Anticipation {
+            hot: Address { shard: self.shard.clone(), key: hot.clone() },
+            entries: self.latched.entries.iter().filter(|queued| queued.latches.contains(&latch)).count(),
+            waiters: None,
+            batch_began: self.service.monotonic(),
+        });
+    }
 
-impl Anticipation {
-    pub(super) fn of(batch: &RunningBatch, hot: &Key) -> Self {
-        let latch = LatchName::of(&batch.shard, hot);
-        let of_key = batch.latched.entries.iter().filter(|queued| queued.latches.contains(&latch));
-        Self {
-            hot: Address { shard: batch.shard.clone(), key: hot.clone() },
-            // Those that are answered early are back by the time that the batch ends.
-            entries: of_key.filter(|queued| !queued.entry.is_answered_once_chosen()).count(),
-            batch_began: batch.service.monotonic(),
+    /// From the first call on, entries that come for the hot key count as clients that are back. Returns how many entries are to wait in the end.
+    pub(super) fn expect_clients_back(&mut self) -> usize {
+        let Some(Anticipation { hot, entries, waiters, .. }) = &mut self.anticipation else { return 0 };
+        *entries
+            + *waiters.get_or_insert_with(|| self.executor.schedule.lock().waiters_of(&LatchName::Key(hot.clone())))
+    }
+
+    /// Waits until as many entries have come for the hot key as the batch has, or for half as long as the batch has taken. Cancel-safe.
+    pub(super) async fn await_clients(&mut self) {
+        let (expected, began) = (self.expect_clients_back(), self.service.monotonic());
+        let Self { executor, service, anticipation: Some(Anticipation { hot, batch_began, .. }), .. } = self else {
+            return;
+        };
+        // A lone client has nobody to share a batch with.
+        if expected < 2 || !executor.hot_keys.lock().may_anticipate(hot, began) {
+            return;
+        }
+        let latch = LatchName::Key(hot.clone());
+        let all_back = std::future::poll_fn(|context| executor.schedule.lock().poll_waiters(&latch, expected, context));
+        let wait_max = (began.saturating_sub(*batch_began) / 2).min(HOME_PATIENCE.heartbeat);
+        if tokio::time::timeout(wait_max, all_back).await.is_err() {
+            let now = service.monotonic();
+            executor.hot_keys.lock().stop_anticipating(hot, now + now.saturating_sub(began) * REST_FACTOR);
         }
     }
 
-    /// Keeps the hot key's latch until as many entries have come for it as the batch has answered, or for half as long as that took.
-    pub(super) async fn wait(self, RunningBatch { executor, service, latched, .. }: &mut RunningBatch) {
-        let began = service.monotonic();
-        if !latched.entries.is_empty() || !executor.hot_keys.lock().may_anticipate(&self.hot, began) {
+    /// The same after the batch's end. Meanwhile it keeps only the hot key's latch.
+    pub(super) async fn await_clients_after_end(&mut self) {
+        let Some(Anticipation { hot, .. }) = self.anticipation.as_ref().filter(|_| self.latched.entries.is_empty())
+        else {
             return;
-        }
-        let latch = LatchName::Key(self.hot.clone());
-        let (ready, expected) = {
-            let mut schedule = executor.schedule.lock();
-            (schedule.release(latched, 0, |held| *held == latch), schedule.waiters_of(&latch) + self.entries)
         };
-        executor.start_all(ready);
-        let all_back = std::future::poll_fn(|context| executor.schedule.lock().poll_waiters(&latch, expected, context));
-        let wait_max = (began.saturating_sub(self.batch_began) / 2).min(HOME_PATIENCE.heartbeat);
-        if tokio::time::timeout(wait_max, all_back).await.is_err() {
-            let now = service.monotonic();
-            executor.hot_keys.lock().stop_anticipating(&self.hot, now + now.saturating_sub(began) * REST_FACTOR);
-        }
+        let is_hot = |held: &LatchName| matches!(held, LatchName::Key(at) if at == hot);
+        let ready = self.executor.schedule.lock().release(&mut self.latched, 0, is_hot);
+        self.executor.start_all(ready);
+        Box::pin(self.await_clients()).await;
     }
 }

@@ -203,7 +203,7 @@ async fn propose(
     execution: BatchExecution,
     first: &QueuedCommand,
 ) -> ProposalEnd {
-    let (committed, _settling) = batch.commit(attempts, &execution).await;
+    let (committed, _guards) = batch.commit(attempts, &execution).await;
     let version = match committed {
         // The write took effect. It may have blindly overwritten keys that other nodes had changed meanwhile, which also shows contention.
         Ok(CommitResult::Done { version, changed_by_others: overwritten_keys }) => {

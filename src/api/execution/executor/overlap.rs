@@ -1,5 +1,5 @@
 //! What happens as soon as a batch is chosen, a round trip before it is settled and visible (rule 26 of docs/protocol.md): its connection's
-//! next batch begins, and nodes without a copy get their answers.
+//! next batch begins, and nodes without a copy get their answers. Once this node has noted it, the next batch on its keys begins too (rule 29).
 //!
 //! The order holds, because every round and check on the keys of a chosen bundle finds it (rules 14 and 19 of docs/protocol.md). What does
 //! not ask the replicas has to wait: a local read of those keys, a list, a message, and a reply to a node with a copy.
@@ -13,59 +13,108 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use super::batch_execution::{BatchExecution, EntryResult};
 use super::large_write::is_large_write;
-use super::queue_entry::{EntrySource, ForwardOutcome, LatchName, QueueEntry};
+use super::queue_entry::{EntrySource, ForwardOutcome, LatchName};
 use super::sequence::SequenceTag;
 use super::state::RunningBatch;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::attempts::{Attempts, CommitResult, send_version};
+use crate::api::execution::chosen_writes::ChosenWriteGuard;
 use crate::replication::quorum::{OnOutcomeChosen, RoundOptions};
+use crate::replication::register::Bundle;
 use crate::types::{Ballot, Key};
 
+/// What later batches wait for, until this one's write is visible and its messages are published.
+#[derive(Default)]
+pub(super) struct OverlapGuards {
+    /// Held if the connection's next batch has begun.
+    sequence: Option<OwnedMutexGuard<()>>,
+    /// Held if the next batch on the same keys may have begun.
+    keys: Option<ChosenWriteGuard>,
+}
+
 impl RunningBatch {
-    /// Tries to commit an attempt, and returns once the batches before it have ended. The next batch waits likewise for the guard.
+    /// Tries to commit an attempt, and returns once the batches before it have ended.
     pub(super) async fn commit(
         &mut self,
         attempts: &mut Attempts<'_>,
         execution: &BatchExecution,
-    ) -> (Result<CommitResult, ApiError>, Option<OwnedMutexGuard<()>>) {
-        // An entry that has waited for undeclared keys may write them without their latches, where a local read would not wait for it.
-        let may_overlap = execution.buffer.rows() > 1 && self.entries().all(|entry| entry.requeues == 0);
-        let sequence = self.sole_sequence().filter(|_| may_overlap);
-        let (chosen_tx, chosen) = oneshot::channel();
-        // An origin's next command would find its home still busy with a large write, and take it for silent.
-        let answers_early =
-            !is_large_write(&execution.buffer) && self.entries().any(QueueEntry::is_answered_once_chosen);
-        let on_chosen = (sequence.is_some() || answers_early).then(|| send_version(chosen_tx));
-        attempts.round_options = self.round_options(execution, on_chosen);
-        let mut committing = pin!(attempts.try_commit(&execution.buffer));
-        let result = tokio::select! {
-            biased;
-            result = &mut committing => result,
-            Some(settling) = async {
-                if let Some(version) = chosen.await.ok()? {
-                    self.answer_origins(execution, version);
-                }
-                Some(Arc::clone(&sequence?.settling).lock_owned().await)
-            } => {
-                let is_used = |latch: &LatchName| matches!(latch, LatchName::Key(at) if execution.buffer.is_used(&at.key));
-                let ready = self.executor.schedule.lock().release(&mut self.latched, execution.entry_results.len(), is_used);
-                self.executor.start_all(ready);
-                // Later commands are under way, so none of these may run again, not even a local read.
-                self.latched.entries.iter_mut().for_each(|queued| queued.entry.is_last_run = true);
-                return (committing.await.map_err(|_| ApiError::Timeout(Written::Unknown)), Some(settling));
+    ) -> (Result<CommitResult, ApiError>, OverlapGuards) {
+        let (buffer, mut guards) = (&execution.buffer, OverlapGuards::default());
+        let earlier_writes = self.service.chosen_writes.of_keys(&self.shard, buffer.keys());
+        let mut result = if buffer.rows() > 1 && buffer.has_writes() {
+            let ((chosen_tx, chosen), (noted_tx, noted)) = (oneshot::channel(), oneshot::channel());
+            attempts.round_options = Some(self.round_options(execution, send_version(chosen_tx), noted_tx));
+            let overlap = Box::pin(self.overlap(execution, chosen, noted, &mut guards));
+            let mut committing = pin!(attempts.try_commit(buffer));
+            tokio::select! {
+                biased;
+                result = &mut committing => result,
+                () = overlap => committing.await,
             }
+        } else {
+            // Only a bundle can build on a write that is not settled.
+            if !earlier_writes.is_empty() {
+                let began = self.service.monotonic();
+                earlier_writes.ended().await;
+                attempts.deadline.postpone(self.service.monotonic().saturating_sub(began));
+            }
+            attempts.try_commit(buffer).await
         };
-        self.wait_for_earlier_batches().await;
-        (result, None)
+        earlier_writes.ended().await;
+        if guards.sequence.is_none() {
+            self.wait_for_earlier_batches().await;
+        }
+        if guards.sequence.is_some() || guards.keys.is_some() {
+            result = result.map_err(|_| ApiError::Timeout(Written::Unknown));
+        }
+        (result, guards)
     }
 
-    /// Tells the driver who waits for the write. `None` if only this batch does.
+    /// Does what need not wait until the write is settled, as the driver reports that it is `chosen`, and then `noted` here.
+    async fn overlap(
+        &mut self,
+        execution: &BatchExecution,
+        chosen: oneshot::Receiver<Option<Ballot>>,
+        noted: oneshot::Receiver<Bundle>,
+        guards: &mut OverlapGuards,
+    ) {
+        let Ok(version) = chosen.await else { return };
+        self.expect_clients_back();
+        // An origin's next command would find its home still busy with a large write, and take it for silent.
+        if let Some(version) = version.filter(|_| !is_large_write(&execution.buffer)) {
+            self.answer_origins(execution, version);
+        }
+        // An entry that has waited for undeclared keys may write them without their latches, where a local read would not wait for it.
+        if let Some(sequence) = self.sole_sequence().filter(|_| self.entries().all(|entry| entry.requeues == 0)) {
+            guards.sequence = Some(Arc::clone(&sequence.settling).lock_owned().await);
+            self.release(execution, |latch| matches!(latch, LatchName::Key(at) if execution.buffer.is_used(&at.key)));
+        }
+        let Ok(bundle) = noted.await else { return };
+        guards.keys = Some(self.service.chosen_writes.add(bundle));
+        if self.latched.entries.len() == execution.entry_results.len() {
+            self.await_clients().await;
+        }
+        self.anticipation = None;
+        self.release(execution, |latch| !matches!(latch, LatchName::Key(_)));
+    }
+
+    /// Gives up the entries that have not run, and the latches that it need not keep.
+    fn release(&mut self, execution: &BatchExecution, must_keep: impl Fn(&LatchName) -> bool) {
+        let ready = self.executor.schedule.lock().release(&mut self.latched, execution.entry_results.len(), must_keep);
+        self.executor.start_all(ready);
+        // Later commands are under way, so none of these may run again, not even a local read.
+        self.latched.entries.iter_mut().for_each(|queued| queued.entry.is_last_run = true);
+    }
+
+    /// Tells the driver who waits for the write.
     fn round_options(
         &self,
         execution: &BatchExecution,
-        on_chosen: Option<OnOutcomeChosen>,
-    ) -> Option<Box<RoundOptions>> {
-        let mut options = RoundOptions { on_chosen, ..RoundOptions::default() };
+        on_chosen: OnOutcomeChosen,
+        noted_tx: oneshot::Sender<Bundle>,
+    ) -> Box<RoundOptions> {
+        let mut options =
+            RoundOptions { on_chosen: Some(on_chosen), noted_tx: Some(noted_tx), ..RoundOptions::default() };
         for (entry, result) in self.entries().zip(&execution.entry_results) {
             if let EntrySource::Forwarded(forwarded, _) = &entry.source
                 && let EntryResult::Forwarded(Ok(ForwardOutcome::InReceipt(_))) = result
@@ -74,10 +123,10 @@ impl RunningBatch {
                 options.learners.extend(forwarded.origin_with_copy.clone());
             }
         }
-        (options.on_chosen.is_some() || options.is_forwarded).then(|| Box::new(options))
+        Box::new(options)
     }
 
-    /// Answers the origins that need not wait until the write of this `version` is settled. Their entries keep their latches until then.
+    /// Answers the origins that need not wait until the write of this `version` is settled.
     fn answer_origins(&mut self, execution: &BatchExecution, version: Ballot) {
         for (queued, result) in self.latched.entries.iter_mut().zip(&execution.entry_results) {
             if queued.entry.is_answered_once_chosen()
@@ -112,7 +161,7 @@ impl RunningBatch {
     pub(super) async fn wait_for_earlier_writes(&mut self, keys: &[Key]) {
         let is_held =
             |key| self.executor.schedule.lock().is_held_by_other(&self.latched, &LatchName::of(&self.shard, key));
-        if keys.iter().any(is_held) {
+        if keys.iter().any(is_held) || !self.service.chosen_writes.of_keys(&self.shard, keys).is_empty() {
             self.wait_for_earlier_batches().await;
         }
     }

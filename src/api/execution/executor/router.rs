@@ -14,13 +14,14 @@ use crate::api::access::caller::Caller;
 use crate::api::admission::budget::Deadline;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written};
+use crate::api::execution::checked::SnapshotRead;
 use crate::api::execution::command::{Address, ClientGet, Consistency, ReadConsistency, Write};
 use crate::replication::register::{Contended, OnConflict};
-use crate::store::transaction::{Transaction, TransactionOutcome};
+use crate::store::transaction::{SMALL_KEYS_MAX, Transaction, TransactionOutcome};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::timers::REPLICATOR_TIMEOUT_MARGIN;
 use crate::traces;
-use crate::types::ShardId;
+use crate::types::{Key, ShardId};
 
 impl Executor {
     /// Whether a round of its own on this key would collide with batches: those of this node, or those of the home.
@@ -113,6 +114,23 @@ impl Executor {
         match self.queue_update(caller, get.at, Update::read(), deadline).await {
             Err(ApiError::Timeout(_)) => Err(ApiError::Timeout(Written::No)),
             outcome => Ok(outcome?.after),
+        }
+    }
+
+    /// The rows of keys whose read has lost to writers, from between two of their batches. Still `Contended` if it cannot be queued.
+    pub(in crate::api) async fn read_contended(
+        self: &Arc<Self>,
+        caller: &Caller,
+        shard: &ShardId,
+        keys: &[Key],
+    ) -> Result<SnapshotRead, ApiError> {
+        if keys.len() > SMALL_KEYS_MAX || !self.may_queue(shard) {
+            return Ok(SnapshotRead::Contended);
+        }
+        self.mark_hot(shard, keys);
+        match self.queue_transaction(caller, shard.clone(), Transaction::read(keys.iter().cloned()), None).await {
+            Err(ApiError::Timeout(_)) => Err(ApiError::Timeout(Written::No)),
+            read => Ok(SnapshotRead::Found(read?.outcomes.into_iter().map(|outcome| outcome.after).collect())),
         }
     }
 

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::anticipation::Anticipation;
 use super::batch::{self, BatchEnd};
 use super::command::{CommandResult, CommandWork, QueuedCommand, missing_outcome_error};
 use super::queue_entry::{EntrySource, LatchName, QueueEntry};
@@ -153,11 +152,11 @@ async fn run_or_forward(batch: &mut RunningBatch) {
     }
     let named = batch.entries().flat_map(QueueEntry::commands).flat_map(|command| command.latched_keys());
     let hot = batch.executor.hot_among(&batch.shard, named);
-    let anticipation = hot.first().map(|key| Anticipation::of(batch, key));
-    run_with_hot_keys(batch, hot).await;
-    if let Some(anticipation) = anticipation {
-        Box::pin(anticipation.wait(batch)).await;
+    if let Some(key) = hot.first() {
+        batch.anticipate(key);
     }
+    run_with_hot_keys(batch, hot).await;
+    batch.await_clients_after_end().await;
 }
 
 async fn run_with_hot_keys(batch: &mut RunningBatch, mut hot: Vec<Key>) {
@@ -180,6 +179,9 @@ async fn serve_lease(batch: &mut RunningBatch) -> bool {
     // Requeue the later entries. They have to wait for the lease's keys, and would otherwise hold their other keys all that time.
     let ready = batch.executor.schedule.lock().keep_first(&mut batch.latched);
     batch.executor.start_all(ready);
+    let keys = batch.entry(0).map(QueueEntry::commands).unwrap_or_default().iter().flat_map(|lease| &lease.keys);
+    let earlier_writes = batch.service.chosen_writes.of_keys(&batch.shard, keys);
+    earlier_writes.ended().await;
     let Some(EntrySource::Client(command, result_tx)) = batch.entry_mut(0).map(|entry| &mut entry.source) else {
         return false;
     };

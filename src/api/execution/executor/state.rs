@@ -1,11 +1,13 @@
 //! A batch while it runs.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::Executor;
 use super::queue_entry::{LatchName, QueueEntry};
 use super::schedule::LatchedBatch;
 use crate::api::error::ApiError;
+use crate::api::execution::command::Address;
 use crate::api::execution::service::Service;
 use crate::types::ShardId;
 
@@ -15,13 +17,30 @@ pub(super) struct RunningBatch {
     pub(super) executor: Arc<Executor>,
     pub(super) shard: ShardId,
     pub(super) latched: LatchedBatch<LatchName, QueueEntry>,
+    /// `None` unless it has a hot key, whose latch it still holds.
+    pub(super) anticipation: Option<Anticipation>,
+}
+
+/// What a batch expects to come back for its hot key: clients of this node, and at the home also the other nodes (`anticipation.rs`).
+pub(super) struct Anticipation {
+    pub(super) hot: Address,
+    pub(super) entries: usize,
+    /// How many entries were waiting for the key when the first of the batch's own could be answered.
+    pub(super) waiters: Option<usize>,
+    pub(super) batch_began: Duration,
 }
 
 impl RunningBatch {
     /// `None` if the batch has no command.
     pub(super) fn of(executor: &Arc<Executor>, latched: LatchedBatch<LatchName, QueueEntry>) -> Option<Self> {
         let shard = latched.entries.front()?.entry.commands().first()?.shard.clone();
-        Some(Self { service: Arc::clone(&executor.service), executor: Arc::clone(executor), shard, latched })
+        Some(Self {
+            service: Arc::clone(&executor.service),
+            executor: Arc::clone(executor),
+            shard,
+            latched,
+            anticipation: None,
+        })
     }
 
     pub(super) fn entries(&self) -> impl Iterator<Item = &QueueEntry> {

@@ -101,8 +101,8 @@ impl PageReader {
         Ok(Some(node))
     }
 
-    /// The page and its size in bytes. Looks among the writes of earlier commands, then in the local copy, then among the request's
-    /// fetched and replaced pages. `None` if none of these has the wanted version.
+    /// The page and its size in bytes. Looks among the writes of earlier commands and batches, then in the local copy, then among the
+    /// request's fetched and replaced pages. `None` if none of these has the wanted version.
     fn find(&self, wanted: PageRef) -> Result<Option<(TreeNode, usize)>, Stop> {
         self.budget.charge(PAGE_STEPS)?;
         self.lookups.set(self.lookups.get() + 1);
@@ -113,6 +113,9 @@ impl PageReader {
         // `decode` decodes a page only if it has the wanted version.
         let decode = |page: &Bytes| Some((wanted.decode(page)?, page.len()));
         if let Some(found) = self.earlier_writes.borrow().get(generation, &key).and_then(decode) {
+            return Ok(Some(found));
+        }
+        if let Some(found) = self.resources.chosen_page(&key).as_ref().and_then(decode) {
             return Ok(Some(found));
         }
         if let Some(copy) = &self.copy {

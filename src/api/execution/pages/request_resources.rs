@@ -97,6 +97,11 @@ impl RequestResources {
         self.service.shard_if_open(&self.shard)
     }
 
+    /// The page as a chosen write of this node has left it, which the local copy is about to show.
+    pub(super) fn chosen_page(&self, key: &Key) -> Option<Bytes> {
+        Some(self.service.chosen_writes.row(&self.shard, key, self.service.store())??.value.into_bytes())
+    }
+
     /// Versions of a page that the local copy does not show.
     pub(super) fn other_versions(&self, key: &Key) -> impl Iterator<Item = Bytes> {
         let replaced = self.replaced.as_ref().map(|rows| rows.versions(key));

@@ -276,6 +276,7 @@ impl Proposer {
             self.begin_prepare(now, address, &mut round);
         }
         self.put_back(address, round);
+        self.resume_after_updates(now);
     }
 
     /// Learns that [`Action::Start`] failed. The key's waiting updates have stored nothing, and are rejected.

@@ -76,7 +76,7 @@ impl Proposer {
     }
 
     /// Whether updates of the key are queued, or are in a running round.
-    fn has_updates_for(&self, address: &Address) -> bool {
+    pub(super) fn has_updates_for(&self, address: &Address) -> bool {
         self.keys.contains_key(address)
     }
 }

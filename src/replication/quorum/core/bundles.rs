@@ -16,10 +16,12 @@
 //!   result.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use super::{Core, Effect, Task};
 use crate::blocking::in_place_if_long;
 use crate::clock::Now;
+use crate::cluster::hello::VERSION_WITH_NAMED_MESSAGES;
 use crate::replication::peer_protocol::PeerBatch;
 use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, OpId, Refusal, Sealed};
@@ -29,6 +31,9 @@ use crate::types::{Ballot, Key, NodeId, ShardId};
 
 /// What a refusal names as the ballot to beat, if it is not due to a higher ballot.
 const NO_HIGHER_BALLOT: Ballot = Ballot::ZERO;
+/// For so long after a forwarded write, a home keeps its ceiling ahead of the clock. A conditional Accept cannot leave before that is on disk,
+/// so the next write would otherwise wait for one more sync (rule 2 of docs/protocol.md).
+const HOME_RENEWS_CEILING_FOR: Duration = Duration::from_secs(5);
 
 impl Core {
     /// Sends a round's request to the replicas of the shard, which may include this node.
@@ -46,6 +51,9 @@ impl Core {
             return;
         }
         if let Some((id, outcome)) = self.rounds.proposer().outcome_of_chosen(ballot) {
+            if self.requests.options_of(id).is_some_and(|options| options.is_forwarded) {
+                self.renews_ceiling_until = now.monotonic + HOME_RENEWS_CEILING_FOR;
+            }
             self.requests.on_transaction_chosen(id, outcome);
         }
         // Back off if another node's round has claimed these keys.
@@ -92,19 +100,24 @@ impl Core {
         // of a forwarded batch, its origin finds out by the receipt.
         let options = rounds.proposer().client_of(request.ballot()).and_then(|id| requests.options_of(id));
         let is_forwarded = options.is_some_and(|options| options.is_forwarded);
+        let is_successor = rounds.proposer().is_successor(request.ballot());
         let is_ready = |replica| {
+            if is_successor {
+                return members.peer_speaks(replica, VERSION_WITH_NAMED_MESSAGES);
+            }
             members.takes_conditional_accepts(replica) && (is_forwarded || members.has_voted_lately(now, replica))
         };
         rounds.recipients(request, |replica| me == Some(replica) || is_ready(replica))
     }
 
     /// What a conditional Accept is to this node: the `accept` if it has promised that ballot by now, or else a `Prepare`.
-    pub(super) fn accept_or_prepare(&mut self, now: Now, accept: BundleMessage) -> BundleMessage {
+    pub(super) fn accept_or_prepare(&mut self, now: Now, from: usize, accept: BundleMessage) -> BundleMessage {
+        let BundleBody::Accept(bundle) = &accept.body else { return accept };
+        self.learn_predecessors(now, from, bundle);
         let (shard, keys) = (accept.shard.clone(), accept.keys());
         let prepare =
             BundleMessage { shard, body: BundleBody::Prepare { ballot: accept.ballot(), keys: keys.clone() } };
-        if let BundleBody::Accept(bundle) = &accept.body
-            && self.bundle_refusal(&prepare, &keys).is_none()
+        if self.bundle_refusal(&prepare, &keys).is_none()
             && let Ok(Some(stored)) = self.rounds.read_rows(&bundle.shard, &keys, &mut self.files)
             && self.rounds.promise_if_nothing_newer(now, bundle, &stored)
         {
@@ -241,7 +254,12 @@ impl Core {
         // A peer's answer is ignored unless its votes count now.
         if self.members.accept_answer(now, from, voted_ballot) {
             self.hear_report(now, from, &message);
+            let is_own_note = self.members.me() == Some(from) && matches!(message.body, BundleBody::Noted(_));
+            let noted = is_own_note.then(|| (message.shard.clone(), message.ballot()));
             in_place_if_long(message.processing_cost(), || self.rounds.on_bundle_answer(now, from, message));
+            if let Some((shard, ballot)) = noted {
+                self.on_own_note(now, &shard, ballot);
+            }
         }
     }
 
@@ -258,8 +276,7 @@ impl Core {
     pub(super) fn on_bundle_request(&mut self, now: Now, from: usize, address: Address, message: BundleMessage) {
         let keys = message.keys();
         if let Some(why) = self.bundle_refusal(&message, &keys) {
-            let body = BundleBody::Refused { ballot: message.ballot(), above: NO_HIGHER_BALLOT, why };
-            return self.members.send_bundle(now, from, BundleMessage { shard: message.shard, body });
+            return self.refuse_bundle_request(now, from, message, why);
         }
         let BundleMessage { shard, body } = &message;
         if let BundleBody::Learn(bundle) = body {
@@ -279,6 +296,10 @@ impl Core {
                 self.bundle_to_await(now, &Address { shard: shard.clone(), key: key.clone() }, stored, bytes)
             })
         {
+            // It waits only once, since the keys of two busy queues are never free together.
+            if self.intent_waiters.is_releasing {
+                return self.refuse_bundle_request(now, from, message, Refusal::Outbid);
+            }
             let task = Task::Bundle { from, epoch, address, message, is_conditional: false };
             return self.intent_waiters.add(bundle, task, bytes);
         }
@@ -306,6 +327,11 @@ impl Core {
             }
             Err(broken) => self.on_rule_violation(&broken),
         }
+    }
+
+    fn refuse_bundle_request(&mut self, now: Now, from: usize, request: BundleMessage, why: Refusal) {
+        let body = BundleBody::Refused { ballot: request.ballot(), above: NO_HIGHER_BALLOT, why };
+        self.members.send_bundle(now, from, BundleMessage { shard: request.shard, body });
     }
 
     /// Why this node refuses a request about these keys without asking its acceptor.

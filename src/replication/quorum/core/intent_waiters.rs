@@ -1,7 +1,8 @@
-//! Holds back the requests that find the write intent of a chosen bundle, until that is settled (rule 26 of docs/protocol.md).
+//! Holds back the requests that find the write intent of a recent bundle, until that is settled (rule 26 of docs/protocol.md).
 //!
 //! A client may know of its write by then, and read the key at once. If that read were refused, it would back off, and then outbid the
-//! round that is about to settle the bundle. To its proposer a held request is a slow message.
+//! round that is about to settle the bundle. On a busy key, there is always such a round (rule 29). To its proposer a held request is a
+//! slow message.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::types::{Ballot, ShardId};
 /// The most bytes of requests that wait. Further ones are answered at once.
 const WAITING_BYTES_MAX: usize = 1 << 20;
 
-/// A chosen bundle that is worth waiting for.
+/// A bundle that is worth waiting for.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SettlingBundle {
     shard: ShardId,
@@ -30,6 +31,8 @@ pub(super) struct IntentWaiters {
     /// Each request, with its size.
     by_bundle: BTreeMap<SettlingBundle, Vec<(Task, usize)>>,
     bytes: usize,
+    /// The request at hand has waited already.
+    pub(super) is_releasing: bool,
 }
 
 impl IntentWaiters {
@@ -52,22 +55,24 @@ impl Core {
         stored: &Stored,
         bytes: usize,
     ) -> Option<SettlingBundle> {
-        let (id, since) = self.rounds.acceptor().chosen_intent(address, stored)?;
+        let (bundle, since) = self.rounds.acceptor().blocking_bundle(address, stored)?;
         let awaited_until = since + SETTLED_SOON;
         (now.monotonic < awaited_until && self.intent_waiters.bytes + bytes <= WAITING_BYTES_MAX)
-            .then(|| SettlingBundle { shard: address.shard.clone(), id, awaited_until })
+            .then(|| SettlingBundle { shard: address.shard.clone(), id: bundle.id, awaited_until })
     }
 
-    /// Runs the requests whose bundle is settled or overdue, as if they had just arrived.
+    /// Runs the requests whose bundle is settled or overdue.
     pub(super) fn release_intent_waiters(&mut self, now: Now) {
         let Self { intent_waiters, rounds, .. } = self;
         let is_over = |bundle: &SettlingBundle| {
             bundle.awaited_until <= now.monotonic || rounds.unsettled_bundle(&bundle.shard, bundle.id).is_none()
         };
         let released: Vec<_> = intent_waiters.by_bundle.extract_if(.., |bundle, _| is_over(bundle)).collect();
+        intent_waiters.is_releasing = true;
         for (task, bytes) in released.into_iter().flat_map(|(_, requests)| requests) {
             self.intent_waiters.bytes -= bytes;
             self.run_task(now, task);
         }
+        self.intent_waiters.is_releasing = false;
     }
 }

@@ -17,8 +17,9 @@
 //!
 //! [`Core`] routes between the parts: `inputs` handles this node's requests, `dispatch`, `messages` and `bundles` the peers' messages,
 //! `tasks` work that needs a stored row, and `commits` chosen records and effects that waited for the journal. `patches`
-//! delta-encodes messages, `checks` and `leases` serve reads of a copy, `intent_waiters` holds requests back until a chosen bundle is
-//! settled, `learners` and `tentative` let a copy show a write sooner, and `traces` only observes.
+//! delta-encodes messages, `checks` and `leases` serve reads of a copy, `intent_waiters` holds requests back until a bundle is
+//! settled, `learners` and `tentative` let a copy show a write sooner, `pipeline` lets the next bundle begin sooner, and
+//! `traces` only observes.
 //!
 //! - A *register* is the Paxos state of one key.
 //! - A *sealed* effect is held back until the journal entries that it depends on are on disk.
@@ -40,6 +41,7 @@ mod leases;
 mod members;
 mod messages;
 mod patches;
+mod pipeline;
 mod remote;
 mod requests;
 mod rounds;
@@ -89,6 +91,8 @@ pub(super) struct Core {
     handles: Handles,
     /// How far ahead of the clock the ceiling is set.
     ceiling_lead: Duration,
+    /// Until this time of the monotonic clock, the ceiling is renewed although nothing else is written.
+    renews_ceiling_until: Duration,
     files: Files,
     rounds: Rounds,
     members: Members,
@@ -125,6 +129,7 @@ impl Core {
     ) -> Self {
         Self {
             ceiling_lead: config.ceiling_lead,
+            renews_ceiling_until: Duration::ZERO,
             requests: Requests::new(&config, handles.handshake.boot()),
             members: Members::new(config, installed, time, handles.clone()),
             rounds: Rounds::new(acceptor, proposer),
@@ -360,6 +365,12 @@ impl Core {
     fn maintain_parts(&mut self, now: Now) {
         let Self { files, rounds, members, .. } = self;
         rounds.on_slow_tick(now);
+        if now.monotonic < self.renews_ceiling_until
+            && !self.handles.clock.is_in_doubt()
+            && rounds.can_store_records(files)
+        {
+            rounds.extend_ceiling(now);
+        }
         members.on_slow_tick(now, rounds);
         members.fence_if_loss_reported(rounds, files);
         members.save_peer_disks_if_due(now, files);

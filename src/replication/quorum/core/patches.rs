@@ -12,8 +12,8 @@ use super::Core;
 use crate::clock::Now;
 use crate::replication::patch::{PATCHED_BYTES_MAX, PATCHED_BYTES_MIN, PatchBase, PatchPrefix, PatchedMessage};
 use crate::replication::peer_protocol::{PeerBatch, PeerMessage};
-use crate::replication::register::{Address, Body, Bundle, BundleBody, BundleMessage, Message, Vote};
-use crate::store::Stored;
+use crate::replication::register::{Address, Body, Bundle, BundleBody, BundleMessage, Message, Record, Vote};
+use crate::store::{Stored, StoredRow};
 use crate::types::{Key, ShardId, Value};
 
 /// Backpressure: while this many bytes wait for the journal, this node expands no patches, and the peer has to resend the messages in full.
@@ -81,9 +81,7 @@ impl Core {
             let is_page = key.is_internal();
             let is_likely_similar = |value: &Value| is_page || value.is_collection() || is_unchanged;
             if record.op.value().is_some_and(is_likely_similar)
-                && let Some(row) =
-                    self.files.row_without_waiting(&Address { shard: bundle.shard.clone(), key: key.clone() })
-                && record.follows(row.ballot)
+                && let Some(row) = self.row_before(&Address { shard: bundle.shard.clone(), key: key.clone() }, record)
             {
                 bytes_left = bytes_left.checked_sub(row.op.value_bytes())?;
                 rows.push((key, row));
@@ -91,6 +89,15 @@ impl Core {
         }
         let bases: Vec<_> = rows.iter().filter_map(|(key, row)| PatchBase::new(key, row.upd, &row.op)).collect();
         self.patch_against_bases(message, &bases)
+    }
+
+    /// The row that the record builds on, if it is at hand. It may still be a write intent (rule 29 of docs/protocol.md).
+    fn row_before(&mut self, address: &Address, record: &Record) -> Option<StoredRow> {
+        let intent = self.rounds.acceptor().write_intent_ballot(address).filter(|ballot| record.follows(*ballot));
+        match intent.and_then(|ballot| self.rounds.unsettled_bundle(&address.shard, ballot)?.record(&address.key)) {
+            Some(Record { op, upd, ballot, .. }) => Some(StoredRow { op: op.clone(), upd: *upd, ballot: *ballot }),
+            None => self.files.row_without_waiting(address).filter(|row| record.follows(row.ballot)),
+        }
     }
 
     /// Patches the answer to a `Prepare` or a `Read`, which reports this node's record of each of `keys`. Each reported value is its own

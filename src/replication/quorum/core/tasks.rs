@@ -48,7 +48,7 @@ impl Core {
             Task::Bundle { epoch, .. } if epoch != self.members.epoch() => {}
             Task::Bundle { from, address, message, is_conditional, .. } => {
                 in_place_if_long(message.processing_cost(), || {
-                    let message = if is_conditional { self.accept_or_prepare(now, message) } else { message };
+                    let message = if is_conditional { self.accept_or_prepare(now, from, message) } else { message };
                     self.on_bundle_request(now, from, address, message);
                 });
             }

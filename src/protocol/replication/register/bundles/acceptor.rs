@@ -63,11 +63,10 @@ impl Acceptor {
         intent_ballot > Ballot::ZERO && intent_ballot > record_ballot()
     }
 
-    /// If the key's write intent is that of a bundle which is known to be chosen: the bundle's id, and since when this node has it.
-    pub fn chosen_intent(&self, address: &Address, stored: &Stored) -> Option<(Ballot, Duration)> {
+    /// The bundle whose write intent blocks the key, and since when this node has it.
+    pub fn blocking_bundle(&self, address: &Address, stored: &Stored) -> Option<(&Bundle, Duration)> {
         let unsettled = self.bundles.with_intent_on(address)?;
-        (unsettled.is_known_chosen() && self.has_write_intent(address, stored))
-            .then_some((unsettled.bundle.id, unsettled.since))
+        self.has_write_intent(address, stored).then_some((&unsettled.bundle, unsettled.since))
     }
 
     /// The ballot of the key's record that this node has voted for, outside of any unsettled bundle, and not yet stored. Zero if none.

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::heavy::HEAVY_BYTES;
 use super::resolve::{Promise, find_bases};
-use super::round::{BundlePhase, BundleRound, Conditional, Voting};
+use super::round::{BundlePhase, BundleRound, Conditional, RoundJob, Voting};
 use super::tries::{BundleTry, new_records};
 use super::{Bundle, BundleBody, BundleMessage, address};
 use crate::clock::Now;
@@ -37,7 +37,9 @@ impl Acceptor {
         let holds = addresses.iter().zip(&bundle.records).zip(stored).all(|((address, (_, record)), stored)| {
             let row_or_absence = stored.row.as_ref().map_or(stored.floor, |row| row.ballot);
             let newest = self.single_key_vote_ballot(address).max(row_or_absence);
-            record.lineage.0.first().is_some_and(|base| newest <= *base)
+            // Only by having the very record does a replica know that a predecessor is settled (`pipeline.rs`).
+            let is_fit = |base: &Ballot| newest == *base || (newest < *base && !bundle.may_follow(*base));
+            record.lineage.0.first().is_some_and(is_fit)
                 && self.bundles.with_intent_on(address).is_none()
                 && bundle.ballot > self.ballot_to_beat(address, stored)
         });
@@ -52,12 +54,14 @@ impl Proposer {
         let (me, replica_set) = (self.config.me, self.electors(&request.shard));
         let replicas = replica_set.replicas.iter().copied();
         if request.body.as_conditional_accept().is_some() {
-            return replicas.filter(|replica| *replica != me).collect();
+            let is_successor = self.is_successor(request.ballot());
+            return replicas.filter(|replica| *replica != me && (!is_successor || is_ready(*replica))).collect();
         }
         let Some(round) = self.transactions.running.get_mut(&request.ballot()) else { return replicas.collect() };
         match (&request.body, &round.conditional) {
             (BundleBody::Prepare { .. }, Conditional::Untried)
-                if round.may_be_conditional(me) && replicas.clone().all(is_ready) =>
+                if round.may_be_conditional(me)
+                    && (!round.predecessors.is_empty() || replicas.clone().all(is_ready)) =>
             {
                 round.conditional = Conditional::AwaitsOwnPromise;
                 vec![me]
@@ -84,6 +88,9 @@ impl Proposer {
             }
             round.phase = BundlePhase::Preparing(promises);
         }
+        if !round.predecessors.is_empty() {
+            return self.wait_for_predecessors(now, round);
+        }
         round.conditional = Conditional::No;
         let body = BundleBody::Prepare { ballot, keys: round.keys.clone() };
         self.send_bundle_request(now, ballot, round, body);
@@ -93,7 +100,8 @@ impl Proposer {
     fn try_on_own_promise(&self, ballot: Ballot, round: &mut BundleRound, own: &Promise) -> Option<Bundle> {
         let me = self.config.me;
         let bases = find_bases(&round.keys, &std::iter::once((me, own.votes.as_slice())), &Quorums::majority_of([me]))?;
-        if !own.bundles.is_empty() || !bases.values().all(|base| base.reported_chosen) {
+        let bases = round.build_on_predecessors(bases, own)?;
+        if !bases.values().all(|base| base.reported_chosen) {
             return None;
         }
         let outcome = self.evaluate(round, &bases, ballot);
@@ -149,8 +157,13 @@ impl BundleRound {
         let (replicas, quorums) = (&self.replica_set.replicas, &self.replica_set.quorums);
         let is_any_pair_a_quorum =
             replicas.iter().all(|other| quorums.is_met(|replica| replica == me || replica == *other) == (*other != me));
-        // A job that has no home to go to takes turns with its rivals, which is fair only if their rounds are equally long.
-        let is_usual_write = self.job.on_conflict == OnConflict::ReturnToCaller && !self.job.transaction.is_read();
-        replicas.contains(&me) && is_any_pair_a_quorum && is_usual_write && self.tries.is_empty()
+        replicas.contains(&me) && is_any_pair_a_quorum && self.job.may_be_conditional() && self.tries.is_empty()
+    }
+}
+
+impl RoundJob {
+    /// A job that has no home to go to takes turns with its rivals, which is fair only if their rounds are equally long.
+    pub(super) fn may_be_conditional(&self) -> bool {
+        self.on_conflict == OnConflict::ReturnToCaller && !self.transaction.is_read()
     }
 }

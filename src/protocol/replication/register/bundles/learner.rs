@@ -127,9 +127,11 @@ impl Learner {
         (is_chosen && replicas.contains(&me) && !held.is_known_chosen()).then(|| LearnerStep::Note(held.bundle.clone()))
     }
 
-    /// Drops the reports of a bundle that is settled.
+    /// Drops the reports of a bundle that is settled, unless its learners have yet to get this node's note.
     pub fn forget(&mut self, ballot: Ballot) {
-        self.tallies.remove(&ballot);
+        if self.tallies.get(&ballot).is_some_and(|reports| reports.has_reported_note || reports.learners.is_empty()) {
+            self.tallies.remove(&ballot);
+        }
     }
 
     /// Drops the reports of the bundles that were first heard of before this time of the monotonic clock.

@@ -27,6 +27,7 @@ mod conditional;
 mod heavy;
 mod index;
 mod learner;
+mod pipeline;
 mod proposer;
 mod resolve;
 mod retry;
@@ -45,13 +46,16 @@ pub(super) use index::Bundles;
 pub use learner::{Learner, LearnerStep};
 pub(super) use round::Transactions;
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
+use super::base::Base;
 use super::message::{Address, Refusal};
 use super::record::{Lineage, Record, Vote};
 use crate::messagepack::at_most;
 use crate::store::transaction::{KEY_COST_BYTES, TRANSACTION_KEYS_MAX};
-use crate::types::{Ballot, Key, ShardId};
+use crate::types::{Ballot, Key, RoundKind, ShardId};
 
 /// The most keys that one round prepares: those of its transaction, plus those of the bundles whose intents it finds.
 pub(super) const BUNDLE_KEYS_MAX: usize = 2 * TRANSACTION_KEYS_MAX;
@@ -107,6 +111,20 @@ impl Bundle {
 
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         self.records.iter().map(|(key, _)| key)
+    }
+
+    /// Whether a record with the ballot `base` may be of a bundle that was not settled when this one was built on it (`pipeline.rs`).
+    fn may_follow(&self, base: Ballot) -> bool {
+        base.kind() == RoundKind::Bundle && base.slot() == self.ballot.slot()
+    }
+
+    /// Makes the records of this chosen bundle the bases of their keys, unless those are newer.
+    fn replace_older(&self, bases: &mut BTreeMap<Key, Base>) {
+        for (key, record) in &self.records {
+            if let Some(base) = bases.get_mut(key).filter(|base| base.ballot < record.ballot) {
+                *base = Base::chosen(record);
+            }
+        }
     }
 
     /// The bytes of its keys and values.

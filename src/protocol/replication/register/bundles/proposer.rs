@@ -8,7 +8,7 @@
 //!    transaction on the bases.
 //! 3. Learn: the majority notes on disk that the bundle is chosen, and answers `Noted`. The bundle is then *settled*, and becomes rows.
 //!
-//! `conditional.rs` does the first two in one round trip, where it can.
+//! `conditional.rs` does the first two in one round trip, where it can. `pipeline.rs` lets the next round begin during the third.
 //!
 //! A handler takes the round out of `transactions.running`, and puts it back unless it has ended. This file has the steps that succeed.
 //! `scheduling.rs` begins and ends rounds, `retry.rs` handles refusals and timeouts, and `timing.rs` decides how long to wait.
@@ -170,10 +170,13 @@ impl Proposer {
             return self.answer_without_vote(now, &round, &bases, outcome);
         }
         // No agreement yet. Wait for the remaining answers. With all of them in, read again, and in the end fall back to a Prepare.
-        let have_all_answered =
-            round.can_answer.iter().all(|voter| replies.contains_key(voter) || round.refused.contains(voter));
+        let mut asked = round.replica_set.replicas.intersection(&round.can_answer);
+        let have_all_answered = asked.all(|voter| replies.contains_key(voter) || round.refused.contains(voter));
         if !have_all_answered {
             self.transactions.running.insert(ballot, round);
+        } else if round.was_outbid && round.may_return() {
+            // A replica says that transactions keep the keys busy. Their home can read between two, but a Prepare would fight with all.
+            self.return_to_caller(now, &round);
         } else if round.retries + 1 < READS_MAX {
             round.retries += 1;
             self.begin_bundle_read(now, round);

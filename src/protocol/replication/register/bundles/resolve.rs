@@ -151,12 +151,7 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
             base.reported_chosen = false;
         }
     }
-    // The records of settled bundles replace older bases.
-    for (key, record) in settled_bundles.iter().flat_map(|bundle| &bundle.records) {
-        if let Some(base) = bases.get_mut(key).filter(|base| base.ballot < record.ballot) {
-            *base = Base::chosen(record);
-        }
-    }
+    settled_bundles.iter().for_each(|bundle| bundle.replace_older(&mut bases));
 
     let is_certain = !has_orphaned_intent && bases.values().all(|base| base.is_chosen);
     let is_snapshot = is_consistent_snapshot(keys, promises);

@@ -36,6 +36,7 @@ impl Proposer {
     ) {
         round.refused.insert(voter);
         if matches!(round.phase, BundlePhase::Reading(_)) {
+            round.was_outbid |= why == Refusal::Outbid;
             return self.try_answer_read(now, ballot, round);
         }
         let is_required_replica = round.required_replica() == Some(voter);
@@ -92,7 +93,7 @@ impl Proposer {
         self.back_off_bundle(now, ballot, round);
     }
 
-    fn return_to_caller(&mut self, now: Now, round: &BundleRound) {
+    pub(super) fn return_to_caller(&mut self, now: Now, round: &BundleRound) {
         if let Purpose::Client(id) = round.job.purpose {
             self.returned.insert(id);
         }
@@ -105,6 +106,7 @@ impl Proposer {
             return;
         }
         self.reject_late_waiting_jobs(now);
+        self.resume_after_updates(now);
         let due = self.transactions.running.iter().filter(|(_, round)| round.due_at() <= now.monotonic);
         let due: Vec<Ballot> = due.map(|(ballot, _)| *ballot).collect();
         for ballot in due {
@@ -228,7 +230,7 @@ impl BundleRound {
     }
 
     /// The caller would rather forward the transaction than have it retried. That is safe only if nothing can have been written.
-    fn may_return(&self) -> bool {
+    pub(super) fn may_return(&self) -> bool {
         self.job.on_conflict == OnConflict::ReturnToCaller && !self.tries.iter().any(BundleTry::may_take_effect)
     }
 

@@ -7,7 +7,7 @@
 //! - A *transaction* is *large* if it has over 128 keys or 4 MiB. This is known from the start.
 //! - A *round* is *heavy* once one of its messages has 1 MiB or more, which may be due to another transaction's bundle that it has found.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,8 +33,10 @@ pub(in crate::replication::register) struct Transactions {
     pub(super) running: BTreeMap<Ballot, BundleRound>,
     /// The jobs whose keys another job of this node is using, oldest first.
     pub(super) waiting: VecDeque<RoundJob>,
-    /// The keys of the running rounds.
-    pub(super) busy: HashSet<Address>,
+    /// The keys of the running rounds, each with the number of rounds that have it. Only a pipeline makes that more than one.
+    pub(super) busy: HashMap<Address, usize>,
+    /// A waiting job has free keys, and lets a single-key round begin first (`pipeline.rs`).
+    pub(super) yields_to_updates: bool,
     /// A moving average of how long a majority takes to promise.
     pub(super) step_time: StepTime,
     /// Overrides `keys_max_for`, so that model checks reach that limit with few keys.
@@ -46,19 +48,20 @@ pub(in crate::replication::register) struct Transactions {
 impl std::hash::Hash for Transactions {
     /// Hashes the state that decides future behaviour. Timeouts are left out.
     fn hash<H: std::hash::Hasher>(&self, into: &mut H) {
-        for (ballot, BundleRound { job, keys, phase, tries, refused, conditional, accepted_by, .. }) in &self.running {
+        for (ballot, round) in &self.running {
+            let BundleRound { job, keys, phase, tries, refused, conditional, accepted_by, predecessors, .. } = round;
             (ballot, &job.transaction, job.purpose, job.clears_bundle, keys, phase, tries, refused).hash(into);
-            (conditional, accepted_by).hash(into);
+            (conditional, accepted_by, predecessors).hash(into);
         }
         self.waiting.len().hash(into);
-        self.waiting.iter().for_each(|job| (&job.transaction, job.purpose).hash(into));
+        self.waiting.iter().for_each(|job| (&job.transaction, job.purpose, job.may_be_successor).hash(into));
     }
 }
 
 impl Transactions {
     /// Whether a running job of this node has the key. A single-key round would only collide with it.
     pub(in crate::replication::register) fn is_busy(&self, address: &Address) -> bool {
-        self.busy.contains(address)
+        self.busy.contains_key(address)
     }
 
     /// Notes what a chosen record shows about the tries on its key. This cannot wait: while a round backs off, a busy node writes
@@ -113,6 +116,8 @@ pub(super) struct RoundJob {
     /// Completing that bundle would remove them, but the majority that answers this round may not report it. So unless every key already
     /// has a record at or above this ballot, the round writes the keys again. A newer record removes an intent on any replica.
     pub(super) clears_bundle: Option<Ballot>,
+    /// Whether it may begin before the rounds on its keys are settled (`pipeline.rs`).
+    pub(super) may_be_successor: bool,
     /// While the job waits: the index in `keys` of the key that blocked it last.
     pub(super) blocked_at: usize,
 }
@@ -129,6 +134,7 @@ impl RoundJob {
             is_large,
             on_conflict: OnConflict::Retry,
             clears_bundle: None,
+            may_be_successor: false,
             blocked_at: 0,
         }
     }
@@ -179,6 +185,8 @@ pub(super) struct BundleRound {
     pub(super) keys: Vec<Key>,
     pub(super) phase: BundlePhase,
     pub(super) conditional: Conditional,
+    /// The ballots of this node's chosen bundles that had some of its keys when it began (`pipeline.rs`).
+    pub(super) predecessors: Vec<Ballot>,
     /// While the round learns: the replicas that have accepted its bundle.
     pub(super) accepted_by: BTreeSet<usize>,
     pub(super) tries: Vec<BundleTry>,
@@ -188,7 +196,7 @@ pub(super) struct BundleRound {
     pub(super) was_outbid: bool,
     /// The last step that failed was refused, and did not time out.
     pub(super) was_refused: bool,
-    /// The replicas that can still answer: those that have been reachable ever since the last request was sent.
+    /// The members that have been reachable ever since the last request was sent. Of the replicas, only those can still answer.
     pub(super) can_answer: Arc<BTreeSet<usize>>,
     /// The replicas that refused the current step.
     pub(super) refused: BTreeSet<usize>,
@@ -237,6 +245,8 @@ pub(super) enum Conditional {
     Sent(BTreeMap<usize, Promise>),
     /// Another replica has accepted it.
     Confirmed,
+    /// It is chosen, and this node's replica has noted that, so the next bundle may build on it (`pipeline.rs`).
+    AllowsSuccessors,
     No,
 }
 
@@ -272,6 +282,7 @@ impl BundleRound {
             replica_set: electors,
             phase: BundlePhase::BackingOff,
             conditional: Conditional::Untried,
+            predecessors: Vec::new(),
             accepted_by: BTreeSet::new(),
             tries: Vec::new(),
             retries: 0,

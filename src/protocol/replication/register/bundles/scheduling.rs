@@ -1,12 +1,14 @@
 //! When a proposer's rounds over several keys begin and end. This node uses a key for one *job* at a time: a client's transaction, or the
 //! settling of a *bundle* (the records of one transaction) that was left unfinished, and still has *write intents* on its keys.
 //!
-//! A running job marks its keys as `busy`. Later transactions and single-key updates on those keys wait until it ends.
+//! A running job marks its keys as `busy`. Later transactions and single-key updates on those keys wait until it ends. Only a
+//! successor may begin a step earlier (`pipeline.rs`).
 //!
 //! A round prepares the keys of its job, and also those of the unfinished bundles that it finds on them. If that makes too many keys, the
 //! round *yields*: its job goes back to the queue, and a *clearing* job runs first. That job takes only the keys of one bundle, and removes
 //! the bundle's intents, by completing it or by writing newer records.
 
+use std::collections::hash_map::Entry;
 use std::time::Duration;
 
 use super::round::{BundlePhase, BundleRound, Purpose, RoundJob, Transactions};
@@ -55,6 +57,7 @@ impl Proposer {
         // keys (a *claim*, see `claims.rs`), so that the second succeeds.
         let mut job = RoundJob::new(shard, transaction, Purpose::Client(id), deadline);
         job.on_conflict = if job.is_large { OnConflict::Retry } else { on_conflict };
+        job.may_be_successor = job.may_be_conditional();
         self.transactions.waiting.push_back(job);
         self.begin_waiting(now);
     }
@@ -100,7 +103,7 @@ impl Proposer {
     fn begin_settling(&mut self, now: Now, job: RoundJob) {
         let is_free = job.addresses().all(|address| !self.transactions.is_busy(&address));
         if is_free && self.check_quorum(&job.shard).is_ok() {
-            self.begin_job(now, job);
+            self.begin_job(now, job, Vec::new());
         }
     }
 
@@ -135,28 +138,36 @@ impl Proposer {
         outcome.succeeded.then_some((self.client_of(ballot)?, outcome))
     }
 
-    /// Starts the waiting transactions whose keys are all free. If two share a key, the older goes first.
-    fn begin_waiting(&mut self, now: Now) {
+    /// Starts the waiting transactions whose keys are all free, or held only by predecessors. If two share a key, the older goes first.
+    pub(super) fn begin_waiting(&mut self, now: Now) {
         // The keys of the jobs that have to go on waiting. Later jobs must not overtake them.
         let mut blocked_keys = BlockedKeys::default();
         let mut position = 0;
         loop {
             let Transactions { waiting, busy, .. } = &mut self.transactions;
             let Some(job) = waiting.get_mut(position) else { break };
-            if blocked_keys.blocks(job, busy) {
+            let is_blocked = blocked_keys.blocks(job, busy);
+            let Some(job) = self.transactions.waiting.get(position) else { break };
+            let yields = !is_blocked && self.has_to_yield_to_updates(job);
+            self.transactions.yields_to_updates |= yields;
+            let is_free = !is_blocked && !yields;
+            let Some(predecessors) = is_free.then(Vec::new).or_else(|| self.predecessors_for(job, &blocked_keys))
+            else {
                 blocked_keys.add(job);
                 position += 1;
-            } else if let Some(job) = self.transactions.waiting.remove(position) {
-                self.begin_job(now, job);
+                continue;
+            };
+            if let Some(job) = self.transactions.waiting.remove(position) {
+                self.begin_job(now, job, predecessors);
             }
         }
     }
 
     /// Marks the job's keys as busy, and starts its round: with a Read for a client's read-only transaction, and otherwise with a Prepare.
-    fn begin_job(&mut self, now: Now, job: RoundJob) {
-        self.transactions.busy.extend(job.addresses());
+    fn begin_job(&mut self, now: Now, job: RoundJob, predecessors: Vec<Ballot>) {
+        job.addresses().for_each(|address| *self.transactions.busy.entry(address).or_default() += 1);
         let electors = self.config.electorate.for_shard(&job.shard);
-        let round = BundleRound::new(job, electors);
+        let round = BundleRound { predecessors, ..BundleRound::new(job, electors) };
         match round.job.purpose {
             Purpose::Client(_) if round.job.transaction.is_read() => self.begin_bundle_read(now, round),
             _ => self.begin_bundle_prepare(now, round),
@@ -202,11 +213,15 @@ impl Proposer {
     }
 
     /// Gives up the round's claim on the acceptors (`claims.rs`), and lets this node's other rounds use its keys.
-    fn free_keys(&mut self, now: Now, round: &BundleRound) {
+    pub(super) fn free_keys(&mut self, now: Now, round: &BundleRound) {
         self.actions.extend(claim_releases(round));
         for address in round.job.addresses() {
-            self.transactions.busy.remove(&address);
-            self.resume_single_key_updates(now, address);
+            let Entry::Occupied(mut rounds) = self.transactions.busy.entry(address) else { continue };
+            *rounds.get_mut() -= 1;
+            if *rounds.get() == 0 {
+                let (address, _) = rounds.remove_entry();
+                self.resume_single_key_updates(now, address);
+            }
         }
     }
 

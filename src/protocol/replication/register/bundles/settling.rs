@@ -67,9 +67,10 @@ impl Acceptor {
     /// key has the record or a newer one, as a row or about to be applied.
     pub fn settle(&mut self, now: Now, bundle: Bundle, stored: &[Stored]) -> Option<Sealed<Vec<Commit>>> {
         let id = bundle.id;
-        // Prefer this node's own copy, which is in the journal already, unless it is from an earlier round.
+        // Prefer this node's own copy, which is in the journal already, unless it is from an earlier round. The rows wait for this node's
+        // note too, since that may be the one that settles the bundle (`pipeline.rs`).
         let (bundle, journalled_at) = match self.bundles.remove(&bundle.shard, id) {
-            Some(own) if own.bundle.ballot >= bundle.ballot => (own.bundle, Some(own.lsn)),
+            Some(own) if own.bundle.ballot >= bundle.ballot => (own.bundle, own.chosen_lsn.max(Some(own.lsn))),
             _ => (bundle, None),
         };
         // Commit only the records that are newer than their key's row.

@@ -1,7 +1,7 @@
 //! The keys that waiting transactions block, so that later transactions do not overtake them. The set is rebuilt whenever any
 //! transaction begins or ends, so a large waiting transaction must cost no more than a small one.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::address;
@@ -27,17 +27,25 @@ impl BlockedKeys {
         }
     }
 
+    /// Whether `job` would overtake a waiting transaction.
+    pub(super) fn has_key_of(&self, job: &RoundJob) -> bool {
+        job.addresses().any(|address| self.contains(&address))
+    }
+
+    fn contains(&self, address: &Address) -> bool {
+        self.small_transaction_keys.contains(address)
+            || self
+                .large_transaction_keys
+                .iter()
+                .any(|(shard, keys)| *shard == address.shard && keys.binary_search(&address.key).is_ok())
+    }
+
     /// Whether `job` has to wait, because one of its keys is in this set, or is `busy` in a running transaction. The search starts at
     /// `job.blocked_at`, the index of the key that blocked it last time, and wraps around.
-    pub(super) fn blocks(&self, job: &mut RoundJob, busy: &HashSet<Address>) -> bool {
+    pub(super) fn blocks(&self, job: &mut RoundJob, busy: &HashMap<Address, usize>) -> bool {
         let is_taken = |key: &Key| {
             let address = address(&job.shard, key);
-            busy.contains(&address)
-                || self.small_transaction_keys.contains(&address)
-                || self
-                    .large_transaction_keys
-                    .iter()
-                    .any(|(shard, keys)| *shard == job.shard && keys.binary_search(key).is_ok())
+            busy.contains_key(&address) || self.contains(&address)
         };
         let mut indices = (job.blocked_at..job.keys.len()).chain(0..job.blocked_at);
         let blocked_at = indices.find(|index| job.keys.get(*index).is_some_and(is_taken));

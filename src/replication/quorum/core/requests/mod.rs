@@ -160,19 +160,16 @@ impl Requests {
         reply.send(Ok(decision));
     }
 
-    pub(crate) fn options_of(&self, transaction: OpId) -> Option<&RoundOptions> {
-        match &self.clients.get(transaction)?.reply {
-            ReplyTo::LocalTransaction(DecisionSender::UnlessContended(_, options)) => options.as_deref(),
+    pub(crate) fn options_of(&mut self, transaction: OpId) -> Option<&mut RoundOptions> {
+        match &mut self.clients.get_mut(transaction)?.reply {
+            ReplyTo::LocalTransaction(DecisionSender::UnlessContended(_, options)) => options.as_deref_mut(),
             _ => None,
         }
     }
 
     /// Tells a transaction's client, if it has asked, that the transaction will take effect with this outcome.
     pub(crate) fn on_transaction_chosen(&mut self, id: OpId, outcome: &TransactionOutcome) {
-        if let Some(client) = self.clients.get_mut(id)
-            && let ReplyTo::LocalTransaction(DecisionSender::UnlessContended(_, Some(options))) = &mut client.reply
-            && let Some(on_chosen) = options.on_chosen.take()
-        {
+        if let Some(on_chosen) = self.options_of(id).and_then(|options| options.on_chosen.take()) {
             on_chosen(Some(outcome));
         }
     }

@@ -156,6 +156,10 @@ impl Rounds {
         self.proposer.on_bundle_message(now, from, message);
     }
 
+    pub(crate) fn allow_successors(&mut self, now: Now, ballot: Ballot) -> Option<Bundle> {
+        self.proposer.allow_successors(now, ballot)
+    }
+
     /// Another node has settled the bundle. Returns the local transaction that this completes, if any.
     pub(crate) fn on_settled_elsewhere(&mut self, now: Now, bundle: &Bundle) -> Option<(OpId, TransactionOutcome)> {
         self.proposer.on_settled_elsewhere(now, bundle)

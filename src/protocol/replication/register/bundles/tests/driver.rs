@@ -44,6 +44,7 @@ impl World {
             Payload::Key(_) => proposer.electors(&shard()).replicas.iter().copied().collect(),
         };
         if let Payload::Bundle(request) = payload {
+            request.body.proposed_bundle().into_iter().for_each(|bundle| self.sent_reports.on_proposed(bundle));
             self.involve_learners(n, request, &recipients);
         }
         if let (Payload::Bundle(request), Some(Fault::OwnVoteTooEarly)) = (payload, self.fault)
@@ -193,6 +194,7 @@ impl World {
             Effect::Send(packet) if packet.payload.is_of_epoch() && packet.epoch != self.nodes[n].voters.epoch => {}
             Effect::Send(packet) => {
                 self.network.push(packet.clone());
+                self.sent_reports.add(&packet);
                 self.spread_report(&packet);
             }
             Effect::AcknowledgeLocalWrite(key, upd) => self.acknowledge_local_write(n, key, upd),

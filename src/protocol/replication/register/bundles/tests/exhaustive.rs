@@ -184,6 +184,9 @@ impl State {
         if scenario.has_conditional_accepts && next.has_unsafe_vote() {
             return Err("a vote contradicts another, or a chosen record".to_owned());
         }
+        if scenario.has_conditional_accepts && next.world.builds_on_unsettled_bundle() {
+            return Err("a row or a vote rests on a bundle that is not settled".to_owned());
+        }
         if let Some(harm) = next.world.sent_reports.harm {
             return Err(harm.to_owned());
         }
@@ -601,6 +604,42 @@ fn a_learner_acts_on_the_reports_of_a_majority_and_on_no_fewer() {
 #[ignore = "long"]
 fn the_other_scenarios_of_learners_hold_in_every_state() {
     check_scenarios(learner_scenarios(), |index| index > 0);
+}
+
+/// The scenarios of rule 29. One node has two transactions with a common key. The third client uses the first one's other key.
+fn pipeline_scenarios() -> Vec<Scenario> {
+    let scenario = |name, home, third: Option<(usize, ClientRequest)>, budget| Scenario {
+        name,
+        drops_messages_to_node_2: third.is_some(),
+        clients: [(home, adds(&["x", "y"])), (home, adds(&["x", "z"]))].into_iter().chain(third).collect(),
+        budget,
+        ..conditional_scenarios().remove(0)
+    };
+    let (none, add) = (Budget::default(), ClientRequest::Update("y", Update::always(Change::Add(1))));
+    vec![
+        scenario("a pipeline whose messages overtake each other", 0, None, Budget { overtaking: 1, ..none }),
+        scenario("a pipeline and a rival", 0, Some((1, adds(&["x", "y"]))), none),
+        scenario("a pipeline and a single write", 1, Some((0, add)), Budget { ticks: 1, ..none }),
+        scenario("a pipeline whose proposer crashes", 0, Some((1, reads(&["y", "z"]))), Budget { crashes: 1, ..none }),
+        scenario("a pipeline whose replica crashes", 1, None, Budget { crashes: 1, ..none }),
+        Scenario { learner: Some(2), ..scenario("a pipeline with a learner", 0, None, none) },
+    ]
+}
+
+#[test]
+fn a_successor_is_accepted_only_where_its_predecessor_is_settled() {
+    check_scenarios(pipeline_scenarios(), |index| index == 0);
+    for (fault, index) in [(Fault::MissedPredecessorIgnored, 0), (Fault::NoOwnNote, 0), (Fault::RefusedLearnIgnored, 1)]
+    {
+        let result = explore(&Scenario { fault: Some(fault), ..pipeline_scenarios().remove(index) }, STATES_MAX);
+        assert!(result.is_err(), "no check catches {fault:?}");
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn the_other_scenarios_of_pipelines_hold_in_every_state() {
+    check_scenarios(pipeline_scenarios(), |index| index > 0);
 }
 
 impl Writers for (&Scenario, State) {

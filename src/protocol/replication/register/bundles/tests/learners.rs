@@ -15,6 +15,8 @@ use crate::types::Ballot;
 pub(super) struct SentReports {
     votes: BTreeMap<Ballot, BTreeSet<usize>>,
     notes: BTreeMap<Ballot, BTreeSet<usize>>,
+    /// The id of each bundle that was proposed, by the ballots of its rounds.
+    ids: BTreeMap<Ballot, Ballot>,
     /// What a node has done without a majority's reports.
     pub(super) harm: Option<&'static str>,
 }
@@ -27,6 +29,18 @@ impl SentReports {
             Some(BundleBody::Noted(ballot)) => self.notes.entry(*ballot).or_default().insert(packet.from),
             _ => false,
         };
+    }
+
+    pub(super) fn on_proposed(&mut self, bundle: &Bundle) {
+        self.ids.insert(bundle.ballot, bundle.id);
+    }
+
+    /// Whether this ballot is of a bundle that a majority has noted in none of its rounds.
+    pub(super) fn is_unsettled(&self, ballot: Ballot, replica_set: &ReplicaSet) -> bool {
+        self.ids.get(&ballot).is_some_and(|id| {
+            let mut rounds = self.ids.iter().filter(|(_, other)| *other == id);
+            !rounds.any(|(round, _)| is_majority(replica_set, self.notes.get(round)))
+        })
     }
 }
 
@@ -61,7 +75,6 @@ impl World {
         let (n, sent) = (packet.from, &mut self.sent_reports);
         let replica_set = self.nodes[n].proposer.electors(&shard());
         let (BundleBody::Accepted(ballot) | BundleBody::Noted(ballot)) = *report else { return };
-        sent.add(packet);
         if matches!(report, BundleBody::Noted(_)) && !is_majority(&replica_set, sent.votes.get(&ballot)) {
             sent.harm = Some("a bundle is noted before it is chosen");
         }

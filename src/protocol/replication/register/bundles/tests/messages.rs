@@ -156,11 +156,15 @@ impl World {
 
     /// What a conditional Accept is to node `n`.
     fn accept_or_prepare(&mut self, n: usize, bundle: Bundle) -> BundleBody {
+        self.learn_predecessors(n, &bundle);
         let stored: Vec<_> = bundle.keys().map(|key| self.stored(n, key)).collect();
         let (now, mut compared) = (self.now(n), bundle.clone());
-        for (key, record) in &mut compared.records {
+        for ((key, record), stored) in compared.records.iter_mut().zip(&stored) {
             match self.fault {
-                Some(Fault::BasesNotCompared) => record.lineage = Lineage::built_on(bundle.ballot, &record.lineage),
+                Some(Fault::BasesNotCompared) => record.lineage = Lineage::built_on(Ballot(i64::MAX), &record.lineage),
+                Some(Fault::MissedPredecessorIgnored) => {
+                    record.lineage = Lineage::built_on(record.lineage.0[0].min(stored.ballot()), &Lineage::default());
+                }
                 Some(Fault::IntentsNotCompared) => {
                     self.nodes[n].acceptor.remove_intent_up_to(&address(key), bundle.ballot);
                 }
@@ -185,6 +189,9 @@ impl World {
                 bundle.records.retain(|(_, record)| record.op != Op::Del);
             }
             (BundleBody::Learn(bundle), Some(Fault::NotedByProposerOnly)) if from != to => {
+                return self.send_now(to, from, Payload::of_bundle(BundleBody::Noted(bundle.ballot)));
+            }
+            (BundleBody::Learn(bundle), Some(Fault::NoOwnNote)) if from == to => {
                 return self.send_now(to, from, Payload::of_bundle(BundleBody::Noted(bundle.ballot)));
             }
             (BundleBody::Accepted(ballot), Some(Fault::AnsweredAfterOneVote)) => {
@@ -239,6 +246,7 @@ impl World {
             }
             _ => {
                 node.proposer.on_bundle_message(now, from, message.clone());
+                self.allow_successors(to, ballot);
                 return self.hear_report(from, to, &message);
             }
         };

@@ -4,6 +4,7 @@
 //!   the cluster   world, driver, messages   nodes, disks and network      table        a node's shard file
 //!                 changes                   changes of voters             gc, outbox   garbage collection, local writes
 //!                 learners                  nodes that hear the replicas' reports
+//!                 pipeline                  bundles that follow an unsettled one
 //!   the clients   bank                      a workload, and the checks of its answers
 //!   the tests     random                    random orders of events       exhaustive   every order, in small scenarios
 //!                 scripted                  particular orders             contention   progress of competing writers
@@ -19,6 +20,7 @@ mod gc;
 mod learners;
 mod messages;
 mod outbox;
+mod pipeline;
 mod random;
 mod scripted;
 mod table;

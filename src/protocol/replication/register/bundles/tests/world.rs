@@ -114,6 +114,12 @@ pub(super) enum Fault {
     NotedOnOwnVote,
     /// Rule 27: a learner settles a bundle once a single replica has noted it.
     SettledOnOneNote,
+    /// Rule 29: a replica that has missed the predecessor accepts its successor.
+    MissedPredecessorIgnored,
+    /// Rule 29: a replica settles the predecessor although it has refused to note it.
+    RefusedLearnIgnored,
+    /// Rule 29: the proposer sends a successor although its own replica has not noted the predecessor.
+    NoOwnNote,
     /// Epochs: a joint epoch ends although no rows were compared.
     NoComparison,
     /// Epochs: rows are compared while an old voter's votes are open.
