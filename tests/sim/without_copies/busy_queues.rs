@@ -97,6 +97,23 @@ pub(super) fn are_read_together(world: &mut Pods) {
     }
 }
 
+/// The proposer's messages are lost for longer than a step may take. Both of its rounds then start over, on the same keys.
+pub(super) fn outlast_a_stall(world: &mut Pods) {
+    slow_links(world);
+    for stall in 40..48 {
+        let mut producers = add_jobs(world, 0, stall);
+        (1..VOTERS).for_each(|other| world.weather.cut(&world.name(0), &world.name(other)));
+        producers.extend(add_jobs(world, 0, stall + 10));
+        world.weather.mend();
+        let mended = story::now();
+        for mut producer in producers {
+            let (ended, said) = world.hear(&mut producer, 1, "a job");
+            let took = ended.saturating_sub(mended);
+            check(id_in(&said[0]).is_some(), || format!("a job has got {said:?}, {took:?} after the stall"));
+        }
+    }
+}
+
 /// Each voter in turn loses its power while all nodes add jobs. One of them is the home.
 pub(super) fn lose_and_double_nothing(world: &mut Pods) {
     let (mut acknowledged, mut sent) = (BTreeSet::new(), 0);

@@ -71,9 +71,10 @@ const COSTS_WITH_COPIES: [Episode; 7] = [
     ("with copies, a write that has failed holds nothing up", copies::failed_writes_are_dropped),
 ];
 
-const FAULTS: [Episode; 10] = [
+const FAULTS: [Episode; 11] = [
     ("a dead home is waited for once", outage::dead_home_is_waited_for_once),
     ("a busy queue outlives its home", busy_queues::lose_and_double_nothing),
+    ("a busy queue outlasts a stall", busy_queues::outlast_a_stall),
     ("a long command outlives its home", long_commands::run_once),
     ("a pop's home loses its majority", queues::home_loses_its_majority),
     ("a pop of a group is woken by any change", queues::consumers_are_woken),
