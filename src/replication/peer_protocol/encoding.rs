@@ -9,14 +9,47 @@ use serde::Deserialize;
 
 use super::{BatchHeader, PeerBatch, PeerMessage, older};
 use crate::messagepack::{self, at_most};
+use crate::replication::register::{PackedReader, PackedWriter};
 use crate::replication::wire::{BATCH_MESSAGES_MAX, Batch, Malformed};
 
 /// No MessagePack value begins with this byte, so no request of an older peer does.
 const MARKER: u8 = 0xc1;
+/// The encoded beginnings of the messages that every transaction sends. They too are written and read by hand.
+const BUNDLE: &[u8] = b"\x81\xa6Bundle";
+const CONDITIONAL_ACCEPT: &[u8] = b"\x81\xb1ConditionalAccept";
 
 #[derive(Deserialize)]
 #[serde(transparent)]
 struct OtherMessages(#[serde(deserialize_with = "at_most::<_, _, BATCH_MESSAGES_MAX>")] Vec<PeerMessage>);
+
+fn write_others(writer: &mut PackedWriter<'_>, others: &[PeerMessage]) -> Result<(), rmp_serde::encode::Error> {
+    writer.list(others.len())?;
+    others.iter().try_for_each(|message| match message {
+        PeerMessage::Bundle(message) => writer.put(BUNDLE).bundle_message(message).map(drop),
+        PeerMessage::ConditionalAccept(bundle) => writer.put(CONDITIONAL_ACCEPT).bundle(bundle).map(drop),
+        _ => writer.via_serde(message),
+    })
+}
+
+/// Leaves `bytes` at what follows the list.
+fn read_others(bytes: &mut &[u8]) -> Result<Vec<PeerMessage>, Malformed> {
+    let mut reader = PackedReader::new(bytes);
+    let others = reader.list_of(BATCH_MESSAGES_MAX, |reader| {
+        if reader.skip(BUNDLE).is_some() {
+            reader.bundle_message().map(PeerMessage::Bundle)
+        } else if reader.skip(CONDITIONAL_ACCEPT).is_some() {
+            reader.bundle().map(PeerMessage::ConditionalAccept)
+        } else {
+            reader.via_serde()
+        }
+    });
+    let Some(others) = others else {
+        // A later release may have added a field.
+        return Ok(messagepack::decode_next::<OtherMessages>(bytes).map_err(Malformed::because)?.0);
+    };
+    *bytes = reader.rest();
+    Ok(others)
+}
 
 impl PeerBatch {
     /// Appends the batch to `encoded`, in the form that a peer of this protocol `version` reads. The batch stays as it is.
@@ -24,7 +57,7 @@ impl PeerBatch {
         if older::is_needed(version) {
             return older::encode_batch(self, encoded);
         }
-        rmp_serde::encode::write_named(&mut encoded, &self.others).map_err(Malformed::because)?;
+        write_others(&mut PackedWriter(&mut encoded), &self.others).map_err(Malformed::because)?;
         let BatchHeader { epoch, wall, correction } = self.header;
         // `Batch` has to own the messages, so they are lent to it.
         let batch =
@@ -37,14 +70,8 @@ impl PeerBatch {
     /// Reads a batch of any version, from the member in slot `sender` if it is one.
     pub(in crate::replication) fn decode(mut bytes: &[u8], sender: Option<usize>) -> Result<Self, Malformed> {
         let others = match bytes {
-            // MessagePack's empty list, and the first bytes of the other lists. Older peers begin with a map.
-            [0x90, rest @ ..] => {
-                bytes = rest;
-                Vec::new()
-            }
-            [0x91..=0x9f | 0xdc | 0xdd, ..] => {
-                messagepack::decode_next::<OtherMessages>(&mut bytes).map_err(Malformed::because)?.0
-            }
+            // The first bytes of MessagePack's lists. Older peers begin with a map.
+            [0x90..=0x9f | 0xdc | 0xdd, ..] => read_others(&mut bytes)?,
             _ => return older::decode_batch(bytes, sender),
         };
         let Batch { epoch, wall, correction, messages, .. } = Batch::decode(bytes)?;

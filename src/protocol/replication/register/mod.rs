@@ -76,8 +76,7 @@ pub use leases::{
 };
 pub(super) use lost::ALL_BALLOTS;
 pub use message::{Address, Body, Message, Refusal};
-pub(super) use packed::PackedReader;
-pub use packed::PackedWriter;
+pub use packed::{PackedReader, PackedWriter};
 pub use proposer::{Proposer, ProposerCounts};
 pub use proposer_config::ProposerConfig;
 pub use record::{LINEAGE_MAX, Lineage, LocalWrite, Record, Vote};

@@ -1,13 +1,11 @@
 //! Protocol invariants that a node checks at run time, in every build. A broken one means a bug, and the node stops
 //! voting so that the damage does not spread. The rule numbers are those of docs/protocol.md.
 
-use std::collections::HashMap;
-
 use super::bundles::{BundleBody, BundleMessage};
 use super::message::{Address, Body, Message};
 use super::record::Record;
 use super::sealed::Lsn;
-use crate::types::{Ballot, Key, ShardId};
+use crate::types::{Ballot, Key, KeyMap, ShardId};
 
 /// A broken invariant. Its message is shown to all clients, so it does not name the key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -74,7 +72,7 @@ pub(super) enum BundleEntry {
 }
 
 /// The entries about bundles that wait for a sync, by the bundle's ballot. Each has its journal position, and one of the bundle's keys.
-pub(super) type UnsyncedBundleEntries = HashMap<(Ballot, BundleEntry), (Lsn, Key)>;
+pub(super) type UnsyncedBundleEntries = KeyMap<(Ballot, BundleEntry), (Lsn, Key)>;
 
 /// Like [`check_outgoing`], for a message about several keys. The votes for bundles and the notes that it reports must be on disk.
 pub(super) fn check_outgoing_bundle(

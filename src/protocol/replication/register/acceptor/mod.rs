@@ -211,7 +211,7 @@ impl Acceptor {
             keys: KeyMap::default(),
             refused_upto_by_shard: restored.refused,
             bundles: Bundles::restored(restored.bundles),
-            unsynced_bundle_entries: HashMap::new(),
+            unsynced_bundle_entries: UnsyncedBundleEntries::default(),
             lineages,
             pending_record_count: restored.pending.len(),
             pending_bytes: restored.pending.iter().map(|(_, record)| record.op.value_bytes()).sum(),

@@ -71,6 +71,8 @@ impl Proposer {
                 replicas.filter(|replica| !round.phase.has_agreed(*replica)).collect()
             }
             (BundleBody::Accept(_), Conditional::Confirmed) => vec![me],
+            // A replica may have noted the bundle unasked (rule 27).
+            (BundleBody::Learn(_), _) => replicas.filter(|replica| !round.phase.has_agreed(*replica)).collect(),
             _ => replicas.collect(),
         }
     }

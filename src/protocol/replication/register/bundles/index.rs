@@ -4,7 +4,6 @@
 //! its keys, which blocks single-key rounds. A key has at most one intent, so a newer bundle takes the key from an older one. A bundle that
 //! has lost all its intents is dropped.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use super::heavy::settling_grace;
@@ -45,7 +44,7 @@ impl UnsettledBundle {
 #[cfg_attr(test, derive(Clone))]
 pub(in crate::replication::register) struct Bundles {
     /// By shard and bundle id. The id is the ballot of the round that first proposed the bundle, and stays the same in later rounds.
-    pub(super) by_id: HashMap<(ShardId, Ballot), UnsettledBundle>,
+    pub(super) by_id: KeyMap<(ShardId, Ballot), UnsettledBundle>,
     /// For each key with an intent, the id of its bundle.
     pub(super) intents: KeyMap<Address, Ballot>,
 }

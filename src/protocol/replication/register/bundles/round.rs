@@ -7,7 +7,7 @@
 //! - A *transaction* is *large* if it has over 128 keys or 4 MiB. This is known from the start.
 //! - A *round* is *heavy* once one of its messages has 1 MiB or more, which may be due to another transaction's bundle that it has found.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::replication::register::record::{Record, Vote};
 use crate::replication::register::updates::OpId;
 use crate::store::Rejection;
 use crate::store::transaction::{KEY_COST_BYTES, SMALL_KEYS_MAX, Transaction, TransactionOutcome};
-use crate::types::{Ballot, Key, ShardId};
+use crate::types::{Ballot, Key, KeyMap, ShardId};
 
 /// The rounds over several keys of one proposer.
 #[derive(Debug, Default)]
@@ -34,7 +34,7 @@ pub(in crate::replication::register) struct Transactions {
     /// The jobs whose keys another job of this node is using, oldest first.
     pub(super) waiting: VecDeque<RoundJob>,
     /// The keys of the running rounds, each with the number of rounds that have it. Only a pipeline makes that more than one.
-    pub(super) busy: HashMap<Address, usize>,
+    pub(super) busy: KeyMap<Address, usize>,
     /// A waiting job has free keys, and lets a single-key round begin first (`pipeline.rs`).
     pub(super) yields_to_updates: bool,
     /// A moving average of how long a majority takes to promise.
@@ -53,7 +53,7 @@ impl std::hash::Hash for Transactions {
             (ballot, &job.transaction, job.purpose, job.clears_bundle, keys, phase, tries, refused).hash(into);
             (conditional, accepted_by, predecessors).hash(into);
         }
-        self.waiting.len().hash(into);
+        (self.waiting.len(), self.yields_to_updates).hash(into);
         self.waiting.iter().for_each(|job| (&job.transaction, job.purpose, job.may_be_successor).hash(into));
     }
 }

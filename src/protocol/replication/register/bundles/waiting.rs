@@ -1,13 +1,13 @@
 //! The keys that waiting transactions block, so that later transactions do not overtake them. The set is rebuilt whenever any
 //! transaction begins or ends, so a large waiting transaction must cost no more than a small one.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use super::address;
 use super::round::RoundJob;
 use crate::replication::register::message::Address;
-use crate::types::{Key, ShardId};
+use crate::types::{Key, KeyMap, ShardId};
 
 /// The keys of the transactions that are ahead in the queue, and still have to wait.
 #[derive(Default)]
@@ -42,7 +42,7 @@ impl BlockedKeys {
 
     /// Whether `job` has to wait, because one of its keys is in this set, or is `busy` in a running transaction. The search starts at
     /// `job.blocked_at`, the index of the key that blocked it last time, and wraps around.
-    pub(super) fn blocks(&self, job: &mut RoundJob, busy: &HashMap<Address, usize>) -> bool {
+    pub(super) fn blocks(&self, job: &mut RoundJob, busy: &KeyMap<Address, usize>) -> bool {
         let is_taken = |key: &Key| {
             let address = address(&job.shard, key);
             busy.contains_key(&address) || self.contains(&address)

@@ -11,6 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::acceptor::Entry;
+use super::bundles::{BUNDLE_KEYS_MAX, Bundle, BundleBody, BundleMessage};
 use super::message::{Address, Body, Message};
 use super::record::{LINEAGE_MAX, Lineage, Record};
 use crate::messagepack;
@@ -32,25 +33,38 @@ const STR_32: u8 = 0xdb;
 const ARRAY_16: u8 = 0xdc;
 const ARRAY_32: u8 = 0xdd;
 
-/// The encoded beginnings of a list of two, a `Record`, an `Op::Put`, and two kinds of `Entry`.
+/// The encoded beginnings of a list of two, a `Record`, an `Op::Put`, and some kinds of `Entry`.
 const PAIR: &[u8] = &[FIXARRAY + 2];
 const RECORD: &[u8] = &[FIXARRAY + 4];
 const PUT: &[u8] = b"\x81\xa1p";
 const ACCEPTED_ENTRY: &[u8] = b"\x81\xa1a\x92";
 const COMMITTED_ENTRY: &[u8] = b"\x81\xa1c\x92";
+const BUNDLED_ENTRY: &[u8] = b"\x81\xa2ba";
+const NOTED_ENTRY: &[u8] = b"\x81\xa2bn\x92";
+const SETTLED_ENTRY: &[u8] = b"\x81\xa2bs\x92";
 /// The encoded bytes of a message body before its record or ballot, and after it. As JSON, the first two are `{"Accept": {"record": _,
 /// "next": null}}` and `{"Accepted": {"ballot": _, "granted": false}}`.
 const ACCEPT: [&[u8]; 2] = [b"\x81\xa6Accept\x82\xa6record", b"\xa4next\xc0"];
 const ACCEPTED: [&[u8]; 2] = [b"\x81\xa8Accepted\x82\xa6ballot", b"\xa7granted\xc2"];
 const COMMIT: &[u8] = b"\x81\xa6Commit\x81\xa6ballot";
 const CHOSEN: &[u8] = b"\x81\xa6Chosen\x81\xa6record";
+/// The bytes before each field of a `Bundle` and of a `BundleMessage`.
+const BUNDLE: [&[u8]; 4] = [b"\x84\xa1s", b"\xa1i", b"\xa1b", b"\xa1r"];
+const BUNDLE_MESSAGE: [&[u8]; 2] = [b"\x82\xa1s", b"\xa1m"];
+/// The beginnings of the usual kinds of `BundleBody`.
+const BUNDLE_ACCEPT: &[u8] = b"\x81\xa6Accept";
+const BUNDLE_ACCEPTED: &[u8] = b"\x81\xa8Accepted";
+const BUNDLE_LEARN: &[u8] = b"\x81\xa5Learn";
+const BUNDLE_NOTED: &[u8] = b"\x81\xa5Noted";
+const BUNDLE_SETTLED: &[u8] = b"\x81\xa7Settled";
+const BUNDLE_CHOSEN: &[u8] = b"\x81\xa6Chosen";
 
 /// Appends to a buffer what `rmp_serde::encode::write_named` would.
 pub struct PackedWriter<'a>(pub &'a mut Vec<u8>);
 
 impl PackedWriter<'_> {
     /// Writes any value through rmp-serde.
-    pub(in crate::replication) fn via_serde(&mut self, value: &impl Serialize) -> Result<(), Error> {
+    pub fn via_serde(&mut self, value: &impl Serialize) -> Result<(), Error> {
         rmp_serde::encode::write_named(self.0, value)
     }
 
@@ -84,13 +98,39 @@ impl PackedWriter<'_> {
         match entry {
             Entry::Accepted(address, record) => self.put(ACCEPTED_ENTRY).address(address)?.record(record)?,
             Entry::Committed(address, ballot) => self.put(COMMITTED_ENTRY).address(address)?.ballot(*ballot)?,
+            Entry::Bundled(bundle) => self.put(BUNDLED_ENTRY).bundle(bundle)?,
+            Entry::Noted(shard, id) => self.put(NOTED_ENTRY).shard(shard)?.ballot(*id)?,
+            Entry::Settled(shard, id) => self.put(SETTLED_ENTRY).shard(shard)?.ballot(*id)?,
             _ => return self.via_serde(entry),
         };
         Ok(())
     }
 
     fn address(&mut self, Address { shard, key }: &Address) -> Result<&mut Self, Error> {
-        self.put(PAIR).put(PAIR).text(shard.org.as_str())?.text(shard.namespace.as_str())?.text(key.as_str())
+        self.put(PAIR).shard(shard)?.text(key.as_str())
+    }
+
+    fn shard(&mut self, ShardId { org, namespace }: &ShardId) -> Result<&mut Self, Error> {
+        self.put(PAIR).text(org.as_str())?.text(namespace.as_str())
+    }
+
+    pub fn bundle_message(&mut self, BundleMessage { shard, body }: &BundleMessage) -> Result<&mut Self, Error> {
+        self.put(BUNDLE_MESSAGE[0]).shard(shard)?.put(BUNDLE_MESSAGE[1]);
+        match body {
+            BundleBody::Accept(bundle) => self.put(BUNDLE_ACCEPT).bundle(bundle),
+            BundleBody::Accepted(ballot) => self.put(BUNDLE_ACCEPTED).ballot(*ballot),
+            BundleBody::Learn(bundle) => self.put(BUNDLE_LEARN).bundle(bundle),
+            BundleBody::Noted(ballot) => self.put(BUNDLE_NOTED).ballot(*ballot),
+            BundleBody::Settled(id) => self.put(BUNDLE_SETTLED).ballot(*id),
+            BundleBody::Chosen(bundle) => self.put(BUNDLE_CHOSEN).bundle(bundle),
+            _ => self.via_serde(body).map(|()| self),
+        }
+    }
+
+    pub fn bundle(&mut self, Bundle { shard, id, ballot, records }: &Bundle) -> Result<&mut Self, Error> {
+        self.put(BUNDLE[0]).shard(shard)?.put(BUNDLE[1]).ballot(*id)?.put(BUNDLE[2]).ballot(*ballot)?;
+        self.put(BUNDLE[3]).list(records.len())?;
+        records.iter().try_fold(self, |writer, (key, record)| writer.put(PAIR).text(key.as_str())?.record(record))
     }
 
     fn record(&mut self, Record { ballot, upd, op, lineage }: &Record) -> Result<&mut Self, Error> {
@@ -118,7 +158,7 @@ impl PackedWriter<'_> {
     }
 
     /// Writes the header of a list. The caller writes the elements.
-    fn list(&mut self, length: usize) -> Result<(), Error> {
+    pub fn list(&mut self, length: usize) -> Result<(), Error> {
         match u32::try_from(length).map_err(|_| Error::UnknownLength)?.to_be_bytes() {
             [0, 0, 0, short @ ..16] => self.put(&[FIXARRAY + short]),
             [0, 0, high, low] => self.put(&[ARRAY_16, high, low]),
@@ -127,8 +167,9 @@ impl PackedWriter<'_> {
         Ok(())
     }
 
+    /// Appends bytes that are encoded already.
     #[inline]
-    fn put(&mut self, bytes: &[u8]) -> &mut Self {
+    pub fn put(&mut self, bytes: &[u8]) -> &mut Self {
         self.0.extend_from_slice(bytes);
         self
     }
@@ -136,24 +177,26 @@ impl PackedWriter<'_> {
 
 /// Reads what a [`PackedWriter`] wrote. `None` means only that the bytes are in another form, or are invalid. The caller then reads
 /// the whole batch again with rmp-serde.
-pub(in crate::replication) struct PackedReader<'a> {
+pub struct PackedReader<'a> {
     rest: &'a [u8],
     /// The last message's shard and its bytes. The next message is usually for the same shard, which then needs no parsing.
     shard: Option<(&'a [u8], ShardId)>,
 }
 
 impl<'a> PackedReader<'a> {
-    pub(in crate::replication) fn new(bytes: &'a [u8]) -> Self {
+    #[must_use]
+    pub fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes, shard: None }
     }
 
     /// What has not been read.
-    pub(in crate::replication) fn rest(&self) -> &'a [u8] {
+    #[must_use]
+    pub fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
     /// Reads any value through rmp-serde. Meant for small values: the bytes of a large one would be copied twice.
-    pub(in crate::replication) fn via_serde<T: DeserializeOwned>(&mut self) -> Option<T> {
+    pub fn via_serde<T: DeserializeOwned>(&mut self) -> Option<T> {
         messagepack::decode_next(&mut self.rest).ok()
     }
 
@@ -168,29 +211,72 @@ impl<'a> PackedReader<'a> {
     }
 
     pub(in crate::replication) fn messages(&mut self, count_max: usize) -> Option<Vec<Message>> {
+        self.list_of(count_max, |reader| Some(Message { address: reader.skip(PAIR)?.address()?, body: reader.body()? }))
+    }
+
+    /// Reads a list, unless it is longer than `count_max`.
+    pub fn list_of<T>(&mut self, count_max: usize, element: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
         let count = self.list().filter(|count| *count <= count_max)?;
-        let mut messages = Vec::with_capacity(count.min(messagepack::PREALLOCATED_ENTRIES_MAX));
+        let mut elements = Vec::with_capacity(count.min(messagepack::PREALLOCATED_ENTRIES_MAX));
         for _ in 0..count {
-            messages.push(Message { address: self.skip(PAIR)?.address()?, body: self.body()? });
+            elements.push(element(self)?);
         }
-        Some(messages)
+        Some(elements)
     }
 
     fn address(&mut self) -> Option<Address> {
-        let start = self.skip(PAIR)?.rest;
-        let shard = match &self.shard {
-            Some((bytes, shard)) if start.starts_with(bytes) => {
-                self.rest = start.get(bytes.len()..)?;
-                shard.clone()
-            }
-            _ => {
-                let org = Org::of_any(self.skip(PAIR)?.text()?).ok()?;
-                let shard = ShardId { org, namespace: Namespace::parse(self.text()?).ok()? };
-                self.shard = Some((start.get(..start.len() - self.rest.len())?, shard.clone()));
-                shard
-            }
-        };
-        Some(Address { shard, key: Key::parse_stored(self.text()?).ok()? })
+        Some(Address { shard: self.skip(PAIR)?.shard()?, key: self.key()? })
+    }
+
+    fn key(&mut self) -> Option<Key> {
+        Key::parse_stored(self.text()?).ok()
+    }
+
+    fn shard(&mut self) -> Option<ShardId> {
+        let start = self.rest;
+        if let Some((bytes, shard)) = &self.shard
+            && let Some(rest) = start.strip_prefix(*bytes)
+        {
+            self.rest = rest;
+            return Some(shard.clone());
+        }
+        let org = Org::of_any(self.skip(PAIR)?.text()?).ok()?;
+        let shard = ShardId { org, namespace: Namespace::parse(self.text()?).ok()? };
+        self.shard = Some((start.get(..start.len() - self.rest.len())?, shard.clone()));
+        Some(shard)
+    }
+
+    pub fn bundle_message(&mut self) -> Option<BundleMessage> {
+        let shard = self.skip(BUNDLE_MESSAGE[0])?.shard()?;
+        Some(BundleMessage { shard, body: self.skip(BUNDLE_MESSAGE[1])?.bundle_body()? })
+    }
+
+    fn bundle_body(&mut self) -> Option<BundleBody> {
+        if self.skip(BUNDLE_ACCEPTED).is_some() {
+            self.ballot().map(BundleBody::Accepted)
+        } else if self.skip(BUNDLE_SETTLED).is_some() {
+            self.ballot().map(BundleBody::Settled)
+        } else if self.skip(BUNDLE_NOTED).is_some() {
+            self.ballot().map(BundleBody::Noted)
+        } else if self.skip(BUNDLE_LEARN).is_some() {
+            self.bundle().map(BundleBody::Learn)
+        } else if self.skip(BUNDLE_ACCEPT).is_some() {
+            self.bundle().map(BundleBody::Accept)
+        } else if self.skip(BUNDLE_CHOSEN).is_some() {
+            self.bundle().map(BundleBody::Chosen)
+        } else {
+            self.via_serde()
+        }
+    }
+
+    pub fn bundle(&mut self) -> Option<Bundle> {
+        let keyed_record = |reader: &mut Self| Some((reader.skip(PAIR)?.key()?, reader.record()?));
+        Some(Bundle {
+            shard: self.skip(BUNDLE[0])?.shard()?,
+            id: self.skip(BUNDLE[1])?.ballot()?,
+            ballot: self.skip(BUNDLE[2])?.ballot()?,
+            records: self.skip(BUNDLE[3])?.list_of(BUNDLE_KEYS_MAX, keyed_record)?,
+        })
     }
 
     fn body(&mut self) -> Option<Body> {
@@ -294,7 +380,7 @@ impl<'a> PackedReader<'a> {
 
     /// Passes over these bytes, if they come next.
     #[inline]
-    fn skip(&mut self, bytes: &[u8]) -> Option<&mut Self> {
+    pub fn skip(&mut self, bytes: &[u8]) -> Option<&mut Self> {
         self.rest = self.rest.strip_prefix(bytes)?;
         Some(self)
     }

@@ -60,11 +60,37 @@ fn message() -> impl Strategy<Value = Message> {
     (address(), body).prop_map(|(address, body)| Message { address, body })
 }
 
+fn bundle() -> impl Strategy<Value = Bundle> {
+    let records = vec((address().prop_map(|address| address.key), record()), 0..3);
+    (address(), ballot(), ballot(), records).prop_map(|(Address { shard, .. }, id, ballot, records)| Bundle {
+        shard,
+        id,
+        ballot,
+        records,
+    })
+}
+
+fn bundle_message() -> impl Strategy<Value = BundleMessage> {
+    let body = prop_oneof![
+        bundle().prop_map(BundleBody::Accept),
+        bundle().prop_map(BundleBody::Learn),
+        bundle().prop_map(BundleBody::Chosen),
+        ballot().prop_map(BundleBody::Accepted),
+        ballot().prop_map(BundleBody::Noted),
+        ballot().prop_map(BundleBody::Settled),
+        (ballot(), address()).prop_map(|(ballot, address)| BundleBody::Prepare { ballot, keys: vec![address.key] }),
+    ];
+    (address(), body).prop_map(|(Address { shard, .. }, body)| BundleMessage { shard, body })
+}
+
 fn entry() -> impl Strategy<Value = Entry> {
     prop_oneof![
         (address(), record()).prop_map(|(address, record)| Entry::Accepted(address, record)),
         (address(), record()).prop_map(|(address, record)| Entry::Chosen(address, record)),
         (address(), ballot()).prop_map(|(address, ballot)| Entry::Committed(address, ballot)),
+        bundle().prop_map(Entry::Bundled),
+        (address(), ballot()).prop_map(|(address, id)| Entry::Noted(address.shard, id)),
+        (address(), ballot()).prop_map(|(address, id)| Entry::Settled(address.shard, id)),
     ]
 }
 
@@ -90,6 +116,24 @@ proptest! {
         let mut reader = PackedReader::new(&bytes);
         prop_assert!(reader.messages(17).is_some_and(|read| by_serde(&read) == bytes));
         prop_assert!(reader.rest().is_empty());
+    }
+
+    #[test]
+    fn bundle_messages_are_written_and_read_as_by_serde(
+        message in bundle_message(),
+        changes in vec((any::<Index>(), any::<u8>()), 32),
+    ) {
+        let mut whole = Vec::new();
+        PackedWriter(&mut whole).bundle_message(&message).unwrap();
+        prop_assert!(whole == by_serde(&message));
+        prop_assert!(PackedReader::new(&whole).bundle_message().is_some_and(|read| by_serde(&read) == whole));
+        for (offset, byte) in changes {
+            let mut changed = whole.clone();
+            *offset.get_mut(&mut changed) = byte;
+            if let Some(read) = PackedReader::new(&changed).bundle_message() {
+                prop_assert!(by_serde(&read) == by_serde(&messagepack::decode::<BundleMessage>(&changed).unwrap()));
+            }
+        }
     }
 
     #[test]
