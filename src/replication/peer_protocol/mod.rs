@@ -78,6 +78,9 @@ pub(crate) enum PeerMessage {
     /// From a proposer to the replicas: a Prepare of this ballot follows once its ceiling is on disk, so theirs may rise meanwhile (rule 2).
     /// Not answered, and not sent to peers before version 14.
     ExpectPrepare(Ballot),
+    /// From a replica to a node whose request it has held back in vain: the proposer of the bundle with this id has not settled it, and may
+    /// be gone (rule 26). Not answered, and not sent to peers before version 14.
+    Overdue(Ballot),
     /// From an observer to one replica, which passes these announcements of chosen records on to the other observers. Not answered.
     Relay(
         #[serde(deserialize_with = "at_most::<_, _, BATCH_MESSAGES_MAX>")] Vec<Message>,

@@ -109,8 +109,11 @@ fn calls() -> Vec<(PeerMessage, &'static str)> {
 
 /// The messages that release 0.4.0 does not know.
 const LATER_CALLS: [PeerMessage; 1] = [PeerMessage::LongRequest];
-const LATER_IN_BATCHES: [PeerMessage; 2] =
-    [PeerMessage::ExpectPrepare(Ballot(1)), PeerMessage::Learners(Ballot(1), BTreeSet::new())];
+const LATER_IN_BATCHES: [PeerMessage; 3] = [
+    PeerMessage::ExpectPrepare(Ballot(1)),
+    PeerMessage::Overdue(Ballot(1)),
+    PeerMessage::Learners(Ballot(1), BTreeSet::new()),
+];
 
 fn encode_alone(message: &PeerMessage, version: u16) -> Bytes {
     PeerBatch::new(HEADER, [message.clone()]).encode(version, Vec::new()).unwrap()

@@ -18,6 +18,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::files::BundleHandling;
 use super::{Core, Effect, Task};
 use crate::blocking::in_place_if_long;
 use crate::clock::Now;
@@ -128,15 +129,15 @@ impl Core {
 
     /// Handles a `Learn` without records like a full one if this acceptor holds that round's bundle, and refuses it
     /// otherwise.
-    fn on_learn_without_records(&mut self, now: Now, from: usize, id_only: &Bundle) {
-        let (shard, ballot) = (id_only.shard.clone(), id_only.ballot);
-        if let Some(bundle) = self.rounds.unsettled_bundle(&shard, id_only.id).filter(|held| held.ballot == ballot) {
+    fn on_learn_without_records(&mut self, now: Now, from: usize, id: Ballot, learn: BundleMessage) {
+        if let Some(bundle) =
+            self.rounds.unsettled_bundle(&learn.shard, id).filter(|held| held.ballot == learn.ballot())
+        {
             let body = BundleBody::Learn(bundle.clone());
-            return self.receive_bundle(now, from, BundleMessage { shard, body });
+            return self.receive_bundle(now, from, BundleMessage { shard: learn.shard, body });
         }
         // There is no special reason for a missing bundle. The proposer treats it as a round that has lost at this replica.
-        let body = BundleBody::Refused { ballot, above: NO_HIGHER_BALLOT, why: Refusal::Outbid };
-        self.members.send_bundle(now, from, BundleMessage { shard, body });
+        self.refuse_bundle_request(now, from, learn, Refusal::Outbid);
     }
 
     /// Handles a bundle that this node's round has settled: announces it to the peers that hold the shard, and commits it here. The
@@ -197,8 +198,8 @@ impl Core {
         let accept = BundleMessage { shard: bundle.shard.clone(), body: BundleBody::Accept(bundle) };
         if accept.is_well_formed() {
             self.rounds.observe_ballot(now, accept.ballot());
-            let (epoch, is_conditional) = (self.members.epoch(), true);
-            self.run_task(now, Task::Bundle { from, epoch, address, message: accept, is_conditional });
+            let (epoch, handling) = (self.members.epoch(), BundleHandling::Conditional);
+            self.run_task(now, Task::Bundle { from, epoch, address, message: accept, handling });
         }
     }
 
@@ -207,7 +208,7 @@ impl Core {
         if let BundleBody::Learn(id_only) = &message.body
             && id_only.records.is_empty()
         {
-            return self.on_learn_without_records(now, from, id_only);
+            return self.on_learn_without_records(now, from, id_only.id, message);
         }
         let is_well_formed = message.is_well_formed();
         if !is_well_formed {
@@ -238,7 +239,8 @@ impl Core {
         if !matches!(message.body, BundleBody::Read { .. }) {
             self.rounds.observe_ballot(now, message.ballot());
         }
-        self.run_task(now, Task::Bundle { from, epoch: self.members.epoch(), address, message, is_conditional: false });
+        let (epoch, handling) = (self.members.epoch(), BundleHandling::Plain);
+        self.run_task(now, Task::Bundle { from, epoch, address, message, handling });
     }
 
     /// Passes a replica's answer to the proposer.
@@ -273,7 +275,14 @@ impl Core {
     }
 
     /// Lets the acceptor answer, unless another part of the core has a reason to refuse.
-    pub(super) fn on_bundle_request(&mut self, now: Now, from: usize, address: Address, message: BundleMessage) {
+    pub(super) fn on_bundle_request(
+        &mut self,
+        now: Now,
+        from: usize,
+        address: Address,
+        message: BundleMessage,
+        handling: BundleHandling,
+    ) {
         let keys = message.keys();
         if let Some(why) = self.bundle_refusal(&message, &keys) {
             return self.refuse_bundle_request(now, from, message, why);
@@ -286,7 +295,7 @@ impl Core {
         let stored = match self.rounds.read_rows(shard, &keys, &mut self.files) {
             Ok(Some(stored)) => stored,
             // The first key is in memory, but another one needs the closed file.
-            Ok(None) => return self.park(now, Task::Bundle { from, epoch, address, message, is_conditional: false }),
+            Ok(None) => return self.park(now, Task::Bundle { from, epoch, address, message, handling }),
             // Treat the message as lost. The sender will retry.
             Err(_) => return,
         };
@@ -297,17 +306,17 @@ impl Core {
             })
         {
             // It waits only once, since the keys of two busy queues are never free together.
-            if self.intent_waiters.is_releasing {
+            if handling == BundleHandling::AfterWait {
                 return self.refuse_bundle_request(now, from, message, Refusal::Outbid);
             }
-            let task = Task::Bundle { from, epoch, address, message, is_conditional: false };
+            let task = Task::Bundle { from, epoch, address, message, handling: BundleHandling::AfterWait };
             return self.intent_waiters.add(bundle, task, bytes);
         }
         if let BundleBody::Accept(bundle) = body {
             let records = bundle.records.iter().zip(&stored).map(|((key, record), stored)| (key, record, stored));
             if let Some(awaited) = self.leases.grantor.on_accept(now.monotonic, shard, records) {
                 let bytes = message.transfer_cost();
-                let task = Task::Bundle { from, epoch, address, message, is_conditional: false };
+                let task = Task::Bundle { from, epoch, address, message, handling };
                 return self.hold_accept(now, awaited, bytes, task);
             }
         }

@@ -4,11 +4,13 @@
 //! round that is about to settle the bundle. On a busy key, there is always such a round (rule 29). To its proposer a held request is a
 //! slow message.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{Core, Task};
 use crate::clock::Now;
+use crate::cluster::hello::VERSION_WITH_NAMED_MESSAGES;
+use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::register::Address;
 use crate::store::Stored;
 use crate::timers::SETTLED_SOON;
@@ -31,8 +33,6 @@ pub(super) struct IntentWaiters {
     /// Each request, with its size.
     by_bundle: BTreeMap<SettlingBundle, Vec<(Task, usize)>>,
     bytes: usize,
-    /// The request at hand has waited already.
-    pub(super) is_releasing: bool,
 }
 
 impl IntentWaiters {
@@ -68,11 +68,25 @@ impl Core {
             bundle.awaited_until <= now.monotonic || rounds.unsettled_bundle(&bundle.shard, bundle.id).is_none()
         };
         let released: Vec<_> = intent_waiters.by_bundle.extract_if(.., |bundle, _| is_over(bundle)).collect();
-        intent_waiters.is_releasing = true;
-        for (task, bytes) in released.into_iter().flat_map(|(_, requests)| requests) {
-            self.intent_waiters.bytes -= bytes;
-            self.run_task(now, task);
+        for (SettlingBundle { shard, id, .. }, requests) in released {
+            if self.rounds.unsettled_bundle(&shard, id).is_some() {
+                self.report_overdue(now, id, requests.iter().filter_map(|(task, _)| task.sender()).collect());
+            }
+            for (task, bytes) in requests {
+                self.intent_waiters.bytes -= bytes;
+                self.run_task(now, task);
+            }
         }
-        self.intent_waiters.is_releasing = false;
+    }
+
+    /// The bundle's proposer is usually the home. If that has died, the nodes that have waited here must not wait for it a second time.
+    fn report_overdue(&self, now: Now, id: Ballot, waiting: BTreeSet<usize>) {
+        for to in waiting {
+            if self.members.me() == Some(to) {
+                self.members.suspect_proposer(id);
+            } else if self.members.peer_speaks(to, VERSION_WITH_NAMED_MESSAGES) {
+                self.members.send_at_once(now, to, PeerMessage::Overdue(id));
+            }
+        }
     }
 }

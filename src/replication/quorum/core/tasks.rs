@@ -1,6 +1,7 @@
 //! Runs *tasks*: work that needs a key's stored row. A task runs at once if the row is in memory or in an open file. If the file is
 //! closed or slow, another thread reads it while the task is parked.
 
+use super::files::BundleHandling;
 use super::{Core, Task};
 use crate::blocking::in_place_if_long;
 use crate::clock::Now;
@@ -46,10 +47,15 @@ impl Core {
             }
             Task::Check { from, check, .. } => self.answer_check(now, &from, &check),
             Task::Bundle { epoch, .. } if epoch != self.members.epoch() => {}
-            Task::Bundle { from, address, message, is_conditional, .. } => {
+            Task::Bundle { from, address, message, handling, .. } => {
                 in_place_if_long(message.processing_cost(), || {
-                    let message = if is_conditional { self.accept_or_prepare(now, from, message) } else { message };
-                    self.on_bundle_request(now, from, address, message);
+                    let (message, handling) = match handling {
+                        BundleHandling::Conditional => {
+                            (self.accept_or_prepare(now, from, message), BundleHandling::Plain)
+                        }
+                        _ => (message, handling),
+                    };
+                    self.on_bundle_request(now, from, address, message, handling);
                 });
             }
             Task::CommitBundle { bundle, completed, .. } => {

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 
 pub(in crate::replication::quorum) use self::appender::Appender;
 use self::parked::Parked;
-pub(super) use self::parked::Task;
+pub(super) use self::parked::{BundleHandling, Task};
 use super::BOOT_SHIFT;
 use crate::replication::quorum::handles::{Handles, Subscribers};
 use crate::replication::quorum::input::Input;

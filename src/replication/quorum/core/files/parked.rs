@@ -32,15 +32,24 @@ pub(crate) enum Task {
     Install(Address, Record),
     /// Closes the key's votes up to its row, or else up to the GC floor.
     CloseVotes(Address),
-    /// A message to this node's acceptor about several keys; the address is that of the first. An `Accept` that `is_conditional` has had
-    /// no Prepare (rule 21 of docs/protocol.md).
-    Bundle { from: usize, epoch: u64, address: Address, message: BundleMessage, is_conditional: bool },
+    /// A message to this node's acceptor about several keys; the address is that of the first.
+    Bundle { from: usize, epoch: u64, address: Address, message: BundleMessage, handling: BundleHandling },
     /// A peer's check of the versions that it has read; the address is that of one of its keys.
     Check { from: NodeId, address: Address, check: Arc<Check> },
     /// A settled bundle to commit. If it is a transaction of this node, `completed` has the id and the result for its client.
     CommitBundle { address: Address, bundle: Bundle, completed: Option<(OpId, TransactionOutcome)> },
     /// A local write: journalled and answered here, and proposed later.
     LocalWrite { address: Address, op: Op, id: OpId },
+}
+
+/// How the acceptor treats a request about several keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BundleHandling {
+    Plain,
+    /// An `Accept` that has had no Prepare (rule 21 of docs/protocol.md).
+    Conditional,
+    /// A `Read` that has waited for a write intent already (rule 26).
+    AfterWait,
 }
 
 impl Task {
@@ -56,6 +65,11 @@ impl Task {
             | Self::CommitBundle { address, .. }
             | Self::Install(address, _) => address,
         }
+    }
+
+    /// The slot of the member whose message this is.
+    pub(crate) fn sender(&self) -> Option<usize> {
+        if let Self::Message { from, .. } | Self::Bundle { from, .. } = self { Some(*from) } else { None }
     }
 
     /// The keys whose rows it needs.

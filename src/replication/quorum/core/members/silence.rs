@@ -13,6 +13,7 @@ use crate::cluster::membership::Member;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::timers::COUNTED_GAP_MAX;
 use crate::timers::VOTER_SILENT_AFTER;
+use crate::types::Ballot;
 
 /// A voter that is waited for.
 pub(super) struct AwaitedVoter {
@@ -30,6 +31,13 @@ impl AwaitedVoter {
 }
 
 impl Members {
+    /// Has calls avoid the proposer of this ballot until it answers a ping.
+    pub(crate) fn suspect_proposer(&self, ballot: Ballot) {
+        if let Some(peer) = self.peers.get(&ballot.slot().replica()).filter(|peer| peer.is_connected()) {
+            self.handles.liveness.on_silent(&peer.node);
+        }
+    }
+
     /// Probes the voters that are not waited for yet.
     pub(crate) fn probe_voters(&mut self, now: Now) {
         let others = self.other_voters().map(|(slot, _)| slot);
