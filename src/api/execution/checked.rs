@@ -35,12 +35,18 @@ pub(in crate::api) enum SnapshotRead {
     Contended,
 }
 
+impl SnapshotRead {
+    pub(in crate::api) fn into_rows(self) -> Option<FoundRows> {
+        if let Self::Found(rows) = self { Some(rows) } else { None }
+    }
+}
+
 /// Committed rows of this node's copy, and what is needed to confirm them.
 pub(in crate::api) struct ReadSet {
     rows: FoundRows,
     /// The positions and versions of the rows that have to be checked.
     versions: Vec<(usize, ReadVersion)>,
-    /// The positions of the rows that have to be read by a round: they have expired, or are not remembered of a remote shard.
+    /// The positions of the rows that have to be read by a round: they have expired, or are of a remote shard, and unknown or likely outdated.
     uncheckable: Vec<usize>,
     /// The time by which the values expire.
     time: i64,
@@ -58,9 +64,22 @@ impl ReadSet {
     /// Lets leases confirm what they can (rule 20), once all rows are added. They would not cover the moment of a later round.
     pub(in crate::api) fn use_leases(&mut self, service: &Service, shard: &ShardId) {
         if let Some(fresh_reads) = service.replicator.fresh_reads().filter(|_| self.uncheckable.is_empty()) {
+            let is_changing = self.has_changing_remote_row(service, shard);
             fresh_reads.remove_leased(shard, &mut self.versions);
             service.metrics.fresh_reads.by_lease.increment((self.rows.len() - self.versions.len()) as u64);
+            // A round takes no longer than a check, and brings the newer rows.
+            if is_changing {
+                self.uncheckable.extend(self.versions.drain(..).map(|(position, _)| position));
+            }
         }
+    }
+
+    /// Without a copy, only reads bring a key's changes here. One that has changed between the last two has probably changed again.
+    fn has_changing_remote_row(&self, service: &Service, shard: &ShardId) -> bool {
+        service.peers.get().filter(|_| service.replicator.is_remote(shard)).is_some_and(|peers| {
+            let leases = peers.leases();
+            self.versions.iter().any(|(_, read)| leases.has_changed_since_last_read(shard, read))
+        })
     }
 
     /// Takes the rows for confirmed if they have these `versions`, which another node has found current during the read. The row of a single
@@ -123,6 +142,11 @@ impl ReadSet {
 /// Whether a condition looks at the version of a deletion, which a check does not confirm.
 pub(super) fn depends_on_deletions(transaction: &Transaction) -> bool {
     transaction.when.iter().any(|(_, condition)| matches!(condition, Condition::Below(_)))
+}
+
+/// Whether the keys of a read-only transaction that has failed with this error can still be read one by one.
+pub(in crate::api) fn rules_out_transaction(why: &ApiError) -> bool {
+    matches!(why, ApiError::TooLarge(_) | ApiError::Rejected(_) | ApiError::DiskFull(_))
 }
 
 impl Service {
@@ -272,9 +296,7 @@ impl Service {
         match self.try_transact(shard, read, timeout, OnConflict::ReturnToCaller).await {
             Ok(Err(_)) => return Ok(SnapshotRead::Contended),
             Ok(Ok(result)) => rows.values_mut().zip(result.outcomes).for_each(|(row, outcome)| *row = outcome.after),
-            Err(ApiError::TooLarge(_) | ApiError::Rejected(_) | ApiError::DiskFull(_)) => {
-                return Ok(SnapshotRead::KeyByKey);
-            }
+            Err(why) if rules_out_transaction(&why) => return Ok(SnapshotRead::KeyByKey),
             Err(why) => return Err(why),
         }
         Ok(SnapshotRead::Found(keys.iter().map(|key| rows.get(key).cloned().flatten()).collect()))

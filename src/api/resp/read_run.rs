@@ -4,26 +4,27 @@
 //! one after the other if they are too many for that. A node without a copy sends the first read that needs pages to a replica, with all behind
 //! it (`replica_reads.rs`).
 
-use std::sync::Arc;
-
 use bytes::BytesMut;
 
+use super::atomic::AtomicGroup;
 use super::context::{CommandResponse, Context};
 use super::operation::{MultiKeyOp, MultiReadReply};
 use super::reply::{Reply, Version};
 use super::spans;
 use super::statistics::Statistics;
 use super::views::{ReadCommand, needs_pages};
+use super::watched::Watched;
 use super::workspace::CommandFn;
 use crate::api::access::Permission;
 use crate::api::admission::budget::{SMALL_STEPS_MAX, TimeSlice, copy_steps};
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, known_label};
-use crate::api::execution::checked::{FoundRows, ReadSet, SnapshotRead};
-use crate::api::execution::command::{Address, ReadConsistency};
+use crate::api::execution::checked::{FoundRows, ReadSet, SnapshotRead, rules_out_transaction};
+use crate::api::execution::command::{Address, Consistency, ReadConsistency};
 use crate::api::execution::executor::{FORWARDED_BYTES_MAX, is_outage, retry_in_outage};
 use crate::api::execution::remote::messages::{SentRead, SentReply};
 use crate::store::VisibleValue;
+use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::store::update::Row;
 use crate::traces::TraceSpan;
 use crate::types::{Ballot, Key, ShardId};
@@ -163,43 +164,57 @@ impl Context {
             .then(|| shard.into_owned())
     }
 
-    /// `Service::read_snapshot` for keys that are already charged to the rate limit. In an outage a quorum read waits, if the shard has
-    /// workers. A fresh one goes on key by key, with local reads.
+    /// What these keys held at one moment. They are already charged to the rate limit. `None` if they have to be read one by one.
+    ///
+    /// In an outage a quorum read waits, if the shard has workers. A fresh one goes on key by key, with local reads.
     pub(super) async fn read_snapshot(
         &mut self,
         shard: &ShardId,
         keys: &[Key],
         at_hand: Option<ReadSet>,
-    ) -> Result<SnapshotRead, ApiError> {
+    ) -> Result<Option<FoundRows>, ApiError> {
         self.caller.check(Permission::Read(shard))?;
         let service = self.caller.service();
-        let read_contended = || Box::pin(self.shared.executor.read_contended(&self.caller, shard, keys));
+        let read_contended = || Box::pin(self.read_contended(shard, keys));
         if self.read_consistency_of(shard) != ReadConsistency::Quorum {
-            let mut read = service.read_fresh(shard, keys, at_hand, None).await?;
-            if matches!(read, Some(SnapshotRead::Contended)) {
-                read = Box::pin(service.unless_majority_lost(shard, keys.len(), None, read_contended)).await?;
-            }
-            return Ok(read.unwrap_or_else(|| {
+            let read = match service.read_fresh(shard, keys, at_hand, None).await? {
+                Some(SnapshotRead::Contended) => {
+                    Box::pin(service.unless_majority_lost(shard, keys.len(), None, read_contended)).await?
+                }
+                read => read.map(SnapshotRead::into_rows),
+            };
+            if read.is_none() {
                 self.read_consistency = ReadConsistency::Local;
-                SnapshotRead::KeyByKey
-            }));
+            }
+            return Ok(read.flatten());
         }
         let at_hand = &parking_lot::Mutex::new(at_hand);
         let attempt = |timeout| async move {
             let at_hand = at_hand.lock().take();
             match service.read_snapshot(shard, keys, at_hand, timeout).await? {
                 SnapshotRead::Contended => read_contended().await,
-                read => Ok(read),
+                read => Ok(read.into_rows()),
             }
         };
         let Some(wait) = self.shared.executor.outage_wait(shard) else { return attempt(None).await };
         Box::pin(retry_in_outage(service, self.caller.client_probe(), wait, |timeout| attempt(Some(timeout)))).await
     }
 
+    /// `None` if the keys do not fit a transaction.
+    async fn read_contended(&self, shard: &ShardId, keys: &[Key]) -> Result<Option<FoundRows>, ApiError> {
+        if keys.len() > TRANSACTION_KEYS_MAX {
+            return Ok(None);
+        }
+        match self.shared.executor.read_contended(&self.caller, shard, keys, None).await {
+            Err(why) if rules_out_transaction(&why) => Ok(None),
+            read => read.map(Some),
+        }
+    }
+
     pub(super) async fn next_snapshot(&mut self, shard: &ShardId, keys: &[Key], at_hand: Option<ReadSet>) -> RowSource {
         match self.read_snapshot(shard, keys, at_hand).await {
-            Ok(SnapshotRead::Found(rows)) => RowSource::Snapshot(rows.into_iter()),
-            Ok(SnapshotRead::KeyByKey | SnapshotRead::Contended) => RowSource::OneByOne,
+            Ok(Some(rows)) => RowSource::Snapshot(rows.into_iter()),
+            Ok(None) => RowSource::OneByOne,
             Err(why) => RowSource::Failed(why),
         }
     }
@@ -350,18 +365,14 @@ impl Context {
             (RunRead::Each(kind), rows) => Box::pin(self.answer_each(keys.to_vec(), rows.take(), kind)).await?,
             (RunRead::Query(program), None) => Box::pin(context().query(keys.to_vec(), program)).await?,
             (RunRead::Atomic(program), None) => {
-                Box::pin(context().read_in_executor(MultiKeyOp::Query(keys.to_vec(), program))).await?
+                // It writes nothing, so it may run on a connection with local writes too.
+                let context = Self { write_consistency: Consistency::Quorum, ..context() };
+                let group = AtomicGroup::of(MultiKeyOp::Query(keys.to_vec(), program));
+                Box::pin(context.atomically(group, Watched::default(), None)).await?
             }
             (RunRead::Query(program) | RunRead::Atomic(program), Some(rows)) => {
                 let rows = keys.iter().zip(rows.drain(..)).filter_map(|(key, row)| Some((key.clone(), row?))).collect();
-                Box::pin(context().answer_query(
-                    shard.clone(),
-                    keys.to_vec(),
-                    Ok(rows),
-                    Arc::new(program),
-                    on_newer_rows,
-                ))
-                .await?
+                Box::pin(context().answer_query(shard.clone(), keys, rows, program, on_newer_rows)).await?
             }
         };
         out.unsplit(response.encoded_reply);

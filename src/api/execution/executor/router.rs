@@ -14,10 +14,10 @@ use crate::api::access::caller::Caller;
 use crate::api::admission::budget::Deadline;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written};
-use crate::api::execution::checked::SnapshotRead;
+use crate::api::execution::checked::FoundRows;
 use crate::api::execution::command::{Address, ClientGet, Consistency, ReadConsistency, Write};
 use crate::replication::register::{Contended, OnConflict};
-use crate::store::transaction::{SMALL_KEYS_MAX, Transaction, TransactionOutcome};
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::timers::REPLICATOR_TIMEOUT_MARGIN;
 use crate::traces;
@@ -94,43 +94,44 @@ impl Executor {
     }
 
     async fn get_admitted(self: &Arc<Self>, caller: &Caller, get: ClientGet) -> Result<Option<Row>, ApiError> {
+        let (ClientGet { at, timeout, .. }, deadline) = (&get, self.deadline(get.timeout));
+        let read_contended = || async {
+            let left = deadline.as_ref().map(Deadline::replication_timeout);
+            let read = self.read_contended(caller, &at.shard, std::slice::from_ref(&at.key), left);
+            Ok(Box::pin(read).await?.pop().flatten())
+        };
         match get.consistency {
-            ReadConsistency::Quorum if self.is_hot(&get.at) && self.may_queue(&get.at.shard) => {
-                Box::pin(self.get_hot(caller, get)).await
+            // It first tries a round of its own, so that readers alone do not keep the key hot.
+            ReadConsistency::Quorum if self.is_hot(at) => {
+                match Box::pin(self.service.read_quorum_unless_contended(at.clone(), *timeout)).await? {
+                    Ok(row) => Ok(row),
+                    Err(Contended) => read_contended().await,
+                }
             }
-            ReadConsistency::Fresh if self.may_queue(&get.at.shard) => {
-                Box::pin(self.service.get_fresh(&get, || self.get_hot(caller, get.clone()))).await
-            }
+            ReadConsistency::Fresh => Box::pin(self.service.get_fresh(&get, read_contended)).await,
             _ => self.service.get_for_client(get).await,
         }
     }
 
-    /// A read of a hot key first tries a round of its own, so that readers alone do not keep the key hot.
-    async fn get_hot(self: &Arc<Self>, caller: &Caller, get: ClientGet) -> Result<Option<Row>, ApiError> {
-        let deadline = self.deadline(get.timeout);
-        if let Ok(row) = self.service.read_quorum_unless_contended(get.at.clone(), get.timeout).await? {
-            return Ok(row);
-        }
-        match self.queue_update(caller, get.at, Update::read(), deadline).await {
-            Err(ApiError::Timeout(_)) => Err(ApiError::Timeout(Written::No)),
-            outcome => Ok(outcome?.after),
-        }
-    }
-
-    /// The rows of keys whose read has lost to writers, from between two of their batches. Still `Contended` if it cannot be queued.
+    /// The rows of keys whose read has lost to writers. The home reads them between two of their batches.
     pub(in crate::api) async fn read_contended(
         self: &Arc<Self>,
         caller: &Caller,
         shard: &ShardId,
         keys: &[Key],
-    ) -> Result<SnapshotRead, ApiError> {
-        if keys.len() > SMALL_KEYS_MAX || !self.may_queue(shard) {
-            return Ok(SnapshotRead::Contended);
-        }
-        self.mark_hot(shard, keys);
-        match self.queue_transaction(caller, shard.clone(), Transaction::read(keys.iter().cloned()), None).await {
+        timeout: Option<Duration>,
+    ) -> Result<FoundRows, ApiError> {
+        let transaction = Transaction::read(keys.iter().cloned());
+        let read = if self.may_queue(shard) {
+            // One hot key takes the batch to the home.
+            self.mark_hot(shard, keys.first());
+            self.queue_transaction(caller, shard.clone(), transaction, self.deadline(timeout)).await
+        } else {
+            self.service.transact(shard, transaction, timeout).await
+        };
+        match read {
             Err(ApiError::Timeout(_)) => Err(ApiError::Timeout(Written::No)),
-            read => Ok(SnapshotRead::Found(read?.outcomes.into_iter().map(|outcome| outcome.after).collect())),
+            read => Ok(read?.outcomes.into_iter().map(|outcome| outcome.after).collect()),
         }
     }
 

@@ -18,18 +18,13 @@ use crate::api::admission::budget::{Budget, READ_STEPS, SMALL_STEPS_MAX, TimeSli
 use crate::api::admission::pool::Reservation;
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
-use crate::api::execution::checked::{FoundRows, SnapshotRead};
-use crate::api::execution::command::Consistency;
+use crate::api::execution::checked::FoundRows;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
-use crate::api::resp::atomic::AtomicGroup;
 use crate::api::resp::context::{CommandResponse, Context};
-use crate::api::resp::operation::{MultiKeyOp, MultiReadReply};
+use crate::api::resp::operation::MultiReadReply;
 use crate::api::resp::reply::{Reply, check_reply_bytes};
 use crate::api::resp::views::string_or_nil;
-use crate::api::resp::watched::Watched;
 use crate::api::resp::workspace::{CommandFn, Workspace};
-use crate::replication::register::Contended;
-use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::store::update::Row;
 use crate::types::{Key, ShardId};
 
@@ -65,51 +60,32 @@ impl Context {
             self.caller.prepay(&shard, keys.len())?;
         }
         let rows = self.read_rows(&keys).await?;
-        self.answer_query(shard, keys, rows, Arc::new(program), || ()).await
+        self.answer_query(shard, &keys, rows, program, || ()).await
     }
 
     /// The rest of [`Self::query`], once the rows are read. Calls `on_newer_rows` if it answers from others.
     pub(in crate::api::resp) async fn answer_query(
         self,
         shard: ShardId,
-        keys: Vec<Key>,
-        rows: Result<BTreeMap<Key, Row>, Contended>,
-        program: Arc<CommandFn>,
+        keys: &[Key],
+        rows: BTreeMap<Key, Row>,
+        program: CommandFn,
         on_newer_rows: impl FnMut(),
     ) -> Result<CommandResponse, ApiError> {
-        if let Ok(rows) = rows {
-            keys.iter().for_each(|key| self.shared.statistics.record_lookup(rows.contains_key(key)));
-            if let Ok(response) = self.clone().query_rows(shard, &keys, rows, &program, on_newer_rows).await? {
-                return Ok(response);
-            }
-        }
-        self.read_in_executor(MultiKeyOp::Query(keys, Box::new(move |workspace, reply| program(workspace, reply))))
-            .await
+        keys.iter().for_each(|key| self.shared.statistics.record_lookup(rows.contains_key(key)));
+        self.query_rows(shard, keys, rows, &Arc::new(program), on_newer_rows).await
     }
 
-    /// The rows of a fresh or quorum read at one moment. `None` if the keys are to be read separately. If it is `Contended`, the caller goes on
-    /// with `read_in_executor`.
-    async fn read_together(&mut self, keys: &[Key]) -> Result<Result<Option<FoundRows>, Contended>, ApiError> {
-        let Some(shard) = self.shard_of_checked_read(keys) else { return Ok(Ok(None)) };
-        Ok(match Box::pin(self.read_snapshot(&shard, keys, None)).await? {
-            SnapshotRead::Found(rows) => Ok(Some(rows)),
-            SnapshotRead::Contended if keys.len() <= TRANSACTION_KEYS_MAX => Err(Contended),
-            SnapshotRead::Contended | SnapshotRead::KeyByKey => Ok(None),
-        })
+    /// The rows of a fresh or quorum read at one moment. `None` if the keys are to be read separately.
+    async fn read_together(&mut self, keys: &[Key]) -> Result<Option<FoundRows>, ApiError> {
+        let Some(shard) = self.shard_of_checked_read(keys) else { return Ok(None) };
+        Box::pin(self.read_snapshot(&shard, keys, None)).await
     }
 
-    /// Has a read whose rounds keep losing to writers join their batches.
-    pub(in crate::api::resp) async fn read_in_executor(self, read: MultiKeyOp) -> Result<CommandResponse, ApiError> {
-        // It writes nothing, so it may run on a connection with local writes too.
-        let context = Self { write_consistency: Consistency::Quorum, ..self };
-        Box::pin(context.atomically(AtomicGroup::of(read), Watched::default(), None)).await
-    }
-
-    async fn read_rows(&mut self, keys: &[Key]) -> Result<Result<BTreeMap<Key, Row>, Contended>, ApiError> {
-        let Ok(together) = self.read_together(keys).await? else { return Ok(Err(Contended)) };
-        if let Some(rows) = together {
+    async fn read_rows(&mut self, keys: &[Key]) -> Result<BTreeMap<Key, Row>, ApiError> {
+        if let Some(rows) = self.read_together(keys).await? {
             check_reply_bytes(rows.iter().map(|row| length_of(row.as_ref())).sum())?;
-            return Ok(Ok(keys.iter().zip(rows).filter_map(|(key, row)| Some((key.clone(), row?))).collect()));
+            return Ok(keys.iter().zip(rows).filter_map(|(key, row)| Some((key.clone(), row?))).collect());
         }
         let (mut rows, mut bytes) = (BTreeMap::new(), 0);
         for chunk in keys.chunks(CONCURRENT_READS_MAX) {
@@ -118,7 +94,7 @@ impl Context {
             check_reply_bytes(bytes)?;
             rows.extend(chunk.iter().zip(read).filter_map(|(key, row)| Some((key.clone(), row?))));
         }
-        Ok(Ok(rows))
+        Ok(rows)
     }
 
     fn new_buffer(&self, rows: &BTreeMap<Key, Row>) -> TransactionBuffer {
@@ -139,7 +115,7 @@ impl Context {
         mut rows: BTreeMap<Key, Row>,
         program: &Arc<CommandFn>,
         mut on_newer_rows: impl FnMut(),
-    ) -> Result<Result<CommandResponse, Contended>, ApiError> {
+    ) -> Result<CommandResponse, ApiError> {
         let deadline = self.caller.deadline(self.caller.config().timeout_max);
         // Provides the pages of large collections, without a limit on their number, and accounts for memory.
         let mut resources = self.caller.service().resources_without_page_limit(&shard);
@@ -158,7 +134,7 @@ impl Context {
                 CommandResponse::try_new(version, |reply| workspace.run_command(|workspace| program(workspace, reply)))
             };
             match self.compute(SMALL_STEPS_MAX, &deadline, attempt).await {
-                Ok(response) => return self.reserve_reply_memory(response).map(Ok),
+                Ok(response) => return self.reserve_reply_memory(response),
                 // Get the pages or the memory that the attempt has stopped for. Any other reason to stop becomes the error.
                 Err(stop) => {
                     Box::pin(resources.retry_after_stop(stop, "the command", &deadline, &mut self.read_consistency))
@@ -166,8 +142,7 @@ impl Context {
                 }
             }
             on_newer_rows();
-            let Ok(newer) = Box::pin(self.read_rows(keys)).await? else { return Ok(Err(Contended)) };
-            rows = newer;
+            rows = Box::pin(self.read_rows(keys)).await?;
         }
     }
 
@@ -179,9 +154,7 @@ impl Context {
     ) -> Result<CommandResponse, ApiError> {
         // Charge all keys to the org's rate limit at once.
         self.caller.prepay(&self.keyspace.shard, keys.len())?;
-        let Ok(rows) = self.read_together(&keys).await? else {
-            return self.read_in_executor(MultiKeyOp::ReadEach(keys, reply_kind)).await;
-        };
+        let rows = self.read_together(&keys).await?;
         self.answer_each(keys, rows, reply_kind).await
     }
 

@@ -62,7 +62,7 @@ impl Context {
         // The row's version does not matter: nothing is written, so no version is compared.
         let rows = BTreeMap::from([(key.clone(), Row { value: head, upd: Ballot::ZERO })]);
         let program: CommandFn = Box::new(move |workspace, reply| read.apply(&key, workspace, reply));
-        Ok(self.query_rows(shard, &keys, rows, &Arc::new(program), on_newer_head).await??)
+        self.query_rows(shard, &keys, rows, &Arc::new(program), on_newer_head).await
     }
 
     /// Computes the reply from a value that has been read, if that is too much work for the connection's task.

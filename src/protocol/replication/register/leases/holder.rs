@@ -141,6 +141,12 @@ impl LeaseHolder {
         })
     }
 
+    /// Whether the key had another version when it was last read without a lease.
+    #[must_use]
+    pub fn has_changed_since_last_read(&self, shard: &ShardId, read: &ReadVersion) -> bool {
+        self.candidates.get(&KeyHash::of(shard, read.key())).is_some_and(|(version, _)| *version != read.upd())
+    }
+
     /// Gives up the lease on a key that is known to have changed. Without a term, its recall would not come before the next request.
     pub fn give_up(&mut self, shard: &ShardId, key: &Key) {
         self.leases.get_mut(&KeyHash::of(shard, key)).into_iter().for_each(|lease| lease.grantors = 0);
