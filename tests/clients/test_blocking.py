@@ -107,14 +107,11 @@ def test_a_client_that_has_left_takes_nothing(at: Connect) -> None:
 
     def push_and_pop(writer: Line, command: str, element: str) -> None:
         # An observer's pop waits at a voter, where the push may overtake the news that the client has left.
-        # A popped element is then put back a moment later, and a moved one stays moved.
-        waits_at_voter = bool(os.environ.get("WITHOUT_COPIES"))
-        if waits_at_voter and command.startswith("BLMOVE"):
+        # A popped element is then put back, but a moved one stays moved.
+        if os.environ.get("WITHOUT_COPIES") and command.startswith("BLMOVE"):
             until(lambda: onlooker.blocked_clients() == 0)
         assert writer.ask(f"RPUSH l {element}") == 1
         until(lambda: onlooker.blocked_clients() == 0)
-        if waits_at_voter:
-            until(lambda: writer.ask("LLEN l") == 1)
         assert (writer.ask("LPOP l"), writer.ask("EXISTS to")) == (element, 0)
 
     for node in "ab":

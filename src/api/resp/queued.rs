@@ -8,14 +8,12 @@ use bytes::Bytes;
 
 use super::Shared;
 use super::atomic::{AtomicGroup, AtomicItem};
-use super::blocking::{is_ready, undo_command};
+use super::blocking::is_ready;
 use super::context::{CommandResponse, Context};
 use super::inline::OwnedArgs;
 use super::keyspace::{Keyspace, several_shards_error};
 use super::operation::SingleKeyOp;
-use super::reparse::parse_request;
 use super::reply::Version;
-use super::request::Request;
 use super::views::ReplyNeeds;
 use super::wait::{Awaited, BlockingPop};
 use super::watched::{Watched, WatchedRow};
@@ -306,11 +304,10 @@ impl DialectCommand for RedisCommand {
         })
     }
 
-    fn undo(&self, command: &QueuedCommand, reply: &[u8]) -> Option<(Key, Arc<OwnedArgs>)> {
+    fn undo(&self, command: &QueuedCommand, reply: &[u8]) -> Option<QueuedCommand> {
         let RedisWork::PopFromAny(pop) = &self.work else { return None };
-        let args = undo_command(pop.wait.give_back_command?, reply)?;
-        let Ok(Request::OnKey(key, _)) = parse_request(&args, &command.caller) else { return None };
-        Some((key, Arc::new(args)))
+        let context = Context::without_connection(command.caller.clone(), self.shared.upgrade()?);
+        Context { keyspace: self.keyspace.clone(), ..context }.undo_of(pop, reply)
     }
 
     fn as_update(&self) -> Option<&Update> {

@@ -14,7 +14,6 @@ use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use super::args::OwnedArgs;
 use super::batched_transaction::EvaluatedTransaction;
 use super::forwarded_batch::{FORWARDED_BYTES_MAX, ForwardedCommand, ForwardedKeyspace, ForwardedWork};
 use super::response::CommandResponse;
@@ -128,8 +127,8 @@ pub(in crate::api) trait DialectCommand: Send + Sync {
     /// For a blocking pop: a try for its waiting client, if one of its keys seems to have an element.
     fn try_if_ready(&self, command: &QueuedCommand, values: ValueLookup<'_>) -> Option<QueuedCommand>;
 
-    /// For a blocking pop with this reply: the key and arguments of the command that puts its elements back. `None` if it removed none.
-    fn undo(&self, command: &QueuedCommand, reply: &[u8]) -> Option<(Key, Arc<OwnedArgs>)>;
+    /// For a blocking pop with this reply: the command that puts its elements back. `None` if it removed none.
+    fn undo(&self, command: &QueuedCommand, reply: &[u8]) -> Option<QueuedCommand>;
 
     /// The command as an update that the proposer can evaluate within a round, if it is one.
     fn as_update(&self) -> Option<&Update>;
@@ -230,7 +229,7 @@ impl QueuedCommand {
     }
 
     /// See [`DialectCommand::undo`].
-    pub(super) fn undo(&self, reply: &[u8]) -> Option<(Key, Arc<OwnedArgs>)> {
+    pub(super) fn undo(&self, reply: &[u8]) -> Option<Self> {
         if let CommandWork::Dialect(_, command) = &self.work { command.undo(self, reply) } else { None }
     }
 

@@ -54,15 +54,14 @@ mod sequence;
 mod shard_counts;
 mod standing;
 mod state;
+mod undo;
 mod waiter_group;
 mod workers;
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 
 pub(in crate::api) use self::args::OwnedArgs;
@@ -89,6 +88,9 @@ use self::standing::StandingPops;
 pub(in crate::api) use self::workers::{is_outage, retry_in_outage};
 use super::service::Service;
 use crate::types::{NodeId, ShardId};
+
+/// With more replicas, a home has no conditional Accepts (rule 21 of docs/protocol.md), and its bundles take a round trip more.
+const CONDITIONAL_REPLICAS_MAX: usize = 3;
 
 /// What the writes of all connections share, in both dialects.
 pub(crate) struct Executor {
@@ -122,13 +124,12 @@ impl Executor {
         self.service.peers.get()?.liveness().best_replica(shard, &[])
     }
 
-    /// Whether this node is no replica of the shard, and a home can write a bundle for it in two round trips. That takes a conditional
-    /// Accept (rule 21 of docs/protocol.md). In an outage only this node's own round can say that it has written nothing.
+    /// Whether this node is no replica of the shard, and a home can write a bundle for it in two round trips. In an outage only
+    /// this node's own round can say that it has written nothing.
     fn has_faster_home(&self, shard: &ShardId) -> bool {
-        const REPLICAS_MAX: usize = 3;
         self.service.peers.get().filter(|peers| !peers.is_replica(shard)).is_some_and(|peers| {
             let replicas = peers.other_replicas(shard);
-            replicas.len() <= REPLICAS_MAX
+            replicas.len() <= CONDITIONAL_REPLICAS_MAX
                 && replicas.iter().all(|replica| peers.is_current(replica))
                 && !peers.driver().lacks_majority(shard)
         })
@@ -154,17 +155,6 @@ impl Executor {
         metrics::counter!(crate::telemetry::SHIPPED_COMMANDS).increment(0);
         home::accept_forwarded_commands(&executor);
         executor
-    }
-
-    /// One command that puts back what these pops have taken, given their replies. `None` if that is nothing.
-    fn undo_pops(&self, popped: &[(&QueuedCommand, Bytes)]) -> Option<QueuedCommand> {
-        let undone: Vec<_> = popped.iter().rev().filter_map(|(pop, reply)| pop.undo(reply)).collect();
-        let (first, _) = popped.first().filter(|_| !undone.is_empty())?;
-        let keys = undone.iter().map(|(key, _)| key.clone()).collect::<BTreeSet<_>>().into_iter().collect();
-        let items = undone.into_iter().map(|(_, args)| ForwardedItem::Args(args)).collect();
-        let work = ForwardedWork::Atomic { items, is_multi: true, watched: Vec::new() };
-        let command = ForwardedCommand { keys, work, ..first.pack()? };
-        self.dialect.upgrade()?.unpack(command, &first.shard, &first.caller.for_undoing()).ok()
     }
 
     fn has_overdue_batches(&self) -> bool {

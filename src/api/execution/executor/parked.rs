@@ -323,11 +323,10 @@ async fn wait_for_element(
 /// Undoes the pops of a receipt's batch by its next batch, unless the origin cancels that first. The replies of moves and of stream reads,
 /// whose elements are not gone, stay in the receipt. Returns false if elements are still popped.
 async fn put_back(context: &HomeContext, parked: &ParkedRequest, replies: Vec<RecordedReply>) -> bool {
-    let pop_of = |reply: &RecordedReply| Some((&*parked.pops.get(reply.waiting_pop?)?.0, reply.out.clone()?));
-    let (undone, kept): (Vec<_>, Vec<_>) =
-        replies.into_iter().partition(|reply| pop_of(reply).is_some_and(|(pop, out)| pop.undo(&out).is_some()));
-    let popped: Vec<_> = undone.iter().filter_map(pop_of).collect();
-    let Some(command) = context.executor.undo_pops(&popped) else { return undone.is_empty() };
+    let undo_of = |reply: &RecordedReply| parked.pops.get(reply.waiting_pop?)?.0.undo(reply.out.as_ref()?);
+    let undos: Vec<_> = replies.iter().rev().filter_map(undo_of).collect();
+    let kept = replies.into_iter().filter(|reply| undo_of(reply).is_none()).collect();
+    let Some(command) = context.executor.undo_together(&undos) else { return undos.is_empty() };
     let next =
         ReceiptNumber { key: parked.receipt.key.clone(), number: parked.receipt.number + 1, unwritten_since: None };
     let batch = ReceivedBatch { earlier_replies: kept, ..ReceivedBatch::new(next, vec![Arc::new(command)]) };

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-use super::Executor;
 use super::command::{CommandResult, QueuedCommand};
 use super::forwarded_batch::{
     BatchAnswer, FORWARDED_BYTES_MAX, HomeAnswer, PeerRequest, ReceiptNumber, StandingRequest, UnwrittenReplies,
@@ -20,6 +20,7 @@ use super::forwarder::{Forwarder, HomeCall};
 use super::parked::WAITERS_MAX;
 use super::receipt::RecordedReply;
 use super::waiter_group::{SharedTries, WaiterGroup};
+use super::{CONDITIONAL_REPLICAS_MAX, Executor};
 use crate::api::error::ApiError;
 use crate::replication::forwarding::claim::{Finished, PopClaim};
 use crate::replication::forwarding::{AfterCall, Receipt, ReceiptHandle};
@@ -131,10 +132,13 @@ impl Drop for StandingWaiter {
 }
 
 impl Executor {
-    /// The home at which the shard's pops can wait. A replica serves its own waiters.
+    /// The home at which the shard's pops can wait. A replica serves its own waiters. So does a node with a copy if the replicas are
+    /// many, because its pushes then do not go to the home either.
     pub(in crate::api) fn home_for_waiting(self: &Arc<Self>, shard: &ShardId) -> Option<NodeId> {
         let peers = self.service.peers.get().filter(|peers| !peers.is_replica(shard))?;
-        self.forwarder(shard).home().filter(|home| peers.is_current(home))
+        let pushes_at_home =
+            self.service.replicator.is_remote(shard) || peers.other_replicas(shard).len() <= CONDITIONAL_REPLICAS_MAX;
+        self.forwarder(shard).home().filter(|home| pushes_at_home && peers.is_current(home))
     }
 
     /// Whether any client waits at the shard's home.
@@ -381,14 +385,10 @@ impl Forwarder {
                 guards.extend(Some(guard).filter(|_| result_tx.is_closed()));
                 result = result.and_then(|result| result_tx.send(result).err());
             }
-            unwanted.extend(result.map(|_| (&**pop, out)));
+            unwanted.extend(result.and_then(|_| pop.undo(&out)));
         }
         self.for_each_group(WaiterGroup::end_offer);
-        if let Some(undo) = self.executor.undo_pops(&unwanted)
-            && let Err(why) = self.executor.submit(undo, None).await
-        {
-            tracing::warn!(%why, "an element that was popped for a client that has left could not be put back");
-        }
+        join_all(unwanted.into_iter().rev().map(|undo| self.executor.put_back(undo))).await;
     }
 
     /// Gives the reply of a read to its group. A client for whose copy of it there is no memory has to wait on this node.

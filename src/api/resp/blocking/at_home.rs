@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use super::waiters::PopRegistration;
+use super::waiters::BlockedAtHome;
 use super::without_transient_error;
 use crate::api::access::Permission;
 use crate::api::execution::command::Address;
@@ -60,13 +60,11 @@ impl<'a> HomeWait<'a> {
     /// `None` if the client has to wait on this node. An element that the home has taken meanwhile wins over the result of `wait_over`.
     pub(super) async fn wait(
         mut self,
-        registration: &PopRegistration<'_>,
-        sources: &[Address],
+        counted: Arc<BlockedAtHome>,
         wait_over: Pin<&mut impl Future<Output = CommandResult>>,
     ) -> Option<CommandResult> {
         let (Context { caller, shared, .. }, has_tried) = (self.context, self.joining.is_none());
         let standing = self.joining.take().or_else(|| self.standing_pop())?;
-        let counted = registration.count_as_blocked_at_home(self.pop, sources);
         let mut waiter = shared.executor.wait_at_home(standing, has_tried, Box::new(counted))?;
         let shard = &self.shard;
         let right = if self.pop.wait.awaited.is_read() { Permission::Read(shard) } else { Permission::Write(shard) };

@@ -4,34 +4,47 @@
 use std::sync::Arc;
 
 use super::undo::undo_command;
-use crate::api::error::ApiError;
-use crate::api::execution::executor::CommandKind;
-use crate::api::resp::context::Context;
+use crate::api::error::{ApiError, Written};
+use crate::api::execution::executor::{CommandKind, QueuedCommand};
+use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::queued::RedisWork;
 use crate::api::resp::reparse::parse_request;
 use crate::api::resp::request::Request;
+use crate::api::resp::wait::BlockingPop;
 
 impl Context {
-    /// Puts back the elements in `reply`, the pop's encoded reply. Does nothing if it has none. `command` is the name and the options of
-    /// the command that adds them where they were taken from, such as `LPUSH` or `ZADD NX`.
-    pub(super) async fn give_back(&self, command: &str, reply: &[u8]) -> Result<(), ApiError> {
-        let Some(words) = undo_command(command, reply) else { return Ok(()) };
-        let Ok(Request::OnKey(key, single_key_op)) = parse_request(&words, &self.caller) else { return Ok(()) };
+    /// The command that puts back the elements in the pop's encoded `reply`. `None` if the pop has removed none.
+    pub(in crate::api::resp) fn undo_of(&self, pop: &BlockingPop, reply: &[u8]) -> Option<QueuedCommand> {
+        let words = undo_command(pop.wait.give_back_command?, reply)?;
+        let Ok(Request::OnKey(key, single_key_op)) = parse_request(&words, &self.caller) else { return None };
         // `for_undoing` gives a caller that may act although its client has left, and that is not charged for it.
         let context = Context { caller: self.caller.for_undoing(), raw_args: Some(Arc::new(words)), ..self.clone() };
         // The elements only take the space that the pop has freed, so no quota may refuse them.
         let (kind, work) = (CommandKind::Edit { growth: None }, RedisWork::OnKey(single_key_op));
-        let address = self.keyspace.address(key)?;
-        // The command need not wait for its connection's other commands.
-        let sequence = None;
-        let response = self
-            .shared
-            .executor
-            .submit(context.command(address.shard, vec![address.key], kind, work), sequence)
-            .await?;
-        match response.and_then(|response| response.error) {
-            Some(_) => Err(ApiError::Invalid("the key has another type now".to_owned())),
-            None => Ok(()),
+        let address = self.keyspace.address(key).ok()?;
+        Some(context.command(address.shard, vec![address.key], kind, work))
+    }
+
+    /// Returns the pop's `response` if its client is still there.
+    pub(super) async fn reply_or_give_back(
+        &self,
+        pop: &BlockingPop,
+        response: CommandResponse,
+    ) -> Result<CommandResponse, ApiError> {
+        let is_unwanted = pop.wait.give_back_command.is_some()
+            && response.error.is_none()
+            && self.caller.client_probe().is_disconnected();
+        if !is_unwanted {
+            return Ok(response);
         }
+        if let Some(putting_back) =
+            self.undo_of(pop, &response.encoded_reply).map(|undo| self.shared.executor.put_back(undo))
+            && let Err(why) = putting_back.await
+        {
+            // If it is certainly not back, reply with it: a TCP client that has only closed its sending side would still receive it.
+            let is_still_popped = why.row().written == Written::No;
+            return if is_still_popped { Ok(response) } else { Err(why) };
+        }
+        Ok(CommandResponse::close_without_reply())
     }
 }

@@ -30,11 +30,10 @@ use tokio::sync::Notify;
 use self::at_home::HomeWait;
 use self::readiness::Readiness;
 pub(super) use self::readiness::is_ready;
-pub(super) use self::undo::undo_command;
 pub(super) use self::waiters::BlockedClients;
 use self::waiters::{PopRegistration, Waiter, is_transient};
 use crate::api::access::Permission;
-use crate::api::error::{ApiError, Written};
+use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, ClientGet, Consistency, Get, ReadConsistency};
 use crate::api::execution::executor::{CommandResult, is_outage, missing_outcome_error, spawn_unless_stopped};
 use crate::api::execution::remote::messages::SentRead;
@@ -57,37 +56,19 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 const FRUITLESS_CHECKS_MAX: u32 = 8;
 
 impl Context {
-    /// Carries out a blocking pop of the connection numbered `client`.
+    /// Carries out a blocking pop of the connection numbered `client`. It tries the keys once. If all are empty, it waits until the client
+    /// is served, times out, hangs up or is unblocked, or the node stops. A client that has left counts as blocked until its element is back.
     pub(in crate::api::resp) async fn pop(
         self,
         pop: Arc<BlockingPop>,
         client: i64,
     ) -> Result<CommandResponse, ApiError> {
-        // The Redis command that returns an element to its key, in case the client has left by the time the element is taken.
-        let put_back_command = pop.wait.give_back_command;
-        let response = self.take_or_wait(pop, client).await?;
-        let Some(command) =
-            put_back_command.filter(|_| response.error.is_none() && self.caller.client_probe().is_disconnected())
-        else {
-            return Ok(response);
-        };
-        if let Err(why) = Box::pin(self.give_back(command, &response.encoded_reply)).await {
-            tracing::warn!(%why, "an element that was popped for a client that has left could not be put back");
-            // If it is certainly not back, reply with it: a TCP client that has only closed its sending side would still receive it.
-            let is_still_popped = why.row().written == Written::No;
-            return if is_still_popped { Ok(response) } else { Err(why) };
-        }
-        Ok(CommandResponse::close_without_reply())
-    }
-
-    /// Tries the keys once. If all are empty, waits until the client is served, times out, hangs up or is unblocked, or the node stops.
-    async fn take_or_wait(&self, pop: Arc<BlockingPop>, client: i64) -> Result<CommandResponse, ApiError> {
         let blocked_clients = &self.shared.blocked_clients;
         let started_at = self.caller.monotonic();
         // Gives the pop its arrival number, which orders the queues, and the handle by which `CLIENT UNBLOCK` can end it.
         let registration = blocked_clients.begin_pop(client, self.keyspace.shard.clone());
         let sources = self.prepare_pop(&pop).await?;
-        let at_home = HomeWait::of(self, &pop, &sources);
+        let at_home = HomeWait::of(&self, &pop, &sources);
         let tried = match &at_home {
             Some(at_home) if !pop.wait.awaited.is_read() => at_home.try_first().await,
             _ => self.try_in_order(&pop, &sources).await,
@@ -95,19 +76,20 @@ impl Context {
         match without_transient_error(tried) {
             Ok(None) => {}
             Err(ApiError::SlowClient(_)) => return Ok(CommandResponse::close_without_reply()),
-            Ok(Some(response)) => return Ok(response),
+            Ok(Some(response)) => return self.reply_or_give_back(&pop, response).await,
             Err(why) => return Err(why),
         }
         let mut wait_over = pin!(self.end_of_wait(&pop, &registration, started_at));
-        if let Some(at_home) = at_home
-            && let Some(result) = at_home.wait(&registration, &sources, wait_over.as_mut()).await
-        {
-            return Ok(self.response_after_wait(result));
+        if let Some(at_home) = at_home {
+            let counted = Arc::new(registration.count_as_blocked_at_home(&pop, &sources));
+            if let Some(result) = at_home.wait(Arc::clone(&counted), wait_over.as_mut()).await {
+                return self.reply_or_give_back(&pop, self.response_after_wait(result)).await;
+            }
         }
         // Join the queue of each key on this node. Dropping the guard that `block` returns leaves the queues.
         let watch =
             |address: &Address, notifier| spawn_unless_stopped(self.clone().watch_key(address.clone(), notifier));
-        let (guard, mut result_rx) = blocked_clients.block(self, &pop, sources, registration.arrival_number, watch)?;
+        let (guard, mut result_rx) = blocked_clients.block(&self, &pop, sources, registration.arrival_number, watch)?;
         // Giving up also goes through the `result_rx` channel, and only once no try is in progress. So exactly one result arrives, and an
         // element that a try has taken is never dropped.
         let give_up = async { guard.waiter.end_wait(wait_over.await).await };
@@ -115,7 +97,8 @@ impl Context {
             result = &mut result_rx => result,
             () = give_up => result_rx.await,
         };
-        Ok(self.response_after_wait(result.unwrap_or_else(|_| Err(missing_outcome_error()))))
+        let result = result.unwrap_or_else(|_| Err(missing_outcome_error()));
+        self.reply_or_give_back(&pop, self.response_after_wait(result)).await
     }
 
     /// Checks the client's rights, and returns the pop's [`Self::sources`]. `XREAD` only reads; every other blocking command writes.

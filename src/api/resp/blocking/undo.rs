@@ -5,7 +5,7 @@ use crate::api::resp::parse::parse_i64;
 
 /// Builds the command that undoes a pop, from the pop's reply. The key comes first in the reply. The elements are put back in reverse
 /// order, which also puts each score before its member.
-pub(in crate::api::resp) fn undo_command(command: &str, reply: &[u8]) -> Option<OwnedArgs> {
+pub(super) fn undo_command(command: &str, reply: &[u8]) -> Option<OwnedArgs> {
     let texts = strings_of_reply(reply)?;
     let (key, elements) = texts.split_first()?;
     let mut name_and_options = command.split(' ').map(str::as_bytes);

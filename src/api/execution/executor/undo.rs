@@ -1,0 +1,45 @@
+//! Runs the commands that undo blocking pops whose client or node has gone. [`QueuedCommand::undo`] makes them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures_util::TryFutureExt;
+
+use super::Executor;
+use super::command::QueuedCommand;
+use super::forwarded_batch::{ForwardedCommand, ForwardedItem, ForwardedWork};
+use crate::api::error::ApiError;
+
+impl Executor {
+    /// Runs one on the node of the client. It is queued on return.
+    pub(in crate::api) fn put_back(
+        self: &Arc<Self>,
+        undo: QueuedCommand,
+    ) -> impl Future<Output = Result<(), ApiError>> + use<> {
+        let response = self.submit(undo, None);
+        let result = async {
+            match response.await?.and_then(|response| response.error) {
+                Some(_) => Err(ApiError::Invalid("the key has another type now".to_owned())),
+                None => Ok(()),
+            }
+        };
+        result.inspect_err(
+            |why| tracing::warn!(%why, "an element that was popped for a client that has left could not be put back"),
+        )
+    }
+
+    /// Several as one transaction, since a home has to undo all pops of a receipt or none (rule 25 of docs/protocol.md).
+    pub(super) fn undo_together(&self, undos: &[QueuedCommand]) -> Option<QueuedCommand> {
+        let item = |undo: &QueuedCommand| match undo.pack()?.work {
+            ForwardedWork::Edit(args) => Some(ForwardedItem::Args(args)),
+            _ => None,
+        };
+        let (first, items) = (undos.first()?, undos.iter().map(item).collect::<Option<_>>()?);
+        let keys = undos.iter().flat_map(|undo| &undo.keys).collect::<BTreeSet<_>>().into_iter().cloned().collect();
+        let work = ForwardedWork::Atomic { items, is_multi: true, watched: Vec::new() };
+        self.dialect
+            .upgrade()?
+            .unpack(ForwardedCommand { keys, work, ..first.pack()? }, &first.shard, &first.caller)
+            .ok()
+    }
+}
