@@ -208,12 +208,14 @@ class Member(Node):
 
     def is_ready(self) -> bool:
         """More than healthy: it has also compared its rows with a majority."""
-        status = json.loads(self.attempt("status", "--json").stdout or "{}")
-        return bool(status) and not status["unready"]
+        return self._reports_none("unready")
 
     def sees_all(self) -> bool:
+        return self._reports_none("unready", "degraded")
+
+    def _reports_none(self, *troubles: str) -> bool:
         status = json.loads(self.attempt("status", "--json").stdout or "{}")
-        return bool(status) and not status["unready"] and not status["degraded"]
+        return bool(status) and not any(status[trouble] for trouble in troubles)
 
 
 def at_once(action: Callable[[Member], object], members: list[Member]) -> None:

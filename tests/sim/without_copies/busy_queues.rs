@@ -75,6 +75,32 @@ pub(super) fn are_read_without_a_vote(world: &mut Pods) {
     }
 }
 
+/// What the pod remembers is outdated each time. From the third read on, it knows that a check would be in vain.
+pub(super) fn are_polled_without_a_check(world: &mut Pods) {
+    let (mut writer, mut reader) = (world.connect(0), world.connect(POD));
+    slow_links(world);
+    for (write, read) in [("SET a", "GET a"), ("MSET b 0 c", "MGET b c")] {
+        for number in 0..6 {
+            ask(world, &mut writer, &format!("{write} {number}"));
+            world.pass(4 * LAG);
+            let (took, found) = ask(world, &mut reader, read);
+            let is_quick = round_trips(took) <= if number == 1 { 2 } else { 1 };
+            check(is_quick && found.last() == Some(&number.to_string()), || format!("{read}: {found:?}, {took:?}"));
+        }
+        let took = (0..5).map(|_| ask(world, &mut reader, read).0).min().unwrap();
+        check(round_trips(took) == 0, || format!("{read} has got no lease, although its keys are quiet now"));
+    }
+    // On a busy queue, the read also waits for the write that is under way.
+    let mut producers = add_jobs(world, 0, JOBS / 4);
+    for number in 0..10 {
+        let began = story::now();
+        reader.send("GET id");
+        producers.extend(add_jobs(world, 0, 17));
+        let took = world.hear(&mut reader, 1, "the read").0 - began;
+        check(number == 1 || !is_late_write(took), || format!("read {number} of a busy queue took {took:?}"));
+    }
+}
+
 /// Regression: the two keys are never free together, so the read's rounds fought with the writers until it got `BUSY`.
 pub(super) fn are_read_together(world: &mut Pods) {
     let (mut readers, mut producers) = (Vec::new(), Vec::new());
@@ -86,7 +112,9 @@ pub(super) fn are_read_together(world: &mut Pods) {
         world.pass(LAG / 2);
         if (JOBS..3 * JOBS).contains(&number) && number % 41 == 0 {
             let reader = world.connect(number % world.pods.len());
-            reader.send("MGET last:0 last:1");
+            // Every other read is too large for a small transaction.
+            let absent: Vec<_> = (0..number % 2 * 200).map(|key| format!("absent:{key}")).collect();
+            reader.send(&format!("MGET {} last:0 last:1", absent.join(" ")));
             readers.push((reader, story::now()));
         }
     }

@@ -75,6 +75,21 @@ pub(super) fn seldom_jobs_take_one_write(world: &mut Pods) {
     }
 }
 
+/// A home's bundle would take three round trips here, besides the way to it.
+pub(super) fn jobs_beside_five_replicas(world: &mut Pods) {
+    let pod = world.settings.voters;
+    let mut pusher = world.connect(pod + 1);
+    slow_links(world);
+    for _ in 0..3 {
+        let mut worker = block(world, pod, "BLPOP list 0");
+        world.pass(IDLE_LIMIT);
+        let began = story::now();
+        let pushed = ask(world, &mut pusher, "RPUSH list job").0;
+        let served = world.hear(&mut worker, 1, "the job").0 - began;
+        check(!is_late_write(pushed) && round_trips(served) <= 5, || format!("{pushed:?}, and {served:?} in all"));
+    }
+}
+
 fn cut_off(world: &mut Pods, place: usize) {
     for voter in 0..VOTERS {
         world.weather.cut(&world.name(place), &world.name(voter));

@@ -31,7 +31,7 @@ const WRITE_TRIPS: u128 = 2;
 type Episode = (&'static str, fn(&mut Pods));
 
 /// These count, and nothing in them depends on the seed.
-const COSTS: [Episode; 27] = [
+const COSTS: [Episode; 28] = [
     ("every read takes two round trips", costs::every_read),
     ("many keys take two round trips", costs::many_keys),
     ("a write is sent as it came", costs::writes),
@@ -44,6 +44,7 @@ const COSTS: [Episode; 27] = [
     ("a busy queue commits in each round trip", busy_queues::commit_in_each_round_trip),
     ("a busy queue serves pods in turn", busy_queues::serve_pods_in_turn),
     ("a busy queue is read without a vote", busy_queues::are_read_without_a_vote),
+    ("a key that keeps changing is read in one round trip", busy_queues::are_polled_without_a_check),
     ("two busy queues are read together", busy_queues::are_read_together),
     ("a long command is sent as it came", long_commands::run_on_a_replica),
     ("a large write is waited for", long_commands::outlast_a_pause),
@@ -71,6 +72,12 @@ const COSTS_WITH_COPIES: [Episode; 7] = [
     ("with copies, a write that has failed holds nothing up", copies::failed_writes_are_dropped),
 ];
 
+const COSTS_WITH_FIVE_VOTERS: [Episode; 1] =
+    [("with copies and five voters, a seldom job takes two plain writes", copies::jobs_beside_five_replicas)];
+
+const FAULTS_WITH_COPIES: [Episode; 1] =
+    [("with copies, a dead home is waited for once", outage::dead_home_is_waited_for_once)];
+
 const FAULTS: [Episode; 11] = [
     ("a dead home is waited for once", outage::dead_home_is_waited_for_once),
     ("a busy queue outlives its home", busy_queues::lose_and_double_nothing),
@@ -90,28 +97,38 @@ pub(crate) fn hold(seeds: Range<u64>, with_costs: bool) -> bool {
     counters::install();
     let wanted = std::env::var("EPISODE").unwrap_or_default();
     let (no_copies, copies) = (Some(0), None);
-    let costs = COSTS.map(|episode| (seeds.start, no_copies, episode)).into_iter();
-    let costs = costs.chain(COSTS_WITH_COPIES.map(|episode| (seeds.start, copies, episode))).filter(|_| with_costs);
-    let worlds = costs.chain(seeds.flat_map(|seed| FAULTS.map(|episode| (seed, no_copies, episode))));
-    let failed =
-        worlds.filter(|(.., (name, _))| name.contains(&wanted)).filter(|(seed, copy_size_max, (name, episode))| {
-            let holds = Pods::live(*seed, settings(*copy_size_max), |world| {
-                for pod in [POD, OTHER_POD] {
-                    expect(world, &mut world.connect(pod), "GET warm", &[]);
-                }
-                episode(world);
-            });
-            if !holds {
-                println!("seed {seed} FAILED: {name}");
-            }
-            !holds
-        });
-    failed.count() == 0
+    let once = seeds.start..seeds.start + u64::from(with_costs);
+    let mut all_hold = true;
+    for (episodes, seeds, voters, copy_size_max) in [
+        (&COSTS[..], &once, VOTERS, no_copies),
+        (&COSTS_WITH_COPIES, &once, VOTERS, copies),
+        (&COSTS_WITH_FIVE_VOTERS, &once, 5, copies),
+        (&FAULTS, &seeds, VOTERS, no_copies),
+        (&FAULTS_WITH_COPIES, &seeds, VOTERS, copies),
+    ] {
+        for episode in episodes.iter().filter(|(name, _)| name.contains(&wanted)) {
+            seeds.clone().for_each(|seed| all_hold &= holds(seed, settings(voters, copy_size_max), episode));
+        }
+    }
+    all_hold
 }
 
-fn settings(copy_size_max: Option<u64>) -> Settings {
+fn holds(seed: u64, settings: Settings, (name, episode): &Episode) -> bool {
+    let holds = Pods::live(seed, settings, |world| {
+        for pod in world.settings.voters..world.pods.len() {
+            expect(world, &mut world.connect(pod), "GET warm", &[]);
+        }
+        episode(world);
+    });
+    if !holds {
+        println!("seed {seed} FAILED: {name}");
+    }
+    holds
+}
+
+fn settings(voters: usize, copy_size_max: Option<u64>) -> Settings {
     Settings {
-        voters: VOTERS,
+        voters,
         observers: 2,
         turn: Duration::from_millis(2),
         segment_bytes: 16 << 20,

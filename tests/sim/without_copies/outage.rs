@@ -52,7 +52,7 @@ pub(super) fn dead_home_is_waited_for_once(world: &mut Pods) {
             }
             for client in &mut clients {
                 let took = world.hear(client, 2, "the counter").0 - began;
-                check(took < 2 * PATIENCE, || format!("the counter took {took:?}"));
+                check(took < PATIENCE * 7 / 4, || format!("the counter took {took:?}"));
             }
         }
         world.boot(voter);
