@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 use rand::prelude::*;
+use rustix::process::Signal;
+use tokio::io::AsyncWriteExt;
+use tokio::net::UnixStream;
 
 use super::redis::Redis;
 use crate::common::{Cluster, Node, start_all, until};
@@ -278,4 +281,38 @@ async fn settings_without_effect_are_pointed_out() {
     assert_eq!(node.log().matches("never applies").count(), 1);
     assert!(client(node, "acme/cache").await.ask(set).await[0].starts_with("-ERR"), "no `evicted` event ever comes");
     assert_eq!(client(node, "acme/jobs").await.ask(set).await, ["OK"]);
+}
+
+/// The pod stands still while the job arrives, so the home pops it for a worker that has left. It is put back by the pod, or by the home if
+/// the pod dies.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_shard_takes_back_what_was_popped_for_nobody() {
+    let mut cluster = Cluster::prepare_voters(2, 1);
+    let sections = "[store]\ncopy_size_max = \"0B\"\n[limits]\nshards = [{ shard = \"_/*\", bytes_max = \"1GiB\" }]\n";
+    cluster.nodes.iter().for_each(|node| node.configure(sections));
+    crate::common::start_all(&mut cluster.nodes).await;
+    let (voter, pod) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let (mut pusher, mut onlooker) = (Redis::at(&voter.socket()).await, Redis::at(&pod.socket()).await);
+    pusher.ask("RPUSH jobs job; SETRANGE large 210000 v").await;
+    voter.reconfigure("1GiB", "200KiB");
+    until("the limit holds", async || pusher.ask("SET k v").await.concat().starts_with("-QUOTA")).await;
+    for signal in [Signal::CONT, Signal::KILL] {
+        assert_eq!(pusher.ask("RENAME jobs staged").await, ["OK"]);
+        let mut worker = UnixStream::connect(pod.socket()).await.unwrap();
+        worker.write_all(b"BLPOP jobs 0\r\n").await.unwrap();
+        until("it blocks", async || onlooker.ask("INFO clients").await.concat().contains("blocked_clients:1")).await;
+        // This follows the standing request to the home.
+        onlooker.ask("LPOP none").await;
+        pod.stop().await;
+        drop(worker);
+        assert_eq!(pusher.ask("RENAME staged jobs").await, ["OK"]);
+        pod.signal(signal);
+        if signal == Signal::CONT {
+            until("it has left", async || onlooker.ask("INFO clients").await.concat().contains("blocked_clients:0"))
+                .await;
+        } else {
+            until("the job is back", async || pusher.number("LLEN jobs").await > 0).await;
+        }
+        assert_eq!(pusher.number("LLEN jobs").await, 1);
+    }
 }

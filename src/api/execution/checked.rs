@@ -66,11 +66,11 @@ impl ReadSet {
         if let Some(fresh_reads) = service.replicator.fresh_reads().filter(|_| self.uncheckable.is_empty()) {
             let is_changing = self.has_changing_remote_row(service, shard);
             fresh_reads.remove_leased(shard, &mut self.versions);
-            service.metrics.fresh_reads.by_lease.increment((self.rows.len() - self.versions.len()) as u64);
             // A round takes no longer than a check, and brings the newer rows.
-            if is_changing {
-                self.uncheckable.extend(self.versions.drain(..).map(|(position, _)| position));
+            if is_changing && !self.versions.is_empty() {
+                (self.versions, self.uncheckable) = (Vec::new(), (0..self.rows.len()).collect());
             }
+            service.metrics.fresh_reads.by_lease.increment((self.rows.len() - self.unconfirmed()) as u64);
         }
     }
 

@@ -87,6 +87,7 @@ impl DialectHooks for Shared {
                 let work = unpack_group(&context, items, is_multi, watched, &since.into_iter().collect())?;
                 context.command(shard, keys, CommandKind::Atomic, work)
             }
+            ForwardedWork::Undo(raw_args) => context.undoing_command(raw_args).ok_or(UnpackError::Refused)?,
             ForwardedWork::Transaction(_) => return Err(UnpackError::Refused),
         };
         command.may_write = may_write;

@@ -264,6 +264,7 @@ impl DialectCommand for RedisCommand {
     fn pack(&self, QueuedCommand { caller, shard, keys, .. }: &QueuedCommand) -> Option<ForwardedCommand> {
         let mut may_write = true;
         let work = match &self.work {
+            RedisWork::OnKey(_) if caller.is_undoing() => ForwardedWork::Undo(self.raw_args.clone()?),
             RedisWork::OnKey(_) => ForwardedWork::Edit(self.raw_args.clone()?),
             RedisWork::Pop(_) => ForwardedWork::Pop(self.raw_args.clone()?),
             RedisWork::PopFromAny(_) => ForwardedWork::PopFromAny(self.raw_args.clone()?),

@@ -200,9 +200,9 @@ impl Context {
         Box::pin(retry_in_outage(service, self.caller.client_probe(), wait, |timeout| attempt(Some(timeout)))).await
     }
 
-    /// `None` if the keys do not fit a transaction.
+    /// `None` if the keys do not fit a transaction. Also for one key, whose own read need not wait behind a long command.
     async fn read_contended(&self, shard: &ShardId, keys: &[Key]) -> Result<Option<FoundRows>, ApiError> {
-        if keys.len() > TRANSACTION_KEYS_MAX {
+        if keys.len() > TRANSACTION_KEYS_MAX || (keys.len() == 1 && !self.shared.executor.may_queue(shard)) {
             return Ok(None);
         }
         match self.shared.executor.read_contended(&self.caller, shard, keys, None).await {

@@ -113,7 +113,7 @@ pub(super) fn are_read_together(world: &mut Pods) {
         if (JOBS..3 * JOBS).contains(&number) && number % 41 == 0 {
             let reader = world.connect(number % world.pods.len());
             // Every other read is too large for a small transaction.
-            let absent: Vec<_> = (0..number % 2 * 200).map(|key| format!("absent:{key}")).collect();
+            let absent: Vec<_> = (0..number % 2 * 1_000).map(|key| format!("absent:{key}")).collect();
             reader.send(&format!("MGET {} last:0 last:1", absent.join(" ")));
             readers.push((reader, story::now()));
         }

@@ -52,6 +52,8 @@ pub(crate) struct Caller {
     client_probe: ClientProbe,
     /// The operations of the current command are already charged to the org's rate limit.
     is_prepaid: bool,
+    /// It puts back what a pop has removed, which no quota may refuse.
+    is_undoing: bool,
 }
 
 /// Methods that any caller may use. They reveal nothing about any tenant, or leave out what the caller may not see. Most just call the
@@ -69,6 +71,7 @@ impl Caller {
             identity: ClientIdentity { peer, token: None },
             client_probe: presence,
             is_prepaid: false,
+            is_undoing: false,
         }
     }
 
@@ -142,7 +145,11 @@ impl Caller {
 
     /// The same caller, for undoing its command after it has disconnected. Undoing is not charged as an operation.
     pub(crate) fn for_undoing(&self) -> Self {
-        Self { client_probe: ClientProbe::InMemory, is_prepaid: true, ..self.clone() }
+        Self { client_probe: ClientProbe::InMemory, is_prepaid: true, is_undoing: true, ..self.clone() }
+    }
+
+    pub(crate) fn is_undoing(&self) -> bool {
+        self.is_undoing
     }
 
     pub(crate) fn is_draining(&self) -> bool {

@@ -104,7 +104,7 @@ impl Caller {
             added_bytes.saturating_add(COUNTED_BYTES_PER_ROW)
         };
         let mut charge = QuotaCharge::default();
-        for quota in self.quotas_of(shard).into_iter().flatten() {
+        for quota in self.quotas_of(shard).into_iter().flatten().filter(|_| !self.is_undoing) {
             let held =
                 Box::pin(self.service.hold_bytes(shard, quota, limit.bytes_max(quota.bytes), bytes, replaces)).await?;
             charge.0.push(held.map_err(|used| self.quota_error(shard, quota, used))?);

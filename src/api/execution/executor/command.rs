@@ -27,7 +27,7 @@ use crate::api::execution::local_copy::LocalCopy;
 use crate::api::execution::pages::RequestResources;
 use crate::api::execution::transaction_buffer::{CommandEffect, TransactionBuffer};
 use crate::api::listening::presence::{client_disconnected, client_hung_up};
-use crate::store::transaction::Transaction;
+use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
 use crate::store::update::{Outcome, Update};
 use crate::traces::SpanParent;
 use crate::types::{Key, ShardId, Value};
@@ -218,7 +218,8 @@ impl QueuedCommand {
     pub(super) fn fits_proposer(&self) -> bool {
         match &self.work {
             CommandWork::Dialect(_, command) => command.as_update().is_some(),
-            CommandWork::Transaction { .. } => true,
+            // The rounds of a read of several busy keys would only fight with their writers.
+            CommandWork::Transaction { transaction, .. } => !transaction.is_read() || self.keys.len() == 1,
             CommandWork::Lease { .. } => false,
         }
     }
@@ -244,7 +245,7 @@ impl QueuedCommand {
     }
 
     pub(super) fn steps_max(&self) -> usize {
-        if self.is_atomic() { ATOMIC_STEPS_MAX } else { EDIT_STEPS_MAX }
+        if self.is_atomic() || self.keys.len() > SMALL_KEYS_MAX { ATOMIC_STEPS_MAX } else { EDIT_STEPS_MAX }
     }
 
     /// The bytes that the command adds, if they are known before it runs.

@@ -186,6 +186,8 @@ pub(in crate::api) enum ForwardedWork {
     PopFromAny(Arc<OwnedArgs>),
     /// An `Atomic` `MULTI` that watches keys without a value. Any write of one above its version in `since` is a change.
     MultiAfterAbsence { items: Vec<ForwardedItem>, watched: Vec<(Key, RowVersion)>, since: Vec<(Key, Ballot)> },
+    /// An `Edit` that puts back what a pop has removed.
+    Undo(Arc<OwnedArgs>),
 }
 
 /// One command of `ForwardedWork::Atomic`.

@@ -184,7 +184,7 @@ fn to_recorded_reply(
 }
 
 /// The approximate size of a reply in a receipt, in bytes.
-fn recorded_bytes(reply: &RecordedReply) -> usize {
+pub(super) fn recorded_bytes(reply: &RecordedReply) -> usize {
     reply.out.as_ref().map_or(0, bytes::Bytes::len)
         + reply.transaction.as_ref().map_or(0, |evaluated| evaluated.size_bytes())
         + reply.messages.iter().map(Publication::weight).sum::<usize>()

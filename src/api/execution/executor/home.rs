@@ -20,6 +20,7 @@ use super::command::{CommandResult, CommandWork, QueuedCommand};
 use super::forwarded_batch::{
     BatchAnswer, BatchRequest, ForwardedWork, HomeAnswer, PeerRequest, StandingRequest, UnpackError,
 };
+use super::forwarded_execution::recorded_bytes;
 use super::home_answers::{HomeContext, can_be_home, final_answer};
 use super::large_write::LargeWriteNotice;
 use super::queue_entry::{EntrySource, ForwardError, ForwardOutcome, HomeResult, LatchName, QueueEntry, ReceivedBatch};
@@ -123,7 +124,7 @@ async fn serve_batch(
             let stored = service.last_found(&Address { shard: shard.clone(), key: key.clone() }).await;
             *version = stored.ok_or(CallAborted)?.last_write();
         }
-        let bytes = unwritten.replies.iter().filter_map(|reply| reply.out.as_ref()).map(Bytes::len).sum();
+        let bytes = unwritten.replies.iter().map(recorded_bytes).sum();
         if let Err(why) = memory.resize(bytes) {
             result = Err(ForwardError::CommandFailed(why));
         }

@@ -50,7 +50,10 @@ impl OlderBatch {
 pub(super) fn request(request: &BatchRequest) -> Option<PeerRequest> {
     let ReceiptNumber { key: receipt, number, .. } = request.receipt.clone();
     let is_known = |command: &&ForwardedCommand| {
-        !matches!(command.work, ForwardedWork::PopFromAny(_) | ForwardedWork::MultiAfterAbsence { .. })
+        !matches!(
+            command.work,
+            ForwardedWork::PopFromAny(_) | ForwardedWork::MultiAfterAbsence { .. } | ForwardedWork::Undo(_)
+        )
     };
     let batch = OlderBatch {
         shard: request.shard.clone(),

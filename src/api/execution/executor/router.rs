@@ -3,6 +3,7 @@
 //! It has that round unless it [must queue](Executor::must_queue). If the round loses to other nodes, its keys become hot, and it queues
 //! after all. Both dialects take this way.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::api::error::{ApiError, Written};
 use crate::api::execution::checked::FoundRows;
 use crate::api::execution::command::{Address, ClientGet, Consistency, ReadConsistency, Write};
 use crate::replication::register::{Contended, OnConflict};
-use crate::store::transaction::{Transaction, TransactionOutcome};
+use crate::store::transaction::{SMALL_KEYS_MAX, Transaction, TransactionOutcome};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::timers::REPLICATOR_TIMEOUT_MARGIN;
 use crate::traces;
@@ -31,7 +32,7 @@ impl Executor {
     }
 
     /// What can have a round of its own does not wait behind a long command, which may never end.
-    fn may_queue(&self, shard: &ShardId) -> bool {
+    pub(in crate::api) fn may_queue(&self, shard: &ShardId) -> bool {
         !self.long_commands.has_any_in(shard)
     }
 
@@ -96,19 +97,21 @@ impl Executor {
     async fn get_admitted(self: &Arc<Self>, caller: &Caller, get: ClientGet) -> Result<Option<Row>, ApiError> {
         let (ClientGet { at, timeout, .. }, deadline) = (&get, self.deadline(get.timeout));
         let read_contended = || async {
-            let left = deadline.as_ref().map(Deadline::replication_timeout);
+            let left = self.deadline(deadline.as_ref().map(Deadline::replication_timeout));
             let read = self.read_contended(caller, &at.shard, std::slice::from_ref(&at.key), left);
             Ok(Box::pin(read).await?.pop().flatten())
         };
         match get.consistency {
             // It first tries a round of its own, so that readers alone do not keep the key hot.
-            ReadConsistency::Quorum if self.is_hot(at) => {
+            ReadConsistency::Quorum if self.is_hot(at) && self.may_queue(&at.shard) => {
                 match Box::pin(self.service.read_quorum_unless_contended(at.clone(), *timeout)).await? {
                     Ok(row) => Ok(row),
                     Err(Contended) => read_contended().await,
                 }
             }
-            ReadConsistency::Fresh => Box::pin(self.service.get_fresh(&get, read_contended)).await,
+            ReadConsistency::Fresh if self.may_queue(&at.shard) => {
+                Box::pin(self.service.get_fresh(&get, read_contended)).await
+            }
             _ => self.service.get_for_client(get).await,
         }
     }
@@ -119,20 +122,17 @@ impl Executor {
         caller: &Caller,
         shard: &ShardId,
         keys: &[Key],
-        timeout: Option<Duration>,
+        deadline: Option<Deadline>,
     ) -> Result<FoundRows, ApiError> {
-        let transaction = Transaction::read(keys.iter().cloned());
-        let read = if self.may_queue(shard) {
-            // One hot key takes the batch to the home.
-            self.mark_hot(shard, keys.first());
-            self.queue_transaction(caller, shard.clone(), transaction, self.deadline(timeout)).await
-        } else {
-            self.service.transact(shard, transaction, timeout).await
+        let mut rows: BTreeMap<_, Option<Row>> = keys.iter().map(|key| (key, None)).collect();
+        self.mark_hot(shard, rows.keys().copied().take(SMALL_KEYS_MAX));
+        let transaction = Transaction::read(rows.keys().copied().cloned());
+        let read = match self.queue_transaction(caller, shard.clone(), transaction, deadline).await {
+            Err(ApiError::Timeout(_)) => return Err(ApiError::Timeout(Written::No)),
+            read => read?,
         };
-        match read {
-            Err(ApiError::Timeout(_)) => Err(ApiError::Timeout(Written::No)),
-            read => Ok(read?.outcomes.into_iter().map(|outcome| outcome.after).collect()),
-        }
+        rows.values_mut().zip(read.outcomes).for_each(|(row, outcome)| *row = outcome.after);
+        Ok(keys.iter().map(|key| rows.get(key).cloned().flatten()).collect())
     }
 
     /// Runs a transaction. In each outcome only `after` is meaningful, and for a write not the value's bytes.

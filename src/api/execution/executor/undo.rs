@@ -18,8 +18,10 @@ impl Executor {
     ) -> impl Future<Output = Result<(), ApiError>> + use<> {
         let response = self.submit(undo, None);
         let result = async {
-            match response.await?.and_then(|response| response.error) {
-                Some(_) => Err(ApiError::Invalid("the key has another type now".to_owned())),
+            match response.await?.filter(|response| response.error.is_some()) {
+                Some(refusal) => {
+                    Err(ApiError::Invalid(String::from_utf8_lossy(refusal.encoded_reply.trim_ascii()).into_owned()))
+                }
                 None => Ok(()),
             }
         };
@@ -31,7 +33,7 @@ impl Executor {
     /// Several as one transaction, since a home has to undo all pops of a receipt or none (rule 25 of docs/protocol.md).
     pub(super) fn undo_together(&self, undos: &[QueuedCommand]) -> Option<QueuedCommand> {
         let item = |undo: &QueuedCommand| match undo.pack()?.work {
-            ForwardedWork::Edit(args) => Some(ForwardedItem::Args(args)),
+            ForwardedWork::Undo(args) => Some(ForwardedItem::Args(args)),
             _ => None,
         };
         let (first, items) = (undos.first()?, undos.iter().map(item).collect::<Option<_>>()?);

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use super::undo::undo_command;
 use crate::api::error::{ApiError, Written};
-use crate::api::execution::executor::{CommandKind, QueuedCommand};
+use crate::api::execution::executor::QueuedCommand;
 use crate::api::resp::context::{CommandResponse, Context};
-use crate::api::resp::queued::RedisWork;
+use crate::api::resp::inline::OwnedArgs;
 use crate::api::resp::reparse::parse_request;
 use crate::api::resp::request::Request;
 use crate::api::resp::wait::BlockingPop;
@@ -15,14 +15,14 @@ use crate::api::resp::wait::BlockingPop;
 impl Context {
     /// The command that puts back the elements in the pop's encoded `reply`. `None` if the pop has removed none.
     pub(in crate::api::resp) fn undo_of(&self, pop: &BlockingPop, reply: &[u8]) -> Option<QueuedCommand> {
-        let words = undo_command(pop.wait.give_back_command?, reply)?;
-        let Ok(Request::OnKey(key, single_key_op)) = parse_request(&words, &self.caller) else { return None };
-        // `for_undoing` gives a caller that may act although its client has left, and that is not charged for it.
-        let context = Context { caller: self.caller.for_undoing(), raw_args: Some(Arc::new(words)), ..self.clone() };
-        // The elements only take the space that the pop has freed, so no quota may refuse them.
-        let (kind, work) = (CommandKind::Edit { growth: None }, RedisWork::OnKey(single_key_op));
-        let address = self.keyspace.address(key).ok()?;
-        Some(context.command(address.shard, vec![address.key], kind, work))
+        self.undoing_command(Arc::new(undo_command(pop.wait.give_back_command?, reply)?))
+    }
+
+    /// The same from its arguments. Its caller may act although the client has left, and is neither charged nor refused by a quota.
+    pub(in crate::api::resp) fn undoing_command(&self, args: Arc<OwnedArgs>) -> Option<QueuedCommand> {
+        let Ok(Request::OnKey(key, single_key_op)) = parse_request(&args, &self.caller) else { return None };
+        let context = Context { caller: self.caller.for_undoing(), raw_args: Some(args), ..self.clone() };
+        Some(context.command_on_key(self.keyspace.address(key).ok()?, single_key_op))
     }
 
     /// Returns the pop's `response` if its client is still there.

@@ -18,6 +18,8 @@ use crate::types::{Ballot, ShardId};
 
 /// The most bytes of requests that wait. Further ones are answered at once.
 const WAITING_BYTES_MAX: usize = 1 << 20;
+/// A bundle of this cost can take its time although its proposer is well.
+const QUICK_COST_MAX: usize = 128 << 10;
 
 /// A bundle that is worth waiting for.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,7 +71,8 @@ impl Core {
         };
         let released: Vec<_> = intent_waiters.by_bundle.extract_if(.., |bundle, _| is_over(bundle)).collect();
         for (SettlingBundle { shard, id, .. }, requests) in released {
-            if self.rounds.unsettled_bundle(&shard, id).is_some() {
+            if self.rounds.unsettled_bundle(&shard, id).is_some_and(|bundle| bundle.processing_cost() < QUICK_COST_MAX)
+            {
                 self.report_overdue(now, id, requests.iter().filter_map(|(task, _)| task.sender()).collect());
             }
             for (task, bytes) in requests {
