@@ -167,6 +167,8 @@ shorter!(VOTE_STALE_AFTER + SETTLE_ROUND_TIMEOUT + VOTE_STALE_AFTER + SETTLE_ROU
 
 pub(crate) const DISK_FULL_VALID_FOR: Duration = millis(500);
 pub(crate) const BACKLOG_VALID_FOR: Duration = millis(300);
+/// A node whose watchers wait for a backlog of expired values says so again after each scan.
+pub(crate) const EXPIRY_AWAITED_FOR: Duration = secs(10);
 /// How often a voter sends the other voters its time, however idle the cluster is.
 pub(crate) const CLOCK_EVERY: Duration = secs(1);
 /// The same between a voter and an observer.
@@ -177,6 +179,7 @@ pub(crate) const READING_VALID_FOR: Duration = secs(5);
 // The two notices are repeated on each slow tick, and one may be late.
 shorter!(SLOW_TICK + SLOW_TICK < DISK_FULL_VALID_FOR);
 shorter!(SLOW_TICK + SLOW_TICK < BACKLOG_VALID_FOR);
+shorter!(OBSERVER_IDLE_TICK + OBSERVER_IDLE_TICK < EXPIRY_AWAITED_FOR);
 // A reading is renewed before it lapses, even if that is done a tick late.
 shorter!(VOTER_IDLE_TICK < CLOCK_EVERY);
 shorter!(CLOCK_EVERY + VOTER_IDLE_TICK < READING_VALID_FOR);

@@ -64,7 +64,7 @@ pub use shard::context::{APPLY_BACKLOG_BYTES_MAX, APPLY_BACKLOG_FRAMES_MAX};
 pub use shard::cursor::KeyPage;
 pub use shard::frames::{APPLY_BATCH_BYTES_SOFT_MAX, APPLY_BATCH_FRAMES_MAX};
 pub use shard::list::{LIST_STALL_MAX, LIST_WAIT_MAX, ListQuery, Rows};
-pub(crate) use shard::orphans::parse_anchor_owner;
+pub(crate) use shard::orphans::{SweepNeed, parse_anchor_owner};
 pub(crate) use shard::pages::ReplacedRows;
 pub use shard::reads::{Reads, VisibleValue};
 pub(crate) use shard::recent_changes::ChangeList;

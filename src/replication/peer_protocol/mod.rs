@@ -164,6 +164,9 @@ pub(crate) enum PeerMessage {
     RaiseGcFloor(GcRound, StorageId),
     /// From a replica that has found another's garbage: is that one caught up? Answered by `RangeAnswer::End` if so, and by no part if not.
     HasAllRows(ShardId),
+    /// From a node with a copy to the replicas: its watchers wait for the events of many expired values. It has no answer, and is not sent
+    /// to peers before version 14.
+    ExpiryAwaited(ShardId),
 
     // Calls: membership.
     /// From a new node to a voter: asks for a slot for this disk. Ends once that is chosen.

@@ -108,7 +108,10 @@ fn calls() -> Vec<(PeerMessage, &'static str)> {
 }
 
 /// The messages that release 0.4.0 does not know.
-const LATER_CALLS: [PeerMessage; 1] = [PeerMessage::LongRequest];
+fn later_calls() -> [PeerMessage; 2] {
+    [PeerMessage::LongRequest, PeerMessage::ExpiryAwaited(shard())]
+}
+
 const LATER_IN_BATCHES: [PeerMessage; 3] = [
     PeerMessage::ExpectPrepare(Ballot(1)),
     PeerMessage::Overdue(Ballot(1)),
@@ -128,7 +131,7 @@ fn every_message_has_a_sample() {
     let refusal = wire::decode::<PeerMessage>(b"\xa1?").unwrap_err().to_string();
     let names: BTreeSet<_> = refusal.split('`').skip(3).step_by(2).map(str::to_owned).collect();
     let samples = batch_messages().into_iter().chain(calls().into_iter().map(|(call, _)| call));
-    let samples = samples.chain(LATER_CALLS).chain(LATER_IN_BATCHES);
+    let samples = samples.chain(later_calls()).chain(LATER_IN_BATCHES);
     assert_eq!(samples.map(|sample| name_of(&sample)).collect::<BTreeSet<_>>(), names);
 }
 
@@ -202,7 +205,7 @@ fn an_older_peer_gets_calls_under_the_names_that_it_knows() {
     for call in [PeerMessage::Query, PeerMessage::AccessTimes, PeerMessage::RemoteShard] {
         assert_eq!(call.encode_call(10), None, "release 0.3.0 does not know {call:?}");
     }
-    for call in LATER_CALLS {
+    for call in later_calls() {
         assert_eq!(call.encode_call(VERSION_WITH_REMOTE_SHARDS), None, "release 0.4.0 does not know {call:?}");
     }
 }

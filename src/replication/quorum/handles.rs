@@ -1,6 +1,6 @@
 //! The state and channels that the driver shares with its *helpers*, the background tasks that run beside it, and the helpers' error type.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -67,6 +67,8 @@ pub(super) struct Handles {
     pub(super) observer_comparisons: Arc<Semaphore>,
     pub(super) snapshot_permits: Arc<Semaphore>,
     pub(super) gc_failures: Arc<Mutex<Failures>>,
+    /// Until when other nodes' watchers wait for each shard's expired values, by the monotonic clock.
+    pub(super) expiry_awaited_until: Arc<Mutex<BTreeMap<ShardId, Duration>>>,
     /// The shards whose file failed here.
     pub(super) lost_shards: watch::Sender<BTreeSet<ShardId>>,
     /// The shards whose digests may be wrong, because comparisons keep finding them different.
@@ -110,6 +112,7 @@ impl Handles {
             observer_comparisons: Arc::new(Semaphore::new(OBSERVER_COMPARISONS_MAX)),
             snapshot_permits: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             turns: Arc::default(),
+            expiry_awaited_until: Arc::default(),
             is_catching_up: Arc::new(AtomicBool::new(true)),
             gc_failures: Arc::default(),
             lost_shards: watch::Sender::default(),

@@ -19,6 +19,7 @@ use super::catch_up::recent::{self, ChangesAnswer};
 use super::catch_up::rows::own_digest;
 use super::catch_up::{on_demand, roots, snapshot};
 use super::copies::FollowMode;
+use super::garbage::awaited_expiry;
 use super::garbage::floors;
 use super::handles::{CaughtUpWith, FINGERPRINTS_MAX, Handles, HelperError, blocking, connected};
 use super::scrub::{CHUNK_BYTES_MAX, CHUNK_ROWS_MAX};
@@ -347,6 +348,11 @@ impl ServedCall {
         } else {
             Ok(())
         }
+    }
+
+    pub(super) fn hasten_expiry(&self, shard: ShardId) -> std::future::Ready<Result<(), HelperError>> {
+        awaited_expiry::on_notice(&self.handles, shard);
+        std::future::ready(Ok(()))
     }
 
     pub(super) async fn register(&self, disk: StorageId) -> Result<(), HelperError> {

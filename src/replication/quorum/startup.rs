@@ -11,7 +11,7 @@ use super::catch_up::{inconsistent, lost, on_demand, roots, used_shards};
 use super::copies::CopyLimit;
 use super::core::{Appender, Arrival, Core, Time, dispatch};
 use super::driver::Driver;
-use super::garbage::{collect, expire, expiry_backlog, orphans};
+use super::garbage::{collect, expire, expiry_backlog, sweeper};
 use super::handles::Handles;
 use super::input::Input;
 use super::lag::{Lag, LagWatch};
@@ -251,7 +251,7 @@ impl QuorumReplicator {
         );
         helpers.spawn(expire::delete_expired(handles.clone()).boxed());
         helpers.spawn(expiry_backlog::drain_backlogs(handles.clone()).boxed());
-        helpers.spawn(orphans::sweep_orphans(handles.clone()).boxed());
+        helpers.spawn(sweeper::sweep_orphans(handles.clone()).boxed());
         helpers.spawn(lost::restore_lost_shards(handles.clone()).boxed());
         helpers.spawn(clock_offset::save(handles.store.clone(), clock_offsets).boxed());
         helpers.spawn(free_space::monitor(handles.store.clone(), handles.idle.clone()).boxed());

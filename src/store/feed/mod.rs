@@ -51,9 +51,9 @@ use crate::types::{Ballot, Key, ShardId, StorageId};
 pub const FEED_EVENTS_MAX: usize = 65_536;
 /// The most memory that the kept changes take, in bytes.
 pub const FEED_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The most watchers at once. It is below the socket's connection limit, so that connections are left for requests.
-pub const WATCHERS_MAX: usize = 1_536;
-/// The most [key watches](Feed::watch_key) at once: 32 keys for each connection that the socket allows.
+/// The most watchers at once. By default the socket allows as many connections.
+pub const WATCHERS_MAX: usize = 10_000;
+/// The most [key watches](Feed::watch_key) at once.
 const KEY_WATCHES_MAX: usize = 65_536;
 /// The most prefixes that all watchers watch together.
 pub const WATCHED_PREFIXES_MAX: usize = 16_384;
@@ -265,6 +265,11 @@ impl Feed {
     #[must_use]
     pub fn is_watched(&self, shard: &ShardId) -> bool {
         self.ring.lock().is_watched(shard)
+    }
+
+    /// Whether it has one that reads events. A key watch, as of a blocked pop, does not.
+    pub(crate) fn has_event_readers(&self, shard: &ShardId) -> bool {
+        self.ring.lock().has_event_readers(shard)
     }
 
     /// The shards that have a watcher.

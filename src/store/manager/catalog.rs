@@ -17,7 +17,7 @@ use crate::types::{Org, ShardId};
 impl Store {
     /// Returns and clears the set of shards that are due for a *sweep*: a scan for pages of large collections whose key is gone. A shard
     /// with pages is due once it has changed since its last sweep.
-    pub(crate) fn take_shards_to_sweep(&self) -> std::collections::BTreeSet<ShardId> {
+    pub(crate) fn take_shards_to_sweep(&self) -> std::collections::BTreeMap<ShardId, crate::store::SweepNeed> {
         std::mem::take(&mut *self.context.shards_to_sweep.lock())
     }
 

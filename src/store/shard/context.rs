@@ -1,6 +1,6 @@
 //! What all shards of a store have in common: its configuration, its time, and its bounded resources.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -11,6 +11,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 
 use super::open_files::OpenFiles;
+use super::orphans::SweepNeed;
 use super::queue::{APPLY_DELAY, ApplyQueue};
 use crate::clock::{Clock, ClockOffset, SteadyClock};
 use crate::memory::MemoryBounds;
@@ -70,7 +71,7 @@ pub(in crate::store) struct StoreContext {
     pub(in crate::store) expiries: Expiries,
     pub(in crate::store) expiry_clock: ExpiryClock,
     /// The shards that may hold pages of a large collection whose key is gone.
-    pub(in crate::store) shards_to_sweep: Mutex<BTreeSet<ShardId>>,
+    pub(in crate::store) shards_to_sweep: Mutex<BTreeMap<ShardId, SweepNeed>>,
     /// Measures how slow the reads of single rows are.
     pub(in crate::store) read_latency: ReadLatency,
     pub(in crate::store) cache: Arc<RowCache>,

@@ -15,6 +15,7 @@ use crate::store::Error;
 use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::queries;
 pub use crate::store::sqlite::queries::Expired;
+pub(crate) use crate::store::sqlite::queries::ExpiryOrder;
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Condition, Op};
 use crate::types::{Ballot, Expiry, Key};
@@ -32,11 +33,15 @@ pub(crate) fn no_op_write(keys: Vec<Key>) -> Transaction {
 impl Shard {
     /// The values that have expired and are still stored, `limit` at most, the first to expire first. Blocking.
     pub fn expired(&self, limit: usize) -> Result<Vec<Expired>, Error> {
+        self.expired_in_order(ExpiryOrder::EarliestFirst, limit)
+    }
+
+    pub(crate) fn expired_in_order(&self, order: ExpiryOrder, limit: usize) -> Result<Vec<Expired>, Error> {
         let context = self.check_usable()?;
         let time = context.time();
         // Values that are committed from here on register their expiry again.
         context.expiries.forget(self.id());
-        let found = self.expired_at(time, limit);
+        let found = self.expired_at(time, order, limit);
         // After an error, check again later too.
         let next = found.as_ref().map_or(Some(recheck_time(time)), |(_, next)| *next);
         if let Some(next) = next {
@@ -69,7 +74,7 @@ impl Shard {
 
     /// What has expired by `time`, and when to check next. It does not wait for the appliers, which may be busy with other
     /// shards.
-    fn expired_at(&self, time: i64, limit: usize) -> Result<(Vec<Expired>, Option<Expiry>), Error> {
+    fn expired_at(&self, time: i64, order: ExpiryOrder, limit: usize) -> Result<(Vec<Expired>, Option<Expiry>), Error> {
         if !self.has_unsynced_snapshot() {
             self.restore_expiry_index()?;
         }
@@ -87,7 +92,7 @@ impl Shard {
         };
         let (mut expired, mut next) = self.query("looking for expired values in", |conn| {
             Ok((
-                queries::expired(conn, time, limit, is_unchanged)?,
+                queries::expired(conn, time, order, limit, is_unchanged)?,
                 queries::first_expiry_from(conn, time.saturating_add(1))?,
             ))
         })?;
@@ -111,6 +116,9 @@ impl Shard {
             check_by(recheck_time(time));
         }
         expired.sort_by_key(|value| value.expires);
+        if order == ExpiryOrder::LatestFirst {
+            expired.reverse();
+        }
         expired.truncate(limit);
         Ok((expired, next))
     }

@@ -83,6 +83,7 @@ impl Shard {
         }
         // The frames may have replaced a large collection, whose pages then have to be garbage-collected.
         self.schedule_orphan_sweep();
+        self.count_new_anchors(frames);
         context.report_backlog();
     }
 

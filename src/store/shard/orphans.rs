@@ -10,13 +10,24 @@ use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
 use super::Shard;
+use super::pages::PageState;
 use crate::collections::paged::{ANCHORS_PREFIX, Generation, generation_of};
 use crate::store::error::Error;
 use crate::store::sqlite::queries::{KeyRange, ScanFor};
-use crate::store::{Item, StoredRow};
+use crate::store::{Frame, Item, StoredRow};
 use crate::types::{Key, Value};
 
 const ROWS_PER_SCAN: usize = 1_024;
+/// A sweep is urgent after this many new anchors and trim markers, or after half as many as the last scan has found in use, if that is
+/// more. So garbage stays in proportion to the data, and scans in proportion to the writes.
+const URGENT_AFTER_ANCHORS: usize = 256;
+
+/// How soon a shard has to be scanned for orphans.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SweepNeed {
+    Routine,
+    Urgent,
+}
 
 /// What an anchor says: the pages of `generation` belong to the key `owner`.
 pub(super) struct Anchor {
@@ -52,7 +63,20 @@ impl Shard {
     pub(super) fn schedule_orphan_sweep(&self) {
         let pages = &self.state.pages;
         if pages.has_pages.load(Ordering::Relaxed) && !pages.is_sweep_scheduled.swap(true, Ordering::SeqCst) {
-            self.context().shards_to_sweep.lock().insert(self.id().clone());
+            self.context().shards_to_sweep.lock().entry(self.id().clone()).or_insert(SweepNeed::Routine);
+        }
+    }
+
+    /// Counts the anchors and trim markers among committed frames. Only with new ones can garbage keep growing.
+    pub(super) fn count_new_anchors(&self, frames: &[Frame]) {
+        let is_anchor = |frame: &&Frame| frame.key.as_str().starts_with(ANCHORS_PREFIX) && frame.upd == frame.ballot;
+        let added = frames.iter().filter(is_anchor).filter(|frame| frame.op.value().is_some()).count();
+        let PageState { new_anchors, anchors_in_use, .. } = &self.state.pages;
+        if added > 0
+            && new_anchors.fetch_add(added, Ordering::Relaxed) + added
+                >= URGENT_AFTER_ANCHORS.max(anchors_in_use.load(Ordering::Relaxed) / 2)
+        {
+            self.context().shards_to_sweep.lock().insert(self.id().clone(), SweepNeed::Urgent);
         }
     }
 
@@ -65,7 +89,8 @@ impl Shard {
         is_wanted: impl Fn(&Key) -> bool,
     ) -> Result<(Vec<Item>, bool), Error> {
         self.state.pages.is_sweep_scheduled.store(false, Ordering::SeqCst);
-        let mut orphans = Vec::new();
+        self.state.pages.new_anchors.store(0, Ordering::Relaxed);
+        let (mut orphans, mut in_use) = (Vec::new(), 0);
         let mut has_left_out = false;
         let mut after = None;
         loop {
@@ -74,6 +99,7 @@ impl Shard {
             after = rows.last().map(|row| row.key.clone());
             for row in rows {
                 if self.is_anchor_in_use(&row)? {
+                    in_use += 1;
                     continue;
                 }
                 if orphans.len() >= limit {
@@ -86,6 +112,7 @@ impl Shard {
                 }
             }
             if is_last_chunk {
+                self.state.pages.anchors_in_use.store(in_use, Ordering::Relaxed);
                 return Ok((orphans, has_left_out));
             }
         }

@@ -5,7 +5,7 @@
 //! - A *long read* is a request that reads pages while writers may replace them. It needs the versions that match the head it began with.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -28,6 +28,9 @@ pub(in crate::store) struct PageState {
     pub(super) has_pages: AtomicBool,
     /// The shard is queued for a scan for orphaned pages (`orphans.rs`).
     pub(super) is_sweep_scheduled: AtomicBool,
+    /// The anchors and trim markers that were committed since the last such scan, and the anchors that it has found in use.
+    pub(super) new_anchors: AtomicUsize,
+    pub(super) anchors_in_use: AtomicUsize,
     /// One entry for each long read in progress, which collects the pages that are replaced meanwhile.
     long_reads: Mutex<Vec<Weak<ReplacedRows>>>,
     /// The deletions of clients' keys that were committed since the shard was loaded.

@@ -7,6 +7,7 @@ mod busy_queues;
 mod copies;
 mod costs;
 mod events;
+mod garbage;
 mod long_commands;
 mod outage;
 mod queues;
@@ -31,7 +32,7 @@ const WRITE_TRIPS: u128 = 2;
 type Episode = (&'static str, fn(&mut Pods));
 
 /// These count, and nothing in them depends on the seed.
-const COSTS: [Episode; 28] = [
+const COSTS: [Episode; 29] = [
     ("every read takes two round trips", costs::every_read),
     ("many keys take two round trips", costs::many_keys),
     ("a write is sent as it came", costs::writes),
@@ -57,18 +58,20 @@ const COSTS: [Episode; 28] = [
     ("idle workers share their tries", queues::idle_workers_share_tries),
     ("no worker times out beside a job", queues::no_timeout_beside_jobs),
     ("a tracked script misses no change", tracking::script_misses_no_change),
+    ("a mass expiry is told in time", garbage::expiry_is_told_in_time),
     ("a scan stays on its replica", costs::scan),
     ("a forwarded transaction keeps its meaning", costs::transactions),
     ("an outage leaves leased keys readable", outage::leased_keys_are_answered),
 ];
 
-const COSTS_WITH_COPIES: [Episode; 7] = [
+const COSTS_WITH_COPIES: [Episode; 8] = [
     ("with copies, every write takes two round trips", writes::take_two_round_trips),
     ("with copies, every write takes two syncs", copies::writes_take_two_syncs),
     ("with copies, a voter's write of a hot key takes two round trips", copies::voters_learn_early),
     ("with copies, a busy queue serves pods in turn", busy_queues::serve_pods_in_turn),
     ("with copies, a seldom job shares its write with the pop", copies::seldom_jobs_take_one_write),
     ("with copies, an acknowledged write outlives its pod", copies::writes_outlive_their_pod),
+    ("with copies, a mass expiry is told in time", garbage::expiry_is_told_in_time),
     ("with copies, a write that has failed holds nothing up", copies::failed_writes_are_dropped),
 ];
 

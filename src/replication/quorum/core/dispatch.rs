@@ -96,6 +96,7 @@ pub(in crate::replication::quorum) fn dispatch(message: PeerMessage, it: Arrival
         M::CatchUp(round) => it.call()?.serve(Unlimited, |call| call.catch_up(round).boxed()),
         M::RaiseGcFloor(round, disk) => it.call()?.serve(Others, move |call| call.raise_gc_floor(round, disk).boxed()),
         M::HasAllRows(shard) => it.call()?.serve(ShortLists, |call| call.say_if_complete(shard).boxed()),
+        M::ExpiryAwaited(shard) => it.call()?.serve(Unlimited, |call| call.hasten_expiry(shard).boxed()),
 
         M::Register(disk) => it.call()?.serve(Unlimited, move |call| call.register(disk).boxed()),
         M::Leave(disk) => it.call()?.serve(Unlimited, move |call| call.deregister(disk).boxed()),

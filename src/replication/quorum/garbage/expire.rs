@@ -14,6 +14,9 @@
 //! First turns and backlogs each have a round-robin queue, so no first turn waits for a backlog. After each group of a backlog, the task
 //! sleeps many times as long as the deletion took. That leaves most of a node's time to its clients, and slows deletions under load. It
 //! does not sleep if disk space is tight.
+//!
+//! A shard whose events are [awaited](super::awaited_expiry) gets one first turn after the other instead. Each takes the values that have
+//! expired last, so that no key waits behind an earlier mass of them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
@@ -23,6 +26,7 @@ use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use metrics::counter;
 
+use super::awaited_expiry::{is_awaited, notify_replicas};
 use super::homes::Homes;
 use super::round_robin::RoundRobin;
 use crate::clock::Clock as _;
@@ -31,7 +35,7 @@ use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::reply::DecisionSender;
 use crate::store::FreeSpace;
-use crate::store::expiry::{Expired, no_op_write};
+use crate::store::expiry::{Expired, ExpiryOrder, no_op_write};
 use crate::telemetry;
 use crate::types::{Key, ShardId};
 
@@ -77,6 +81,8 @@ pub(super) struct ExpiredKeys {
     age: Duration,
     /// The scan stopped at its limit.
     has_more: bool,
+    /// With those of other homes, they are enough for a backlog.
+    is_many: bool,
 }
 
 impl ExpiredKeys {
@@ -96,8 +102,9 @@ enum FirstTurn {
 struct TurnQueues {
     first_turns: RoundRobin,
     backlogs: RoundRobin,
-    /// The shards that are in either queue, or in a turn.
-    active: BTreeSet<ShardId>,
+    /// The shards that are in each queue, or in one of its turns.
+    with_first_turn: BTreeSet<ShardId>,
+    with_backlog: BTreeSet<ShardId>,
     /// The keys that remain of a backlog's last scan, for its next turn.
     cached_scans: BTreeMap<ShardId, ExpiredKeys>,
 }
@@ -108,14 +115,15 @@ impl TurnQueues {
             // An org's newest shard gets every second turn, so that it need not wait behind a long queue.
             first_turns: RoundRobin::from_both_ends(FIRST_TURNS_MAX),
             backlogs: RoundRobin::in_order(),
-            active: BTreeSet::new(),
+            with_first_turn: BTreeSet::new(),
+            with_backlog: BTreeSet::new(),
             cached_scans: BTreeMap::new(),
         }
     }
 
-    /// Queues a shard that has expired values for its first turn, unless it is active already.
-    fn add(&mut self, shard: ShardId) {
-        if self.active.insert(shard.clone()) {
+    /// Queues a shard that has expired values for its first turn. One with a backlog gets that only if it `is_awaited`.
+    fn add(&mut self, shard: ShardId, is_awaited: impl Fn(&ShardId) -> bool) {
+        if (!self.with_backlog.contains(&shard) || is_awaited(&shard)) && self.with_first_turn.insert(shard.clone()) {
             self.first_turns.enqueue(shard);
         }
     }
@@ -129,11 +137,13 @@ impl TurnQueues {
             }
         });
         self.first_turns.end_turn(&shard);
+        self.with_first_turn.remove(&shard);
         self.requeue(shard, remaining);
     }
 
     fn end_backlog_turn(&mut self, shard: ShardId, remaining: Result<ExpiredKeys, HelperError>) {
         self.backlogs.end_turn(&shard);
+        self.with_backlog.remove(&shard);
         self.requeue(shard, remaining);
     }
 
@@ -143,8 +153,7 @@ impl TurnQueues {
             tracing::debug!(%shard, %error, "expired values are deleted later");
             ExpiredKeys::default()
         });
-        if remaining.groups.is_empty() && !remaining.has_more {
-            self.active.remove(&shard);
+        if (remaining.groups.is_empty() && !remaining.has_more) || !self.with_backlog.insert(shard.clone()) {
             return;
         }
         if !remaining.groups.is_empty() && self.can_cache_scan() {
@@ -179,7 +188,9 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
         tokio::select! {
             biased;
             _ = handles.idle.delay_while_idle().then(|()| check_timer.tick()) => {
-                handles.store.shards_with_expired().into_iter().for_each(|shard| queues.add(shard));
+                for shard in handles.store.shards_with_expired() {
+                    queues.add(shard, |shard| is_awaited(handles, shard));
+                }
             }
             Some((remaining, shard)) = running_backlog_turns.next() => queues.end_backlog_turn(shard, remaining),
             Some((result, shard)) = running_first_turns.next() => queues.end_first_turn(shard, result),
@@ -187,13 +198,18 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
     }
 }
 
-/// Deletes a shard's expired values unless they are a backlog.
+/// Deletes a shard's expired values unless they are a backlog that nobody waits for.
 async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<FirstTurn, HelperError> {
-    let found = scan_expired(handles, shard, SCANNED_MAX).await?;
-    if found.groups.is_empty() || found.is_backlog() {
+    let is_awaited = is_awaited(handles, shard);
+    let order = if is_awaited { ExpiryOrder::LatestFirst } else { ExpiryOrder::EarliestFirst };
+    let found = scan_expired(handles, shard, order, SCANNED_MAX).await?;
+    if found.is_many {
+        notify_replicas(handles, shard);
+    }
+    if found.groups.is_empty() || (found.is_backlog() && !is_awaited) {
         return Ok(FirstTurn::OnlyScanned(found));
     }
-    for keys in found.groups {
+    for keys in found.groups.into_iter().take(FIRST_GROUPS_MAX) {
         let Some(took) = delete(handles, shard, keys).await? else { break };
         sleep_unless_disk_is_tight(handles, took.min(FIRST_PAUSE_MAX)).await;
     }
@@ -208,9 +224,12 @@ async fn backlog_turn(
     cached: Option<ExpiredKeys>,
     limit: usize,
 ) -> Result<ExpiredKeys, HelperError> {
+    if is_awaited(handles, shard) {
+        return Ok(ExpiredKeys::default());
+    }
     let mut found = match cached {
         Some(found) => found,
-        None => scan_expired(handles, shard, limit).await?,
+        None => scan_expired(handles, shard, ExpiryOrder::EarliestFirst, limit).await?,
     };
     let Some(keys) = found.groups.pop_front() else { return Ok(ExpiredKeys::default()) };
     let count = keys.len();
@@ -222,19 +241,25 @@ async fn backlog_turn(
 }
 
 /// Scans for up to `limit` expired values, and keeps those whose home is this node.
-pub(super) async fn scan_expired(handles: &Handles, shard: &ShardId, limit: usize) -> Result<ExpiredKeys, HelperError> {
+pub(super) async fn scan_expired(
+    handles: &Handles,
+    shard: &ShardId,
+    order: ExpiryOrder,
+    limit: usize,
+) -> Result<ExpiredKeys, HelperError> {
     let Some(copy) = handles.store.find(shard).await? else { return Ok(ExpiredKeys::default()) };
-    let mut expired = blocking(move || copy.expired(limit)).await?;
-    let Some(first) = expired.first() else { return Ok(ExpiredKeys::default()) };
+    let mut expired = blocking(move || copy.expired_in_order(order, limit)).await?;
+    let Some(first) = expired.iter().min_by_key(|value| value.expires) else { return Ok(ExpiredKeys::default()) };
     let age = Duration::from_nanos(u64::try_from(handles.store.time().saturating_sub(first.expires.0)).unwrap_or(0));
     let has_more = expired.len() >= limit;
+    let is_many = has_more || expired.iter().map(|value| value.bytes).sum::<usize>() > FIRST_GROUPS_MAX * BYTES_MAX / 2;
     let mut homes = Homes::of(handles, shard).await;
     if age >= OVERDUE_AFTER && !homes.is_own(&first.key) {
         homes.exclude_incomplete(handles).await;
     }
     expired.retain(|value| homes.is_own(&value.key));
     let bytes = expired.iter().map(|value| value.bytes).sum();
-    Ok(ExpiredKeys { groups: split_into_groups(expired).into(), bytes, age, has_more })
+    Ok(ExpiredKeys { groups: split_into_groups(expired).into(), bytes, age, has_more, is_many })
 }
 
 /// Deletes the expired ones among these keys. Returns how long that took, or `None` if the transaction was not

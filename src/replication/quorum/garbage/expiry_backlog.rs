@@ -14,6 +14,7 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 use super::expire::{ExpiredKeys, SCANNED_MAX, delete, scan_expired};
 use super::pacing::{DeletedRows, credit_remote_deletions};
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
+use crate::store::expiry::ExpiryOrder;
 use crate::store::{ROW_OVERHEAD_BYTES, Throttle};
 use crate::types::ShardId;
 
@@ -75,7 +76,7 @@ async fn drain_backlog(handles: &Handles, shard: &ShardId) -> Result<(), HelperE
             1 => throttle = None,
             _ => drop(throttle.get_or_insert_with(|| handles.store.throttles().begin(shard))),
         }
-        let own_keys = scan_expired(handles, shard, SCANNED_MAX).await?;
+        let own_keys = scan_expired(handles, shard, ExpiryOrder::EarliestFirst, SCANNED_MAX).await?;
         if own_keys.groups.is_empty() {
             // Other nodes are the homes of all expired keys, and delete them. Let this node's writers follow their pace.
             let Some(throttle) = &throttle else { break };

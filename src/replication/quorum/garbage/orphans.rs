@@ -20,7 +20,7 @@ use metrics::counter;
 
 use super::homes::Homes;
 use super::pacing::{DeletedRows, credit_remote_deletions};
-use super::sweep_plan::{SweepOutcome, SweepPlan};
+use super::sweep_plan::SweepOutcome;
 use crate::clock::Clock as _;
 use crate::collections::paged::{Generation, ROOT_PAGES, children_of, generation_of};
 use crate::replication::quorum::Input;
@@ -34,14 +34,8 @@ use crate::store::{FreeSpace, Item, ROW_OVERHEAD_BYTES, Shard, Throttle, parse_a
 use crate::telemetry;
 use crate::types::{Ballot, Key, ShardId, Value};
 
-/// How often the task asks the store which shards have something to sweep.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// Before it scans the next shard, the task sleeps this many times as long as the last scan took, unless there is a
-/// backlog or little disk space.
-const SCAN_PAUSE_FACTOR: u32 = 20;
-const SCAN_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// When to recheck work that was left to another node, or that failed.
-const RECHECK_AFTER: Duration = Duration::from_secs(10);
+pub(super) const RECHECK_AFTER: Duration = Duration::from_secs(10);
 /// The most anchors that one scan returns.
 const ANCHORS_MAX: usize = 1_024;
 /// The most sweeps that run at once. As many failures end a shard's time slice.
@@ -73,32 +67,9 @@ enum SweepError {
     Undecided,
 }
 
-/// Sweeps until the driver ends.
-pub(in crate::replication::quorum) async fn sweep_orphans(handles: Handles) {
-    let now = || handles.clock.monotonic();
-    let (mut plan, mut planned_at) = (SweepPlan::new(), now());
-    loop {
-        if now() >= planned_at + CHECK_EVERY {
-            planned_at = now();
-            plan.update(planned_at, handles.store.take_shards_to_sweep());
-        }
-        let Some(shard) = plan.begin() else {
-            handles.idle.sleep(CHECK_EVERY).await;
-            continue;
-        };
-        let outcome = sweep_shard(&handles, &shard).await.unwrap_or_else(|error| {
-            tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
-            SweepOutcome { scan_took: Duration::ZERO, again_after: Some(RECHECK_AFTER) }
-        });
-        plan.end(now(), shard, outcome);
-        if !outcome.has_backlog() && handles.store.free_space() == FreeSpace::Plenty {
-            tokio::time::sleep((outcome.scan_took * SCAN_PAUSE_FACTOR).min(SCAN_PAUSE_MAX)).await;
-        }
-    }
-}
-
-/// Runs one time slice for a shard: scans for orphaned anchors, and sweeps those whose home is this node.
-async fn sweep_shard(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, HelperError> {
+/// Runs one time slice for a shard: scans for orphaned anchors, and sweeps those whose home is this node. With a backlog it scans
+/// again, and its writers stay throttled meanwhile.
+pub(super) async fn sweep_shard(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome, HelperError> {
     let without_scan = |again_after| Ok(SweepOutcome { scan_took: Duration::ZERO, again_after });
     if !handles.store.exists(shard) {
         return without_scan(None);
@@ -113,30 +84,37 @@ async fn sweep_shard(handles: &Handles, shard: &ShardId) -> Result<SweepOutcome,
         return throttle_writers(handles, shard).await;
     }
     let Some(copy) = handles.store.find(shard).await? else { return without_scan(None) };
-    let (mut homes, began) = (Homes::of(handles, shard).await, handles.clock.monotonic());
+    let (slice_ends, mut throttle) = (handles.clock.monotonic() + TIME_SLICE_MAX, None);
     let find = |homes: Homes| {
         let copy = Arc::clone(&copy);
         blocking(move || copy.find_orphans(ANCHORS_MAX, |key| homes.is_own(key)))
     };
-    let (mut orphans, mut other_homes_have_orphans) = find(homes.clone()).await?;
-    let scan_took = handles.clock.monotonic().saturating_sub(began);
-    if other_homes_have_orphans && homes.exclude_incomplete(handles).await {
-        (orphans, other_homes_have_orphans) = find(homes).await?;
-    }
-    let throttle = (orphans.len() >= BACKLOG_MIN).then(|| handles.store.throttles().begin(shard));
-    let has_backlog = throttle.is_some();
-    let sweeps = run_sweeps(handles, &copy, throttle.as_ref(), orphans);
-    let again_after = match tokio::time::timeout(TIME_SLICE_MAX, sweeps).await {
-        // The time slice is over, and work is left.
-        Err(_) => Some(Duration::ZERO),
-        Ok(Err(error)) => {
-            tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
-            Some(RECHECK_AFTER)
+    let of_pages = true;
+    loop {
+        let (mut homes, began) = (Homes::of(handles, shard).await, handles.clock.monotonic());
+        let (mut orphans, mut other_homes_have_orphans) = find(homes.clone()).await?;
+        let scan_took = handles.clock.monotonic().saturating_sub(began);
+        if other_homes_have_orphans && homes.exclude_incomplete(handles).await {
+            (orphans, other_homes_have_orphans) = find(homes).await?;
         }
-        Ok(Ok(())) if has_backlog => Some(Duration::ZERO),
-        Ok(Ok(())) => other_homes_have_orphans.then_some(RECHECK_AFTER),
-    };
-    Ok(SweepOutcome { scan_took, again_after })
+        let has_backlog = orphans.len() >= BACKLOG_MIN;
+        throttle = has_backlog.then(|| throttle.unwrap_or_else(|| handles.store.throttles().begin(shard)));
+        let deletions = copy.deletions(of_pages);
+        let sweeps = run_sweeps(handles, &copy, throttle.as_ref(), orphans);
+        let time_left = slice_ends.saturating_sub(handles.clock.monotonic());
+        let again_after = match tokio::time::timeout(time_left, sweeps).await {
+            // The time slice is over, and work is left.
+            Err(_) => Some(Duration::ZERO),
+            Ok(Err(error)) => {
+                tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
+                Some(RECHECK_AFTER)
+            }
+            // Anchors that cannot be swept must not keep the writers waiting.
+            Ok(Ok(())) if has_backlog && copy.deletions(of_pages) > deletions => continue,
+            Ok(Ok(())) => (has_backlog || other_homes_have_orphans).then_some(RECHECK_AFTER),
+        };
+        return Ok(SweepOutcome { scan_took, again_after });
+    }
 }
 
 /// Sweeps these orphans, several at once, and returns the first failure. One failure does not stop the other sweeps. `AT_ONCE_MAX`

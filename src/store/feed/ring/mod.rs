@@ -169,6 +169,10 @@ impl<Notifier: Clone> Ring<Notifier> {
         self.channels.get(shard).is_some_and(|channel| channel.watchers > 0)
     }
 
+    pub(super) fn has_event_readers(&self, shard: &ShardId) -> bool {
+        self.is_watched(shard) && self.watchers.values().any(|watcher| watcher.shard == *shard)
+    }
+
     pub(super) fn watched(&self) -> Vec<ShardId> {
         let watched = self.channels.iter().filter(|(_, channel)| channel.watchers > 0);
         let mut shards: Vec<_> = watched.map(|(shard, _)| shard.clone()).collect();

@@ -7,6 +7,15 @@ use crate::types::{Expiry, Key};
 
 /// The values are looked up apart from this, so that a key whose deletion waits in memory costs no search of `kv`.
 const DUE: &str = "SELECT key, expires, upd FROM outrigger_expiry WHERE expires <= ?1 ORDER BY expires";
+const DUE_LATEST_FIRST: &str =
+    "SELECT key, expires, upd FROM outrigger_expiry WHERE expires <= ?1 ORDER BY expires DESC";
+
+/// With which of the expired values a scan begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ExpiryOrder {
+    EarliestFirst,
+    LatestFirst,
+}
 
 /// A value that has expired and is still stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,14 +28,15 @@ pub struct Expired {
     pub bytes: usize,
 }
 
-/// What has expired at `time`, in Unix nanoseconds, `limit` at most, the first to expire first. Keys that `is_wanted` refuses are left out.
+/// What has expired at `time`, in Unix nanoseconds, `limit` at most. Keys that `is_wanted` refuses are left out.
 pub(crate) fn expired(
     conn: &Connection,
     time: i64,
+    order: ExpiryOrder,
     limit: usize,
     mut is_wanted: impl FnMut(&str) -> bool,
 ) -> rusqlite::Result<Vec<Expired>> {
-    let mut statement = conn.prepare_cached(DUE)?;
+    let mut statement = conn.prepare_cached(if order == ExpiryOrder::LatestFirst { DUE_LATEST_FIRST } else { DUE })?;
     let mut size =
         conn.prepare_cached("SELECT octet_length(key) + octet_length(value) FROM kv WHERE key = ?1 AND upd = ?2")?;
     let mut rows = statement.query([time])?;

@@ -30,7 +30,7 @@ pub use self::digests::Table;
 pub(super) use self::digests::add_rows;
 pub(crate) use self::digests::{digest, digest_of_live, keys_with_raised_ballot, pairs_by_rowid, tombstone};
 pub use self::expiry::Expired;
-pub(crate) use self::expiry::{expired, expired_size, first_expiry_from};
+pub(crate) use self::expiry::{ExpiryOrder, expired, expired_size, first_expiry_from};
 pub(crate) use self::integrity::{IntegrityCheck, integrity_check};
 pub(crate) use self::key_range::KeyRange;
 pub(crate) use self::rows::{
