@@ -278,7 +278,7 @@ Past these a request waits, or gets `BUSY` (503). A retry can succeed.
 
 | what | at most |
 | --- | --- |
-| connections | {count listener::CONNECTIONS_MAX}, half of them for clients that need a token |
+| connections | {count listener::CONNECTIONS_MAX} (`socket.connections_max`), half of them for clients that have yet to show a token |
 | shards in use at one moment | {count config::OPEN_SHARDS_MAX} |
 | writes and quorum reads in flight | {count clients::CLIENTS_MAX}, of which {count quorum::INPUTS_MAX} may be queued |
 | committed changes that wait for their files | {count context::APPLY_BACKLOG_FRAMES_MAX} |

@@ -14,6 +14,9 @@ const CLIENT_POOL_PARTS: usize = 29;
 /// Up to this size of a part, which is a limit of 256 MiB, the process itself takes a large share of the memory.
 const SMALL_PART_BYTES: usize = 4 * MIB;
 
+/// What a connection takes without large requests or replies.
+pub(crate) const CONNECTION_BYTES: usize = 24 * 1024;
+
 /// The lowest memory limit that a node can run with.
 pub const MEMORY_BYTES_MIN: u64 = 64 * MIB as u64;
 
@@ -23,7 +26,7 @@ pub struct MemoryBounds {
     /// The memory limit. `None` if the node has none.
     pub limit: Option<u64>,
 
-    /// The most client connections (a count).
+    /// The default of `socket.connections_max` (a count).
     pub connections: usize,
     /// The most open shards (a count).
     pub open_shards: usize,
@@ -114,8 +117,9 @@ impl MemoryBounds {
         };
         Self {
             limit,
-            // 7 parts are set aside for the process itself, the client connections and the page caches of the open shards.
-            connections: min(part / (8 * 1024), 2_048),
+            // 7 parts are set aside for the process itself, the first client connections and the page caches of the open shards.
+            // Further connections take up to 12 parts of the clients' pool.
+            connections: min(prepaid_connections(part) + part.saturating_mul(12) / CONNECTION_BYTES, 10_000),
             open_shards: min(part / (128 * 1024), 128),
             reader_cache: clamp(part / 128, 128 * 1024, MIB),
             reply_allowance: clamp(part / 1024, 16 * 1024, 256 * 1024),
@@ -159,6 +163,11 @@ impl MemoryBounds {
             org_load: min(part / 2, 8 * MIB),
             list_page: share(part, 1, 16),
         }
+    }
+
+    /// How many connections need nothing from the clients' pool.
+    pub(crate) fn prepaid_connections(&self) -> usize {
+        prepaid_connections(self.part())
     }
 
     /// One table of leases. A voter has two, for those that it holds and those that it has granted. An observer has one, which takes
@@ -214,6 +223,10 @@ impl MemoryBounds {
         self.transaction = self.transaction.max(value_buffer_bytes).min(Self::UNLIMITED.transaction);
         self
     }
+}
+
+const fn prepaid_connections(part: usize) -> usize {
+    part / (8 * 1024)
 }
 
 /// The bound on the data that one command holds. The process itself needs a fixed amount of memory, so a small limit leaves less than a

@@ -58,6 +58,7 @@ pub const KEYS: &[KeySpec] = &[
     text("socket.tls.key", None),
     list("socket.quorum_reads", None),
     list("socket.local_reads", None),
+    text("socket.connections_max", None),
     text("socket.replies_size_max", None),
     text("socket.replies_total_size_max", None),
     tables("access.rules"),

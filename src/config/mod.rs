@@ -100,6 +100,8 @@ pub struct Setup {
     pub config: Config,
     /// `socket.listen`, the TCP port for clients: for `Node::listen`.
     pub listen: Option<SocketAddr>,
+    /// `socket.connections_max`, if it is set: for `Node::builder`.
+    pub connections_max: Option<usize>,
     /// `admin.org_metrics_max`, how many orgs `/metrics` names: for `Node::builder`.
     pub org_metrics_max: usize,
     /// `socket.quorum_reads`, the shards whose keys are always read through a quorum: for `Node::builder`.
@@ -133,6 +135,7 @@ impl From<Config> for Setup {
         Self {
             config,
             listen: None,
+            connections_max: None,
             org_metrics_max: 0,
             quorum_reads: Vec::new(),
             local_reads: Vec::new(),
@@ -168,6 +171,7 @@ impl Setup {
             copy_size_max: validate::optional_size(&layers, "store.copy_size_max", 0)?,
             copy_shards: validate::shard_patterns(&layers, "store.copy_shards")?,
             listen: validate::port(&layers, &config.access)?,
+            connections_max: validate::connections_max(&layers)?,
             quorum_reads: validate::shard_patterns(&layers, "socket.quorum_reads")?,
             local_reads: validate::shard_patterns(&layers, "socket.local_reads")?,
             shard_limits: access::shard_limits(&layers)?,

@@ -16,6 +16,7 @@ pub(super) fn to_toml(
     Setup {
         config,
         listen,
+        connections_max,
         org_metrics_max,
         quorum_reads,
         local_reads,
@@ -52,6 +53,7 @@ pub(super) fn to_toml(
         ("replies_size_max", text(size(config.socket.replies_size_max))),
         ("replies_total_size_max", text(size(config.socket.replies_total_size_max))),
     ];
+    socket.extend(connections_max.map(|count| ("connections_max", count.to_string())));
     socket.extend(listen.map(|address| ("listen", text(address))));
     socket
         .extend(tls.as_ref().map(|tls| ("tls", format!("{{ cert = {}, key = {} }}", path(&tls.cert), path(&tls.key)))));

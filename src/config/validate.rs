@@ -146,6 +146,15 @@ pub(super) fn port_identity(layers: &Layers, rules: &[Rule]) -> Result<Option<Po
     }
 }
 
+pub(super) fn connections_max(layers: &Layers) -> Result<Option<usize>, ConfigError> {
+    const KEY: &str = "socket.connections_max";
+    const LIMIT: usize = 1_000_000;
+    let want = format!("a number from 1 to {LIMIT}, as in 10000");
+    let text = layers.scalar(KEY, String::new(), &want)?;
+    let count = || text.parse().ok().filter(|count| (1..=LIMIT).contains(count));
+    (!text.is_empty()).then(|| count().ok_or_else(|| layers.invalid_value(KEY, &want))).transpose()
+}
+
 pub(super) fn org_metrics_max(layers: &Layers) -> Result<usize, ConfigError> {
     /// Each org adds two series to every scrape.
     const ORGS_MAX: usize = 1000;

@@ -25,9 +25,12 @@ const REFUSALS_MIN: usize = 4;
 /// The fewest open files that a node starts with.
 pub const OPEN_FILES_MIN: usize =
     reserved_files(OPEN_SHARDS_MIN) + CONNECTIONS_MIN + ADMIN_CONNECTIONS_MIN + REFUSALS_MIN;
-/// With this many, none of the node's limits has to be lowered.
-pub const OPEN_FILES_WANTED: usize =
-    reserved_files(OPEN_SHARDS_MAX) + api::CONNECTIONS_MAX + admin::CONNECTIONS_MAX + api::REFUSALS_MAX;
+/// With this many, none of the node's default limits has to be lowered.
+pub const OPEN_FILES_WANTED: usize = wanted_files(api::CONNECTIONS_MAX);
+
+const fn wanted_files(connections: usize) -> usize {
+    reserved_files(OPEN_SHARDS_MAX) + connections + admin::CONNECTIONS_MAX + api::REFUSALS_MAX
+}
 
 /// The files that a node needs with this many shards open. An applier may open one more shard.
 const fn reserved_files(open_shards: usize) -> usize {
@@ -53,40 +56,41 @@ pub(super) struct FileBudget {
 }
 
 impl FileBudget {
-    /// What `limit` open files allow.
-    pub(super) fn for_limit(limit: Option<u64>) -> Result<Self, Error> {
+    /// What `limit` open files allow, of so many `connections_max`.
+    pub(super) fn for_limit(limit: Option<u64>, connections_max: usize) -> Result<Self, Error> {
         let all = Self {
             open_shards: OPEN_SHARDS_MAX,
-            connections: api::CONNECTIONS_MAX,
+            connections: connections_max,
             refusals: api::REFUSALS_MAX,
             admin_connections: admin::CONNECTIONS_MAX,
         };
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
-        if limit >= OPEN_FILES_WANTED {
+        let wanted = wanted_files(connections_max);
+        if limit >= wanted {
             return Ok(all);
         }
-        let too_few = || Error::TooFewFiles { limit, min: OPEN_FILES_MIN, wanted: OPEN_FILES_WANTED };
+        let too_few = || Error::TooFewFiles { limit, min: OPEN_FILES_MIN, wanted };
         // The admin port and the refusals each get a small fixed fraction of the limit.
         let admin_connections = (limit / 32).clamp(ADMIN_CONNECTIONS_MIN, all.admin_connections);
         let refusals = (limit / 64).clamp(REFUSALS_MIN, all.refusals);
         let rest = limit.checked_sub(reserved_files(0) + admin_connections + refusals).ok_or_else(too_few)?;
         // Half of the rest is for shards and half for clients. Clients also get what shards do not need.
         let open_shards = (rest / 2 / FILES_PER_SHARD_MAX).clamp(OPEN_SHARDS_MIN, all.open_shards);
-        let connections = rest.saturating_sub(open_shards * FILES_PER_SHARD_MAX).min(all.connections);
+        let connections = rest.saturating_sub(open_shards * FILES_PER_SHARD_MAX);
         if connections < CONNECTIONS_MIN {
             return Err(too_few());
         }
-        Ok(Self { open_shards, connections, refusals, admin_connections })
+        Ok(Self { open_shards, connections: connections.min(connections_max), refusals, admin_connections })
     }
 
     /// Logs the resulting limits.
-    pub(super) fn log_limits(&self, limit: Option<u64>) {
+    pub(super) fn log_limits(&self, limit: Option<u64>, connections_max: usize) {
         let limit = limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
         let Self { open_shards, connections, admin_connections, .. } = *self;
-        if connections < api::CONNECTIONS_MAX || open_shards < OPEN_SHARDS_MAX {
+        if connections < connections_max || open_shards < OPEN_SHARDS_MAX {
             tracing::warn!(
                 limit,
-                wanted = OPEN_FILES_WANTED,
+                wanted = wanted_files(connections_max),
                 connections,
                 open_shards,
                 admin_connections,
@@ -109,13 +113,13 @@ mod tests {
 
     #[test]
     fn the_derived_limits_never_exceed_the_limit_on_open_files() {
-        let all = FileBudget::for_limit(None).unwrap();
+        let all = FileBudget::for_limit(None, api::CONNECTIONS_MAX).unwrap();
         assert_eq!((all.connections, all.open_shards), (api::CONNECTIONS_MAX, OPEN_SHARDS_MAX));
         assert_eq!(needed(all), OPEN_FILES_WANTED);
-        assert_eq!((OPEN_FILES_MIN, OPEN_FILES_WANTED), (218, 3686), "as docs/operations.md says");
+        assert_eq!((OPEN_FILES_MIN, OPEN_FILES_WANTED), (218, 11_638), "as docs/operations.md says");
         let mut last = None;
         for limit in 0..=OPEN_FILES_WANTED {
-            match FileBudget::for_limit(Some(limit as u64)) {
+            match FileBudget::for_limit(Some(limit as u64), api::CONNECTIONS_MAX) {
                 Ok(budget) => {
                     assert!(limit >= OPEN_FILES_MIN && needed(budget) <= limit, "{limit}: {budget:?}");
                     assert!(budget.open_shards >= OPEN_SHARDS_MIN && budget.connections >= CONNECTIONS_MIN);

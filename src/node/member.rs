@@ -114,12 +114,14 @@ impl Member {
     /// `stateful_set` are the voters.
     pub(super) async fn start_as(
         start_kind: StartKind,
-        Setup { config, stateful_set, disk_max, copy_size_max, copy_shards, .. }: &Setup,
+        Setup { config, connections_max, stateful_set, disk_max, copy_size_max, copy_shards, .. }: &Setup,
         memory: MemoryBounds,
         environment: NodeEnvironment,
     ) -> Result<Self, Error> {
         let NodeEnvironment { clock, disk, network, segment_bytes, open_files_max } = environment;
-        let open_shards_max = FileBudget::for_limit(open_files_max)?.open_shards.min(memory.open_shards);
+        let open_shards_max = FileBudget::for_limit(open_files_max, connections_max.unwrap_or(memory.connections))?
+            .open_shards
+            .min(memory.open_shards);
         let (data_dir, node) = (&config.node.data_dir, &config.node.name);
         disk::create_directory(&*disk, data_dir)
             .map_err(|source| Error::DataDirectory { path: data_dir.clone(), source })?;

@@ -217,8 +217,9 @@ impl Node {
         let metrics = admin::install_metrics()?;
         let authorizer =
             Authorizer::with_read_settings(config.access.clone(), config.limits.clone(), quorum_reads, local_reads)?;
-        let file_budget = FileBudget::for_limit(environment.open_files_max)?;
-        file_budget.log_limits(environment.open_files_max);
+        let connections_max = setup.connections_max.unwrap_or(memory.connections);
+        let file_budget = FileBudget::for_limit(environment.open_files_max, connections_max)?;
+        file_budget.log_limits(environment.open_files_max, connections_max);
         log_memory_bounds(&memory);
 
         // 1. Join the cluster, and start the backup scheduler.
@@ -239,7 +240,7 @@ impl Node {
         // 3. Open the listeners. From `warm_up()` on, Redis clients have to wait. The future that it returns, which is spawned below,
         // ends that wait once the node accepts writes.
         let end_warm_up = member.warm_up();
-        let socket_config = socket_config(&config, &file_budget, &memory, Arc::clone(&authorizer));
+        let socket_config = socket_config(&config, &file_budget, Arc::clone(&authorizer));
         let mut server = api::serve(socket_config, member.service()).await?;
         server.set_tls(tls);
         // The node is not ready while clients cannot connect, as when the socket file was removed.
@@ -396,16 +397,11 @@ fn start_tracing(traces: TraceSettings, config: &Config, member: &Member) -> Opt
 }
 
 /// The settings of the client socket.
-fn socket_config(
-    config: &Config,
-    file_budget: &FileBudget,
-    memory: &MemoryBounds,
-    authorizer: Arc<Authorizer>,
-) -> api::Config {
+fn socket_config(config: &Config, file_budget: &FileBudget, authorizer: Arc<Authorizer>) -> api::Config {
     api::Config {
         path: config.socket.path.clone(),
         mode: config.socket.mode,
-        connections_max: file_budget.connections.min(memory.connections),
+        connections_max: file_budget.connections,
         refusals_max: file_budget.refusals,
         replies_bytes_max: config.socket.replies_size_max,
         replies_total_bytes_max: config.socket.replies_total_size_max,

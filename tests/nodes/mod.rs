@@ -10,6 +10,7 @@ mod cleaning;
 mod cli;
 mod client;
 mod clocks;
+mod connections;
 mod crash_consistency;
 mod dev;
 mod fake;

@@ -640,6 +640,9 @@ async fn strangers_leave_places_to_those_who_are_known() {
             kept.push(client);
         }
         assert!(node.resp(&[&["PING"]]).await.starts_with("-BUSY too many connections"), "{places}");
+        // A client that has logged in is a stranger no more.
+        kept[0].say(&["AUTH", "acme/pay", ACME], "+OK\r\n").await;
+        assert_eq!(node.resp(&[&["PING"]]).await == "+PONG\r\n", places < 4);
     }
 }
 

@@ -22,6 +22,8 @@ use crate::telemetry;
 pub(in crate::api) struct Pools {
     /// The parent of all memory pools. `None` without a memory limit.
     total: Option<Arc<Pool>>,
+    /// The connections beyond those for which memory is set aside.
+    pub(in crate::api) connections: Arc<Pool>,
     /// Requests that are being received.
     pub(in crate::api) input: Arc<Pool>,
     /// Large responses that wait for their clients.
@@ -108,6 +110,7 @@ impl Pools {
         // Commands that wait for much memory form one queue, which is a fair semaphore with a single permit.
         let work = WorkPool::new(work_bytes, registry.permits("work_queue", 1), memory);
         Self {
+            connections: Pool::new(PoolSpec::new("the connections", usize::MAX), total.clone()),
             total,
             input,
             large_responses: answers,

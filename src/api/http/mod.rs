@@ -81,8 +81,21 @@ pub(super) enum HttpEnd {
     Unread,
 }
 
-/// Serves one connection until either side ends it.
-pub(super) async fn serve<S>(stream: &mut S, caller: Caller, executor: Arc<Executor>, backlog: Arc<Backlog>) -> HttpEnd
+/// Whether a request that begins with these bytes is one by which operators look at the cluster or change it.
+pub(super) fn is_for_operators(first_bytes: &[u8]) -> bool {
+    const PREFIXES: [&[u8]; 4] = [b"/v1/cluster", b"/v1/shards", b"/v1/scrub", b"/v1/backup"];
+    let target = first_bytes.split(|byte| *byte == b' ').nth(1).unwrap_or_default();
+    PREFIXES.iter().any(|prefix| target.starts_with(prefix))
+}
+
+/// Serves one connection until either side ends it, or only one request without `keep_alive`.
+pub(super) async fn serve<S>(
+    stream: &mut S,
+    caller: Caller,
+    executor: Arc<Executor>,
+    backlog: Arc<Backlog>,
+    keep_alive: bool,
+) -> HttpEnd
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
@@ -99,6 +112,7 @@ where
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX)
         .half_close(true)
+        .keep_alive(keep_alive)
         .serve_connection(TokioIo::new(&mut tap), service);
     if let Err(error) = connection.await {
         tracing::debug!(%error, "an HTTP connection ended early");

@@ -35,6 +35,6 @@ impl RespInMemory {
     /// Serves one connection until its input ends.
     pub async fn serve(self, mut stream: impl AsyncRead + AsyncWrite + Unpin) {
         let caller = Caller::new(self.service, self.authorizer, None, ClientProbe::InMemory);
-        resp::serve(&mut stream, BytesMut::new(), caller, self.shared, self.replies.backlog()).await;
+        resp::serve(&mut stream, BytesMut::new(), caller, self.shared, self.replies.backlog(), None).await;
     }
 }

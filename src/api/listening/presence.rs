@@ -57,6 +57,16 @@ impl ClientProbe {
         socket.upgrade()?.addresses()
     }
 
+    /// Sends a few bytes on a connection that has been sent nothing, and is about to be closed. It does not wait.
+    pub(super) fn send_last(&self, bytes: &[u8]) {
+        if let Self::Socket(socket) = self
+            && let Some(socket) = socket.upgrade()
+        {
+            // Fails only if the client has gone.
+            let _ = SockRef::from(&socket).send(bytes);
+        }
+    }
+
     /// True once no answer can reach the client. One system call, from any thread.
     pub(in crate::api) fn is_disconnected(&self) -> bool {
         let Self::Socket(socket) = self else { return false };

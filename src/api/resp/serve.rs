@@ -16,6 +16,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::StreamExt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Sleep;
 
 use super::Shared;
@@ -37,19 +38,24 @@ const WRITE_BYTES_MAX: usize = 1024 * 1024;
 /// A timer that may be off.
 type OptionalTimer = Pin<Box<Option<Sleep>>>;
 
-/// Serves one connection until either side ends it. `input` is what has already been read from it.
+/// Serves one connection until either side ends it. `input` is what has already been read from it. The `unauthenticated` permit is
+/// given back once the client has logged in.
 pub(in crate::api) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     input: BytesMut,
     caller: Caller,
     shared: Arc<Shared>,
     backlog: Arc<Backlog>,
+    unauthenticated: Option<OwnedSemaphorePermit>,
 ) -> Ended {
     shared.statistics.input_bytes.add(input.len());
     let connection = Connection::new(caller, shared, input, Arc::clone(&backlog));
     let killed = Cancellation::new(connection.client.killed().clone());
     // A kill ends the connection whatever it is waiting for, and whether or not its client reads.
-    killed.unless_cancelled(pin!(run_loop(stream, connection, &backlog))).await.unwrap_or(Ended::Killed)
+    killed
+        .unless_cancelled(pin!(run_loop(stream, connection, &backlog, unauthenticated)))
+        .await
+        .unwrap_or(Ended::Killed)
 }
 
 /// Repeats three steps until the connection is finished: do all the work that needs no waiting, set the timers, wait for one event.
@@ -57,6 +63,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     mut connection: Connection,
     backlog: &Arc<Backlog>,
+    mut unauthenticated: Option<OwnedSemaphorePermit>,
 ) -> Ended {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let mut partial_command_timer: OptionalTimer = Box::pin(None);
@@ -81,6 +88,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
         // The timer of an unauthenticated client keeps running, whatever the client sends.
         if !connection.caller.is_unauthenticated() {
             login_timer.set(None);
+            drop(unauthenticated.take());
         } else if login_timer.is_none() {
             login_timer.set(Some(tokio::time::sleep(UNAUTHENTICATED_TIMEOUT)));
         }

@@ -9,15 +9,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
-use super::connection::refuse;
-use super::{AcceptContext, CONNECTIONS_MAX, REFUSAL_TIMEOUT, UNAUTHENTICATED_ONE_IN};
-use crate::api::ApiError;
+use super::AcceptContext;
 use crate::api::access::Peer;
 use crate::api::access::caller::Caller;
 use crate::api::listening::cancel::Cancellation;
@@ -70,16 +67,16 @@ impl AcceptContext {
         }
         // Connections in the kernel's backlog may already have sent requests.
         let Ok(listener) = listener.into_std() else { return };
-        for stream in listener.incoming().map_while(Result::ok).take(self.permits_max) {
+        for stream in listener.incoming().map_while(Result::ok).take(self.limit.max()) {
             if let Ok(stream) = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)) {
-                self.admit(SocketStream::Tcp(stream));
+                self.admit(SocketStream::Tcp(stream)).await;
             }
         }
     }
 
     async fn admit_or_pause(&self, accepted: io::Result<SocketStream>) {
         match accepted {
-            Ok(stream) => self.admit(stream),
+            Ok(stream) => self.admit(stream).await,
             Err(error) => {
                 // Usually the process is out of file descriptors. Some are freed as existing connections end.
                 tracing::warn!(%error, "cannot accept a connection");
@@ -106,71 +103,38 @@ impl AcceptContext {
         // Linux refuses further connections from here on, and keeps those that wait.
         let _ = SockRef::from(&listener).shutdown(Shutdown::Read);
         loop {
-            // Wait until a refusal can be sent, so that a connection over the limit gets an error and is not closed silently.
-            drop(tokio::time::timeout(REFUSAL_TIMEOUT, self.refusals.acquire()).await);
             let stream = match listener.accept() {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 accepted => accepted?.0,
             };
             stream.set_nonblocking(true)?;
-            self.admit(SocketStream::Unix(UnixStream::from_std(stream)?));
+            self.admit(SocketStream::Unix(UnixStream::from_std(stream)?)).await;
         }
     }
 
-    /// Starts a task that serves the connection, or one that sends it an error if there is no permit. If too many are being refused
-    /// already, the connection is just closed.
-    fn admit(&self, stream: SocketStream) {
+    /// Starts a task that serves the connection, or one that refuses it.
+    async fn admit(&self, stream: SocketStream) {
         let peer = match &stream {
             SocketStream::Unix(unix) => unix.peer_cred().ok().map(|peer| Peer { uid: peer.uid(), gid: peer.gid() }),
             SocketStream::Tcp(_) => None,
         };
         let stream = GracefulStream::new(stream, self.signals.stop.clone());
         let caller = Caller::new(Arc::clone(&self.service), Arc::clone(&self.authorizer), peer, stream.presence());
-        if let Some(permits) = self.take_permits(&caller) {
-            let accept_context = self.clone();
-            self.signals.connections.spawn(async move {
-                let abort = Cancellation::new(accept_context.signals.abort.clone());
-                let _ = abort.unless_cancelled(pin!(accept_context.serve_connection(stream, caller, permits))).await;
-            });
-        } else if let Ok(refusal) = Arc::clone(&self.refusals).try_acquire_owned() {
-            let (why, accept_context) = (self.too_many_connections(&caller), self.clone());
-            self.signals.connections.spawn(async move {
-                let _refusal = refusal;
-                let refused = async {
-                    let (stream, dialect) = accept_context.handshake(stream, &mut BytesMut::new()).await?;
-                    refuse(stream, dialect, why).await
-                };
-                let _ = tokio::time::timeout(REFUSAL_TIMEOUT, refused).await;
-            });
+        match self.limit.admit(&caller) {
+            Ok(permit) => self.spawn_connection(|context| context.serve_connection(stream, caller, permit)),
+            Err(why) => {
+                let Some(place) = self.limit.begin_refusal().await else { return };
+                self.spawn_connection(|context| context.refuse_connection(stream, caller, why, place));
+            }
         }
     }
 
-    /// The error for a connection that gets no permit.
-    fn too_many_connections(&self, caller: &Caller) -> ApiError {
-        let (max, kind_of_clients) =
-            if caller.is_unauthenticated() && self.unauthenticated_permits.available_permits() == 0 {
-                (self.permits_max.div_ceil(UNAUTHENTICATED_ONE_IN), " of clients that need a token")
-            } else {
-                (self.permits_max, "")
-            };
-        // Name what lowered the limit, if anything did: the limit of open files, or the memory limit.
-        let advice = if self.permits_max < self.service.memory_bounds().connections {
-            ", or raise the node's limit of open files (ulimit -Hn)"
-        } else if self.permits_max < CONNECTIONS_MAX {
-            ", or raise [node] memory_max"
-        } else {
-            ""
-        };
-        ApiError::Busy(format!(
-            "too many connections on this socket: it takes {max}{kind_of_clients} at once; close some{advice}"
-        ))
-    }
-
-    /// Takes a connection permit, and a second kind if the caller is unauthenticated. `None` if either is lacking.
-    fn take_permits(&self, caller: &Caller) -> Option<Vec<OwnedSemaphorePermit>> {
-        let unauthenticated = caller.is_unauthenticated().then_some(&self.unauthenticated_permits);
-        let semaphores = std::iter::once(&self.permits).chain(unauthenticated);
-        semaphores.map(|semaphore| Arc::clone(semaphore).try_acquire_owned().ok()).collect()
+    fn spawn_connection<F: Future<Output = ()> + Send>(&self, serve: impl FnOnce(Self) -> F + Send + 'static) {
+        let accept_context = self.clone();
+        self.signals.connections.spawn(async move {
+            let abort = Cancellation::new(accept_context.signals.abort.clone());
+            let _ = abort.unless_cancelled(pin!(serve(accept_context))).await;
+        });
     }
 }
 

@@ -1,6 +1,7 @@
 //! Serves one accepted connection: its TLS handshake, the detection of its dialect (HTTP or RESP), its requests, and its close.
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::limit::ClientPermit;
 use super::{AcceptContext, REFUSAL_TIMEOUT};
 use crate::api::access::caller::{Caller, UNAUTHENTICATED_TIMEOUT};
 use crate::api::execution::service::Service;
@@ -29,7 +31,7 @@ const REFUSAL_DISCARD_BYTES_MAX: usize = 1024 * 1024;
 
 impl AcceptContext {
     /// Does the TLS handshake if the client speaks TLS, and reads until the dialect is known.
-    pub(super) async fn handshake(
+    async fn handshake(
         &self,
         stream: GracefulStream,
         first_bytes: &mut BytesMut,
@@ -46,12 +48,7 @@ impl AcceptContext {
     }
 
     /// Serves one connection, from detecting its dialect to closing it.
-    pub(super) async fn serve_connection(
-        self,
-        stream: GracefulStream,
-        caller: Caller,
-        _permits: Vec<OwnedSemaphorePermit>,
-    ) {
+    pub(super) async fn serve_connection(self, stream: GracefulStream, caller: Caller, mut permit: ClientPermit) {
         // Until its dialect is known, a shutdown treats the connection as one that is not HTTP.
         let (_counted, not_http) = (CountedConnection::new(&self), self.signals.not_http.token());
         let mut first_bytes = BytesMut::with_capacity(4 * 1024);
@@ -81,18 +78,66 @@ impl AcceptContext {
         let mut buffered = ReplyBufferedStream::new(stream, replay, Arc::clone(&backlog), SLOW_CLIENT_TIMEOUTS);
         // Serve requests until the connection ends. Input that is left then must be drained before closing.
         let has_unread_input = if is_resp {
-            match resp::serve(&mut buffered, input, caller, self.shared, backlog).await {
+            match resp::serve(&mut buffered, input, caller, self.shared, backlog, permit.unauthenticated.take()).await {
                 resp::Ended::Killed => return,
                 ended => ended == resp::Ended::Aborted,
             }
         } else {
-            http::serve(&mut buffered, caller, Arc::clone(&self.shared.executor), backlog).await
+            let keep_alive = true;
+            http::serve(&mut buffered, caller, Arc::clone(&self.shared.executor), backlog, keep_alive).await
                 == http::HttpEnd::Unread
         };
-        // Pending replies are sent first.
-        if buffered.shutdown().await.is_ok() && has_unread_input {
-            let _ = tokio::time::timeout(REFUSAL_TIMEOUT, linger(&mut buffered)).await;
+        close(&mut buffered, has_unread_input).await;
+    }
+
+    /// Tells a client beyond the limit `why` it is not served. Only an operator's request on the Unix socket gets in.
+    pub(super) async fn refuse_connection(
+        self,
+        stream: GracefulStream,
+        caller: Caller,
+        why: ApiError,
+        place: OwnedSemaphorePermit,
+    ) {
+        let (mut is_over, mut first_bytes) = (pin!(self.limit.refusal_is_over()), BytesMut::new());
+        let (stream, dialect) = {
+            let mut handshake = pin!(self.handshake(stream, &mut first_bytes));
+            tokio::select! {
+                biased;
+                result = &mut handshake => if let Ok(detected) = result { detected } else { return },
+                // Only Redis clients connect long before their first request. A client of TLS could not read the error.
+                () = &mut is_over => {
+                    if !caller.client_probe().is_over_tls() && !self.needs_tls(&caller) {
+                        caller.client_probe().send_last(&refusal(Dialect::Resp, &why));
+                    }
+                    return;
+                }
+            }
+        };
+        let is_operator =
+            dialect == Dialect::Http && !caller.client_probe().is_over_tcp() && http::is_for_operators(&first_bytes);
+        if is_operator && let Some(_permit) = self.limit.admit_operator() {
+            drop(place);
+            return Box::pin(self.serve_one_request(stream, first_bytes.freeze(), caller)).await;
         }
+        tokio::select! {
+            biased;
+            _ = refuse(stream, dialect, why) => {}
+            () = is_over => {}
+        }
+    }
+
+    async fn serve_one_request(&self, stream: ClientStream, first_bytes: Bytes, caller: Caller) {
+        let (backlog, keep_alive) = (self.replies.backlog(), false);
+        let mut buffered = ReplyBufferedStream::new(stream, first_bytes, Arc::clone(&backlog), SLOW_CLIENT_TIMEOUTS);
+        let end = http::serve(&mut buffered, caller, Arc::clone(&self.shared.executor), backlog, keep_alive).await;
+        close(&mut buffered, end == http::HttpEnd::Unread).await;
+    }
+}
+
+/// Sends the pending replies, and closes the connection.
+async fn close(stream: &mut (impl AsyncReadExt + AsyncWriteExt + Unpin), has_unread_input: bool) {
+    if stream.shutdown().await.is_ok() && has_unread_input {
+        let _ = tokio::time::timeout(REFUSAL_TIMEOUT, linger(stream)).await;
     }
 }
 
@@ -140,13 +185,16 @@ impl Drop for CountedConnection {
 }
 
 /// Tells a client why it is not served, in its own dialect.
-pub(super) async fn refuse(mut stream: ClientStream, dialect: Dialect, why: ApiError) -> io::Result<()> {
-    let answer = match dialect {
-        Dialect::Resp => Bytes::from(format!("-{}\r\n", why.resp_line())),
-        Dialect::Http => http::raw_answer(&why, None),
-    };
-    stream.write_all(&answer).await?;
+async fn refuse(mut stream: ClientStream, dialect: Dialect, why: ApiError) -> io::Result<()> {
+    stream.write_all(&refusal(dialect, &why)).await?;
     linger(&mut stream).await
+}
+
+fn refusal(dialect: Dialect, why: &ApiError) -> Bytes {
+    match dialect {
+        Dialect::Resp => Bytes::from(format!("-{}\r\n", why.resp_line())),
+        Dialect::Http => http::raw_answer(why, None),
+    }
 }
 
 /// Shuts down the sending side and keeps reading briefly. Closing with unread input would reset the connection before the client has read

@@ -1,10 +1,11 @@
 //! The listener for clients, on the Unix socket and the TCP port. This file starts it and shuts it down.
 //!
-//! `accept.rs` accepts connections and limits their number. `connection.rs` detects the dialect of one connection (HTTP or RESP), and
-//! serves it. At shutdown Redis clients are closed first, and HTTP clients last: see `ShutdownSignals`.
+//! `accept.rs` accepts connections, and `limit.rs` limits their number. `connection.rs` detects the dialect of one connection (HTTP or RESP),
+//! and serves or refuses it. At shutdown Redis clients are closed first, and HTTP clients last: see `ShutdownSignals`.
 
 mod accept;
 mod connection;
+mod limit;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -12,11 +13,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::limit::ClientLimit;
 use super::port::{self, PortError};
 use super::socket_file::{Error, SocketFile};
 use super::tls::PortTls;
@@ -27,12 +29,10 @@ use crate::api::resp::Shared;
 use crate::transport::port_identity::PortTlsPaths;
 
 /// The default limit on concurrent connections.
-pub const CONNECTIONS_MAX: usize = 2_048;
+pub const CONNECTIONS_MAX: usize = 10_000;
 /// The default mode of the socket file: access for its owner and group.
 pub const SOCKET_MODE: u32 = 0o660;
-/// Clients that no rule matches by uid or gid, and that must present a token first, get at most one in this many connection permits.
-const UNAUTHENTICATED_ONE_IN: usize = 2;
-/// The default for how many connections over the limit are being sent an error at once. Further ones are closed silently.
+/// The default for how many connections over the limit are open at once, to be sent an error or to run an operator's request.
 pub const REFUSALS_MAX: usize = 64;
 /// How long a refused client may take to reveal its dialect, and to read the error.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ pub struct Config {
     pub mode: u32,
     /// How many connections are served at once. Further clients get `BUSY`.
     pub connections_max: usize,
-    /// How many clients are being sent `BUSY` at once. Further connections are closed silently.
+    /// How many further connections are open at once, to be sent `BUSY` or to run an operator's request. The others wait for their turn.
     pub refusals_max: usize,
     /// How many bytes of replies may wait in memory for one client.
     pub replies_bytes_max: usize,
@@ -99,14 +99,11 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
         service.pools.socket_output_buffers(config.replies_total_bytes_max),
     );
     let accept_context = AcceptContext {
+        limit: Arc::new(ClientLimit::new(config.connections_max, config.refusals_max, &service)),
         service,
         authorizer,
         shared,
         replies,
-        permits_max: config.connections_max,
-        permits: Arc::new(Semaphore::new(config.connections_max)),
-        unauthenticated_permits: Arc::new(Semaphore::new(config.connections_max.div_ceil(UNAUTHENTICATED_ONE_IN))),
-        refusals: Arc::new(Semaphore::new(config.refusals_max)),
         signals,
         tls: None,
         bound: None,
@@ -209,13 +206,7 @@ struct AcceptContext {
     shared: Arc<Shared>,
     /// Accounts for the replies that are buffered for all clients.
     replies: Arc<WaitingReplies>,
-    permits_max: usize,
-    /// One permit for each connection that is served.
-    permits: Arc<Semaphore>,
-    /// A client that still needs a token also takes one of these, which are fewer.
-    unauthenticated_permits: Arc<Semaphore>,
-    /// One permit for each connection that is being told that there are too many.
-    refusals: Arc<Semaphore>,
+    limit: Arc<ClientLimit>,
     signals: ShutdownSignals,
     tls: Option<Arc<PortTls>>,
     /// The TCP address on which this loop accepts connections.
