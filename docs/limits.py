@@ -251,7 +251,7 @@ The node closes a connection that exceeds one of these:
 | patterns of a namespace that are equal up to their first wildcard | {count hub::PATTERNS_ALIKE_MAX} |
 | matching all patterns against one message | {count routes::MATCH_STEPS_MAX} steps, about one per byte |
 | messages that wait for another node before their publishers pause | {size send_queue::CONGESTED_BYTES}, or {count send_queue::CONGESTED_DELIVERIES} deliveries |
-| watchers on a node | {count feed::WATCHERS_MAX} |
+| watchers on a node | {count feed::WATCHERS_MAX}, with {count feed::WATCHED_PREFIXES_MAX} prefixes in all. A connection that subscribes to keyspace notifications is one |
 | changes kept for resuming a watch | {count feed::FEED_EVENTS_MAX} or {size feed::FEED_BYTES_MAX}, until {time feed::KEPT_FOR} after a shard's last watcher |
 
 ## HTTP

@@ -14,8 +14,8 @@ const CLIENT_POOL_PARTS: usize = 29;
 /// Up to this size of a part, which is a limit of 256 MiB, the process itself takes a large share of the memory.
 const SMALL_PART_BYTES: usize = 4 * MIB;
 
-/// What a connection takes without large requests or replies.
-pub(crate) const CONNECTION_BYTES: usize = 24 * 1024;
+/// What an idle connection takes.
+pub(crate) const CONNECTION_BYTES: usize = 16 * 1024;
 
 /// The lowest memory limit that a node can run with.
 pub const MEMORY_BYTES_MIN: u64 = 64 * MIB as u64;
@@ -118,8 +118,8 @@ impl MemoryBounds {
         Self {
             limit,
             // 7 parts are set aside for the process itself, the first client connections and the page caches of the open shards.
-            // Further connections take up to 12 parts of the clients' pool.
-            connections: min(prepaid_connections(part) + part.saturating_mul(12) / CONNECTION_BYTES, 10_000),
+            // Further connections take up to 8 parts of the clients' pool.
+            connections: min(prepaid_connections(part) + part.saturating_mul(8) / CONNECTION_BYTES, 10_000),
             open_shards: min(part / (128 * 1024), 128),
             reader_cache: clamp(part / 128, 128 * 1024, MIB),
             reply_allowance: clamp(part / 1024, 16 * 1024, 256 * 1024),
@@ -165,9 +165,9 @@ impl MemoryBounds {
         }
     }
 
-    /// How many connections need nothing from the clients' pool.
-    pub(crate) fn prepaid_connections(&self) -> usize {
-        prepaid_connections(self.part())
+    /// How many of the `connections` take their memory from the clients' pool.
+    pub(crate) fn pooled_connections(&self) -> usize {
+        self.connections.saturating_sub(prepaid_connections(self.part()))
     }
 
     /// One table of leases. A voter has two, for those that it holds and those that it has granted. An observer has one, which takes
@@ -308,6 +308,7 @@ mod tests {
             bounds.request_work + bounds.input <= bounds.clients,
             "waiting input should leave enough for the largest request"
         );
+        assert!(bounds.request_work + bounds.pooled_connections() * CONNECTION_BYTES <= bounds.clients);
         // The largest transaction fits into every buffer on its way: twice into the input, and with an eighth to spare into the last four.
         assert!(bounds.input > 2 * TRANSACTION_BYTES_MAX && bounds.org_response_values > TRANSACTION_BYTES_MAX);
         assert!(

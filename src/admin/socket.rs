@@ -21,7 +21,7 @@ impl SocketProbe {
         Self(Mutex::new(path))
     }
 
-    /// An error response counts as an answer, and so does a connection closed for too many clients: a restart would cure neither.
+    /// An error counts as an answer, also one for too many clients: a restart would not cure that.
     pub(super) async fn check(&self) -> Result<(), String> {
         let ask = async {
             let path = self.0.lock().await;

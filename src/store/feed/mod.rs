@@ -267,7 +267,7 @@ impl Feed {
         self.ring.lock().is_watched(shard)
     }
 
-    /// Whether it has one that reads events. A key watch, as of a blocked pop, does not.
+    /// Whether it has one that reads the events of a prefix. A blocked pop does not.
     pub(crate) fn has_event_readers(&self, shard: &ShardId) -> bool {
         self.ring.lock().has_event_readers(shard)
     }

@@ -50,6 +50,11 @@ impl Shard {
         found.map(|(expired, _)| expired)
     }
 
+    /// Makes the shard due again at once, because its last scan has found more than one turn deletes.
+    pub(crate) fn keep_due(&self) {
+        self.context().expiries.record(self.id(), Expiry(self.context().time()));
+    }
+
     /// About how many values in the file have expired and are not deleted or replaced yet, up to `limit`, and their bytes. Blocking.
     pub(crate) fn expired_in_file(&self, limit: u64) -> Result<(u64, u64), Error> {
         let time = self.check_usable()?.time();

@@ -32,7 +32,7 @@ const WRITE_TRIPS: u128 = 2;
 type Episode = (&'static str, fn(&mut Pods));
 
 /// These count, and nothing in them depends on the seed.
-const COSTS: [Episode; 29] = [
+const COSTS: [Episode; 30] = [
     ("every read takes two round trips", costs::every_read),
     ("many keys take two round trips", costs::many_keys),
     ("a write is sent as it came", costs::writes),
@@ -59,6 +59,7 @@ const COSTS: [Episode; 29] = [
     ("no worker times out beside a job", queues::no_timeout_beside_jobs),
     ("a tracked script misses no change", tracking::script_misses_no_change),
     ("a mass expiry is told in time", garbage::expiry_is_told_in_time),
+    ("the expiry of large values is told in time", garbage::large_values_expire_in_time),
     ("a scan stays on its replica", costs::scan),
     ("a forwarded transaction keeps its meaning", costs::transactions),
     ("an outage leaves leased keys readable", outage::leased_keys_are_answered),

@@ -69,7 +69,7 @@ impl AcceptContext {
         let Ok(listener) = listener.into_std() else { return };
         for stream in listener.incoming().map_while(Result::ok).take(self.limit.max()) {
             if let Ok(stream) = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)) {
-                self.admit(SocketStream::Tcp(stream)).await;
+                self.signals.abort.run_until_cancelled(self.admit(SocketStream::Tcp(stream))).await;
             }
         }
     }

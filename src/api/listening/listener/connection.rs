@@ -126,7 +126,8 @@ impl AcceptContext {
         }
     }
 
-    async fn serve_one_request(&self, stream: ClientStream, first_bytes: Bytes, caller: Caller) {
+    async fn serve_one_request(&self, mut stream: ClientStream, first_bytes: Bytes, caller: Caller) {
+        stream.socket().stop_with(self.signals.stop_http.clone());
         let (backlog, keep_alive) = (self.replies.backlog(), false);
         let mut buffered = ReplyBufferedStream::new(stream, first_bytes, Arc::clone(&backlog), SLOW_CLIENT_TIMEOUTS);
         let end = http::serve(&mut buffered, caller, Arc::clone(&self.shared.executor), backlog, keep_alive).await;

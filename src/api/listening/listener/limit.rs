@@ -16,14 +16,15 @@ use crate::memory::CONNECTION_BYTES;
 const UNAUTHENTICATED_ONE_IN: usize = 2;
 /// Operators get one in this many of the places beyond the limit.
 const OPERATORS_ONE_IN: usize = 4;
-/// The time that a refused client gets even while others wait for its place.
-const REFUSAL_TIME_MIN: Duration = Duration::from_millis(50);
+/// The time that a refused client gets even while others wait for its place. A full backlog of the kernel then takes less than a probe's timeout.
+const REFUSAL_TIME_MIN: Duration = Duration::from_millis(20);
 
 pub(super) struct ClientLimit {
     max: usize,
     served: Arc<Semaphore>,
     unauthenticated: Arc<Semaphore>,
-    /// The connections for which the node has set memory aside. Further ones take theirs from the `pool`.
+    /// The connections for which the node has set memory aside, and those by which `max` exceeds its default. The others take theirs
+    /// from the `pool`.
     prepaid: Arc<Semaphore>,
     pool: Arc<Pool>,
     refusals: Arc<Semaphore>,
@@ -47,11 +48,12 @@ fn try_take(semaphore: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
 impl ClientLimit {
     pub(super) fn new(max: usize, beyond_max: usize, service: &Service) -> Self {
         let (permits, operators) = (|count| Arc::new(Semaphore::new(count)), beyond_max / OPERATORS_ONE_IN);
+        let memory = service.memory_bounds();
         Self {
             max,
             served: permits(max),
             unauthenticated: permits(max.div_ceil(UNAUTHENTICATED_ONE_IN)),
-            prepaid: permits(service.memory_bounds().prepaid_connections()),
+            prepaid: permits(max.max(memory.connections) - memory.pooled_connections()),
             pool: Arc::clone(&service.pools.connections),
             refusals: permits((beyond_max - operators).max(1)),
             refusal_wanted: Notify::new(),
@@ -67,7 +69,7 @@ impl ClientLimit {
         let too_many = |max: usize, kind_of_clients: &str| {
             ApiError::Busy(format!(
                 "too many connections on this socket: it takes {max}{kind_of_clients} at once; close some, or raise [socket] \
-                 connections_max, which [node] memory_max and the limit of open files (ulimit -Hn) have to allow"
+                 connections_max, and with it [node] memory_max and the limit of open files (ulimit -Hn)"
             ))
         };
         let served = try_take(&self.served).ok_or_else(|| too_many(self.max, ""))?;

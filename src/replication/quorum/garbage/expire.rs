@@ -19,6 +19,7 @@
 //! expired last, so that no key waits behind an earlier mass of them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -203,7 +204,7 @@ async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<FirstTurn, Hel
     let is_awaited = is_awaited(handles, shard);
     let order = if is_awaited { ExpiryOrder::LatestFirst } else { ExpiryOrder::EarliestFirst };
     let found = scan_expired(handles, shard, order, SCANNED_MAX).await?;
-    if found.is_many {
+    if found.is_many || found.age >= OVERDUE_AFTER {
         notify_replicas(handles, shard);
     }
     if found.groups.is_empty() || (found.is_backlog() && !is_awaited) {
@@ -248,11 +249,15 @@ pub(super) async fn scan_expired(
     limit: usize,
 ) -> Result<ExpiredKeys, HelperError> {
     let Some(copy) = handles.store.find(shard).await? else { return Ok(ExpiredKeys::default()) };
-    let mut expired = blocking(move || copy.expired_in_order(order, limit)).await?;
+    let shared_copy = Arc::clone(&copy);
+    let mut expired = blocking(move || shared_copy.expired_in_order(order, limit)).await?;
     let Some(first) = expired.iter().min_by_key(|value| value.expires) else { return Ok(ExpiredKeys::default()) };
     let age = Duration::from_nanos(u64::try_from(handles.store.time().saturating_sub(first.expires.0)).unwrap_or(0));
     let has_more = expired.len() >= limit;
     let is_many = has_more || expired.iter().map(|value| value.bytes).sum::<usize>() > FIRST_GROUPS_MAX * BYTES_MAX / 2;
+    if is_many {
+        copy.keep_due();
+    }
     let mut homes = Homes::of(handles, shard).await;
     if age >= OVERDUE_AFTER && !homes.is_own(&first.key) {
         homes.exclude_incomplete(handles).await;

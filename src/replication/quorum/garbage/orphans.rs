@@ -42,7 +42,7 @@ const ANCHORS_MAX: usize = 1_024;
 const AT_ONCE_MAX: usize = 8;
 /// With at least this many anchors, the sweep does not pause, and the shard's writers are throttled to its pace.
 const BACKLOG_MIN: usize = 256;
-/// The longest time spent on one shard before the next is taken.
+/// After this long a time slice begins no further scan. The sweeps after one scan may take as long.
 const TIME_SLICE_MAX: Duration = Duration::from_secs(10);
 /// A deletion takes no further pages once it has this many bytes, because votes carry them.
 const GROUP_BYTES: u64 = 256 * 1024;
@@ -101,8 +101,7 @@ pub(super) async fn sweep_shard(handles: &Handles, shard: &ShardId) -> Result<Sw
         throttle = has_backlog.then(|| throttle.unwrap_or_else(|| handles.store.throttles().begin(shard)));
         let deletions = copy.deletions(of_pages);
         let sweeps = run_sweeps(handles, &copy, throttle.as_ref(), orphans);
-        let time_left = slice_ends.saturating_sub(handles.clock.monotonic());
-        let again_after = match tokio::time::timeout(time_left, sweeps).await {
+        let again_after = match tokio::time::timeout(TIME_SLICE_MAX, sweeps).await {
             // The time slice is over, and work is left.
             Err(_) => Some(Duration::ZERO),
             Ok(Err(error)) => {
@@ -110,7 +109,12 @@ pub(super) async fn sweep_shard(handles: &Handles, shard: &ShardId) -> Result<Sw
                 Some(RECHECK_AFTER)
             }
             // Anchors that cannot be swept must not keep the writers waiting.
-            Ok(Ok(())) if has_backlog && copy.deletions(of_pages) > deletions => continue,
+            Ok(Ok(())) if has_backlog && copy.deletions(of_pages) > deletions => {
+                if handles.clock.monotonic() < slice_ends {
+                    continue;
+                }
+                Some(Duration::ZERO)
+            }
             Ok(Ok(())) => (has_backlog || other_homes_have_orphans).then_some(RECHECK_AFTER),
         };
         return Ok(SweepOutcome { scan_took, again_after });

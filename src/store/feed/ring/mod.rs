@@ -170,7 +170,8 @@ impl<Notifier: Clone> Ring<Notifier> {
     }
 
     pub(super) fn has_event_readers(&self, shard: &ShardId) -> bool {
-        self.is_watched(shard) && self.watchers.values().any(|watcher| watcher.shard == *shard)
+        self.is_watched(shard)
+            && self.watchers.values().any(|watcher| watcher.shard == *shard && !watcher.prefixes.is_empty())
     }
 
     pub(super) fn watched(&self) -> Vec<ShardId> {
