@@ -10,6 +10,7 @@ use outrigger::types::Kind;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
+use super::redis::Redis;
 use crate::common::{Cluster, Node, until};
 use crate::operator::{done, err, fails_with, out, outrigger, raw};
 
@@ -195,4 +196,23 @@ async fn a_collection_that_lost_its_root_says_so_and_leaves_nothing_behind() {
     assert!(answer.contains("a page of this collection is lost"), "{answer}");
     assert_eq!(raw(node, "DEL hash\r\n"), ":1\r\n");
     until("all pages are swept", async || run("SELECT count(*) FROM kv") == 0).await;
+}
+
+/// Its writes are of the head alone and of pages in turn. The first kind overtook the news that the second was settled, and was refused.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_busy_stream_of_one_node_needs_no_second_tries() {
+    let cluster = Cluster::start(3).await;
+    let (node, add) = (&cluster.nodes[0], format!("XADD stream * job {}", "j".repeat(200)));
+    let producer = async |_| {
+        let mut redis = Redis::at(&node.socket()).await;
+        for _ in 0..100 {
+            redis.all(std::iter::once(add.clone())).await;
+        }
+    };
+    futures_util::future::join_all((0..48).map(producer)).await;
+    let count = async |series| node.metric(series).await.unwrap_or(0.0);
+    until("the rounds are counted", async || node.has_counted("outrigger_rounds_total{kind=\"direct\"}").await).await;
+    let (direct, refused) =
+        (count("outrigger_rounds_total{kind=\"direct\"}").await, count("outrigger_rounds_refused_total").await);
+    assert!(refused < direct / 4.0, "{refused} of {direct} direct rounds were refused");
 }

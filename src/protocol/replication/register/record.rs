@@ -81,6 +81,12 @@ impl Serialize for Record {
 }
 
 impl Record {
+    /// The ballot of the record that it was built on, if its lineage tells.
+    #[must_use]
+    pub fn base(&self) -> Option<Ballot> {
+        self.lineage.0.first().copied()
+    }
+
     /// Whether the record's round writes a new value, as opposed to completing an earlier write.
     pub fn is_new_value(&self) -> bool {
         self.upd == self.ballot && self.op.value().is_some()

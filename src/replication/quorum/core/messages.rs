@@ -22,7 +22,24 @@ use crate::replication::register::{Address, Body, Learned, Message, OpId, Record
 use crate::store::Stored;
 use crate::store::update::Op;
 use crate::transport::Event;
-use crate::types::{Ballot, NodeId, ShardId};
+use crate::types::{Ballot, NodeId, RoundKind, ShardId};
+
+/// A batch has a list of its own for single keys. Returns how many of its `others` have to be handled before this message of that list.
+fn count_preceding(message: &Message, others: &[PeerMessage]) -> usize {
+    match &message.body {
+        // It may build on bundles with lower ballots, and would otherwise leave the copy with part of a transaction.
+        Body::Chosen { record } => {
+            others.iter().take_while(|other| other.bundle_ballot() < Some(record.ballot)).count()
+        }
+        // The write intent of the bundle that it builds on would refuse it.
+        Body::Accept { record, .. } => {
+            let Some(base) = record.base().filter(|base| base.kind() != RoundKind::Single) else { return 0 };
+            let settles_base = |other: &PeerMessage| other.announces_bundle() && other.bundle_ballot() == Some(base);
+            others.iter().position(settles_base).map_or(0, |position| position + 1)
+        }
+        _ => 0,
+    }
+}
 
 impl Core {
     pub(crate) fn on_event(&mut self, now: Now, event: Event) {
@@ -73,13 +90,10 @@ impl Core {
         self.members.update_lagging(from, &batch.messages, &self.rounds);
         let may_end_steps =
             batch.messages.iter().any(|message| matches!(message.body, Body::Held { .. } | Body::Promised { .. }));
-        let mut others = batch.others.into_iter().peekable();
+        let mut others = batch.others.into_iter();
         for message in batch.messages {
-            // A batch has a list of its own for single keys. Take the bundles with lower ballots before a chosen record: it may build on
-            // them, and would otherwise leave the copy with part of a transaction.
-            while let Body::Chosen { record } = &message.body
-                && let Some(earlier) = others.next_if(|other| other.bundle_ballot() < Some(record.ballot))
-            {
+            let count = count_preceding(&message, others.as_slice());
+            for earlier in others.by_ref().take(count) {
                 self.receive_from(now, node, Some(from), earlier);
             }
             self.receive_from(now, node, Some(from), PeerMessage::Key(message));

@@ -77,13 +77,18 @@ impl Acceptor {
     pub fn on_stored(&mut self, address: &Address, ballot: Ballot) {
         self.remove_intent_up_to(address, ballot);
         let Some(state) = self.keys.get_mut(address) else { return };
-        if state.pending.as_ref().is_some_and(|pending| pending.record.ballot <= ballot) {
-            let freed_bytes = state.pending.take().map_or(0, |pending| pending.record.op.value_bytes());
-            self.pending_record_count -= 1;
-            self.pending_bytes = self.pending_bytes.saturating_sub(freed_bytes);
-        }
+        let closed = state.pending.take_if(|pending| pending.record.ballot <= ballot);
         if state.pending.is_none() && state.promised <= ballot {
             self.keys.remove(address);
         }
+        if let Some(vote) = closed {
+            self.uncount_pending(&vote.record);
+        }
+    }
+
+    /// Takes a record that is no longer pending out of the totals.
+    pub(super) fn uncount_pending(&mut self, record: &Record) {
+        self.pending_record_count -= 1;
+        self.pending_bytes = self.pending_bytes.saturating_sub(record.op.value_bytes());
     }
 }

@@ -45,8 +45,7 @@ impl Acceptor {
 
     fn take_vote(&mut self, address: &Address) -> Option<(Address, Ballot)> {
         let PendingVote { record, .. } = self.keys.get_mut(address)?.pending.take()?;
-        self.pending_record_count -= 1;
-        self.pending_bytes = self.pending_bytes.saturating_sub(record.op.value_bytes());
+        self.uncount_pending(&record);
         Some((address.clone(), record.ballot))
     }
 

@@ -26,7 +26,7 @@ impl Acceptor {
     /// has noted them, so each is settled if this replica [has noted it](Self::has_noted) too.
     #[must_use]
     pub fn predecessors(&self, successor: &Bundle) -> Vec<Bundle> {
-        let bases = successor.records.iter().filter_map(|(_, record)| record.lineage.0.first().copied());
+        let bases = successor.records.iter().filter_map(|(_, record)| record.base());
         let bases: BTreeSet<_> = bases.filter(|base| successor.may_follow(*base)).collect();
         let held = |base| self.unsettled_bundle(&successor.shard, base).filter(|held| held.ballot == base).cloned();
         bases.into_iter().filter_map(held).collect()
