@@ -48,6 +48,9 @@ const ACCEPT: [&[u8]; 2] = [b"\x81\xa6Accept\x82\xa6record", b"\xa4next\xc0"];
 const ACCEPTED: [&[u8]; 2] = [b"\x81\xa8Accepted\x82\xa6ballot", b"\xa7granted\xc2"];
 const COMMIT: &[u8] = b"\x81\xa6Commit\x81\xa6ballot";
 const CHOSEN: &[u8] = b"\x81\xa6Chosen\x81\xa6record";
+/// The bytes before the org and the namespace of a `ShardId`. It is a map, except in an `Address`, where it is a list.
+const SHARD: [&[u8]; 2] = [b"\x82\xa1o", b"\xa1n"];
+const SHARD_IN_ADDRESS: [&[u8]; 2] = [PAIR, b""];
 /// The bytes before each field of a `Bundle` and of a `BundleMessage`.
 const BUNDLE: [&[u8]; 4] = [b"\x84\xa1s", b"\xa1i", b"\xa1b", b"\xa1r"];
 const BUNDLE_MESSAGE: [&[u8]; 2] = [b"\x82\xa1s", b"\xa1m"];
@@ -99,23 +102,23 @@ impl PackedWriter<'_> {
             Entry::Accepted(address, record) => self.put(ACCEPTED_ENTRY).address(address)?.record(record)?,
             Entry::Committed(address, ballot) => self.put(COMMITTED_ENTRY).address(address)?.ballot(*ballot)?,
             Entry::Bundled(bundle) => self.put(BUNDLED_ENTRY).bundle(bundle)?,
-            Entry::Noted(shard, id) => self.put(NOTED_ENTRY).shard(shard)?.ballot(*id)?,
-            Entry::Settled(shard, id) => self.put(SETTLED_ENTRY).shard(shard)?.ballot(*id)?,
+            Entry::Noted(shard, id) => self.put(NOTED_ENTRY).shard(SHARD, shard)?.ballot(*id)?,
+            Entry::Settled(shard, id) => self.put(SETTLED_ENTRY).shard(SHARD, shard)?.ballot(*id)?,
             _ => return self.via_serde(entry),
         };
         Ok(())
     }
 
     fn address(&mut self, Address { shard, key }: &Address) -> Result<&mut Self, Error> {
-        self.put(PAIR).shard(shard)?.text(key.as_str())
+        self.put(PAIR).shard(SHARD_IN_ADDRESS, shard)?.text(key.as_str())
     }
 
-    fn shard(&mut self, ShardId { org, namespace }: &ShardId) -> Result<&mut Self, Error> {
-        self.put(PAIR).text(org.as_str())?.text(namespace.as_str())
+    fn shard(&mut self, form: [&[u8]; 2], ShardId { org, namespace }: &ShardId) -> Result<&mut Self, Error> {
+        self.put(form[0]).text(org.as_str())?.put(form[1]).text(namespace.as_str())
     }
 
     pub fn bundle_message(&mut self, BundleMessage { shard, body }: &BundleMessage) -> Result<&mut Self, Error> {
-        self.put(BUNDLE_MESSAGE[0]).shard(shard)?.put(BUNDLE_MESSAGE[1]);
+        self.put(BUNDLE_MESSAGE[0]).shard(SHARD, shard)?.put(BUNDLE_MESSAGE[1]);
         match body {
             BundleBody::Accept(bundle) => self.put(BUNDLE_ACCEPT).bundle(bundle),
             BundleBody::Accepted(ballot) => self.put(BUNDLE_ACCEPTED).ballot(*ballot),
@@ -128,7 +131,7 @@ impl PackedWriter<'_> {
     }
 
     pub fn bundle(&mut self, Bundle { shard, id, ballot, records }: &Bundle) -> Result<&mut Self, Error> {
-        self.put(BUNDLE[0]).shard(shard)?.put(BUNDLE[1]).ballot(*id)?.put(BUNDLE[2]).ballot(*ballot)?;
+        self.put(BUNDLE[0]).shard(SHARD, shard)?.put(BUNDLE[1]).ballot(*id)?.put(BUNDLE[2]).ballot(*ballot)?;
         self.put(BUNDLE[3]).list(records.len())?;
         records.iter().try_fold(self, |writer, (key, record)| writer.put(PAIR).text(key.as_str())?.record(record))
     }
@@ -225,14 +228,14 @@ impl<'a> PackedReader<'a> {
     }
 
     fn address(&mut self) -> Option<Address> {
-        Some(Address { shard: self.skip(PAIR)?.shard()?, key: self.key()? })
+        Some(Address { shard: self.skip(PAIR)?.shard(SHARD_IN_ADDRESS)?, key: self.key()? })
     }
 
     fn key(&mut self) -> Option<Key> {
         Key::parse_stored(self.text()?).ok()
     }
 
-    fn shard(&mut self) -> Option<ShardId> {
+    fn shard(&mut self, form: [&[u8]; 2]) -> Option<ShardId> {
         let start = self.rest;
         if let Some((bytes, shard)) = &self.shard
             && let Some(rest) = start.strip_prefix(*bytes)
@@ -240,14 +243,14 @@ impl<'a> PackedReader<'a> {
             self.rest = rest;
             return Some(shard.clone());
         }
-        let org = Org::of_any(self.skip(PAIR)?.text()?).ok()?;
-        let shard = ShardId { org, namespace: Namespace::parse(self.text()?).ok()? };
+        let org = Org::of_any(self.skip(form[0])?.text()?).ok()?;
+        let shard = ShardId { org, namespace: Namespace::parse(self.skip(form[1])?.text()?).ok()? };
         self.shard = Some((start.get(..start.len() - self.rest.len())?, shard.clone()));
         Some(shard)
     }
 
     pub fn bundle_message(&mut self) -> Option<BundleMessage> {
-        let shard = self.skip(BUNDLE_MESSAGE[0])?.shard()?;
+        let shard = self.skip(BUNDLE_MESSAGE[0])?.shard(SHARD)?;
         Some(BundleMessage { shard, body: self.skip(BUNDLE_MESSAGE[1])?.bundle_body()? })
     }
 
@@ -272,7 +275,7 @@ impl<'a> PackedReader<'a> {
     pub fn bundle(&mut self) -> Option<Bundle> {
         let keyed_record = |reader: &mut Self| Some((reader.skip(PAIR)?.key()?, reader.record()?));
         Some(Bundle {
-            shard: self.skip(BUNDLE[0])?.shard()?,
+            shard: self.skip(BUNDLE[0])?.shard(SHARD)?,
             id: self.skip(BUNDLE[1])?.ballot()?,
             ballot: self.skip(BUNDLE[2])?.ballot()?,
             records: self.skip(BUNDLE[3])?.list_of(BUNDLE_KEYS_MAX, keyed_record)?,
