@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::queues::{block, decisions};
-use super::writes::{PAUSE, SYNC, slow_disks, syncs, time_every_write};
+use super::writes::{PAUSE, SYNC, journal_syncs, rest_disks, slow_disks, syncs, time_every_write};
 use super::{LAG, OTHER_POD, POD, VOTERS, ask, check, expect, is_late_write, round_trips, slow_links};
 use crate::network::IDLE_LIMIT;
 use crate::pods::{Pods, Url};
@@ -25,13 +25,13 @@ pub(super) fn writes_take_two_syncs(world: &mut Pods) {
     // The home keeps its ceiling ahead for a while, and then rests.
     ask(world, &mut pod, "MSET a 0 b 0");
     for number in 1..5 {
-        world.pass(number * PAUSE);
+        rest_disks(world, number * PAUSE);
         let took = ask(world, &mut pod, &format!("MSET a {number} b {number}")).0;
         check(syncs(took) <= 2, || format!("a transaction after a pause took {took:?}"));
     }
     let [before, after] = [(); 2].map(|()| {
         world.pass(10 * PAUSE);
-        world.pods.iter().map(|pod| pod.disk.journal_syncs()).sum::<u64>()
+        journal_syncs(world)
     });
     check(after == before, || format!("{} syncs of idle nodes", after - before));
 }

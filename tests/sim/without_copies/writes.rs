@@ -53,6 +53,21 @@ pub(super) fn syncs(time: Duration) -> u128 {
     time.as_millis() / SYNC.as_millis()
 }
 
+pub(super) fn journal_syncs(world: &Pods) -> u64 {
+    world.pods.iter().map(|pod| pod.disk.journal_syncs()).sum()
+}
+
+/// Lets the `pause` pass, and then a sync that is still running. A home renews its ceiling between writes, and a write that arrives
+/// meanwhile waits for that sync too (rule 2). The episodes count only the syncs that a write needs itself.
+pub(super) fn rest_disks(world: &mut Pods, pause: Duration) {
+    world.pass(pause.saturating_sub(SYNC));
+    let before = journal_syncs(world);
+    world.pass(SYNC);
+    if journal_syncs(world) > before {
+        world.pass(SYNC);
+    }
+}
+
 /// Runs each write after this `pause`, on small and on large collections, and has `judge` say what is wrong with its time.
 pub(super) fn time_every_write(
     world: &mut Pods,
@@ -83,7 +98,7 @@ pub(super) fn time_every_write(
                 .fold(lines, |lines, kind| lines.replace(&format!("{{{kind}}}"), &format!("{kind}:{size}")));
             ask(world, &mut voter, &format!("SET old:{number} 1"));
             lines = lines.replace("{old}", &format!("old:{number}")).replace("{new}", &format!("new:{number}:{size}"));
-            world.pass(pause);
+            rest_disks(world, pause);
             late.extend(judge(ask(world, &mut pod, &lines).0).map(|why| format!("{lines:.60}: {why}")));
         }
     }
