@@ -48,6 +48,10 @@ impl StepTime {
         self.0 = if self.0.is_zero() { sample } else { (self.0 * (WINDOW - 1) + sample) / WINDOW };
     }
 
+    pub(super) fn average(self) -> Duration {
+        self.0
+    }
+
     /// How long a transaction takes: its three steps are Prepare, Accept and Learn.
     pub(super) fn transaction_time(self) -> Duration {
         3 * self.0

@@ -86,6 +86,7 @@ impl Proposer {
     pub(super) fn send_bundle_request(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, body: BundleBody) {
         round.can_answer = Arc::clone(&self.reachable);
         round.refused.clear();
+        round.rival_refusal = None;
         let message = BundleMessage { shard: round.job.shard.clone(), body };
         self.start_step_timer(now, &mut round, message.transfer_cost());
         self.actions.push(Action::AskAll { ballot, message });

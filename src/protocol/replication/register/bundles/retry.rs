@@ -39,6 +39,10 @@ impl Proposer {
             round.was_outbid |= why == Refusal::Outbid;
             return self.try_answer_read(now, ballot, round);
         }
+        // Otherwise a node that loses its very first round would not know for how long to back off.
+        if voter != self.config.me && round.retries == 0 {
+            self.measure_step_time(now, &round);
+        }
         let is_required_replica = round.required_replica() == Some(voter);
         if is_required_replica && voter != self.config.me && matches!(round.phase, BundlePhase::Preparing(_)) {
             // The round was to settle that replica's vote. Either the vote is no longer open, or the replica will ask again.
@@ -52,7 +56,7 @@ impl Proposer {
         }
         // A replica that lacks the records of a Learn names no ballot. That is no sign of a rival.
         if ballot_to_exceed > Ballot::ZERO || !matches!(round.phase, BundlePhase::Learning(_)) {
-            self.shorten_bundle_wait_after_refusal(now, &mut round, why);
+            self.shorten_bundle_wait_after_refusal(now, &mut round, why, ballot_to_exceed);
         }
         self.transactions.running.insert(ballot, round);
     }
@@ -123,9 +127,14 @@ impl Proposer {
             }
             // Either a back-off has ended, or a step got too few answers in time. Only the latter counts as a timeout.
             if !round.is_backing_off() {
+                round.timeouts += 1;
+                // The rival is at work, whether or not the missing replica is dead.
+                if let Some((why, ballot_to_exceed)) = round.rival_refusal {
+                    self.on_bundle_step_failed(now, ballot, round, why, ballot_to_exceed);
+                    continue;
+                }
                 round.retries += 1;
                 (round.was_outbid, round.was_refused) = (false, false);
-                round.timeouts += 1;
             }
             self.begin_bundle_prepare(now, round);
         }

@@ -18,7 +18,7 @@ use super::{BUNDLE_KEYS_MAX, Bundle, LEGACY_ROUND_KEYS_MAX, address};
 use crate::cluster::placement::ReplicaSet;
 use crate::replication::register::base::Base;
 use crate::replication::register::contention::{OnConflict, StepTime};
-use crate::replication::register::message::Address;
+use crate::replication::register::message::{Address, Refusal};
 use crate::replication::register::record::{Record, Vote};
 use crate::replication::register::updates::OpId;
 use crate::store::Rejection;
@@ -200,6 +200,8 @@ pub(super) struct BundleRound {
     pub(super) can_answer: Arc<BTreeSet<usize>>,
     /// The replicas that refused the current step.
     pub(super) refused: BTreeSet<usize>,
+    /// The last of those refusals that a rival has caused, with the ballot to exceed, if it has shortened the step.
+    pub(super) rival_refusal: Option<(Refusal, Ballot)>,
     /// Set if too few replicas were reachable before the round had asked for any vote.
     pub(super) quorum_error: Option<Rejection>,
     pub(super) step_began: Duration,
@@ -290,6 +292,7 @@ impl BundleRound {
             was_refused: false,
             can_answer: Arc::default(),
             refused: BTreeSet::new(),
+            rival_refusal: None,
             quorum_error: None,
             step_began: Duration::ZERO,
             step_deadline: Duration::ZERO,

@@ -60,16 +60,25 @@ impl Proposer {
 
     /// One replica has refused the step, and the others may still form a majority. Waits less for them, since one may be dead. Rounds
     /// that are slow anyway keep their deadline.
-    pub(super) fn shorten_bundle_wait_after_refusal(&self, now: Now, round: &mut BundleRound, why: Refusal) {
+    pub(super) fn shorten_bundle_wait_after_refusal(
+        &self,
+        now: Now,
+        round: &mut BundleRound,
+        why: Refusal,
+        ballot_to_exceed: Ballot,
+    ) {
         if round.is_heavy() || round.may_claim() {
             return;
         }
         if let Some(wait) = wait_after_refusal(why, self.config.step_timeout, round.timeouts) {
-            round.step_deadline = round.step_deadline.min(now.monotonic + wait);
+            // This node's own replica refuses at once, long before the others can have answered.
+            let answers_due_at = now.monotonic.max(round.step_began + self.transactions.step_time.average());
+            round.step_deadline = round.step_deadline.min(answers_due_at + wait);
+            round.rival_refusal = Some((why, ballot_to_exceed));
         }
     }
 
-    /// Adds the step that has just succeeded to the average on which back-offs are based, unless it was heavy.
+    /// Adds the step that has just been answered to the average on which back-offs are based, unless it was heavy.
     pub(super) fn measure_step_time(&mut self, now: Now, round: &BundleRound) {
         if !round.is_heavy() {
             self.transactions.step_time.add_sample(now.monotonic.saturating_sub(round.step_began));

@@ -243,6 +243,39 @@ fn a_round_whose_try_is_ruled_out_while_it_backs_off_returns_without_another_pre
     assert!(world.network.is_empty());
 }
 
+/// Regression: it prepared again at once, and took the bundle from the winner, who then did the same.
+#[test]
+fn an_outbid_try_waits_for_the_winner_although_it_is_a_first_round_or_an_answer_is_late() {
+    const ROUND_TRIP: Duration = Duration::from_millis(40);
+    for answering in [&[0, 1, 2][..], &[0, 1]] {
+        let mut world = World::three_voters();
+        world.on_conflict = OnConflict::ReturnToCaller;
+        world.transact(0, adds_to(&["a", "b"]), TIMEOUT);
+        world.flush_local();
+        while !world.network.iter().any(Packet::is_bundle_accept) {
+            world.deliver_first();
+            world.flush_local();
+        }
+        // Both other replicas have promised a rival's ballot when the Accepts arrive.
+        let accepts = std::mem::take(&mut world.network);
+        world.tick(ROUND_TRIP);
+        for rival in [1, 2] {
+            world.transact(rival, adds_to(&["a", "b"]), TIMEOUT);
+        }
+        world.flush_local();
+        world.network = accepts;
+        world.deliver_among(answering);
+        world.network.clear();
+        let refused_at = world.now.monotonic;
+        while !world.network.iter().any(|packet| packet.from == 0) && world.now.monotonic < TIMEOUT {
+            world.tick(Duration::from_millis(1));
+            world.flush_local();
+        }
+        let waited = world.now.monotonic - refused_at;
+        assert!((3 * ROUND_TRIP..8 * ROUND_TRIP).contains(&waited), "{answering:?}: {waited:?}");
+    }
+}
+
 /// Delivers messages until a bundle is chosen, and returns the ballot of that round.
 fn lose_next_learn(world: &mut World) -> Ballot {
     loop {
