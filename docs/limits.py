@@ -184,14 +184,17 @@ See also [quotas that you set](guide/limits.md) and [known shortcomings](known-l
 | fields of a stream entry | {count records::STREAM_FIELDS_MAX} |
 | name of a consumer or its group | {size records::STREAM_NAME_BYTES_MAX} |
 
+Over the Redis protocol, a key that is too long is absent for commands that read, delete or expire it. Over HTTP, any request for it is refused.
+Elements may be slightly larger than strings, so that [a worker can move every job](guide/collections.md#large-jobs).
+
 ## Transactions
 
 These also apply to `MULTI`, scripts and other atomic commands on several keys. Each page that a command writes of a large collection counts as a key.
-Outside `MULTI`, an `MSET` or `DEL` of more keys is not refused: it runs as [separate writes](guide/redis.md#commands).
+Outside `MULTI`, an `MSET` or `DEL` of more than {count transaction::BASELINE_KEYS_MAX} keys is never refused: it runs as [separate writes](guide/redis.md#commands).
 
 | what | at most |
 | --- | --- |
-| keys, also of `WATCH` | {count transaction::TRANSACTION_KEYS_MAX}, all in one shard |
+| keys, also of `WATCH` | {count transaction::TRANSACTION_KEYS_MAX}, all in one shard. More than {count transaction::BASELINE_KEYS_MAX} [prevent a rollback](upgrading.md#what-prevents-a-rollback) |
 | keys and the values written or compared | {size transaction::TRANSACTION_BYTES_MAX}; {size heavy::BUNDLE_BYTES_MAX} with the values that are only read |
 | what the keys hold beforehand | {size transaction::FOUND_BYTES_MAX} |
 | entries in each of `if`, `then` and `else` | {count transaction::TRANSACTION_PARTS_MAX} |

@@ -7,6 +7,8 @@
 //! Most bounds are written `share(part, count, max_mib)`: this many parts, but at most `max_mib` MiB. A node without a limit gets that
 //! maximum.
 
+use outrigger_protocol::store::transaction::{BASELINE_KEYS_MAX, TRANSACTION_KEYS_MAX};
+
 const MIB: usize = 1024 * 1024;
 const PARTS: usize = 64;
 /// The parts that make up the clients' pool.
@@ -170,6 +172,16 @@ impl MemoryBounds {
         self.connections.saturating_sub(prepaid_connections(self.part()))
     }
 
+    /// The most keys of one transaction (a count).
+    pub(crate) fn transaction_keys(&self) -> usize {
+        clamp(self.part() / 128, BASELINE_KEYS_MAX, TRANSACTION_KEYS_MAX)
+    }
+
+    /// The default of `store.value_size_max`: whole mebibytes, up to one part.
+    pub(crate) fn value(&self) -> usize {
+        share(self.part() / MIB * MIB, 1, 8)
+    }
+
     /// One table of leases. A voter has two, for those that it holds and those that it has granted. An observer has one, which takes
     /// over parts of `backup_changes`.
     pub(crate) fn lease_table(&self, is_voter: bool) -> usize {
@@ -201,8 +213,8 @@ impl MemoryBounds {
         if self.limit.is_none() {
             return self;
         }
-        // A value is in the read buffer and in its command at once.
-        let value_buffer_bytes = 2 * value_bytes_max + MIB;
+        // A value is in the read buffer and in its command at once, and an element may be an eighth larger.
+        let value_buffer_bytes = 2 * value_bytes_max + MIB.max(value_bytes_max / 4);
         // The pool grows by as much as the settings raise its uses.
         let input_growth = value_buffer_bytes.saturating_sub(self.input);
         let replies_growth = replies_bytes_max.saturating_sub(self.unread_replies);
@@ -290,6 +302,7 @@ mod tests {
         );
         assert_eq!((bounds.feed, bounds.peer_queue), (store::feed::FEED_BYTES_MAX, transport::LANE_BYTES_MAX));
         assert_eq!((bounds.overlay as u64, bounds.clients), (store::APPLY_BACKLOG_BYTES_MAX, usize::MAX));
+        assert_eq!((bounds.value(), bounds.transaction_keys()), (store::VALUE_BYTES_MAX, TRANSACTION_KEYS_MAX));
         assert_eq!(bounds.with_settings(64 * MIB, 1 << 36), bounds);
     }
 
@@ -303,6 +316,7 @@ mod tests {
         let of_command =
             |bounds: MemoryBounds| [bounds.command_data, bounds.transaction, bounds.script, bounds.script_cache];
         assert_eq!(of_command(bounds), of_command(unlimited));
+        assert_eq!((bounds.value(), bounds.transaction_keys()), (unlimited.value(), unlimited.transaction_keys()));
         // The input of waiting requests must leave enough of the pool for the largest request to run.
         assert!(
             bounds.request_work + bounds.input <= bounds.clients,

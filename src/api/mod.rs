@@ -46,7 +46,7 @@ pub use listening::listener::{CONNECTIONS_MAX, Config, REFUSALS_MAX, SOCKET_MODE
 pub use listening::port::PortError;
 pub use listening::socket_file::Error;
 #[doc(hidden)]
-pub use resp::cut;
+pub use resp::{cut, encode_key};
 
 // An alias that keeps the released name working.
 #[doc(hidden)]

@@ -27,6 +27,16 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     fn scrub(&self, shard: Option<ShardId>) -> Result<(), ChangeError>;
 }
 
+/// A peer's `store.value_size_max`.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct ValueBound {
+    pub(crate) node: NodeId,
+    pub(crate) bytes: usize,
+    /// It runs a release before 0.5.0, whose bound is only assumed.
+    pub(crate) is_older_release: bool,
+}
+
 /// The source of the status that a node's listeners (socket, admin port) report.
 pub trait StatusSource: Send + Sync + 'static {
     /// The cluster's full status as this node sees it, including the names of shards.
@@ -35,6 +45,12 @@ pub trait StatusSource: Send + Sync + 'static {
     /// The program version of each node that publishes it.
     fn versions(&self) -> BTreeMap<NodeId, String> {
         BTreeMap::new()
+    }
+
+    /// The live peer that allows the smallest values.
+    #[doc(hidden)]
+    fn lowest_value_bound(&self) -> Option<ValueBound> {
+        None
     }
 
     /// The cluster's protocol level, as far as this node knows.

@@ -30,6 +30,7 @@ pub(super) fn to_toml(
         traces,
         backup,
         stateful_set: _,
+        older_value_size_max: _,
     }: &Setup,
 ) -> String {
     let mut out = String::new();

@@ -56,8 +56,8 @@ fn with_nothing_set_a_node_is_alone() {
     assert_eq!(config.admin.listen.to_string(), "127.0.0.1:9464");
     assert_eq!(config.cluster.voters, std::slice::from_ref(&config.node.name));
     assert_eq!((config.cluster.replication_factor, &config.cluster.identity), (None, &None));
-    assert_eq!(config.store.value_size_max, 1024 * 1024);
-    assert_eq!(config.store.key_size_max, 1024);
+    assert_eq!(config.store.value_size_max, 8 * 1024 * 1024);
+    assert_eq!(config.store.key_size_max, 16 * 1024);
     assert_eq!((config.store.outbox_entries_max, config.store.outbox_size_max), (10_000, 64 * 1024 * 1024));
     assert_eq!(config.store.idle_evict_after, Duration::from_secs(600));
     assert_eq!(config.store.unused_drop_after, Duration::from_secs(3600));

@@ -65,8 +65,8 @@ pub(super) fn validate(layers: &Layers, pod_ip: Option<&str>, memory: &MemoryBou
                 "os" => Some(Durability::Os),
                 _ => None,
             })?,
-            value_size_max: layers.size("store.value_size_max", "1MiB", VALUE_BYTES_LIMIT)?,
-            key_size_max: layers.size("store.key_size_max", "1KiB", KEY_BYTES_LIMIT)?,
+            value_size_max: layers.size("store.value_size_max", &size(memory.value()), VALUE_BYTES_LIMIT)?,
+            key_size_max: layers.size("store.key_size_max", "16KiB", KEY_BYTES_LIMIT)?,
             outbox_entries_max: layers.count("store.outbox_entries_max", 10_000, OUTBOX_ENTRIES_LIMIT)?,
             outbox_size_max: layers.size("store.outbox_size_max", &size(memory.outbox), OUTBOX_BYTES_LIMIT)?,
         },
@@ -74,6 +74,10 @@ pub(super) fn validate(layers: &Layers, pod_ip: Option<&str>, memory: &MemoryBou
         node,
         cluster,
     })
+}
+
+pub(super) fn older_value_size_max(layers: &Layers) -> Result<usize, ConfigError> {
+    layers.size("store.value_size_max", "1MiB", VALUE_BYTES_LIMIT)
 }
 
 pub(super) fn optional_size(layers: &Layers, key: &str, bytes_min: u64) -> Result<Option<u64>, ConfigError> {

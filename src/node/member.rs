@@ -114,12 +114,12 @@ impl Member {
     /// `stateful_set` are the voters.
     pub(super) async fn start_as(
         start_kind: StartKind,
-        Setup { config, connections_max, stateful_set, disk_max, copy_size_max, copy_shards, .. }: &Setup,
+        setup @ Setup { config, stateful_set, disk_max, copy_size_max, copy_shards, .. }: &Setup,
         memory: MemoryBounds,
         environment: NodeEnvironment,
     ) -> Result<Self, Error> {
         let NodeEnvironment { clock, disk, network, segment_bytes, open_files_max } = environment;
-        let open_shards_max = FileBudget::for_limit(open_files_max, connections_max.unwrap_or(memory.connections))?
+        let open_shards_max = FileBudget::for_limit(open_files_max, setup.connections_within(&memory))?
             .open_shards
             .min(memory.open_shards);
         let (data_dir, node) = (&config.node.data_dir, &config.node.name);
@@ -177,7 +177,7 @@ impl Member {
             resolve(config, transport.local_addr()).await?
         };
         let scaling = stateful_set.clone().map(|set| PodScaling::new(set, node, &replicator));
-        let view = Arc::new(NodeView::new(config, advertise, handshake, store, replicator, transport, scaling));
+        let view = Arc::new(NodeView::new(setup, advertise, handshake, store, replicator, transport, scaling));
         if let Some(note) = former_files_note {
             view.former_files_note.get_or_init(|| note);
         }
@@ -186,6 +186,7 @@ impl Member {
             let pods = PodResolver::new(stateful_set.clone(), view.replicator.watch());
             let (transport, state) = (view.transport.clone(), view.gossiped_state());
             let gossip = Gossip::start_with_resolver(gossip_config, transport, gossip_inbox, state, pods).await?;
+            gossip.set_value_bytes_max(config.store.value_size_max);
             *view.gossip.write() = Some(gossip);
         }
 

@@ -217,7 +217,7 @@ impl Node {
         let metrics = admin::install_metrics()?;
         let authorizer =
             Authorizer::with_read_settings(config.access.clone(), config.limits.clone(), quorum_reads, local_reads)?;
-        let connections_max = setup.connections_max.unwrap_or(memory.connections);
+        let connections_max = setup.connections_within(&memory);
         let file_budget = FileBudget::for_limit(environment.open_files_max, connections_max)?;
         file_budget.log_limits(environment.open_files_max, connections_max);
         log_memory_bounds(&memory);

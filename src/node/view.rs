@@ -30,9 +30,9 @@ use crate::cluster::hello::PROTOCOL_VERSIONS;
 use crate::cluster::membership::Membership;
 use crate::cluster::recovery::format_names;
 use crate::cluster::status::{
-    ClusterAdmin, ClusterStatus, NodeStatus, OutboxFigures, Pin, Role, Scaling, StatusSource, Vitals,
+    ClusterAdmin, ClusterStatus, NodeStatus, OutboxFigures, Pin, Role, Scaling, StatusSource, ValueBound, Vitals,
 };
-use crate::config::Config;
+use crate::config::Setup;
 use crate::replication::QuorumReplicator;
 use crate::replication::quorum::{NodeHandshake, PeerStatus, QuorumStatus};
 use crate::store::Store;
@@ -50,6 +50,8 @@ pub(super) struct NodeView {
     pub(super) replicator: Arc<QuorumReplicator>,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) gossip: parking_lot::RwLock<Option<Arc<Gossip>>>,
+    /// The `value_size_max` of a release before 0.5.0 with the same configuration.
+    older_value_bytes_max: usize,
     /// The latest measurements of resource usage.
     pub(super) samples: parking_lot::Mutex<Samples>,
     replay: ReplayProgress,
@@ -87,7 +89,7 @@ impl ReplayProgress {
 impl NodeView {
     /// A view without gossip and without a socket. Those are set once they are started.
     pub(super) fn new(
-        config: &Config,
+        Setup { config, older_value_size_max, .. }: &Setup,
         advertise: SocketAddr,
         handshake: Arc<NodeHandshake>,
         store: Arc<Store>,
@@ -99,6 +101,7 @@ impl NodeView {
             cluster: config.cluster.id.clone(),
             node: config.node.name.clone(),
             advertise,
+            older_value_bytes_max: older_value_size_max.0,
             handshake,
             store,
             replicator,
@@ -357,6 +360,10 @@ impl StatusSource for NodeView {
         let mut versions = self.gossip.read().as_ref().map(|gossip| gossip.versions()).unwrap_or_default();
         versions.insert(self.node.clone(), env!("CARGO_PKG_VERSION").to_owned());
         versions
+    }
+
+    fn lowest_value_bound(&self) -> Option<ValueBound> {
+        self.gossip.read().as_ref()?.lowest_value_bound(self.older_value_bytes_max)
     }
 
     fn protocol_level(&self) -> Option<u16> {

@@ -10,9 +10,9 @@ use crate::disk::{Disk, OsDisk};
 /// How long a shard may sit unused before it is closed, by default.
 pub const IDLE_EVICT_AFTER: Duration = Duration::from_secs(10 * 60);
 /// The longest key, in bytes, by default.
-pub const KEY_BYTES_MAX: usize = 1024;
+pub const KEY_BYTES_MAX: usize = 16 * 1024;
 /// The largest value, in bytes, by default.
-pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
+pub const VALUE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The most shard files open at once, by default. The applier may exceed it by one per thread, so that it never stalls.
 pub const OPEN_SHARDS_MAX: usize = 128;
 

@@ -155,6 +155,7 @@ def node(tmp_path_factory):
     """One alone, as large values take three of them thrice the time. benches/import.py has a cluster."""
     home = tmp_path_factory.mktemp("n")
     program, variables = os.environ["OUTRIGGER"], os.environ | {"OUTRIGGER__TIMEOUTS__PROPOSE": "30s"}
+    variables |= {"OUTRIGGER__STORE__VALUE_SIZE_MAX": "1MiB", "OUTRIGGER__STORE__KEY_SIZE_MAX": "1KiB"}
     with subprocess.Popen([program, "serve", "--admin", "127.0.0.1:0"], cwd=home, env=variables) as process:
         try:
             health = [program, "--socket", home / "outrigger.sock", "health"]

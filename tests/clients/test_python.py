@@ -185,7 +185,7 @@ def test_dogpile_makes_a_value_once(cluster):
     assert double(4) == 8 and made == [4]
 
 
-def test_a_pipeline_watches_and_writes_as_many_keys_as_a_transaction_has(cluster: Cluster) -> None:
+def test_a_pipeline_watches_and_writes_thousands_of_keys(cluster: Cluster) -> None:
     client, keys = cluster.client("bulk", socket_timeout=60), [f"k{n}" for n in range(16_384)]
 
     def count_all(*changed_meanwhile: str) -> list[int]:
@@ -224,17 +224,17 @@ def test_a_transaction_has_up_to_64_mib(cluster: Cluster) -> None:
 
 def test_a_pooled_connection_goes_on_after_too_many_keys(cluster: Cluster) -> None:
     client = cluster.client("many", max_connections=1, socket_timeout=60)
-    values = {f"k{n}": n for n in range(16_385)}
+    values = {f"k{n}": n for n in range(131_073)}
     with pytest.raises(redis.ResponseError, match="watched at once"), client.pipeline() as pipeline:
         pipeline.watch(*values)
     assert client.pipeline().incr("other").execute() == [1]
     with pytest.raises(redis.ResponseError, match="transaction=False"):
         client.pipeline().mset(values).execute()
-    assert client.pipeline(transaction=False).mset(values).execute() == [True]
+    assert client.pipeline(transaction=False).mset({f"k{n}": n for n in range(16_385)}).execute() == [True]
 
 
 def test_the_largest_value_is_dumped_and_restored(cluster: Cluster) -> None:
-    client, value = cluster.client("dump"), os.urandom(1024 * 1024)
+    client, value = cluster.client("dump"), os.urandom(8 * 1024 * 1024)
     client.set("a", value)
     client.restore("b", 0, client.dump("a"))
     assert client.get("b") == value

@@ -129,6 +129,7 @@ def celery_app(url: str):  # noqa: ANN201
     app = celery.Celery(broker=url, backend=url, set_as_current=False)
     app.task(double, name="double", shared=False)
     app.task(total, name="sum", shared=False)
+    app.task(lambda text: len(text), name="length", shared=False)
     return app
 
 

@@ -62,7 +62,7 @@ async fn accepted_failed_conditions_and_bad_input() {
     assert_eq!(resp(node, &["SET", "r", "w", "NX"]).await, "$-1");
     assert_eq!(resp(node, &["SETNX", "r", "w"]).await, ":0");
 
-    let (status, _, body) = http(node, "PUT", path, "", &vec![b'x'; (1 << 20) + 1]).await;
+    let (status, _, body) = http(node, "PUT", path, "", &vec![b'x'; (8 << 20) + 1]).await;
     assert_eq!((status, problem(&body, "written").as_str()), (413, "no"));
     let long = "k".repeat(2000);
     assert_eq!(put(node, &long, "").await.0, 413);

@@ -46,9 +46,9 @@ async fn a_collection_outgrows_the_limit_of_a_value_and_shrinks_again() {
 
 /// A restore would refuse the collection that held it.
 #[tokio::test]
-async fn a_script_cannot_add_an_element_longer_than_a_value_and_loses_none_over_that() {
+async fn a_script_cannot_add_too_long_an_element_and_loses_none_over_that() {
     let node = Node::start().await;
-    let script = format!("redis.pcall('rpush','to',redis.call('lpop','from'):rep({}))", VALUE_BYTES_MAX + 1);
+    let script = format!("redis.pcall('rpush','to',redis.call('lpop','from'):rep({}))", VALUE_BYTES_MAX / 16 * 17 + 1);
     let answer = said(&node, &format!("RPUSH from x; EVAL {script} 0; LLEN from; LLEN to")).await;
     assert!(answer.contains("more than value_size_max") && answer.ends_with(":1 :0"), "{answer}");
 }
@@ -102,5 +102,5 @@ async fn a_sort_of_too_many_keys_is_told_so_by_name() {
     let node = Node::start().await;
     let ids: String = (0..TRANSACTION_KEYS_MAX).map(|id| format!(" {id}")).collect();
     let answer = said(&node, &format!("RPUSH ids{ids}; SORT ids BY weight:* LIMIT 0 1")).await;
-    assert!(answer.contains("-ERR SORT touches at most 16384 keys") && answer.contains("BY"), "{answer}");
+    assert!(answer.contains("-ERR SORT touches at most 131072 keys") && answer.contains("BY"), "{answer}");
 }

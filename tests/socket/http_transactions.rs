@@ -105,8 +105,8 @@ async fn messagepack_goes_both_ways() {
 async fn what_cannot_be_is_refused_with_its_place() {
     let node = Node::start().await;
     let ok = put("ok", "1");
-    let many: Vec<_> = (0..16_385).map(|n| get(&format!("k{n}"))).collect();
-    let long = vec![get("a"); 32_769];
+    let many: Vec<_> = (0..131_073).map(|n| get(&format!("k{n}"))).collect();
+    let long = vec![get("a"); 262_145];
     let big = "AAAA".repeat(VALUE_BYTES_MAX / 3 + 1);
     let fits = "AAAA".repeat(VALUE_BYTES_MAX / 3);
     let heavy: Vec<_> = (0..1_025).map(|n| json!({"put": {"key": format!("k{n}"), "value": fits}})).collect();
@@ -138,8 +138,8 @@ async fn what_cannot_be_is_refused_with_its_place() {
             "if[0]: want one of upd, text and value",
         ),
         (json!({"if": [{"key": "", "upd": "1"}], "then": [ok]}), 400, "if[0].key: the key is empty"),
-        (json!({"then": [ok], "else": many}), 400, "else[16383].get.key: a transaction has at most 16384 keys"),
-        (json!({"then": long}), 400, "then: a list of more than 32768"),
+        (json!({"then": [ok], "else": many}), 400, "else[131071].get.key: a transaction has at most 131072 keys"),
+        (json!({"then": long}), 400, "then: a list of more than 262144"),
         (json!({"then": heavy}), 413, "have at most 67108864 bytes"),
     ] {
         let answer = send(&node, &body).await;

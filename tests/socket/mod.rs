@@ -30,6 +30,7 @@ mod redis;
 mod resp;
 mod script_runs;
 mod scripts;
+mod sizes;
 mod standards;
 mod streams;
 mod strings;

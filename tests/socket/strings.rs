@@ -311,11 +311,10 @@ async fn the_dump_of_the_largest_value_is_restored() {
     client.expect(&format!("+OK\r\n${}\r\n", VALUE_BYTES_MAX + 16)).await;
     let rest = client.rest().await;
     let mut client = node.connect().await;
-    let too_long = format!("-ERR an argument exceeds value_size_max = {VALUE_BYTES_MAX} bytes\r\n");
-    // The dump of a collection may be longer, so this one is refused only once its type is known.
+    let too_long = "-ERR the value has 65537 bytes, more than value_size_max = 65536\r\n";
     let no_value = "-ERR the value has 65553 bytes, more than value_size_max = 65536\r\n";
-    for (name, more, answer) in [("RESTORE", 17, no_value), ("SETEX", 1, &too_long), ("restore", 16, "+OK\r\n")] {
-        client.say(&[name.as_bytes(), b"b", b"0", &rest[..VALUE_BYTES_MAX + more]], answer).await;
+    for (name, more, answer) in [("RESTORE", 17, no_value), ("SETEX", 1, too_long), ("restore", 16, "+OK\r\n")] {
+        client.say(&[name.as_bytes(), b"b", b"600000", &rest[..VALUE_BYTES_MAX + more]], answer).await;
     }
     assert_eq!(node.resp(&[&["STRLEN", "b"]]).await, format!(":{VALUE_BYTES_MAX}\r\n"));
 }

@@ -235,21 +235,21 @@ async fn a_watch_of_too_many_keys_ends_only_a_transaction_that_was_sent_with_it(
     let node = Node::start().await;
     let mut client = node.connect().await;
     let refused =
-        "-ERR at most 16384 keys can be watched at once: watch fewer, or one key that every writer changes\r\n";
+        "-ERR at most 131072 keys can be watched at once: watch fewer, or one key that every writer changes\r\n";
     let transaction = pipeline("MULTI; INCR n; EXEC");
     client.say(&["PING"], "+PONG\r\n").await;
-    client.send(&[with_keys("WATCH", 16_385, 1), transaction.clone()].concat()).await;
+    client.send(&[with_keys("WATCH", 131_073, 1), transaction.clone()].concat()).await;
     client.expect(&format!("{refused}+OK\r\n+QUEUED\r\n{refused}")).await;
     // None of its keys is watched, and those from before still are.
     for (changed, answer) in [("k0", "*1\r\n:1"), ("before", "*-1")] {
         client.say(&["WATCH", "before"], "+OK\r\n").await;
-        client.send(&with_keys("WATCH", 16_384, 1)).await;
+        client.send(&with_keys("WATCH", 131_072, 1)).await;
         client.expect(refused).await;
         client.say(&["SET", changed, "1"], "+OK\r\n").await;
         client.send(&transaction).await;
         client.expect(&format!("+OK\r\n+QUEUED\r\n{answer}\r\n")).await;
     }
-    client.send(&with_keys("WATCH", 16_384, 2)).await;
+    client.send(&with_keys("WATCH", 131_072, 2)).await;
     client.expect("+OK\r\n").await;
 }
 
@@ -258,7 +258,7 @@ async fn a_watch_of_too_many_keys_ends_only_a_transaction_that_was_sent_with_it(
 async fn a_transaction_of_too_many_keys_is_told_the_way_out() {
     let node = Node::start().await;
     let mut client =
-        node.sent(&[command(&["MULTI"]), with_keys("MSET", 16_385, 2), pipeline("EXEC; QUIT")].concat()).await;
-    client.expect("+OK\r\n+QUEUED\r\n-ERR a transaction has at most 16384 keys; this one has 16385. ").await;
+        node.sent(&[command(&["MULTI"]), with_keys("MSET", 131_073, 2), pipeline("EXEC; QUIT")].concat()).await;
+    client.expect("+OK\r\n+QUEUED\r\n-ERR a transaction has at most 131072 keys; this one has 131073. ").await;
     assert!(client.rest_text().await.contains("pipeline(transaction=False)"));
 }

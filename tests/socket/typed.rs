@@ -81,7 +81,7 @@ async fn a_collection_is_json_wherever_http_shows_a_value() {
 #[tokio::test]
 async fn what_is_no_collection_is_not_written_as_one() {
     let node = Node::start().await;
-    let large = format!("[\"{}\"]", "x".repeat(VALUE_BYTES_MAX + 1));
+    let large = format!("[\"{}\"]", "x".repeat(VALUE_BYTES_MAX / 8 * 9 + 1));
     for (how, body, status) in [
         ("?type=list", "[]", 400),
         ("?type=list", HASH, 400),

@@ -18,15 +18,23 @@ use super::fair::FairSemaphore;
 use super::pool::{POLL_INTERVAL, Pool, Reservation};
 use crate::api::error::ApiError;
 use crate::memory::MemoryBounds;
+use crate::store::transaction::SMALL_KEYS_MAX;
 use crate::types::Org;
 
 /// How many copies replication makes of a transaction's rows: for the peers, the journal and the file.
-pub(in crate::api) const REPLICATION_COPIES: usize = 4;
+const REPLICATION_COPIES: usize = 4;
+/// What a round holds for each row, whatever its value.
+const ROUND_BYTES_PER_ROW: usize = 2 * 1024;
 /// A command that needs no more than the pool's size divided by this does not queue.
 const SMALL_DIVISOR: usize = 40;
 /// How long the first command in the queue waits while no other command holds work memory. In that case the memory is used by other
 /// clients' input, replies or subscriptions, which may never be released.
 const IDLE_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The memory that it takes to replicate so many rows, with so many bytes together. The rows of a small transaction do not count.
+pub(in crate::api) fn replication_bytes(rows: usize, bytes: usize) -> usize {
+    REPLICATION_COPIES.saturating_mul(bytes).saturating_add(rows.saturating_sub(SMALL_KEYS_MAX) * ROUND_BYTES_PER_ROW)
+}
 
 /// What a command uses memory for. The peak of each use counts until the command ends.
 #[derive(Debug, Clone, Copy)]

@@ -13,7 +13,7 @@ use crate::api::admission::budget::{Deadline, READ_STEPS, TimeSlice, copy_steps}
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::replication::register::{CHECK_KEYS_MAX, CheckOutcome, OnConflict, ReadVersion};
-use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction, TransactionOutcome};
+use crate::store::transaction::{BASELINE_KEYS_MAX, Transaction, TransactionOutcome};
 use crate::store::update::{Condition, Row};
 use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Key, ShardId};
@@ -139,6 +139,12 @@ impl ReadSet {
     }
 }
 
+/// The rows of `keys`, which may repeat, from the outcome of a transaction that has read the `distinct` ones.
+pub(super) fn rows_of(keys: &[Key], distinct: BTreeSet<&Key>, read: TransactionOutcome) -> FoundRows {
+    let outcomes: BTreeMap<_, _> = distinct.into_iter().zip(read.outcomes).collect();
+    keys.iter().map(|key| outcomes.get(key)?.after.clone()).collect()
+}
+
 /// Whether a condition looks at the version of a deletion, which a check does not confirm.
 pub(super) fn depends_on_deletions(transaction: &Transaction) -> bool {
     transaction.when.iter().any(|(_, condition)| matches!(condition, Condition::Below(_)))
@@ -217,7 +223,7 @@ impl Service {
     ) -> Result<Option<SnapshotRead>, ApiError> {
         let deadline = self.deadline(timeout.unwrap_or_else(|| self.default_transaction_timeout(keys.len(), 0)));
         let time_left = || timeout.map(|_| deadline.replication_timeout());
-        if keys.len() > TRANSACTION_KEYS_MAX {
+        if keys.len() > BASELINE_KEYS_MAX {
             // No round can take so many keys, so a first copy is worth waiting for.
             let _ = Box::pin(tokio::time::timeout(deadline.left() / 2, self.fetch_copy(shard))).await;
         }
@@ -230,14 +236,14 @@ impl Service {
             needs_round.extend(&set.uncheckable);
             if !needs_round.is_empty() {
                 // Without a copy, rows are often outdated, and a check after the round would be a third round trip.
-                if keys.len() <= TRANSACTION_KEYS_MAX && self.replicator.is_remote(shard) {
+                if keys.len() <= BASELINE_KEYS_MAX && self.replicator.is_remote(shard) {
                     break;
                 }
                 set.versions.retain(|(position, _)| !needs_round.contains(position));
                 let wanted: Vec<_> = needs_round.iter().filter_map(|at: &usize| keys.get(*at)).cloned().collect();
-                if wanted.len() > TRANSACTION_KEYS_MAX && self.replicator.is_remote(shard) {
+                if wanted.len() > BASELINE_KEYS_MAX && self.replicator.is_remote(shard) {
                     // Several rounds bring the rows here, and the next check finds whether they are of one moment.
-                    for part in wanted.chunks(TRANSACTION_KEYS_MAX) {
+                    for part in wanted.chunks(BASELINE_KEYS_MAX) {
                         Box::pin(self.read_by_round(shard, part, time_left())).await?;
                     }
                     needs_round.clear();
@@ -283,23 +289,22 @@ impl Service {
         keys: &[Key],
         timeout: Option<Duration>,
     ) -> Result<SnapshotRead, ApiError> {
-        if keys.len() > TRANSACTION_KEYS_MAX {
+        if keys.len() > BASELINE_KEYS_MAX {
             return Ok(SnapshotRead::KeyByKey);
         }
-        let mut rows: BTreeMap<_, Option<Row>> = keys.iter().map(|key| (key, None)).collect();
-        if let (1, Some(key)) = (rows.len(), keys.first()) {
+        let distinct: BTreeSet<_> = keys.iter().collect();
+        if let (1, Some(key)) = (distinct.len(), keys.first()) {
             let address = Address { shard: shard.clone(), key: key.clone() };
             let row = self.read_quorum_unless_contended(address, timeout).await?;
             return Ok(row.map_or(SnapshotRead::Contended, |row| SnapshotRead::Found(vec![row; keys.len()])));
         }
-        let read = Transaction::read(rows.keys().copied().cloned());
+        let read = Transaction::read(distinct.iter().copied().cloned());
         match self.try_transact(shard, read, timeout, OnConflict::ReturnToCaller).await {
-            Ok(Err(_)) => return Ok(SnapshotRead::Contended),
-            Ok(Ok(result)) => rows.values_mut().zip(result.outcomes).for_each(|(row, outcome)| *row = outcome.after),
-            Err(why) if rules_out_transaction(&why) => return Ok(SnapshotRead::KeyByKey),
-            Err(why) => return Err(why),
+            Ok(Err(_)) => Ok(SnapshotRead::Contended),
+            Ok(Ok(read)) => Ok(SnapshotRead::Found(rows_of(keys, distinct, read))),
+            Err(why) if rules_out_transaction(&why) => Ok(SnapshotRead::KeyByKey),
+            Err(why) => Err(why),
         }
-        Ok(SnapshotRead::Found(keys.iter().map(|key| rows.get(key).cloned().flatten()).collect()))
     }
 
     /// `None` if the rows are too many or too large, or cannot be read in time. Also during a first copy, when a check would only fail.
@@ -310,7 +315,7 @@ impl Service {
         deadline: &Deadline,
     ) -> Option<ReadSet> {
         let is_remote = self.replicator.is_remote(shard);
-        if keys.len() > TRANSACTION_KEYS_MAX || !(self.replicator.has_copy(shard) || is_remote) {
+        if keys.len() > BASELINE_KEYS_MAX || !(self.replicator.has_copy(shard) || is_remote) {
             return None;
         }
         let copy = match self.store().get_if_open(shard) {

@@ -9,12 +9,11 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::fetched_lists::{FetchedLists, KeySelection};
-use super::transact::KEYS_PER_SECOND;
+use super::transact::{KEYS_PER_SECOND, too_many_keys};
 use super::transaction_buffer::TransactionBuffer;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, READ_STEPS, Stop};
 use crate::api::error::{ApiError, Written};
-use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::store::{KeyPage, ListQuery, Shard};
 use crate::types::{Ballot, Key, ShardId};
 
@@ -49,8 +48,9 @@ impl LocalCopy {
         buffer: &mut TransactionBuffer,
         budget: &Budget,
     ) -> Result<(), Stop> {
-        if buffer.undeclared_count() >= TRANSACTION_KEYS_MAX {
-            return Err(too_many_keys().into());
+        let keys_max = caller.service().memory_bounds().transaction_keys();
+        if buffer.undeclared_count() >= keys_max {
+            return Err(too_many_keys(keys_max).into());
         }
         if buffer.undeclared_count() >= SHORT_TIMEOUT_KEYS_MAX && !self.has_long_timeout {
             return Err(Stop::NeedsLongTimeout);
@@ -160,10 +160,4 @@ impl LocalCopy {
             Listable::Remote(_) => Ok(None),
         }
     }
-}
-
-pub(in crate::api) fn too_many_keys() -> ApiError {
-    ApiError::Invalid(format!(
-        "a script or transaction touches at most {TRANSACTION_KEYS_MAX} keys, given or not. Nothing was written: touch fewer in each call"
-    ))
 }

@@ -9,7 +9,7 @@
 //! | transactions | `transact.rs` commits one. `attempts/` runs commands on a `transaction_buffer/`, again if their rows have changed |
 //! | many keys, not atomically | `batch.rs`, `list/`, `scan.rs`, `clear.rs` |
 //! | waiting for changes | `watch.rs`; `locks.rs`, whose waiters queue in `key_locks.rs` |
-//! | large collections | `pages/` |
+//! | large collections | `pages/`; `element_sizes.rs` bounds their elements |
 //! | the keys that a script has not declared | `local_copy.rs`, `fetched_lists.rs` |
 //! | shards of which this node has no copy | `remote/` |
 //! | whole shards | `shards.rs`, `catalog.rs`, `backup.rs` |
@@ -24,6 +24,7 @@ pub(super) mod checked;
 mod chosen_writes;
 mod clear;
 pub mod command;
+pub(super) mod element_sizes;
 pub(super) mod executor;
 mod fetched_lists;
 mod fresh;

@@ -1,13 +1,14 @@
 //! Keeps a request from writing what an older member of the cluster could not read.
 //!
-//! Each such feature needs a protocol level. A cluster is normally at the level of all of them. It is below just after an upgrade, and while
-//! a member of a release before 0.3.0 remains. Every proposal passes the gate here, which then asks the cluster to raise its level, and
-//! fails with the name of the member that prevents it.
+//! Each such feature needs a protocol level. A cluster is normally at the level of all but the largest transactions. It is below that just after
+//! an upgrade, and while a member of a release before 0.3.0 remains. Every proposal passes the gate here, which asks the cluster to raise its
+//! level if need be, or fails with the name of the member that prevents it.
 
 use super::service::Service;
 use crate::api::error::ApiError;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::store::Rejection;
+use crate::store::transaction::{BASELINE_KEYS_MAX, Transaction};
 use crate::store::update::Change;
 use crate::types::{Key, Value, ValueType};
 
@@ -19,6 +20,15 @@ fn level_needed_by(key: &Key, change: &Change) -> Option<(ProtocolLevel, &'stati
         None | Some(ValueType::String) => None,
         Some(_) => Some((ProtocolLevel::TYPED_VALUES, "a hash, list, set or sorted set")),
     }
+}
+
+fn level_needed_for_size(transaction: &Transaction) -> Option<(ProtocolLevel, &'static str)> {
+    if transaction.has_more_keys_than(BASELINE_KEYS_MAX) {
+        return Some((ProtocolLevel::MANY_KEYS, "a transaction of more than 16384 keys"));
+    }
+    transaction
+        .is_large()
+        .then_some((ProtocolLevel::LARGE_TRANSACTIONS, "a transaction of more than 128 keys or 4 MiB"))
 }
 
 impl Service {
@@ -36,20 +46,16 @@ impl Service {
         }
     }
 
-    /// The gate: ensures that every member can read a proposal of these changes. `is_large` is for a large transaction.
+    /// The gate: ensures that every member can read a proposal of these changes. If they are a `transaction`, its size counts too.
     pub(super) async fn require_protocol_for<'a>(
         &self,
         changes: impl IntoIterator<Item = (&'a Key, &'a Change)>,
-        is_large: bool,
+        transaction: Option<&Transaction>,
     ) -> Result<(), ApiError> {
-        if self.replicator.protocol_level() >= ProtocolLevel::NEWEST {
-            return Ok(());
-        }
-        let for_size =
-            is_large.then_some((ProtocolLevel::LARGE_TRANSACTIONS, "a transaction of more than 128 keys or 4 MiB"));
+        let for_size = transaction.and_then(level_needed_for_size);
         let highest =
             changes.into_iter().filter_map(|(key, change)| level_needed_by(key, change)).chain(for_size).max();
-        match highest {
+        match highest.filter(|(level, _)| self.replicator.protocol_level() < *level) {
             Some((level, what)) => Box::pin(self.require_protocol(level, what)).await,
             None => Ok(()),
         }

@@ -14,13 +14,14 @@ use crate::api::access::caller::{Caller, QuotaCharge};
 use crate::api::access::limits::growth;
 use crate::api::admission::budget::Stop;
 use crate::api::admission::load::{Demand, LoadPermit, MULTI_KEY_ROW_FACTOR};
-use crate::api::admission::work_memory::{MemoryUse, REPLICATION_COPIES, WorkMemory};
+use crate::api::admission::work_memory::{MemoryUse, WorkMemory, replication_bytes};
 use crate::api::error::{ApiError, Written};
 use crate::replication::quorum::RoundOptions;
 use crate::replication::register::{Contended, OnChosen, OnConflict};
 use crate::replication::{Decision, writes};
 use crate::store::transaction::{
-    InvalidTransaction, TRANSACTION_BYTES_MAX, TRANSACTION_PARTS_MAX, Transaction, TransactionOutcome,
+    InvalidTransaction, TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX, TRANSACTION_PARTS_MAX, Transaction,
+    TransactionOutcome,
 };
 use crate::store::update::Change;
 use crate::timers::REPLICATOR_TIMEOUT_MARGIN;
@@ -29,6 +30,13 @@ use crate::types::{Key, ShardId};
 /// A large transaction gets one more second for this many keys, and for this many bytes.
 pub(super) const KEYS_PER_SECOND: usize = 512;
 const BYTES_PER_SECOND: usize = 4 * 1024 * 1024;
+
+pub(super) fn too_many_keys(keys_max: usize) -> ApiError {
+    let or_more_memory = if keys_max < TRANSACTION_KEYS_MAX { ", or raise [node] memory_max on all nodes" } else { "" };
+    ApiError::Invalid(format!(
+        "a script or transaction touches at most {keys_max} keys, given or not. Nothing was written: touch fewer in each call{or_more_memory}"
+    ))
+}
 
 impl Service {
     /// The default timeout of a transaction of this size.
@@ -81,7 +89,7 @@ impl Service {
     async fn admit_and_reserve(&self, demand: Demand<'_>, reservation: &WorkMemory) -> Result<LoadPermit, ApiError> {
         let deadline = self.deadline(demand.timeout.unwrap_or(self.config().timeout_max));
         let mut load_permit = self.load.admit(demand).await?;
-        match reserve_memory(reservation, load_permit.bytes()) {
+        match reserve_memory(reservation, demand.keys.len(), load_permit.bytes()) {
             Ok(()) => Ok(load_permit),
             // Wait for the memory, and then for admission again.
             Err(Stop::NeedsMemory) => {
@@ -113,8 +121,12 @@ impl Service {
                 "a transaction has at most {max} bytes on this node ([node] memory_max); nothing was written: split it"
             )));
         }
+        let keys_max = self.memory_bounds().transaction_keys();
+        if keys_max < TRANSACTION_KEYS_MAX && transaction.has_more_keys_than(keys_max) {
+            return Err(too_many_keys(keys_max));
+        }
         let changes = transaction.then.iter().chain(&transaction.otherwise);
-        self.require_protocol_for(changes.map(key_and_change), transaction.is_large()).await?;
+        self.require_protocol_for(changes.map(key_and_change), Some(&transaction)).await?;
         // The real size is known now, and may be far larger than the permit was given for. No keys are passed, so the stored rows are not
         // looked up again, and only the transaction's own bytes count.
         self.load.readmit_if_larger(load_permit, demand(shard, &[], &transaction, None)).await?;
@@ -182,10 +194,9 @@ impl Caller {
 
 /// Reserves the memory for a transaction: for the copies that replication makes, and for the rows. `estimated_bytes` is the size for which
 /// it was admitted.
-fn reserve_memory(reservation: &WorkMemory, estimated_bytes: usize) -> Result<(), Stop> {
+fn reserve_memory(reservation: &WorkMemory, rows: usize, estimated_bytes: usize) -> Result<(), Stop> {
     // Both are requested even if the first fails, so that one wait for memory covers both.
-    let for_replication =
-        reservation.reserve(MemoryUse::Replication, REPLICATION_COPIES.saturating_mul(estimated_bytes));
+    let for_replication = reservation.reserve(MemoryUse::Replication, replication_bytes(rows, estimated_bytes));
     // Admission multiplies the size of stored rows by this factor, because they are sent several times. Dividing undoes that.
     reservation.reserve(MemoryUse::Rows, estimated_bytes / MULTI_KEY_ROW_FACTOR)?;
     for_replication

@@ -79,7 +79,7 @@ impl Service {
         timeout: Duration,
         on_failure: Written,
     ) -> Result<Result<Outcome, Contended>, ApiError> {
-        self.require_protocol_for([(&at.key, &update.change)], false).await?;
+        self.require_protocol_for([(&at.key, &update.change)], None).await?;
         let shard = self.store().shard(&at.shard);
         let proposal = Proposal { shard: at.shard, key: at.key, update, timeout: Some(timeout) };
         let proposing = writes::update(&*self.replicator, &shard, proposal, ack_by);

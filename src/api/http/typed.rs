@@ -15,6 +15,7 @@ use crate::api::admission::budget::{SLICE_STEPS, TimeSlice};
 use crate::api::admission::pool::{Reservation, attach_reservation};
 use crate::api::error::{ApiError, shortened};
 use crate::api::execution::batch::BATCH_REPLY_BYTES_MAX;
+use crate::api::execution::element_sizes::element_bytes_max;
 use crate::api::execution::pages::ASSEMBLED_BYTES_MAX;
 use crate::collections::{self, RawCollection};
 use crate::store::Item;
@@ -63,7 +64,7 @@ pub(super) fn parse_large(kind: ValueType, json: &[u8], bytes_max: usize) -> Res
     }
     let value = Value::from(flat(kind, json)?).with_type(kind);
     let longest = RawCollection::flat(&value).map_or(0, |form| form.largest_element_bytes(kind));
-    if longest > bytes_max {
+    if longest > element_bytes_max(bytes_max) {
         return Err(ApiError::TooLarge(format!(
             "an element of the {kind} has {longest} bytes, more than the {bytes_max} allowed by store.value_size_max; split it, or \
              raise that on all nodes"

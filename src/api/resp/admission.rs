@@ -16,10 +16,10 @@ use super::replica_reads::named_read_keys;
 use super::request::{Exclusive, Queue, Request};
 use crate::store::transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
 
-/// The most commands between `MULTI` and `EXEC`.
-const QUEUE_MAX: usize = 8 * TRANSACTION_KEYS_MAX;
-/// The most memory that those commands may take: the bytes of the largest transaction, plus 256 for each command.
-const QUEUE_BYTES_MAX: usize = TRANSACTION_BYTES_MAX + 256 * QUEUE_MAX;
+/// The most commands between `MULTI` and `EXEC`. Libraries send a second for each key to give it a time to live.
+const QUEUE_MAX: usize = 2 * TRANSACTION_KEYS_MAX;
+/// The most memory that those commands may take: the bytes of the largest transaction, plus 128 for each command.
+const QUEUE_BYTES_MAX: usize = TRANSACTION_BYTES_MAX + 128 * QUEUE_MAX;
 
 /// The state of a connection that can keep commands from running: an open `MULTI`, or a failed login.
 #[derive(Debug, Default)]
@@ -35,8 +35,14 @@ impl Queue {
     /// Checks a command and queues it for `EXEC`. Returns its entry in the table of commands.
     fn add(&mut self, args: Args<'_>, limits: Limits<'_>) -> Result<&'static Spec, Refusal> {
         let spec = spec_of(args)?;
-        // An error in the command's arguments is reported by EXEC, as that command's reply.
-        let request = (spec.parse)(args, limits).ok();
+        // An error in the command's arguments is reported by EXEC, as that command's reply. But Redis would have taken a value that is
+        // too large here, so the other commands must not run without it.
+        let request = match spec.parse(args, limits) {
+            Err(refusal) if args.from(1).any(|argument| argument.len() > limits.value_bytes_max) => {
+                return Err(refusal);
+            }
+            parsed => parsed.ok(),
+        };
         if request.as_ref().is_some_and(|request| !request.fits_transaction()) {
             let name = spec.name.replace('|', " ").to_uppercase();
             return Err(Refusal::new(format!(
@@ -176,7 +182,13 @@ mod tests {
     /// Sends these commands in order, and returns the outcome of each: `ok`, `queued`, or the first word of the error. For `EXEC` it is the
     /// number of queued commands, and whether the transaction has failed.
     fn outcomes(admission: &mut MultiAndLogin, commands: &[&str]) -> Vec<String> {
-        let limits = Limits { key_bytes_max: 100, value_bytes_max: 100, clock: &Default::default };
+        let limits = Limits {
+            key_bytes_max: 100,
+            value_bytes_max: 100,
+            creates_keys: true,
+            is_undo: false,
+            clock: &Default::default,
+        };
         let tell = |command: &&str| match admission
             .admit(OwnedArgs::parse_inline(command.as_bytes()).unwrap().args(), limits)
         {

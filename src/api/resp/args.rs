@@ -5,8 +5,9 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::key_encoding::encode_key;
+use super::key_encoding::{encode_for_lookup, encode_key};
 use super::parse::parse_i64;
+use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
 use crate::clock::ClockOffset;
 use crate::types::{Key, Value};
@@ -102,11 +103,20 @@ impl<'a> OptionReader<'a> {
 pub(super) struct Limits<'a> {
     pub(super) key_bytes_max: usize,
     pub(super) value_bytes_max: usize,
+    /// The command may create the keys that it names. To any other, a key that is too long is simply absent.
+    pub(super) creates_keys: bool,
+    /// The command puts back what a pop has removed.
+    pub(super) is_undo: bool,
     /// Returns the time by which values expire, and its clock offset. Called only if a command needs them.
     pub(super) clock: &'a dyn Fn() -> (i64, ClockOffset),
 }
 
-impl Limits<'_> {
+impl<'c> Limits<'c> {
+    pub(super) fn of(caller: &Caller, clock: &'c dyn Fn() -> (i64, ClockOffset)) -> Self {
+        let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
+        Self { key_bytes_max, value_bytes_max, creates_keys: true, is_undo: caller.is_undoing(), clock }
+    }
+
     /// The time by which values expire, in Unix nanoseconds.
     pub(super) fn time(&self) -> i64 {
         (self.clock)().0
@@ -117,7 +127,8 @@ impl Limits<'_> {
     }
 
     pub(super) fn key(&self, bytes: &[u8]) -> Result<Key, Refusal> {
-        Ok(encode_key(bytes, self.key_bytes_max).map_err(ApiError::from)?)
+        let key = if self.creates_keys { encode_key(bytes, self.key_bytes_max) } else { encode_for_lookup(bytes) };
+        Ok(key.map_err(ApiError::from)?)
     }
 
     pub(super) fn keys<'a>(&self, words: impl Iterator<Item = &'a [u8]>) -> Result<Vec<Key>, Refusal> {

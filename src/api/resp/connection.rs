@@ -44,6 +44,7 @@ use crate::api::admission::connection_in_flight::{CommandCost, ConnectionInFligh
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
+use crate::api::execution::element_sizes::element_bytes_max;
 use crate::api::execution::executor::{CountGuard, Sequence};
 use crate::api::execution::remote::follower::PollWait;
 use crate::api::messages::TopicKind;
@@ -92,7 +93,6 @@ pub(super) struct Connection {
     /// This connection's entry in the node's table of clients, which `CLIENT LIST` shows.
     pub(super) client: Arc<Client>,
     pub(super) session: Session,
-    pub(super) key_bytes_max: usize,
     pub(super) value_bytes_max: usize,
 
     // ---- Input ----
@@ -181,7 +181,7 @@ impl Connection {
     pub(super) fn new(caller: Caller, shared: Arc<Shared>, input: BytesMut, backlog: Arc<Backlog>) -> Self {
         let config = caller.config();
         let (key_bytes_max, value_bytes_max) = (config.key_bytes_max, config.value_bytes_max);
-        let bulk_bytes_max = value_bytes_max.max(key_bytes_max);
+        let bulk_bytes_max = element_bytes_max(value_bytes_max).max(key_bytes_max);
         let parser = Parser::new(bulk_bytes_max, COMMAND_BYTES_MAX.max(2 * bulk_bytes_max));
         let now = caller.monotonic();
         let client = shared.clients.register(now, caller.client_probe().addresses());
@@ -194,7 +194,6 @@ impl Connection {
             session: client.session(),
             client,
             last_command_at: now,
-            key_bytes_max,
             value_bytes_max,
             parser,
             input: ReadBuffer::new(input.into()),

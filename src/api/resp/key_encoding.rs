@@ -15,7 +15,7 @@
 
 use std::borrow::Cow;
 
-use crate::types::{InvalidInput, Key};
+use crate::types::{InvalidInput, KEY_BYTES_LIMIT, Key};
 
 /// A noncharacter, which Unicode keeps for a program's internal use.
 const MARK: char = '\u{fdd0}';
@@ -23,7 +23,7 @@ const MARK: char = '\u{fdd0}';
 const EMPTY: &str = "\u{fdd0}empty";
 
 /// The key that is stored for `bytes`. The encoded key may have up to `max` bytes.
-pub(super) fn encode_key(bytes: &[u8], max: usize) -> Result<Key, InvalidInput> {
+pub fn encode_key(bytes: &[u8], max: usize) -> Result<Key, InvalidInput> {
     match Key::parse_bytes(bytes, max) {
         // Valid text that looks like an escaped key.
         Ok(key) if unescape(key.as_str()).is_some() => Key::parse_bytes(format!("{key}{MARK}").as_bytes(), max),
@@ -31,6 +31,16 @@ pub(super) fn encode_key(bytes: &[u8], max: usize) -> Result<Key, InvalidInput> 
         Err(InvalidInput::EmptyKey) => Key::parse_bytes(EMPTY.as_bytes(), max),
         parsed => parsed,
     }
+}
+
+/// The key under which `bytes` are looked for. It may exceed this node's `key_size_max`, since another node may allow more. If no node
+/// can, it is a placeholder of the greatest length, with enough of the beginning to name the same namespace.
+pub(super) fn encode_for_lookup(bytes: &[u8]) -> Result<Key, InvalidInput> {
+    const KEPT_BYTES: usize = 256;
+    encode_key(bytes, KEY_BYTES_LIMIT).or_else(|_| {
+        let kept = encoded_prefix(bytes.get(..KEPT_BYTES).unwrap_or(bytes));
+        Key::parse(&[kept, &MARK.to_string().repeat((KEY_BYTES_LIMIT - kept.len()) / MARK.len_utf8())].concat())
+    })
 }
 
 /// Undoes [`encode_key`].

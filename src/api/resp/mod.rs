@@ -90,6 +90,7 @@ use super::admission::org_in_flight::PipelineLimit;
 use super::execution::executor::Executor;
 use super::execution::service::Service;
 pub(super) use connection::Ended;
+pub use key_encoding::encode_key;
 pub(super) use serve::serve;
 
 /// The Redis version whose commands these are; clients look at it to decide what they may send.

@@ -102,9 +102,8 @@ impl Connection {
             );
             return None;
         }
-        let (key_bytes_max, value_bytes_max) = (self.key_bytes_max, self.value_bytes_max);
-        let limits =
-            Limits { key_bytes_max, value_bytes_max, clock: &|| (self.caller.time(), self.caller.clock_offset()) };
+        let clock = || (self.caller.time(), self.caller.clock_offset());
+        let limits = Limits::of(&self.caller, &clock);
         let parsed = self.multi_and_login.parse_request(args, is_subscribed, limits);
         let size = bytes + args.len() * ARG_BYTES;
         // Copy what is needed of the arguments, before their input is consumed.

@@ -24,7 +24,7 @@ use crate::api::execution::command::{Address, Consistency, ReadConsistency};
 use crate::api::execution::executor::{FORWARDED_BYTES_MAX, is_outage, retry_in_outage};
 use crate::api::execution::remote::messages::{SentRead, SentReply};
 use crate::store::VisibleValue;
-use crate::store::transaction::TRANSACTION_KEYS_MAX;
+use crate::store::transaction::BASELINE_KEYS_MAX;
 use crate::store::update::Row;
 use crate::traces::TraceSpan;
 use crate::types::{Ballot, Key, ShardId};
@@ -202,7 +202,7 @@ impl Context {
 
     /// `None` if the keys do not fit a transaction. Also for one key, whose own read need not wait behind a long command.
     async fn read_contended(&self, shard: &ShardId, keys: &[Key]) -> Result<Option<FoundRows>, ApiError> {
-        if keys.len() > TRANSACTION_KEYS_MAX || (keys.len() == 1 && !self.shared.executor.may_queue(shard)) {
+        if keys.len() > BASELINE_KEYS_MAX || (keys.len() == 1 && !self.shared.executor.may_queue(shard)) {
             return Ok(None);
         }
         match self.shared.executor.read_contended(&self.caller, shard, keys, None).await {

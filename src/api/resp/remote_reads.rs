@@ -23,7 +23,7 @@ use crate::api::execution::remote::follower::PollWait;
 use crate::api::execution::remote::messages::SentRead;
 use crate::api::metrics::Class;
 use crate::blocking::in_place_if_long;
-use crate::store::transaction::TRANSACTION_KEYS_MAX;
+use crate::store::transaction::BASELINE_KEYS_MAX;
 use crate::types::{Key, ShardId, Value};
 
 /// The most reads of a run.
@@ -62,7 +62,7 @@ impl Connection {
         };
         // No replica knows of a local write.
         let has_local_writes = || service.store().loaded_shard(&shard).is_some_and(|shard| shard.has_local_writes());
-        (lacks_copy && (1..=TRANSACTION_KEYS_MAX).contains(&keys) && !has_local_writes()).then_some((shard, keys))
+        (lacks_copy && (1..=BASELINE_KEYS_MAX).contains(&keys) && !has_local_writes()).then_some((shard, keys))
     }
 
     /// Starts this read and those that directly follow it. `bytes` is the size of its command.
@@ -121,7 +121,7 @@ impl Connection {
         let (request, bytes) = self.next_request()?;
         let fits = |(shard, keys)| {
             shard == gathering.run.shard
-                && gathering.run.keys.len() + keys <= TRANSACTION_KEYS_MAX
+                && gathering.run.keys.len() + keys <= BASELINE_KEYS_MAX
                 && gathering.command_bytes + bytes <= FORWARDED_BYTES_MAX
         };
         // With another number, a command in between was refused, and its reply follows the run's.

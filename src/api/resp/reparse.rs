@@ -8,7 +8,7 @@ use crate::api::access::caller::Caller;
 
 /// Parses a command's arguments with this node's limits and clock.
 pub(super) fn parse_request(raw_args: &OwnedArgs, caller: &Caller) -> Result<Request, Refusal> {
-    let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
-    let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (caller.time(), caller.clock_offset()) };
+    let clock = || (caller.time(), caller.clock_offset());
+    let limits = Limits::of(caller, &clock);
     Ok(parse(raw_args.args(), limits)?.1)
 }

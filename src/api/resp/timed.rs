@@ -23,24 +23,23 @@ pub(super) fn parse_item<E: From<Refusal>>(
     caller: &Caller,
     into_item: impl FnOnce(Request) -> Result<AtomicItem, E>,
 ) -> Result<AtomicItem, E> {
-    let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
     let has_read_clock = Cell::new(false);
     let clock = || {
         has_read_clock.set(true);
         (caller.time(), caller.clock_offset())
     };
-    let parsed = parse(raw_args.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock });
+    let parsed = parse(raw_args.args(), Limits::of(caller, &clock));
     // The processor work of parsing, which each later parse charges to the transaction's budget.
     let steps = parse_steps(&parsed, raw_args.memory_bytes());
     let operation = match into_item(parsed?.1)? {
         AtomicItem::Operation(operation) if has_read_clock.get() => operation,
         item => return Ok(item),
     };
-    let raw_args = Arc::clone(raw_args);
+    let (raw_args, caller) = (Arc::clone(raw_args), caller.clone());
     let reparse = move |workspace: &Workspace<'_>| {
         workspace.budget.charge(steps)?;
         let clock = || (workspace.buffer.time(), workspace.buffer.clock_offset());
-        Ok(match parse(raw_args.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock }) {
+        Ok(match parse(raw_args.args(), Limits::of(&caller, &clock)) {
             Ok((_, Request::OnKey(key, single_key_op))) => Some(Operation::SingleKey(key, single_key_op)),
             Ok((_, Request::Exclusive(Exclusive::Keys(multi_key_op)))) => Some(Operation::MultiKey(multi_key_op)),
             _ => None,

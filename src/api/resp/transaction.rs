@@ -47,8 +47,8 @@ impl ParsedQueue {
 pub(super) fn tracked_keys(request: &Request, number: u64, caller: &Caller) -> (u64, Vec<Key>) {
     let keys_of = |request: &Request| request.tracked_keys().into_iter().cloned().collect::<Vec<_>>();
     let Request::Exclusive(Exclusive::Exec(queue)) = request else { return (number, keys_of(request)) };
-    let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
-    let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (caller.time(), caller.clock_offset()) };
+    let clock = || (caller.time(), caller.clock_offset());
+    let limits = Limits::of(caller, &clock);
     let parsed = queue.commands.iter().filter_map(|command| parse(command.args(), limits).ok());
     (
         number.saturating_sub(queue.commands.len() as u64 + 1),

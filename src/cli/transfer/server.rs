@@ -40,6 +40,8 @@ pub(super) struct Server {
     pub(super) databases: Option<u64>,
     /// The size limit of a string or element, if the server reveals it.
     pub(super) element_bytes_max: Option<usize>,
+    /// That of a key, if it is a node of 0.5.0 or later. Earlier ones refuse any command on a longer key.
+    pub(super) key_bytes_max: Option<usize>,
     /// By how much its clock is ahead of this machine's.
     pub(super) clock_offset_millis: i64,
 }
@@ -51,12 +53,13 @@ impl Server {
         queries.push(&[b"CONFIG", b"GET", b"repl-ping-replica-period"]);
         queries.push(&[b"CONFIG", b"GET", b"databases"]);
         queries.push(&[b"CONFIG", b"GET", b"proto-max-bulk-len"]);
+        queries.push(&[b"CONFIG", b"GET", b"outrigger-key-size-max"]);
         // This only probes whether the server knows the commands for expiring hash fields.
         queries.push(&[b"HPTTL", OWN_PREFIX.as_bytes(), b"FIELDS", b"1", b"-"]);
         queries.push(&[b"TIME"]);
         let mut link = Link::new(&address);
         let replies = Box::pin(link.exchange(&queries, 1024 * 1024)).await.map_err(StepFailure::into_failure)?;
-        let [memory, ping_period, databases, bulk, field_times, time] = &*replies else {
+        let [memory, ping_period, databases, bulk, key_size, field_times, time] = &*replies else {
             return Err(link.unexpected("INFO", &Frame::Nil).into_failure());
         };
         let clock_offset_millis = time.millis().map_or(0, |millis| millis - local_millis());
@@ -86,6 +89,7 @@ impl Server {
             identity: at_start.generation().or(of_node),
             databases: databases.field("databases").and_then(Frame::number).or(is_node.then_some(NODE_DATABASES)),
             element_bytes_max: bulk.field("proto-max-bulk-len").and_then(Frame::number),
+            key_bytes_max: key_size.field("outrigger-key-size-max").and_then(Frame::number),
             clock_offset_millis,
             at_start,
             address,

@@ -213,7 +213,7 @@ async fn keys_where(link: &mut Link<'_>, keys: Vec<Vec<u8>>, exists: bool) -> Re
         let is_there = match reply {
             // -2 means that there is no such key.
             Frame::Integer(left) => left != -2,
-            // A node has no key with a name that it refuses.
+            // A node before 0.5.0 has no key with a name that it refuses.
             Frame::Error(line) if line.contains("key_size_max") => false,
             other => {
                 let key = describe_key(link.database, &key);

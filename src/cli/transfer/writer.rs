@@ -70,10 +70,13 @@ impl<'a> Writer<'a> {
         Err(format!("the target has {} databases; {advice}", server.databases.unwrap_or(0)))
     }
 
-    /// Like `check_database`, and also checks that the target accepts an element of `longest` bytes.
-    fn check_limits(&self, longest: usize) -> Result<(), String> {
+    /// Like `check_database`, and also checks that the target accepts the key, and an element of `longest` bytes.
+    fn check_limits(&self, key: &[u8], longest: usize) -> Result<(), String> {
         self.check_database()?;
         let server = &self.destination.server;
+        if let Some(max) = server.key_bytes_max {
+            outrigger::api::encode_key(key, max).map_err(|why| why.to_string())?;
+        }
         match server.element_bytes_max.filter(|max| longest > *max) {
             None => Ok(()),
             Some(max) => Err(format!(
@@ -90,7 +93,7 @@ impl<'a> Writer<'a> {
             &record.key,
             record.unsupported_part.as_ref(),
         )?;
-        self.check_limits(record.longest)
+        self.check_limits(&record.key, record.longest)
     }
 
     /// Writes a batch of keys in one pipeline. Large values, and dumps that the target refuses, are then written in chunks.
@@ -268,7 +271,8 @@ impl<'a> Writer<'a> {
         read: &mut impl AsyncFnMut(Sender<Vec<ValuePart>>) -> Result<ValueMetadata, StepFailure>,
     ) -> Result<ValueMetadata, StepFailure> {
         let (sender, receiver) = mpsc::channel(1);
-        let (metadata, staged_bytes) = tokio::join!(Box::pin(read(sender)), Box::pin(self.stage(staging, receiver)));
+        let (metadata, staged_bytes) =
+            tokio::join!(Box::pin(read(sender)), Box::pin(self.stage(key, staging, receiver)));
         // If both have failed, the error of staging is the one that is returned.
         let staged_bytes = staged_bytes?;
         let metadata = metadata?;
@@ -280,6 +284,7 @@ impl<'a> Writer<'a> {
     /// reads on without writing, so that the error names the longest.
     async fn stage(
         &mut self,
+        key: &[u8],
         staging: &mut Staging,
         mut chunks: Receiver<Vec<ValuePart>>,
     ) -> Result<usize, StepFailure> {
@@ -287,12 +292,12 @@ impl<'a> Writer<'a> {
         while let Some(parts) = chunks.recv().await {
             bytes += parts.iter().flat_map(ValuePart::strings).map(<[u8]>::len).sum::<usize>();
             longest = parts.iter().map(ValuePart::element_bytes).fold(longest, usize::max);
-            if self.destination.gets_values() && self.check_limits(longest).is_ok() {
+            if self.destination.gets_values() && self.check_limits(key, longest).is_ok() {
                 staging.add(&mut self.link, &parts).await?;
                 self.destination.report.chunks.add(1);
             }
         }
-        self.check_limits(longest).map(|()| bytes).map_err(StepFailure::KeyError)
+        self.check_limits(key, longest).map(|()| bytes).map_err(StepFailure::KeyError)
     }
 
     /// Renames the staged value to `key`, or deletes `key` if the source had no value.

@@ -10,7 +10,8 @@
 //! With many observers, gossip changes from a full mesh to a *star*, in which observers talk only to voters (`star.rs`). An *incarnation*
 //! is one start of a node, which chitchat numbers with a *generation*.
 //!
-//! Gossip decides nothing, on purpose. A card is second-hand information, good for dialling and for display.
+//! Gossip has no part in agreement, on purpose. It is second-hand information, good for dialling, for display, and for refusing an element
+//! that another node could not take.
 
 mod dial;
 mod digest;
@@ -40,7 +41,7 @@ use self::session::GossipSession;
 use self::socket::{GossipChannel, SocketOpener};
 pub(crate) use self::star::MESH_OBSERVERS_MAX;
 pub use self::state::GossipedState;
-use super::status::Vitals;
+use super::status::{ValueBound, Vitals};
 use crate::transport::Transport;
 use crate::types::NodeId;
 
@@ -137,16 +138,18 @@ struct GossipState {
     peer_details: Mutex<BTreeMap<NodeId, PeerDetails>>,
 }
 
-/// What a peer publishes beside its card, for display only.
+/// What a peer publishes beside its card.
 struct PeerDetails {
     version: Option<String>,
     vitals: Option<String>,
+    value_bytes_max: Option<usize>,
 }
 
 impl PeerDetails {
     fn read(state: &NodeState) -> Self {
         Self {
             version: state.get(state::VERSION).filter(|version| state::is_version(version)).map(str::to_owned),
+            value_bytes_max: state.get(state::VALUE_BYTES_MAX).and_then(|bytes| bytes.parse().ok()),
             vitals: state.get(state::VITALS).filter(|json| json.len() <= state::VITALS_BYTES_MAX).map(str::to_owned),
         }
     }
@@ -158,6 +161,7 @@ struct OwnState {
     card: GossipedState,
     /// Its resource usage, as JSON.
     vitals: Option<String>,
+    value_bytes_max: Option<usize>,
     /// Whether it has announced that it is shutting down.
     is_leaving: bool,
     voters: BTreeSet<NodeId>,
@@ -188,6 +192,7 @@ impl Gossip {
         let own_state = OwnState {
             card,
             vitals: None,
+            value_bytes_max: None,
             is_leaving: false,
             voters: config.voters.iter().cloned().collect(),
             observers: 0,
@@ -259,6 +264,28 @@ impl Gossip {
     /// Sets this node's resource usage, which is sent with the next gossip.
     pub(crate) fn set_vitals(&self, vitals: &Vitals) {
         self.shared.own_state.lock().vitals = serde_json::to_string(vitals).ok();
+    }
+
+    pub(crate) fn set_value_bytes_max(&self, bytes: usize) {
+        self.shared.own_state.lock().value_bytes_max = Some(bytes);
+    }
+
+    /// The lowest `value_size_max` of the live peers. Those of earlier releases publish none, and are taken to have `assumed_bytes`.
+    pub(crate) fn lowest_value_bound(&self, assumed_bytes: usize) -> Option<ValueBound> {
+        let peers = Arc::clone(&self.peers.borrow());
+        let details = self.shared.peer_details.lock();
+        let bound_of = |peer: &Peer| {
+            let PeerDetails { version, value_bytes_max, .. } = details.get(&peer.node)?;
+            // A node that has only just started may have published neither.
+            let is_older_release = value_bytes_max.is_none() && version.as_deref()? != env!("CARGO_PKG_VERSION");
+            let bytes = value_bytes_max.or(is_older_release.then_some(assumed_bytes))?;
+            Some(ValueBound { node: peer.node.clone(), bytes, is_older_release })
+        };
+        peers
+            .iter()
+            .filter(|peer| peer.live)
+            .filter_map(bound_of)
+            .min_by_key(|bound| (bound.bytes, !bound.is_older_release))
     }
 
     /// Follows [`Gossip::peers`].

@@ -237,6 +237,9 @@ fn publish_own_state(own_state: &OwnState, chitchat: &mut Chitchat) {
         chitchat.self_node_state().set(key, value);
     }
     chitchat.self_node_state().set(state::VERSION, env!("CARGO_PKG_VERSION"));
+    if let Some(bytes) = own_state.value_bytes_max {
+        chitchat.self_node_state().set(state::VALUE_BYTES_MAX, bytes);
+    }
     if let Some(vitals) = &own_state.vitals {
         chitchat.self_node_state().set(state::VITALS, vitals);
     }

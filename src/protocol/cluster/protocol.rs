@@ -24,8 +24,10 @@ impl ProtocolLevel {
     pub const PAGED_VALUES: Self = Self(6);
     /// Values that are streams.
     pub const STREAMS: Self = Self(10);
-    /// The newest level that this build knows. A new level must be above every version ever spoken, or older builds would seem to know it.
-    pub const NEWEST: Self = Self::STREAMS;
+    /// Transactions of more than 16,384 keys.
+    pub const MANY_KEYS: Self = Self(14);
+    /// The newest level that this build knows. A new level must be above every version that a release speaks, or older builds would seem to know it.
+    pub const NEWEST: Self = Self::MANY_KEYS;
 
     /// `None` for the base level, which is never stored: builds without protocol levels refuse data that names one.
     pub fn if_raised(self) -> Option<Self> {

@@ -13,7 +13,10 @@ use crate::messagepack::at_most;
 use crate::types::{Ballot, Key};
 
 /// The most keys of one transaction.
-pub const TRANSACTION_KEYS_MAX: usize = 16_384;
+pub const TRANSACTION_KEYS_MAX: usize = 131_072;
+/// The most keys of a transaction below protocol level 14 (`ProtocolLevel::MANY_KEYS`). Work that can be split stays within this.
+#[doc(hidden)]
+pub const BASELINE_KEYS_MAX: usize = 16_384;
 /// The most conditions, and the most changes of one branch.
 pub const TRANSACTION_PARTS_MAX: usize = 2 * TRANSACTION_KEYS_MAX;
 /// The most bytes of a transaction's keys and values together.
@@ -107,9 +110,15 @@ impl Transaction {
     /// Whether it exceeds the limits of a small transaction, and so needs protocol level 4 (`ProtocolLevel::LARGE_TRANSACTIONS`).
     #[doc(hidden)]
     pub fn is_large(&self) -> bool {
-        let exceeds = |(keys, bytes)| keys > SMALL_KEYS_MAX || bytes > SMALL_BYTES_MAX;
-        // The cheap estimate comes first. It counts a key at every mention, so it is never too low.
-        exceeds((self.key_mentions().count(), self.weight())) && exceeds(self.size())
+        // The weight is cheaper than the size, and never lower.
+        self.has_more_keys_than(SMALL_KEYS_MAX) || (self.weight() > SMALL_BYTES_MAX && self.size().1 > SMALL_BYTES_MAX)
+    }
+
+    /// It counts no further than it has to.
+    #[doc(hidden)]
+    pub fn has_more_keys_than(&self, count: usize) -> bool {
+        let mut seen = BTreeSet::new();
+        self.key_mentions().count() > count && self.key_mentions().any(|key| seen.insert(key) && seen.len() > count)
     }
 
     /// How many keys it has, and its bytes with each key counted once.

@@ -51,7 +51,7 @@ impl Shard {
             return Ok(());
         }
         let (bytes, max) = (key.as_str().len(), self.config().key_bytes_max);
-        if bytes > max {
+        if bytes > max && !matches!(change, Change::Read | Change::Del | Change::Expire(_)) {
             return Err(InvalidInput::KeyTooLarge { bytes, max });
         }
         let (bytes, max) = (change.value_bytes(), self.config().value_bytes_max);

@@ -86,7 +86,7 @@ pub(super) fn outlast_a_pause(world: &mut Pods) {
     // This one leaves no room for a receipt, so the pod runs it. No other home is asked, and the first one's time is not held against it.
     slow_links(world);
     let requests_before = world.weather.traffic(&world.name(POD)).0;
-    pod.send(&script_of_keys(16_384));
+    pod.send(&script_of_keys(131_072));
     pause_voters(world, Duration::from_millis(2_100));
     let (reply, _) = last_reply(world, &mut pod, 1, "the widest script");
     let requests = world.weather.traffic(&world.name(POD)).0 - requests_before;

@@ -40,9 +40,10 @@ use self::propose::ProposalResult;
 pub(in crate::api) use self::propose::send_version;
 use super::checked::depends_on_deletions;
 use super::command::{Address, Consistency, Get};
-use super::local_copy::{Listable, LocalCopy, too_many_keys};
+use super::local_copy::{Listable, LocalCopy};
 use super::pages::RequestResources;
 use super::service::Service;
+use super::transact::too_many_keys;
 use super::transaction_buffer::{RowVersion, TransactionBuffer};
 use crate::api::admission::budget::{Deadline, MissingPages, READ_STEPS, Stop, TimeSlice};
 use crate::api::admission::fair::FairPermit;
@@ -51,7 +52,7 @@ use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::replication::quorum::RoundOptions;
 use crate::replication::register::OnConflict;
-use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction};
+use crate::store::transaction::{BASELINE_KEYS_MAX, Transaction};
 use crate::store::update::{Condition, Row, Writes};
 use crate::types::{Ballot, Key, ShardId};
 
@@ -238,7 +239,7 @@ impl Attempts<'_> {
                 self.take_wide_permit().await?;
                 Arc::make_mut(&mut self.resources).has_long_timeout = true;
                 self.copy.has_long_timeout = true;
-                self.raise_timeout_for(TRANSACTION_KEYS_MAX, 0);
+                self.raise_timeout_for(BASELINE_KEYS_MAX, 0);
             }
             Stop::NeedsMemory => self.wait_for_memory().await?,
             Stop::NeedsCatchUp => self.make_copy_listable().await?,
@@ -388,8 +389,9 @@ impl Attempts<'_> {
             return Ok(CommitResult::Done { version: Ballot::ZERO, changed_by_others: Vec::new() });
         }
         let keys: Vec<_> = buffer.keys().cloned().collect();
-        if keys.len() > TRANSACTION_KEYS_MAX {
-            return Err(too_many_keys());
+        let keys_max = self.service.memory_bounds().transaction_keys();
+        if keys.len() > keys_max {
+            return Err(too_many_keys(keys_max));
         }
         // Pages need no conditions: any other transaction that writes a page also writes its head.
         let page_changes = buffer.page_and_anchor_changes();

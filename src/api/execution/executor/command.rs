@@ -21,7 +21,7 @@ use crate::api::access::Permission;
 use crate::api::access::caller::{Caller, QuotaCharge};
 use crate::api::access::limits::replaced_key;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Stop};
-use crate::api::admission::work_memory::{MemoryUse, REPLICATION_COPIES};
+use crate::api::admission::work_memory::{MemoryUse, replication_bytes};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::local_copy::LocalCopy;
 use crate::api::execution::pages::RequestResources;
@@ -359,7 +359,7 @@ impl QueuedCommand {
         // Reserve memory for replication's copies of the rows and for the reply now, so that a refusal comes before anything is written.
         let recorded = response.as_ref().filter(|_| self.is_forwarded && buffer.effect().writes);
         let replicated_bytes = buffer.bytes() + recorded.map_or(0, |response| response.encoded_reply.len());
-        resources.memory.reserve(MemoryUse::Replication, REPLICATION_COPIES * replicated_bytes)?;
+        resources.memory.reserve(MemoryUse::Replication, replication_bytes(buffer.rows(), replicated_bytes))?;
         if let Some(response) = &mut response {
             if matches!(self.kind(), Some(CommandKind::LocalRead | CommandKind::FreshRead | CommandKind::Read)) {
                 response.lookups = self.keys.iter().map(|key| buffer.peek_kind(key).is_some()).collect();

@@ -22,7 +22,7 @@ use super::state::RunningBatch;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::error::ApiError;
 use crate::api::listening::presence::client_disconnected;
-use crate::store::transaction::{SMALL_KEYS_MAX, TRANSACTION_KEYS_MAX};
+use crate::store::transaction::{BASELINE_KEYS_MAX, SMALL_KEYS_MAX};
 use crate::types::Key;
 
 /// How long a command may compute while the replies to earlier commands wait for it.
@@ -81,7 +81,7 @@ impl BatchEvaluator<'_, '_> {
     fn has_outgrown_small_transaction(&self, rows_before: usize) -> bool {
         let (buffer, rows) = (&self.execution.buffer, self.execution.buffer.rows());
         let is_first_write = !self.has_written && buffer.effect().writes;
-        let rows_max = if self.has_written || is_first_write { SMALL_KEYS_MAX } else { TRANSACTION_KEYS_MAX / 2 };
+        let rows_max = if self.has_written || is_first_write { SMALL_KEYS_MAX } else { BASELINE_KEYS_MAX / 2 };
         // The replicas send the old values, and get the new ones.
         (rows > rows_before || (is_first_write && rows_before > 0))
             && (rows > rows_max || buffer.bytes().max(buffer.loaded_bytes()) > ROWS_BYTES_MAX)

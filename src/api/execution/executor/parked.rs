@@ -322,13 +322,14 @@ async fn wait_for_element(
 
 /// Undoes the pops of a receipt's batch by its next batch, unless the origin cancels that first. The replies of moves and of stream reads,
 /// whose elements are not gone, stay in the receipt. Returns false if elements are still popped.
-async fn put_back(context: &HomeContext, parked: &ParkedRequest, replies: Vec<RecordedReply>) -> bool {
+async fn put_back(context: &HomeContext, parked: &ParkedRequest, mut replies: Vec<RecordedReply>) -> bool {
     let undo_of = |reply: &RecordedReply| parked.pops.get(reply.waiting_pop?)?.0.undo(reply.out.as_ref()?);
-    let undos: Vec<_> = replies.iter().rev().filter_map(undo_of).collect();
-    let kept = replies.into_iter().filter(|reply| undo_of(reply).is_none()).collect();
+    let mut undos = Vec::new();
+    replies.retain(|reply| undo_of(reply).map(|undo| undos.push(undo)).is_none());
+    undos.reverse();
     let Some(command) = context.executor.undo_together(&undos) else { return undos.is_empty() };
     let next =
         ReceiptNumber { key: parked.receipt.key.clone(), number: parked.receipt.number + 1, unwritten_since: None };
-    let batch = ReceivedBatch { earlier_replies: kept, ..ReceivedBatch::new(next, vec![Arc::new(command)]) };
+    let batch = ReceivedBatch { earlier_replies: replies, ..ReceivedBatch::new(next, vec![Arc::new(command)]) };
     matches!(context.executor.enqueue_forwarded(&parked.shard, batch).await, Ok(Ok(_)))
 }

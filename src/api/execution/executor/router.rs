@@ -3,7 +3,7 @@
 //! It has that round unless it [must queue](Executor::must_queue). If the round loses to other nodes, its keys become hot, and it queues
 //! after all. Both dialects take this way.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::api::access::caller::Caller;
 use crate::api::admission::budget::Deadline;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written};
-use crate::api::execution::checked::FoundRows;
+use crate::api::execution::checked::{FoundRows, rows_of};
 use crate::api::execution::command::{Address, ClientGet, Consistency, ReadConsistency, Write};
 use crate::replication::register::{Contended, OnConflict};
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction, TransactionOutcome};
@@ -124,15 +124,13 @@ impl Executor {
         keys: &[Key],
         deadline: Option<Deadline>,
     ) -> Result<FoundRows, ApiError> {
-        let mut rows: BTreeMap<_, Option<Row>> = keys.iter().map(|key| (key, None)).collect();
-        self.mark_hot(shard, rows.keys().copied().take(SMALL_KEYS_MAX));
-        let transaction = Transaction::read(rows.keys().copied().cloned());
-        let read = match self.queue_transaction(caller, shard.clone(), transaction, deadline).await {
-            Err(ApiError::Timeout(_)) => return Err(ApiError::Timeout(Written::No)),
-            read => read?,
-        };
-        rows.values_mut().zip(read.outcomes).for_each(|(row, outcome)| *row = outcome.after);
-        Ok(keys.iter().map(|key| rows.get(key).cloned().flatten()).collect())
+        let distinct: BTreeSet<_> = keys.iter().collect();
+        self.mark_hot(shard, distinct.iter().copied().take(SMALL_KEYS_MAX));
+        let transaction = Transaction::read(distinct.iter().copied().cloned());
+        match self.queue_transaction(caller, shard.clone(), transaction, deadline).await {
+            Err(ApiError::Timeout(_)) => Err(ApiError::Timeout(Written::No)),
+            read => Ok(rows_of(keys, distinct, read?)),
+        }
     }
 
     /// Runs a transaction. In each outcome only `after` is meaningful, and for a write not the value's bytes.

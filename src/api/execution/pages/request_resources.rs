@@ -89,6 +89,10 @@ impl RequestResources {
         }
     }
 
+    pub(in crate::api) fn check_pushed_size(&self, bytes: usize) -> Result<(), ApiError> {
+        self.service.check_pushed_size(bytes)
+    }
+
     pub(in crate::api) fn memory_bounds(&self) -> &MemoryBounds {
         self.service.memory_bounds()
     }

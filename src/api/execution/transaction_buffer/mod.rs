@@ -29,7 +29,7 @@ use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Key, KeyspaceEvents, Value, ValueType};
 
 /// The most bytes of pub/sub messages that one command may publish.
-const MESSAGES_BYTES_MAX: usize = 8 * 1024 * 1024;
+const MESSAGES_BYTES_MAX: usize = 10 * 1024 * 1024;
 
 /// Stands in for the version at which a key was deleted. Any value will do, because only pending local writes depend on it.
 const NO_TOMBSTONE_VERSION: Ballot = Ballot::ZERO;

@@ -20,8 +20,9 @@ impl Context {
 
     /// The same from its arguments. Its caller may act although the client has left, and is neither charged nor refused by a quota.
     pub(in crate::api::resp) fn undoing_command(&self, args: Arc<OwnedArgs>) -> Option<QueuedCommand> {
-        let Ok(Request::OnKey(key, single_key_op)) = parse_request(&args, &self.caller) else { return None };
-        let context = Context { caller: self.caller.for_undoing(), raw_args: Some(args), ..self.clone() };
+        let caller = self.caller.for_undoing();
+        let Ok(Request::OnKey(key, single_key_op)) = parse_request(&args, &caller) else { return None };
+        let context = Context { caller, raw_args: Some(args), ..self.clone() };
         Some(context.command_on_key(self.keyspace.address(key).ok()?, single_key_op))
     }
 

@@ -12,14 +12,19 @@ use crate::types::Expiry;
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("expire", -3, "write", ONE_KEY, |a, l| expire("expire", a, l, Unit::Seconds, TtlOrigin::Now))
+        .creates_no_key()
         .about("generic", "1.0.0", O_1, "Has a value expire, in seconds"),
     Spec::new("pexpire", -3, "write", ONE_KEY, |a, l| expire("pexpire", a, l, Unit::Millis, TtlOrigin::Now))
+        .creates_no_key()
         .about("generic", "2.6.0", O_1, "Has a value expire, in milliseconds"),
     Spec::new("expireat", -3, "write", ONE_KEY, |a, l| expire("expireat", a, l, Unit::Seconds, TtlOrigin::Epoch))
+        .creates_no_key()
         .about("generic", "1.2.0", O_1, "Has a value expire at a Unix time in seconds"),
     Spec::new("pexpireat", -3, "write", ONE_KEY, |a, l| expire("pexpireat", a, l, Unit::Millis, TtlOrigin::Epoch))
+        .creates_no_key()
         .about("generic", "2.6.0", O_1, "Has a value expire at a Unix time in milliseconds"),
     Spec::new("persist", 2, "write", ONE_KEY, persist)
+        .creates_no_key()
         .about("generic", "2.2.0", O_1, "Has a value never expire"),
     Spec::new("ttl", 2, "readonly", ONE_KEY, |a, l| ttl(a, l, Unit::Seconds, TtlOrigin::Now))
         .about("generic", "1.0.0", O_1, "How long a value has left, in seconds"),

@@ -18,8 +18,10 @@ use crate::types::Value;
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("del", -2, "write", ALL_KEYS, del)
+        .creates_no_key()
         .about("generic", "1.0.0", O_KEYS, "Deletes keys"),
     Spec::new("unlink", -2, "write", ALL_KEYS, del)
+        .creates_no_key()
         .about("generic", "4.0.0", O_KEYS, "Deletes keys, as DEL does"),
     Spec::new("exists", -2, "readonly", ALL_KEYS, exists)
         .about("generic", "1.0.0", O_KEYS, "How many of the keys there are"),

@@ -115,13 +115,13 @@ pub(super) type Parsed = Result<(&'static Spec, Request), Refusal>;
 
 pub(super) fn parse(args: Args<'_>, limits: Limits<'_>) -> Parsed {
     let spec = spec_of(args)?;
-    Ok((spec, (spec.parse)(args, limits)?))
+    Ok((spec, spec.parse(args, limits)?))
 }
 
 /// Parses a command that a client has sent outside a transaction.
 pub(super) fn parse_alone(args: Args<'_>, limits: Limits<'_>) -> Parsed {
     let spec = spec_of(args)?;
-    Ok((spec, spec.parse_alone.unwrap_or(spec.parse)(args, limits)?))
+    Ok((spec, spec.parse_alone(args, limits)?))
 }
 
 /// The CPU cost of parsing a command of this many bytes, in *steps* of about a nanosecond (`api/admission/budget.rs`). A refused command is

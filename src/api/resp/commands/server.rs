@@ -285,9 +285,10 @@ fn parse_size(text: &str) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(factor)
 }
 
-/// The settings that have a counterpart here, by Redis' names.
+/// The settings that have a counterpart here, by Redis' names. The size of keys has none, and `import` needs it.
 fn settings(HandlerContext { session, caller, shared, .. }: &HandlerContext<'_>) -> Vec<(&'static str, String)> {
     let bulk_bytes_max = caller.config().value_bytes_max.to_string();
+    let key_bytes_max = caller.config().key_bytes_max.to_string();
     let connections_max = shared.connections_max.to_string();
     let databases = DATABASES.to_string();
     let memory_max = memory_max(caller).to_string();
@@ -303,6 +304,7 @@ fn settings(HandlerContext { session, caller, shared, .. }: &HandlerContext<'_>)
         ("maxmemory", memory_max.as_str()),
         ("maxmemory-policy", policy(caller, &session.keyspace)),
         ("notify-keyspace-events", "g$lshzxtKE"),
+        ("outrigger-key-size-max", key_bytes_max.as_str()),
         ("port", port.as_str()),
         ("proto-max-bulk-len", bulk_bytes_max.as_str()),
         ("save", ""),

@@ -53,9 +53,11 @@ pub(in crate::api::resp) struct Spec {
     pub(super) movable: Option<MovableKeys>,
     pub(super) may_block: bool,
     /// Parses the arguments, whose number has already been checked.
-    pub(in crate::api::resp) parse: Parse,
+    parse: Parse,
     /// Takes the place of `parse` outside transactions and scripts, where a command may take several writes.
-    pub(super) parse_alone: Option<Parse>,
+    parse_alone: Option<Parse>,
+    /// Whether it may create a key that it names.
+    creates_keys: bool,
     pub(super) about: About,
     /// The [steps](crate::api::admission::budget) to parse a command of this many bytes, and also to answer it if it uses no key.
     pub(in crate::api::resp) steps: fn(usize) -> usize,
@@ -91,6 +93,7 @@ impl Spec {
             may_block: false,
             parse,
             parse_alone: None,
+            creates_keys: matches!(flag.as_bytes(), b"write"),
             about,
             steps: |bytes| ITEM_STEPS + bytes,
             is_for_scripts: keys.0 > 0,
@@ -129,6 +132,19 @@ impl Spec {
 
     pub(super) const fn when_alone(self, parse: Parse) -> Self {
         Self { parse_alone: Some(parse), ..self }
+    }
+
+    /// For a write that leaves an absent key absent.
+    pub(super) const fn creates_no_key(self) -> Self {
+        Self { creates_keys: false, ..self }
+    }
+
+    pub(in crate::api::resp) fn parse(&self, args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+        (self.parse)(args, Limits { creates_keys: self.creates_keys, ..limits })
+    }
+
+    pub(super) fn parse_alone(&self, args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+        self.parse_alone.unwrap_or(self.parse)(args, Limits { creates_keys: self.creates_keys, ..limits })
     }
 
     pub(super) const fn blocking(self) -> Self {

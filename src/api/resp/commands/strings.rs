@@ -38,8 +38,10 @@ pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("psetex", 4, "write", ONE_KEY, |a, l| set_expiring("psetex", a, l, Unit::Millis))
         .about("string", "2.6.0", O_1, "Sets a value that expires, in milliseconds"),
     Spec::new("getex", -2, "write", ONE_KEY, get_expiring)
+        .creates_no_key()
         .about("string", "6.2.0", O_1, "The value of a key, and sets when it expires"),
     Spec::new("getdel", 2, "write", ONE_KEY, get_and_delete)
+        .creates_no_key()
         .about("string", "6.2.0", O_1, "Deletes a key, and returns its value"),
     Spec::new("strlen", 2, "readonly", ONE_KEY, length)
         .about("string", "2.2.0", O_1, "The length of a value"),

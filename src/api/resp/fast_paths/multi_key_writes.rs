@@ -15,7 +15,7 @@ use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::operation::MultiKeyOp;
 use crate::api::resp::watched::Watched;
 use crate::cluster::protocol::ProtocolLevel;
-use crate::store::transaction::{SMALL_BYTES_MAX, SMALL_KEYS_MAX, TRANSACTION_KEYS_MAX};
+use crate::store::transaction::{BASELINE_KEYS_MAX, SMALL_BYTES_MAX, SMALL_KEYS_MAX};
 use crate::store::update::{Change, Condition, Update, Verdict};
 use crate::types::{Key, Value};
 
@@ -65,7 +65,7 @@ impl Context {
 
     /// Whether the connection may write these keys in one transaction, as far as their names tell.
     fn fits_transaction<'a>(&self, keys: impl ExactSizeIterator<Item = &'a Key>) -> bool {
-        keys.len() <= TRANSACTION_KEYS_MAX
+        keys.len() <= BASELINE_KEYS_MAX
             && self.shard_and_keys(keys.collect(), false).and_then(|(shard, _)| self.check_edit(&shard)).is_ok()
     }
 

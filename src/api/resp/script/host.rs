@@ -154,9 +154,8 @@ impl ScriptHost<'_> {
         }
         let args = Args::new(words, ranges);
         let spec = self.permitted_spec(args)?;
-        let (key_bytes_max, value_bytes_max) = (self.caller.config().key_bytes_max, self.buffer.value_bytes_max());
         let clock = || (self.buffer.time(), self.buffer.clock_offset());
-        (spec.parse)(args, Limits { key_bytes_max, value_bytes_max, clock: &clock })
+        spec.parse(args, Limits::of(self.caller, &clock))
     }
 
     /// Loads the operation's keys that the script has not declared, and runs it.

@@ -18,7 +18,6 @@ use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
 use crate::api::resp::workspace::Workspace;
 use crate::collections::{CELL_OVERHEAD_BYTES, Collection, Hash, List, Set, SortedSet};
-use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::types::{Key, Value, ValueType};
 
 /// Each row is `Spec::new(name, arity, flag, key positions, parser)`; see `spec.rs`. A negative arity is a minimum. In a parser, `a` is the
@@ -203,9 +202,10 @@ fn look_up(pattern: &[u8], element: &[u8], workspace: &mut Workspace<'_>) -> Res
     let arrow = memchr::memmem::find(after, b"->").filter(|arrow| arrow + 2 < after.len());
     let (after, field) = after.split_at(arrow.unwrap_or(after.len()));
     let value = workspace.load_undeclared(&[before, element, after].concat())?;
-    if workspace.buffer.used_keys().len() > TRANSACTION_KEYS_MAX {
+    let keys_max = workspace.resources.memory_bounds().transaction_keys();
+    if workspace.buffer.used_keys().len() > keys_max {
         return Err(ApiError::Invalid(format!(
-            "SORT touches at most {TRANSACTION_KEYS_MAX} keys, with those that BY and GET name. Nothing was written: BY reads a key \
+            "SORT touches at most {keys_max} keys, with those that BY and GET name. Nothing was written: BY reads a key \
              for each element, whatever LIMIT says, so keep the weights in a sorted set; for GET, give a LIMIT"
         ))
         .into());

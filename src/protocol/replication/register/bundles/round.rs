@@ -22,7 +22,7 @@ use crate::replication::register::message::{Address, Refusal};
 use crate::replication::register::record::{Record, Vote};
 use crate::replication::register::updates::OpId;
 use crate::store::Rejection;
-use crate::store::transaction::{KEY_COST_BYTES, SMALL_KEYS_MAX, Transaction, TransactionOutcome};
+use crate::store::transaction::{BASELINE_KEYS_MAX, KEY_COST_BYTES, SMALL_KEYS_MAX, Transaction, TransactionOutcome};
 use crate::types::{Ballot, Key, KeyMap, ShardId};
 
 /// The rounds over several keys of one proposer.
@@ -82,9 +82,12 @@ impl Transactions {
         if let Some(keys_max) = self.keys_max_override {
             return keys_max;
         }
-        // Large transactions exist only from protocol level 4 on. Seeing one proves that no node is left that needs the lower limit.
-        let is_found_bundle_large = found_keys > SMALL_KEYS_MAX;
-        if job.is_large || is_found_bundle_large { BUNDLE_KEYS_MAX } else { LEGACY_ROUND_KEYS_MAX }
+        // Each size exists only from its protocol level on. Seeing one proves that no node is left that needs a lower limit.
+        match job.keys.len().max(found_keys) {
+            keys if keys > BASELINE_KEYS_MAX => BUNDLE_KEYS_MAX,
+            keys if keys > SMALL_KEYS_MAX || job.is_large => 2 * BASELINE_KEYS_MAX,
+            _ => LEGACY_ROUND_KEYS_MAX,
+        }
     }
 
     /// Whether an answer of this round is still of use.

@@ -28,7 +28,8 @@ use crate::telemetry;
 use crate::types::{Ballot, KeyMap, ShardId};
 
 /// The limit on undecided votes: records that this node has accepted and does not know to be chosen. At the limit it is overloaded.
-const UNDECIDED_VOTES_MAX: usize = 65_536;
+/// Those of one largest transaction come on top.
+const UNDECIDED_VOTES_MAX: usize = 49_152;
 
 pub(super) struct Rounds {
     acceptor: Acceptor,
@@ -119,7 +120,7 @@ impl Rounds {
     /// Whether too many votes are undecided. Only rounds reduce their number, so such a node still takes part in rounds
     /// that complete one.
     fn has_too_many_votes(&self, files: &Files) -> bool {
-        self.acceptor.pending_count() >= UNDECIDED_VOTES_MAX
+        self.acceptor.pending_count() >= UNDECIDED_VOTES_MAX + files.memory_bounds().transaction_keys()
             || self.acceptor.pending_bytes() >= files.memory_bounds().undecided
     }
 

@@ -198,8 +198,8 @@ impl Context {
     ) -> Result<(CommandResponse, usize), ApiError> {
         let (caller, removed) = (&self.caller, Arc::new(AtomicUsize::new(0)));
         let request = {
-            let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
-            let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (caller.time(), caller.clock_offset()) };
+            let clock = || (caller.time(), caller.clock_offset());
+            let limits = Limits::of(caller, &clock);
             let removed = Arc::clone(&removed);
             change(args.args(), limits, QuotaGrowth::Nothing, move |stream, context, reply| {
                 let count = shrink_consumer(stream, context, count_max)?;
