@@ -200,7 +200,7 @@ Outside `MULTI`, an `MSET` or `DEL` of more than {count transaction::BASELINE_KE
 | entries in each of `if`, `then` and `else` | {count transaction::TRANSACTION_PARTS_MAX} |
 | commands between `MULTI` and `EXEC` | {count admission::QUEUE_MAX}, of {size admission::QUEUE_BYTES_MAX} together |
 | time, unless you set a timeout | a second per {count transact::KEYS_PER_SECOND} keys and per {size transact::BYTES_PER_SECOND} for a large one, up to {time settings::TIMEOUT_MAX} |
-| messages that it publishes | {size transaction_buffer::MESSAGES_BYTES_MAX} |
+| messages that it publishes | {size transaction_buffer::MESSAGES_BYTES_MAX} more than `store.value_size_max` |
 | pending stream entries that one command changes | about 500,000; 16,000 with the longest names |
 
 ## Redis commands

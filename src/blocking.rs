@@ -7,6 +7,7 @@ use std::any::Any;
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::io;
+use std::pin::Pin;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
@@ -82,6 +83,11 @@ pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
 pub(crate) fn in_place_if_long<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
     const LONG_BYTES: usize = 256 * 1024;
     if bytes >= LONG_BYTES { in_place(work) } else { work() }
+}
+
+/// Awaits a future that may compute for long between two of its waits, with each poll [`in_place`] if it `is_long`.
+pub(crate) fn polled_in_place_if<F: Future>(is_long: bool, mut work: Pin<&mut F>) -> impl Future<Output = F::Output> {
+    poll_fn(move |context| if is_long { in_place(|| work.as_mut().poll(context)) } else { work.as_mut().poll(context) })
 }
 
 /// A value whose drop may block, and so leaves the workers. The last close of an unlinked file frees its pages and blocks, which takes

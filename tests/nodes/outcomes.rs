@@ -64,7 +64,7 @@ async fn accepted_failed_conditions_and_bad_input() {
 
     let (status, _, body) = http(node, "PUT", path, "", &vec![b'x'; (8 << 20) + 1]).await;
     assert_eq!((status, problem(&body, "written").as_str()), (413, "no"));
-    let long = "k".repeat(2000);
+    let long = "k".repeat(20_000);
     assert_eq!(put(node, &long, "").await.0, 413);
     assert!(resp(node, &["SET", &long, "v"]).await.starts_with("-ERR"));
     for bad in ["/v1/kv/a%2Fb/default/k", "/v1/kv/_/-x/k", "/v1/kv/_/default/%ff", "/v1/kv/_/default/k%00"] {

@@ -35,6 +35,8 @@ def test_the_new_bounds_wait_for_the_last_node(
     c.start(built(commit))
     await_whole(members)
     until(lambda: "on the node c, where a worker could lose it: upgrade it" in refusal_of_job(a))
+    with pytest.raises(redis.ResponseError, match="on the node c"):
+        client(a).zadd("schedule", {JOB: 1})
     assert not refusal_of_job(b), "a bound that is set is taken to be set on all nodes"
     assert client(a).set("cached", JOB)
     until(lambda: client(c).get("cached") == JOB)

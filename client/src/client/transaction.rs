@@ -176,7 +176,7 @@ impl Transaction<'_> {
 }
 
 impl Client {
-    /// Begins a transaction over at most 16,384 keys of this client's shard. It is atomic, and isolated from all other clients.
+    /// Begins a transaction over at most 131,072 keys of this client's shard. It is atomic, and isolated from all other clients.
     ///
     /// ```no_run
     /// # async fn example(client: outrigger_client::Client) -> Result<(), outrigger_client::Error> {
@@ -200,7 +200,7 @@ impl Client {
         Transaction { client: self, when: Vec::new(), then: Vec::new(), otherwise: Vec::new() }
     }
 
-    /// Reads at most 16,384 keys as of one moment, with every write that any node had acknowledged. Returns one entry for each key, which
+    /// Reads at most 131,072 keys as of one moment, with every write that any node had acknowledged. Returns one entry for each key, which
     /// is `None` if the key has no value.
     pub async fn snapshot<K: Into<String>>(
         &self,

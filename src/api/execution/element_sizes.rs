@@ -2,13 +2,13 @@
 //!
 //! A job grows on its way through a queue: its worker wraps it, or adds an error and puts it back. By then the job has left its list, so a
 //! refusal would lose it. Therefore a list takes somewhat more than `value_size_max`, other collections take more than a list, and no node
-//! pushes what another one would refuse.
+//! adds to a list or a sorted set, from which jobs are popped, what another one would refuse.
 
 use super::service::Service;
 use crate::api::error::ApiError;
-use crate::types::{InvalidInput, VALUE_BYTES_LIMIT};
+use crate::types::{InvalidInput, VALUE_BYTES_LIMIT, ValueType};
 
-/// Up to this size, a push does not look at the bounds of the other nodes.
+/// Up to this size, an element is not compared with the bounds of the other nodes.
 const UNCOMPARED_BYTES_MAX: usize = 64 * 1024;
 
 /// The largest element that a collection holds.
@@ -16,20 +16,23 @@ pub(in crate::api) fn element_bytes_max(value_bytes_max: usize) -> usize {
     value_bytes_max.saturating_add(value_bytes_max / 8).min(VALUE_BYTES_LIMIT)
 }
 
-fn pushed_bytes_max(value_bytes_max: usize) -> usize {
-    value_bytes_max.midpoint(element_bytes_max(value_bytes_max))
+/// The largest element that a command adds to a collection of this `kind`.
+fn added_bytes_max(kind: ValueType, value_bytes_max: usize) -> usize {
+    let held = element_bytes_max(value_bytes_max);
+    if kind == ValueType::List { held.midpoint(value_bytes_max) } else { held }
 }
 
 impl Service {
-    /// Fails if an element is too large to be pushed onto a list.
-    pub(in crate::api) fn check_pushed_size(&self, bytes: usize) -> Result<(), ApiError> {
+    /// Fails if an element is too large to be added to a collection of this `kind`.
+    pub(in crate::api) fn check_added_size(&self, kind: ValueType, bytes: usize) -> Result<(), ApiError> {
         let max = self.config().value_bytes_max;
-        if bytes > pushed_bytes_max(max) {
+        if bytes > added_bytes_max(kind, max) {
             return Err(InvalidInput::ValueTooLarge { bytes, max }.into());
         }
         if bytes > UNCOMPARED_BYTES_MAX
+            && matches!(kind, ValueType::List | ValueType::SortedSet)
             && let Some(peer) = self.cluster_status().lowest_value_bound()
-            && bytes > if peer.is_older_release { peer.bytes } else { pushed_bytes_max(peer.bytes) }
+            && bytes > if peer.is_older_release { peer.bytes } else { added_bytes_max(kind, peer.bytes) }
         {
             let (node, max) = (peer.node, peer.bytes);
             let way_out =

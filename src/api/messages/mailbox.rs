@@ -101,7 +101,7 @@ impl Mailbox {
         if waiting.exceeded_limit.is_some() {
             return;
         }
-        if waiting.queue.bytes() > delivery.message.ahead_bytes_max {
+        if waiting.queue.backlog_bytes() > delivery.message.ahead_bytes_max {
             metrics::counter!(telemetry::SUBSCRIBERS_CUT).increment(1);
             *waiting = Deliveries { exceeded_limit: Some(delivery.message.ahead_bytes_max), ..Deliveries::default() };
         } else {
@@ -149,6 +149,19 @@ mod tests {
             mailbox.notifier.notified().now_or_never().is_some()
         });
         assert_eq!(notified, [true, false, true, true]);
+    }
+
+    #[test]
+    fn one_largest_message_cuts_no_subscriber_off_but_two_do() {
+        for (sizes, is_cut_off) in [([8 << 20, 1, 1], false), ([8 << 20, 8 << 20, 1], true)] {
+            let (mailbox, total) = (Mailbox::default(), Pool::new(PoolSpec::new("messages", 64 << 20), None));
+            let channel = Topic::new(ShardId::parse("acme", "a").unwrap(), TopicKind::Channel, Bytes::new());
+            for bytes in sizes {
+                let message = Publication { channel: channel.clone(), payload: vec![0; bytes].into() };
+                mailbox.put(Delivery { message: SharedMessage::new(message, 1, &total), pattern: None });
+            }
+            assert_eq!(mailbox.take(usize::MAX).is_err(), is_cut_off);
+        }
     }
 
     /// One org's subscribers that read nothing must not get another org's subscribers cut off for a burst of 160 KB.

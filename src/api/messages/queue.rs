@@ -4,16 +4,20 @@ use std::collections::VecDeque;
 
 /// A queue that has become empty keeps capacity for this many items.
 const RETAINED_CAPACITY_MAX: usize = 256;
+/// The limits of all queues are several times this size.
+const USUAL_BYTES_MAX: usize = 1024 * 1024;
 
 #[derive(Debug)]
 pub(super) struct ByteCountedQueue<T> {
     items: VecDeque<(T, usize)>,
     bytes: usize,
+    /// What one of the items has beyond `USUAL_BYTES_MAX`.
+    excused_bytes: usize,
 }
 
 impl<T> Default for ByteCountedQueue<T> {
     fn default() -> Self {
-        Self { items: VecDeque::new(), bytes: 0 }
+        Self { items: VecDeque::new(), bytes: 0, excused_bytes: 0 }
     }
 }
 
@@ -26,7 +30,13 @@ impl<T> ByteCountedQueue<T> {
         self.bytes
     }
 
+    /// The bytes by which its reader is judged to be slow. One very large item is no sign of that.
+    pub(super) fn backlog_bytes(&self) -> usize {
+        self.bytes - self.excused_bytes
+    }
+
     pub(super) fn push(&mut self, bytes: usize, item: T) {
+        self.excused_bytes = self.excused_bytes.max(bytes.saturating_sub(USUAL_BYTES_MAX));
         self.bytes += bytes;
         self.items.push_back((item, bytes));
     }
@@ -39,6 +49,9 @@ impl<T> ByteCountedQueue<T> {
             && let Some((item, bytes)) = self.items.pop_front()
         {
             self.bytes -= bytes;
+            if bytes == USUAL_BYTES_MAX + self.excused_bytes {
+                self.excused_bytes = 0;
+            }
             taken.push(item);
         }
         if self.items.is_empty() {

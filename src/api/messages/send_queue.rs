@@ -157,7 +157,7 @@ impl PeerQueue {
     /// Queues the org's commits that the peer has not been sent yet, so that the next message does not overtake those writes.
     fn put_commits(&self, state: &mut PeerQueueState, org: &Org) {
         // Above the limit, the message is about to be dropped.
-        if state.queue.bytes() > self.byte_limit(state) {
+        if state.queue.backlog_bytes() > self.byte_limit(state) {
             return;
         }
         if state.commit_cursors.len() >= ORGS_MAX && !state.commit_cursors.contains_key(org) {
@@ -172,8 +172,8 @@ impl PeerQueue {
 
     /// Queues an item. Beyond the limit messages are dropped, and far beyond it the queue is closed.
     fn put_into(&self, state: &mut PeerQueueState, item: RelayItem) {
-        state.is_closed |= state.queue.bytes() > CLOSE_AT_LIMIT_MULTIPLE * self.byte_limit(state);
-        if item.message().is_some() && state.queue.bytes() > self.byte_limit(state) {
+        state.is_closed |= state.queue.backlog_bytes() > CLOSE_AT_LIMIT_MULTIPLE * self.byte_limit(state);
+        if item.message().is_some() && state.queue.backlog_bytes() > self.byte_limit(state) {
             metrics::counter!(telemetry::PUBLISHED_DROPPED).increment(1);
         } else if !state.is_closed {
             state.has_items_after_mark |= !matches!(item, RelayItem::Mark(_) | RelayItem::Confirmed(_));

@@ -12,6 +12,7 @@
 //! - `Attempts` is what the attempts of a batch share: the rows read so far, the deadline and the memory.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 
 use super::batch_execution::{BatchEvaluator, BatchExecution, EntryResult};
@@ -29,10 +30,14 @@ use crate::api::execution::attempts::{Attempts, CommitResult};
 use crate::api::execution::command::{Address, Consistency, Write};
 use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::RowVersion;
+use crate::blocking::polled_in_place_if;
 use crate::types::{Ballot, Key};
 
 /// After this many refused attempts, the entries on the conflicting keys run alone, and what fits the Paxos proposer is left to that.
 const SPLIT_AFTER_REFUSALS: usize = 2;
+
+/// Each pass over so many rows takes milliseconds, in which a home's other tasks have to go on sending heartbeats.
+const WIDE_ROWS_MIN: usize = 4_096;
 
 pub(super) enum BatchEnd {
     /// The run has ended. Entries that are still in the batch are left to a later one.
@@ -84,7 +89,8 @@ async fn attempt_until_done(
     loop {
         let attempt_started_at = service.monotonic();
         // Step 1: execute. If the first command stops for something it lacks (such as pages, memory or time), provide that and restart.
-        let evaluated = BatchEvaluator::new(batch, attempts).evaluate().await;
+        let may_be_wide = attempts.local_copy().has_long_timeout || first.keys.len() >= WIDE_ROWS_MIN;
+        let evaluated = polled_in_place_if(may_be_wide, pin!(BatchEvaluator::new(batch, attempts).evaluate())).await;
         if evaluated.is_err() {
             batch.wait_for_earlier_batches().await;
         }
@@ -112,7 +118,8 @@ async fn attempt_until_done(
         }
         contention::record_local_use(batch, &execution);
         // Step 3: propose and reply.
-        let end = propose(batch, attempts, execution, first).await;
+        let is_wide = execution.buffer.rows() >= WIDE_ROWS_MIN;
+        let end = polled_in_place_if(is_wide, pin!(propose(batch, attempts, execution, first))).await;
         if attempts.outage_grace.as_ref().is_some_and(|timeout_extension| timeout_extension.is_used) {
             outage::record_wait(batch);
         }

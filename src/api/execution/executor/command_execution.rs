@@ -16,7 +16,7 @@ use std::time::Duration;
 use super::batch_execution::{BatchEvaluator, CommandRun, RunFor};
 use super::command::QueuedCommand;
 use super::fresh_reads::RowAccess;
-use super::queue_entry::{LatchName, QueueEntry};
+use super::queue_entry::{EntrySource, LatchName, QueueEntry};
 use super::response::CommandResponse;
 use super::state::RunningBatch;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
@@ -144,6 +144,12 @@ impl BatchEvaluator<'_, '_> {
             () = entry.abandoned(), if is_first => return Err(client_disconnected().into()),
             computed = service.compute(&org, &deadline, work) => computed?,
         };
+        // Latching its keys is the first of the long steps.
+        if let EntrySource::Forwarded(forwarded, _) = &entry.source
+            && let Some(notice) = forwarded.large_write.as_ref().filter(|_| buffer.has_writes())
+        {
+            notice.send_if_due(&service, &buffer).await;
+        }
         (self.execution.buffer, self.execution.was_long) = (buffer, true);
         Ok(response)
     }

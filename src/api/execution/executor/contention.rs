@@ -13,16 +13,13 @@ use parking_lot::Mutex;
 
 use super::Executor;
 use super::batch_execution::{BatchExecution, EntryResult};
-use super::forwarded_batch::PeerRequest;
+use super::forwarded_batch::{PeerRequest, first_hot_keys};
 use super::state::RunningBatch;
 use crate::api::execution::command::Address;
 use crate::api::execution::transaction_buffer::RowVersion;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::store::{Frame, Subscriber};
 use crate::types::{Ballot, Key, NodeId, ShardId};
-
-/// The most hot keys that are announced to a node at once.
-const ANNOUNCED_KEYS_MAX: usize = 128;
 
 /// Hears of writes that collide, but get through by retrying. Their callers would never notice the contention.
 pub(super) struct ContentionWatch {
@@ -123,9 +120,8 @@ impl Executor {
     fn announce_hot_keys(&self, shard: &ShardId, conflicts: Vec<(NodeId, Key)>) {
         let mut by_node = BTreeMap::<_, Vec<_>>::new();
         conflicts.into_iter().for_each(|(node, key)| by_node.entry(node).or_default().push(key));
-        for (node, mut keys) in by_node {
-            keys.truncate(ANNOUNCED_KEYS_MAX);
-            let (service, request) = (Arc::clone(&self.service), PeerRequest::Hot(shard.clone(), keys));
+        for (node, keys) in by_node {
+            let (service, request) = (Arc::clone(&self.service), PeerRequest::Hot(shard.clone(), first_hot_keys(keys)));
             let call = async move {
                 service.peers.get()?.call(&PeerMessage::Commands, &node, &request).await.ok()?.recv().await
             };

@@ -29,6 +29,17 @@ use crate::types::{Ballot, Key, NodeId, ShardId};
 /// node without a copy.
 pub(in crate::api) const FORWARDED_BYTES_MAX: usize = 768 * 1024;
 
+/// As many of these hot keys as one announcement or lease names.
+pub(super) fn first_hot_keys(keys: Vec<Key>) -> Vec<Key> {
+    const KEYS_MAX: usize = 128;
+    let mut bytes = 0;
+    let fits = |key: &Key| {
+        bytes += key.as_str().len();
+        bytes <= FORWARDED_BYTES_MAX
+    };
+    keys.into_iter().take(KEYS_MAX).take_while(fits).collect()
+}
+
 /// The request of a call.
 #[derive(Serialize, Deserialize)]
 pub(super) enum PeerRequest {

@@ -271,9 +271,11 @@ fn queue_forwarded(
         wants_versions: request.wants_versions,
         is_answered_once_chosen: !request.has_copy && answers.is_in_parts,
         origin_with_copy: request.has_copy.then(|| origin.clone()),
-        large_write: answers
-            .is_in_parts
-            .then(|| LargeWriteNotice { origin: origin.clone(), answers: answers.sender.downgrade() }),
+        large_write: answers.is_in_parts.then(|| LargeWriteNotice {
+            origin: origin.clone(),
+            answers: answers.sender.downgrade(),
+            is_sent: false.into(),
+        }),
         ..ReceivedBatch::new(receipt, unpacked)
     };
     Ok(executor.enqueue_forwarded(&shard, arrived))

@@ -1,6 +1,8 @@
 //! A home tells an origin before it proposes a large write for it. The steps of such a write can keep a node from sending heartbeats, and
 //! the origin would then cancel the write at one home after the other.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use bytes::Bytes;
 use tokio::sync::mpsc::WeakSender;
 
@@ -22,12 +24,14 @@ pub(super) fn is_large_write(buffer: &TransactionBuffer) -> bool {
 pub(super) struct LargeWriteNotice {
     pub(super) origin: NodeId,
     pub(super) answers: WeakSender<Bytes>,
+    pub(super) is_sent: AtomicBool,
 }
 
 impl LargeWriteNotice {
-    /// Sends the notice if the buffer's write is large.
+    /// Sends the notice if the buffer's write is large, unless it was sent before.
     pub(super) async fn send_if_due(&self, service: &Service, buffer: &TransactionBuffer) {
         if is_large_write(buffer)
+            && !self.is_sent.swap(true, Ordering::Relaxed)
             && let (Some(sender), Some(peers)) = (self.answers.upgrade(), service.peers.get())
             && (HomeAnswerSender { sender, is_in_parts: true }).send(BatchAnswer::LargeWrite).await.is_ok()
         {

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::forwarded_batch::{HomeAnswer, PeerRequest};
+use super::forwarded_batch::{HomeAnswer, PeerRequest, first_hot_keys};
 use super::state::RunningBatch;
 use crate::messagepack;
 use crate::replication::peer_protocol::PeerMessage;
@@ -14,8 +14,6 @@ use crate::replication::quorum::{NoAnswer, WatchedCall};
 use crate::timers::HOME_PATIENCE;
 use crate::types::Key;
 
-/// The most keys that one lease covers.
-const KEYS_MAX: usize = 128;
 /// How many attempts a lease allows time for. The first attempt may run on a lagging copy.
 const ATTEMPTS: u32 = 3;
 
@@ -28,12 +26,11 @@ pub(super) struct HomeLease {
 impl HomeLease {
     /// Requests a lease for a batch that needs the time `attempt` per attempt. `None` if this node is the home, or the home grants
     /// none.
-    pub(super) async fn request(batch: &RunningBatch, mut keys: Vec<Key>, attempt: Duration) -> Option<Self> {
+    pub(super) async fn request(batch: &RunningBatch, keys: Vec<Key>, attempt: Duration) -> Option<Self> {
         let RunningBatch { service, shard, executor, .. } = batch;
         let (peers, home) = (service.peers.get()?, executor.home(shard)?);
-        keys.truncate(KEYS_MAX);
         let period = HOME_PATIENCE.total() + peers.liveness().round_trip(&home)?.saturating_mul(2) + ATTEMPTS * attempt;
-        let request = PeerRequest::Lease(shard.clone(), keys, period);
+        let request = PeerRequest::Lease(shard.clone(), first_hot_keys(keys), period);
         let granted = async {
             let mut call = service.call_watched(&PeerMessage::Commands, &home, HOME_PATIENCE, &request).await?;
             loop {

@@ -30,7 +30,7 @@ use crate::collections::paged::{Generation, PageRef};
 use crate::memory::MemoryBounds;
 use crate::store::update::Row;
 use crate::store::{ReplacedRows, Shard};
-use crate::types::{Key, ShardId};
+use crate::types::{Key, ShardId, ValueType};
 
 /// With this many missing pages, the whole copy is considered stale, and catches up.
 const MISSING_MAX: usize = 64;
@@ -89,8 +89,8 @@ impl RequestResources {
         }
     }
 
-    pub(in crate::api) fn check_pushed_size(&self, bytes: usize) -> Result<(), ApiError> {
-        self.service.check_pushed_size(bytes)
+    pub(in crate::api) fn check_added_size(&self, kind: ValueType, bytes: usize) -> Result<(), ApiError> {
+        self.service.check_added_size(kind, bytes)
     }
 
     pub(in crate::api) fn memory_bounds(&self) -> &MemoryBounds {

@@ -28,8 +28,8 @@ use crate::store::transaction::{FOUND_BYTES_MAX, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Key, KeyspaceEvents, Value, ValueType};
 
-/// The most bytes of pub/sub messages that one command may publish.
-const MESSAGES_BYTES_MAX: usize = 10 * 1024 * 1024;
+/// The most bytes of pub/sub messages that one command may publish, beside one of the size of a value.
+const MESSAGES_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Stands in for the version at which a key was deleted. Any value will do, because only pending local writes depend on it.
 const NO_TOMBSTONE_VERSION: Ballot = Ballot::ZERO;
@@ -415,9 +415,10 @@ impl TransactionBuffer {
 
     pub(in crate::api) fn publish(&mut self, message: Publication) -> Result<(), ApiError> {
         self.message_bytes += message.weight();
-        if self.message_bytes > MESSAGES_BYTES_MAX {
+        let max = MESSAGES_BYTES_MAX + self.value_bytes_max;
+        if self.message_bytes > max {
             return Err(ApiError::TooLarge(format!(
-                "a transaction or script publishes at most {MESSAGES_BYTES_MAX} bytes; nothing was written or published"
+                "a transaction or script publishes at most {max} bytes; nothing was written or published"
             )));
         }
         self.messages.push(message);

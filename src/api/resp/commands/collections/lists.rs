@@ -8,7 +8,6 @@ use std::ops::{ControlFlow, Range};
 use super::arguments::{Indexes, abs_as_usize, or_unlimited, parse_at_least, refuse, signed_count};
 use super::listing::{IndexSpan, in_direction, write_elements};
 use super::typed::{QuotaGrowth, ReadCost, edit_request, length, read};
-use crate::api::admission::budget::Stop;
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{O_1, O_LENGTH, O_LOG, O_REPLY_LENGTH, ONE_KEY, Spec};
@@ -80,13 +79,11 @@ pub(super) fn with_pushed<'a>(
 
 /// `LPUSH` and `RPUSH`, or, if `creates` is false, `LPUSHX` and `RPUSHX`, which leave a missing key alone.
 fn push(args: Args<'_>, limits: Limits<'_>, end: CollectionEnd, creates: bool) -> Result<Request, Refusal> {
-    let longest_new = args.from(2).map(<[u8]>::len).max().filter(|_| !limits.is_undo).unwrap_or(0);
     edit_request(args, limits, QuotaGrowth::Arguments, move |list: &List, context, reply| {
         if list.is_empty() && !creates {
             reply.count(0);
             return Ok(());
         }
-        context.workspace.resources.check_pushed_size(longest_new).map_err(Stop::from)?;
         let (after, event) = with_pushed(list, end, context.args.from(2));
         context.save(&after, event).map(|()| reply.count(after.len()))
     })

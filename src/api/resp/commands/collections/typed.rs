@@ -407,10 +407,11 @@ pub(super) fn edit_request_at<C: Collection>(
         // The overhead is doubled to allow for a score with each argument.
         QuotaGrowth::Arguments => args.from(2).map(|word| word.len() + 2 * CELL_OVERHEAD_BYTES).sum(),
     };
-    let longest_argument_bytes = if growth > 0 { args.from(2).map(<[u8]>::len).max().unwrap_or(0) } else { 0 };
+    let longest_argument_bytes =
+        if growth > 0 && !limits.is_undo { args.from(2).map(<[u8]>::len).max().unwrap_or(0) } else { 0 };
     let owned_args = OwnedArgs::copy(args);
     Ok(Request::edit(limits.key(args.at(key_index))?, growth, move |key, workspace, reply| {
-        workspace.check_element_size(longest_argument_bytes)?;
+        workspace.resources.check_added_size(C::KIND, longest_argument_bytes)?;
         if owned_args.args().len() > SHORT_TIMEOUT_PAGED_ARGUMENTS_MAX
             && workspace.buffer.get(key).is_some_and(|value| value.is_paged())
         {
