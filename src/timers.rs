@@ -167,6 +167,8 @@ shorter!(VOTE_STALE_AFTER + SETTLE_ROUND_TIMEOUT + VOTE_STALE_AFTER + SETTLE_ROU
 
 pub(crate) const DISK_FULL_VALID_FOR: Duration = millis(500);
 pub(crate) const BACKLOG_VALID_FOR: Duration = millis(300);
+/// A voter that dies in a long step is silent this much later, which is still before a read's default timeout.
+pub(crate) const LONG_STEP_VALID_FOR: Duration = millis(1_250);
 /// A node whose watchers wait for a backlog of expired values says so again after each scan.
 pub(crate) const EXPIRY_AWAITED_FOR: Duration = secs(10);
 /// How often a voter sends the other voters its time, however idle the cluster is.

@@ -4,13 +4,13 @@ import subprocess
 import sys
 
 from conftest import PATIENCE, Cluster
-from test_queues import HERE, celery_app, needs, patient_urls, run_with_npm_package, urls, workers
+from test_queues import HERE, celery_app, needs, run_with_npm_package, urls, workers
 
 VALUE_BYTES_MAX = 8 * 1024 * 1024
 
 
 def test_celery_runs_a_job_just_below_the_bound(without_copies: Cluster) -> None:
-    app, client = celery_app(patient_urls(without_copies, "celery")[0]), without_copies.client("celery")
+    app, client = celery_app(urls(without_copies, "celery")[0]), without_copies.client("celery")
 
     def send(length: int):
         return app.send_task("length", ["x" * length], argsrepr="()")

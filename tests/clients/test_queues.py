@@ -123,13 +123,17 @@ def total(numbers: list[int]) -> int:
     return sum(numbers)
 
 
+def length(text: str) -> int:
+    return len(text)
+
+
 def celery_app(url: str):  # noqa: ANN201
     import celery
 
     app = celery.Celery(broker=url, backend=url, set_as_current=False)
     app.task(double, name="double", shared=False)
     app.task(total, name="sum", shared=False)
-    app.task(lambda text: len(text), name="length", shared=False)
+    app.task(length, name="length", shared=False)
     return app
 
 

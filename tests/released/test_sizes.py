@@ -52,7 +52,7 @@ def test_the_new_bounds_wait_for_the_last_node(
     assert a.level() == 14 and client(c).get(17_000) == b""
 
     c.start(built(commit))
-    assert c.process.wait(60) != 0 and "protocol level 14" in c.log.read_text()
+    assert c.process.wait(60) != 0 and "protocol level is of a later version" in c.log.read_text()
 
 
 def test_no_job_is_queued_that_a_node_with_a_lower_bound_would_lose(node: Node, members: list[Member]) -> None:

@@ -81,6 +81,9 @@ pub(crate) enum PeerMessage {
     /// From a replica to a node whose request it has held back in vain: the proposer of the bundle with this id has not settled it, and may
     /// be gone (rule 26). Not answered, and not sent to peers before version 14.
     Overdue(Ballot),
+    /// From a node to all its peers: it begins a step of a very large transaction, during which it answers no probe. Not answered, and not
+    /// sent to peers before version 14.
+    LongStep,
     /// From an observer to one replica, which passes these announcements of chosen records on to the other observers. Not answered.
     Relay(
         #[serde(deserialize_with = "at_most::<_, _, BATCH_MESSAGES_MAX>")] Vec<Message>,

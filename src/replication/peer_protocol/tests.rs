@@ -112,7 +112,8 @@ fn later_calls() -> [PeerMessage; 2] {
     [PeerMessage::LongRequest, PeerMessage::ExpiryAwaited(shard())]
 }
 
-const LATER_IN_BATCHES: [PeerMessage; 3] = [
+const LATER_IN_BATCHES: [PeerMessage; 4] = [
+    PeerMessage::LongStep,
     PeerMessage::ExpectPrepare(Ballot(1)),
     PeerMessage::Overdue(Ballot(1)),
     PeerMessage::Learners(Ballot(1), BTreeSet::new()),

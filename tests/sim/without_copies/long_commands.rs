@@ -104,6 +104,18 @@ pub(super) fn are_answered_once_settled(world: &mut Pods) {
     }
 }
 
+/// All voters take the same long steps at the same time. A pod took that for a lost majority, and refused its reads.
+pub(super) fn are_no_outage(world: &mut Pods) {
+    let mut pod = world.connect(POD);
+    expect(world, &mut pod, &script_of_keys(9_000), &["1"]);
+    (0..VOTERS).for_each(|voter| world.weather.cut(&world.name(voter), &world.name(POD)));
+    pod.send("EXISTS 7");
+    world.pass(Duration::from_millis(800));
+    world.weather.mend();
+    let (reply, _) = last_reply(world, &mut pod, 1, "a read beside a large write");
+    check(reply == ["1"], || format!("the read has replied {reply:?}"));
+}
+
 fn script_of_keys(count: usize) -> String {
     format!("EVAL \"for n = 1, {count} do redis.call('SET', n, '') end return 1\" 0")
 }

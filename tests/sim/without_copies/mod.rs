@@ -49,6 +49,7 @@ const COSTS: [Episode; 30] = [
     ("two busy queues are read together", busy_queues::are_read_together),
     ("a long command is sent as it came", long_commands::run_on_a_replica),
     ("a large write is waited for", long_commands::outlast_a_pause),
+    ("a large write is not taken for an outage", long_commands::are_no_outage),
     ("a large write is answered once it is settled", long_commands::are_answered_once_settled),
     ("a pop waits where the push runs", queues::pop_waits_at_home),
     ("a pop's keys keep their priority", queues::keys_keep_their_priority),

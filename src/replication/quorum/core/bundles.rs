@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use super::files::BundleHandling;
 use super::{Core, Effect, Task};
-use crate::blocking::in_place_if_long;
 use crate::clock::Now;
 use crate::cluster::hello::VERSION_WITH_NAMED_MESSAGES;
 use crate::replication::peer_protocol::PeerBatch;
@@ -258,7 +257,7 @@ impl Core {
             self.hear_report(now, from, &message);
             let is_own_note = self.members.me() == Some(from) && matches!(message.body, BundleBody::Noted(_));
             let noted = is_own_note.then(|| (message.shard.clone(), message.ballot()));
-            in_place_if_long(message.processing_cost(), || self.rounds.on_bundle_answer(now, from, message));
+            self.run_step(now, message.processing_cost(), |core| core.rounds.on_bundle_answer(now, from, message));
             if let Some((shard, ballot)) = noted {
                 self.on_own_note(now, &shard, ballot);
             }

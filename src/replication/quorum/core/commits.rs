@@ -10,7 +10,6 @@
 
 use super::effect::Group;
 use super::{Core, Effect};
-use crate::blocking::in_place_if_long;
 use crate::clock::Now;
 use crate::cluster::membership::Membership;
 use crate::replication::Decision;
@@ -82,9 +81,7 @@ impl Core {
                 self.notify_waiters(now, &commit);
             }
             Effect::CommitGroup(group) => {
-                in_place_if_long(group.commits.len() * KEY_COST_BYTES, move || {
-                    self.commit_together(now, &group);
-                });
+                self.run_step(now, group.commits.len() * KEY_COST_BYTES, move |core| core.commit_together(now, &group));
             }
             Effect::ReplyToTransaction(id, transacted) => {
                 self.requests.reply_to_transaction(now, id, Decision::Accept(transacted));

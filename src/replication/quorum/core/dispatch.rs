@@ -60,6 +60,7 @@ pub(in crate::replication::quorum) fn dispatch(message: PeerMessage, it: Arrival
         M::ReleaseClaim(_, ballot) => it.of_member(|core, _, _| core.rounds.release_claim(ballot))?,
         M::ExpectPrepare(ballot) => it.of_member(|core, now, _| core.rounds.expect_prepare(now, ballot, &core.files))?,
         M::Overdue(id) => it.of_member(|core, _, _| core.members.suspect_proposer(id))?,
+        M::LongStep => it.of_member(|core, now, from| core.members.on_long_step(now, from))?,
         M::Relay(keys, bundles) => it.of_member(|core, now, from| core.members.relay_for_observer(now, from, &keys, bundles))?,
 
         M::Check(check) => it.of_node(|core, now, node| core.on_check(now, node, check))?,

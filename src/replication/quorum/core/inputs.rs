@@ -14,7 +14,6 @@ use tokio::sync::oneshot;
 
 use super::checks::CheckClient;
 use super::{Core, Task};
-use crate::blocking::in_place_if_long;
 use crate::clock::Now;
 use crate::replication::Decision;
 use crate::replication::quorum::input::{GcRequest, Input, RecoveryRequest};
@@ -33,11 +32,11 @@ impl Core {
             }
             Input::Transact { shard, transaction, timeout, reply } => {
                 members.apply_backpressure(&shard, rounds);
-                in_place_if_long(transaction.cost(), || {
-                    match requests.rejection_of_transaction(&shard, &transaction, members, rounds, files) {
-                        Some(rejection) => requests.send_reply(reply, Decision::Reject(rejection)),
-                        None => requests.transact(now, shard, transaction, timeout, reply, rounds),
-                    }
+                self.run_step(now, transaction.cost(), |Self { files, rounds, members, requests, .. }| match requests
+                    .rejection_of_transaction(&shard, &transaction, members, rounds, files)
+                {
+                    Some(rejection) => requests.send_reply(reply, Decision::Reject(rejection)),
+                    None => requests.transact(now, shard, transaction, timeout, reply, rounds),
                 });
             }
             Input::WriteLocally { proposal, reply } => {

@@ -69,7 +69,6 @@ use self::rounds::Rounds;
 use super::handles::Handles;
 use super::traced::TracedRounds;
 use super::{InstalledMembership, QuorumConfig, QuorumStatus};
-use crate::blocking::in_place_if_long;
 use crate::clock::{Clock, Now};
 use crate::replication::Decision;
 use crate::replication::journal::WriterEvent;
@@ -457,7 +456,7 @@ impl Core {
             // The remaining actions belong to transactions. A node without a slot cannot run their rounds.
             Action::AskAll { .. } if self.members.me().is_none() => {}
             Action::AskAll { ballot, message } => {
-                in_place_if_long(message.processing_cost(), || self.send_bundle_request(now, ballot, &message));
+                self.run_step(now, message.processing_cost(), |core| core.send_bundle_request(now, ballot, &message));
             }
             // A majority has recorded the bundle as chosen. `completed` is the local client's transaction that it completes, if any.
             Action::Settled { bundle, noted: informed_replicas, ended: completed } => {

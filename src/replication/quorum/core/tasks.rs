@@ -48,18 +48,18 @@ impl Core {
             Task::Check { from, check, .. } => self.answer_check(now, &from, &check),
             Task::Bundle { epoch, .. } if epoch != self.members.epoch() => {}
             Task::Bundle { from, address, message, handling, .. } => {
-                in_place_if_long(message.processing_cost(), || {
+                self.run_step(now, message.processing_cost(), |core| {
                     let (message, handling) = match handling {
                         BundleHandling::Conditional => {
-                            (self.accept_or_prepare(now, from, message), BundleHandling::Plain)
+                            (core.accept_or_prepare(now, from, message), BundleHandling::Plain)
                         }
                         _ => (message, handling),
                     };
-                    self.on_bundle_request(now, from, address, message, handling);
+                    core.on_bundle_request(now, from, address, message, handling);
                 });
             }
             Task::CommitBundle { bundle, completed, .. } => {
-                in_place_if_long(bundle.processing_cost(), || self.commit_bundle(now, bundle, completed));
+                self.run_step(now, bundle.processing_cost(), |core| core.commit_bundle(now, bundle, completed));
                 // On a busy key, the next bundle is right behind.
                 self.release_intent_waiters(now);
             }
@@ -77,6 +77,12 @@ impl Core {
                 }
             }
         }
+    }
+
+    /// Runs a step of a transaction, whose processing cost is `bytes`. A long one holds up no other task, and is not taken for silence.
+    pub(super) fn run_step(&mut self, now: Now, bytes: usize, step: impl FnOnce(&mut Self)) {
+        self.members.announce_if_long_step(now, bytes);
+        in_place_if_long(bytes, || step(self));
     }
 
     /// Handles the success of this node's round. `decisions` are the replies for its clients, which may leave only once the record is

@@ -44,6 +44,8 @@ pub(super) struct PeerState {
     pub(super) disk_full_until: Option<Duration>,
     /// Until when the peer counts as nearly overloaded.
     pub(super) backlog_until: Option<Duration>,
+    /// Until when it may be in a long step that it has announced.
+    pub(super) long_step_until: Duration,
 
     /// The task that compares rows with the peer, or that did so last.
     pub(super) comparison: Option<AbortHandle>,
@@ -108,6 +110,7 @@ impl PeerState {
             wrote_at: None,
             disk_full_until: None,
             backlog_until: None,
+            long_step_until: Duration::ZERO,
             comparison: None,
             is_fetching: false,
             repair_due: None,

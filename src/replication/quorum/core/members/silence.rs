@@ -1,7 +1,8 @@
 //! Finds the voters that are *silent*: for too long they have been out of reach, or have not answered since a probe. Fresh reads fall back
 //! to this node's copy while the others are no majority.
 //!
-//! Any answer counts, so a voter with a long queue is not silent. Probes are sent only while reads wait.
+//! Any answer counts, so a voter with a long queue is not silent. Nor is one that has announced a long step.
+//! Probes are sent only while reads wait.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,11 +10,16 @@ use std::time::Duration;
 use super::peer::LinkState;
 use super::{Files, Members};
 use crate::clock::Now;
+use crate::cluster::hello::VERSION_WITH_NAMED_MESSAGES;
 use crate::cluster::membership::Member;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::timers::COUNTED_GAP_MAX;
+use crate::timers::LONG_STEP_VALID_FOR;
 use crate::timers::VOTER_SILENT_AFTER;
 use crate::types::Ballot;
+
+/// A step of so many bytes, with a kibibyte for each key, may take a good part of `VOTER_SILENT_AFTER`.
+const LONG_STEP_BYTES_MIN: usize = 8 << 20;
 
 /// A voter that is waited for.
 pub(super) struct AwaitedVoter {
@@ -35,6 +41,21 @@ impl Members {
     pub(crate) fn suspect_proposer(&self, ballot: Ballot) {
         if let Some(peer) = self.peers.get(&ballot.slot().replica()).filter(|peer| peer.is_connected()) {
             self.handles.liveness.on_silent(&peer.node);
+        }
+    }
+
+    /// Called before a step of a transaction, with its processing cost.
+    pub(crate) fn announce_if_long_step(&self, now: Now, bytes: usize) {
+        if bytes >= LONG_STEP_BYTES_MIN {
+            for to in self.connected_slots().filter(|slot| self.peer_speaks(*slot, VERSION_WITH_NAMED_MESSAGES)) {
+                self.send_at_once(now, to, PeerMessage::LongStep);
+            }
+        }
+    }
+
+    pub(crate) fn on_long_step(&mut self, now: Now, from: usize) {
+        if let Some(peer) = self.peers.get_mut(&from) {
+            peer.long_step_until = now.monotonic + LONG_STEP_VALID_FOR;
         }
     }
 
@@ -97,8 +118,9 @@ impl Members {
         let still_awaited = |member: &Member| {
             let (slot, voter) = (member.slot_index(), before.remove(&member.slot_index()));
             let mut voter = if may_ask && (self.me == Some(slot) || self.peer_can_vote(slot)) {
-                let answered_at = self.peers.get(&slot)?.answered_at;
-                voter.filter(|voter| answered_at < voter.probed_at)?
+                let peer = self.peers.get(&slot)?;
+                let voter = voter.filter(|voter| peer.answered_at < voter.probed_at)?;
+                if now.monotonic < peer.long_step_until { AwaitedVoter::new(now, voter.probed_at) } else { voter }
             } else {
                 AwaitedVoter { probed_at: None, ..voter.unwrap_or_else(|| AwaitedVoter::new(now, None)) }
             };
