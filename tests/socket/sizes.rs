@@ -52,3 +52,15 @@ async fn the_largest_job_that_a_list_takes_can_be_wrapped_and_moved() {
     // As `restore` writes it.
     assert!(node.http("PUT /v1/kv/_/default/k?type=list", format!("[\"{wrapped}\"]").as_bytes()).await.status < 300);
 }
+
+#[tokio::test]
+async fn a_script_that_meets_a_bound_writes_nothing() {
+    let node = Node::start().await;
+    assert_eq!(node.typed("RPUSH jobs one").await, ":1");
+    let script = "redis.call('RPOP', 'jobs') redis.call('SET', KEYS[1], ARGV[1])";
+    for (key_bytes, value_bytes) in [(20_000, 1), (1, VALUE_BYTES_MAX + 1)] {
+        let (key, value) = ("k".repeat(key_bytes), "v".repeat(value_bytes));
+        let replies = node.resp(&[&["EVAL", script, "1", &key, &value], &["LLEN", "jobs"]]).await;
+        assert!(replies.contains("_size_max") && replies.ends_with(":1\r\n"), "{replies}");
+    }
+}

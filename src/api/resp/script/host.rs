@@ -21,6 +21,7 @@ use super::values;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, LARGE_ITEM_STEPS, Stop};
 use crate::api::admission::work_memory::MemoryUse;
+use crate::api::error::ApiError;
 use crate::api::execution::local_copy::LocalCopy;
 use crate::api::execution::pages::RequestResources;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
@@ -132,6 +133,10 @@ impl ScriptHost<'_> {
                 answer(&mut HandlerContext { session, caller: self.caller, shared: &shared, client }, &mut reply);
             }
             Ok(_) => reply.error(NOT_ALLOWED),
+            // Redis has no such limit, so the script does not expect to end here with half of its writes.
+            Err(Refusal { line, label: "too-large" }) => {
+                return Err(ApiError::TooLarge(line.trim_start_matches("ERR ").to_owned()).into());
+            }
             Err(refusal) => reply.error(&refusal.line),
         }
         Ok(())
