@@ -185,6 +185,7 @@ See also [quotas that you set](guide/limits.md) and [known shortcomings](known-l
 | name of a consumer or its group | {size records::STREAM_NAME_BYTES_MAX} |
 
 Over the Redis protocol, a key that is too long is absent for commands that read it, delete it whole, or change its expiry. Over HTTP, any request for it is refused.
+A write gets one more second for each {size transact::BYTES_PER_SECOND}, unless you set a timeout.
 Elements may be slightly larger than strings, so that [a worker can move a job of that size](guide/collections.md#large-jobs).
 
 ## Transactions

@@ -46,6 +46,16 @@ impl Service {
         config.timeout_default.saturating_add(extra_time).min(config.timeout_max)
     }
 
+    /// What admission has left of the timeout that the client has `named`, or else the default for the request's size.
+    pub(super) fn timeout_after_admission(
+        &self,
+        named: Option<Duration>,
+        keys: usize,
+        permit: &LoadPermit,
+    ) -> Duration {
+        if named.is_some() { permit.timeout } else { self.default_transaction_timeout(keys, permit.bytes()) }
+    }
+
     /// Proposes a transaction over keys of `shard`. A failed condition is an outcome, not an error.
     pub async fn transact(
         &self,
@@ -77,11 +87,7 @@ impl Service {
         // The reservation is held until the transaction has ended.
         let reservation = self.pools.work.new_reservation();
         let mut load_permit = self.admit_and_reserve(demand(shard, &keys, &transaction, timeout), &reservation).await?;
-        let timeout = match timeout {
-            // The client's timeout, less the wait for admission.
-            Some(_) => load_permit.timeout,
-            None => self.default_transaction_timeout(keys.len(), load_permit.bytes()),
-        };
+        let timeout = self.timeout_after_admission(timeout, keys.len(), &load_permit);
         self.transact_admitted(&mut load_permit, shard, transaction, timeout, on_conflict, None).await
     }
 

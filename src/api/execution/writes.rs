@@ -45,7 +45,8 @@ impl Service {
         // The write counts as in flight only after the wait, so that a node that shuts down refuses the writes that still wait.
         let _token = self.track_request_unless_draining()?;
         let ack_by = if consistency == Consistency::Local { AckBy::ThisNode } else { AckBy::Quorum(on_conflict) };
-        self.propose_update(at, update, ack_by, load_permit.timeout, Written::Unknown).await
+        let timeout = self.timeout_after_admission(timeout, 1, &load_permit);
+        self.propose_update(at, update, ack_by, timeout, Written::Unknown).await
     }
 
     /// A quorum write on behalf of a command that is already admitted.

@@ -11,7 +11,7 @@ const USUAL_BYTES_MAX: usize = 1024 * 1024;
 pub(super) struct ByteCountedQueue<T> {
     items: VecDeque<(T, usize)>,
     bytes: usize,
-    /// What one of the items has beyond `USUAL_BYTES_MAX`.
+    /// What the largest item has beyond `USUAL_BYTES_MAX`.
     excused_bytes: usize,
 }
 
@@ -49,8 +49,9 @@ impl<T> ByteCountedQueue<T> {
             && let Some((item, bytes)) = self.items.pop_front()
         {
             self.bytes -= bytes;
-            if bytes == USUAL_BYTES_MAX + self.excused_bytes {
-                self.excused_bytes = 0;
+            if bytes > USUAL_BYTES_MAX {
+                let largest = self.items.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
+                self.excused_bytes = largest.saturating_sub(USUAL_BYTES_MAX);
             }
             taken.push(item);
         }

@@ -350,7 +350,7 @@ impl Proposer {
 
     /// Queues the request of a step for all replicas, and starts the step's timeout.
     fn send_request(&mut self, now: Now, address: &Address, round: &mut Round, body: Body) {
-        self.set_step_deadline(now, round);
+        self.set_step_deadline(now, round, &body);
         round.can_answer = Arc::clone(&self.reachable);
         self.actions.push(Action::Ask { ballot: round.ballot, message: Message { address: address.clone(), body } });
     }

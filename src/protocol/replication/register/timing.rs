@@ -3,8 +3,9 @@
 //!
 //! A *step* is one request to the replicas (Read, Prepare or Accept) and the wait for their answers.
 
+use super::bundles::time_for_bytes;
 use super::contention::{step_timeout_after, wait_after_refusal};
-use super::message::{Address, Refusal};
+use super::message::{Address, Body, Refusal};
 use super::proposer::Proposer;
 use super::round::Round;
 use crate::clock::Now;
@@ -20,9 +21,11 @@ const CLOCK_AHEAD_RETRIES_MAX: u32 = 9;
 const SETTLE_INTENT_STEPS: u32 = 4;
 
 impl Proposer {
-    /// Sets the deadline of the step that begins now.
-    pub(super) fn set_step_deadline(&self, now: Now, round: &mut Round) {
-        round.step_deadline = now.monotonic + step_timeout_after(self.config.step_timeout, round.retries);
+    /// Sets the deadline of the step that begins now with this `request`.
+    pub(super) fn set_step_deadline(&self, now: Now, round: &mut Round, request: &Body) {
+        let bytes = if let Body::Accept { record, .. } = request { record.op.value_bytes() } else { 0 };
+        round.step_deadline =
+            now.monotonic + step_timeout_after(self.config.step_timeout, round.retries) + time_for_bytes(bytes);
     }
 
     /// One replica has refused the step, and the others may still form a majority. Waits less for them, since one may be dead.

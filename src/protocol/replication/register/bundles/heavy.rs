@@ -35,17 +35,19 @@ pub(super) fn processing_time(keys: usize, bytes: usize) -> Duration {
     const KEYS_PER_SECOND: f64 = 2_048.0;
     /// Processing a byte may take this many times as long as transferring it.
     const TRANSFER_TIMES: u32 = 3;
-    if keys <= SMALL_KEYS_MAX {
-        Duration::ZERO
-    } else {
-        Duration::from_secs_f64(FIXED_SECONDS + keys as f64 / KEYS_PER_SECOND) + TRANSFER_TIMES * transfer_time(bytes)
-    }
+    let seconds_for_keys = if keys <= SMALL_KEYS_MAX { 0.0 } else { FIXED_SECONDS + keys as f64 / KEYS_PER_SECOND };
+    Duration::from_secs_f64(seconds_for_keys) + TRANSFER_TIMES * transfer_time(bytes)
+}
+
+/// The extra time to transfer and to process this many bytes.
+pub(in crate::replication::register) fn time_for_bytes(bytes: usize) -> Duration {
+    transfer_time(bytes) + processing_time(0, bytes)
 }
 
 /// The extra time that an acceptor leaves to the proposer of a bundle with this many keys and bytes, before it settles the bundle itself:
-/// the time to transfer the bytes, and half of the time to process the keys.
+/// the time to transfer the bytes, and half of the time to process them and the keys.
 pub(super) fn settling_grace(keys: usize, bytes: usize) -> Duration {
-    transfer_time(bytes) + processing_time_of_keys(keys) / 2
+    transfer_time(bytes) + processing_time(keys, bytes) / 2
 }
 
 /// `processing_time` for the keys alone, without their values.

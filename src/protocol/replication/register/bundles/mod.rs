@@ -42,6 +42,7 @@ mod waiting;
 
 pub use claims::Claims;
 pub use heavy::check_transaction_size;
+pub(super) use heavy::time_for_bytes;
 pub(super) use index::Bundles;
 pub use learner::{Learner, LearnerStep};
 pub(super) use round::Transactions;

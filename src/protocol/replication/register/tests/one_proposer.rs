@@ -219,3 +219,21 @@ fn a_refused_round_counts_as_outbid_once_a_majority_has_answered() {
 fn a_refused_round_does_not_count_as_outbid_while_a_majority_is_silent() {
     assert_eq!(decisions_while_outbid(&[]), []);
 }
+
+/// Regression: the round began again after 0.4 s, and its copies of the value made a slow link slower still.
+#[test]
+fn a_large_value_gets_time_to_arrive() {
+    let (_, mut proposer) = new_node();
+    proposer.propose(address(), OpId(1), Update::put(vec![0_u8; 8 << 20].into()), at(9_000).monotonic);
+    proposer.take_actions();
+    start_with_prepare(&mut proposer, at(0));
+    let [Action::Ask { ballot, .. }] = proposer.take_actions()[..] else { panic!("no Prepare") };
+    (0..2).for_each(|voter| proposer.on_message(at(0), voter, promise_without_record(ballot)));
+    assert!(
+        matches!(&proposer.take_actions()[..], [Action::Ask { message, .. }] if matches!(message.body, Body::Accept { .. }))
+    );
+    for (millis, begins_again) in [(2_000, false), (3_000, true)] {
+        proposer.on_tick(at(millis));
+        assert_eq!(!proposer.take_actions().is_empty(), begins_again, "at {millis} ms");
+    }
+}
