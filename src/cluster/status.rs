@@ -28,7 +28,6 @@ pub trait ClusterAdmin: Send + Sync + 'static {
 }
 
 /// A peer's `store.value_size_max`.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct ValueBound {
     pub(crate) node: NodeId,
@@ -48,7 +47,6 @@ pub trait StatusSource: Send + Sync + 'static {
     }
 
     /// The live peer that allows the smallest values.
-    #[doc(hidden)]
     fn lowest_value_bound(&self) -> Option<ValueBound> {
         None
     }

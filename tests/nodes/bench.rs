@@ -173,6 +173,6 @@ async fn a_short_run_writes_no_more_keys_than_it_has_time_for() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_value_that_the_node_would_not_take_is_bad_usage() {
     let cluster = Cluster::start(1).await;
-    let output = bench(&cluster.nodes[0].socket(), &["--size", "2MiB", "--keys", "10"]).output().unwrap();
+    let output = bench(&cluster.nodes[0].socket(), &["--size", "9MiB", "--keys", "10"]).output().unwrap();
     assert_eq!((output.status.code(), output.stdout.len()), (Some(2), 0), "{}", err(&output));
 }

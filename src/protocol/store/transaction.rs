@@ -15,7 +15,6 @@ use crate::types::{Ballot, Key};
 /// The most keys of one transaction.
 pub const TRANSACTION_KEYS_MAX: usize = 131_072;
 /// The most keys of a transaction below protocol level 14 (`ProtocolLevel::MANY_KEYS`). Work that can be split stays within this.
-#[doc(hidden)]
 pub const BASELINE_KEYS_MAX: usize = 16_384;
 /// The most conditions, and the most changes of one branch.
 pub const TRANSACTION_PARTS_MAX: usize = 2 * TRANSACTION_KEYS_MAX;
@@ -114,8 +113,8 @@ impl Transaction {
         self.has_more_keys_than(SMALL_KEYS_MAX) || (self.weight() > SMALL_BYTES_MAX && self.size().1 > SMALL_BYTES_MAX)
     }
 
-    /// It counts no further than it has to.
-    #[doc(hidden)]
+    /// Whether it has more than `count` different keys. It counts no further than it has to.
+    #[must_use]
     pub fn has_more_keys_than(&self, count: usize) -> bool {
         let mut seen = BTreeSet::new();
         self.key_mentions().count() > count && self.key_mentions().any(|key| seen.insert(key) && seen.len() > count)

@@ -124,9 +124,9 @@ async fn what_is_too_large_or_malformed_is_refused() {
     assert_eq!(invalid(shard.put("", "v").await), InvalidInput::EmptyKey);
     assert!(invalid(shard.put(&"k".repeat(16 * 1024 + 1), "v").await).is_too_large());
     assert!(invalid(shard.put("k", vec![0; 8 * 1024 * 1024 + 1]).await).is_too_large());
-    shard.put(&"k".repeat(1024), vec![0; 1024 * 1024]).await.unwrap();
+    shard.put(&"k".repeat(16 * 1024), vec![0; 8 * 1024 * 1024]).await.unwrap();
     let append = Update::always(Change::Append(Value::from("x")));
-    let outcome = shard.update(&key(&"k".repeat(1024)), append, None).await.unwrap();
+    let outcome = shard.update(&key(&"k".repeat(16 * 1024)), append, None).await.unwrap();
     assert!(matches!(outcome.verdict, Verdict::Invalid(_)));
 }
 
