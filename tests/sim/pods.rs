@@ -91,6 +91,8 @@ pub(crate) struct Pods {
     pub(crate) weather: Arc<SeededWeather>,
     pub(crate) random: StdRng,
     pub(crate) settings: Settings,
+    /// Of the nodes that start from now on.
+    pub(crate) memory_max: Option<u64>,
     network: Arc<memory::Network>,
 }
 
@@ -112,7 +114,7 @@ impl Pods {
         };
         let all = settings.voters + settings.observers;
         let (pods, network) = ((0..all).map(pod).collect(), memory::Network::with_model(weather.clone()));
-        let mut world = Self { pods, weather, random, settings, network };
+        let mut world = Self { pods, weather, random, settings, memory_max: None, network };
         for place in 0..all {
             world.boot(place);
             // Addresses are given in the order of joining.
@@ -141,6 +143,7 @@ impl Pods {
         (self.settings.configure)(&mut config);
         let mut setup = Setup::from(config);
         setup.copy_size_max = self.settings.copy_size_max;
+        setup.memory_max = self.memory_max;
         let (sender, mut questions) = mpsc::unbounded_channel::<Question>();
         (pod.shared, pod.questions) = (Shared::default(), Some(sender));
         let (shared, disk, network) = (pod.shared.clone(), pod.disk.mount(), Network::Memory(self.network.clone()));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use outrigger::store::transaction::TRANSACTION_KEYS_MAX;
+use outrigger::store::transaction::BASELINE_KEYS_MAX;
 
 use crate::socket::support::{Node, VALUE_BYTES_MAX};
 
@@ -99,8 +99,8 @@ async fn every_member_can_be_picked_and_none_is_taken_twice() {
 /// A plain `SORT` was told that a script touches too many keys.
 #[tokio::test]
 async fn a_sort_of_too_many_keys_is_told_so_by_name() {
-    let node = Node::start().await;
-    let ids: String = (0..TRANSACTION_KEYS_MAX).map(|id| format!(" {id}")).collect();
+    let node = Node::with_little_memory().await;
+    let ids: String = (0..BASELINE_KEYS_MAX).map(|id| format!(" {id}")).collect();
     let answer = said(&node, &format!("RPUSH ids{ids}; SORT ids BY weight:* LIMIT 0 1")).await;
-    assert!(answer.contains("-ERR SORT touches at most 131072 keys") && answer.contains("BY"), "{answer}");
+    assert!(answer.contains("-ERR SORT touches at most 16384 keys") && answer.contains("BY"), "{answer}");
 }

@@ -1,6 +1,6 @@
 //! `EVAL` and its kin. The answers are those of `redis-server`, where the opposite is not said.
 
-use outrigger::store::transaction::TRANSACTION_KEYS_MAX;
+use outrigger::store::transaction::BASELINE_KEYS_MAX;
 
 use crate::socket::access::{READER, Tenants};
 use crate::socket::support::{Node, answers, local};
@@ -318,11 +318,11 @@ async fn bits_structs_and_messagepack_are_there_within_bounds() {
 #[tokio::test]
 #[ignore = "long"]
 async fn a_script_uses_keys_that_it_was_not_given_up_to_the_limit() {
-    let node = Node::start().await;
+    let node = Node::with_little_memory().await;
     let follow = r#"SET a b; SET b 7; EVAL "return redis.call('incr', redis.call('get', 'a'))" 0; GET b"#;
     assert_eq!(node.typed(follow).await, "+OK +OK :8 $1 8");
     let fill = |count| format!(r#"EVAL "for n = 1, {count} do redis.pcall('set', n, n) end" 1 a; DBSIZE"#);
-    for count in [TRANSACTION_KEYS_MAX + 1, 1_000_000] {
+    for count in [BASELINE_KEYS_MAX + 1, 1_000_000] {
         let got = node.typed(&fill(count)).await;
         assert!(got.starts_with("-ERR a script or transaction touches at most") && got.ends_with(" :2"), "{got}");
     }

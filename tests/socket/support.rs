@@ -160,6 +160,12 @@ impl Node {
         Self::start_as(replicator, |config| config, setup).await
     }
 
+    /// A node whose memory allows transactions of 16,384 keys, which a debug build reaches in time.
+    pub(crate) async fn with_little_memory() -> Self {
+        let setup = Setup { memory: MemoryBounds::of(Some(128 << 20)), ..Setup::default() };
+        Self::start_as(local, |config| config, setup).await
+    }
+
     pub(crate) async fn start_as(
         replicator: impl FnOnce(&Arc<Manager>) -> Arc<dyn Replicator>,
         change: impl FnOnce(api::Config) -> api::Config,

@@ -71,6 +71,14 @@ pub(super) fn run_on_a_replica(world: &mut Pods) {
 
 /// The steps of a large write kept its home from sending heartbeats, so the pod cancelled it at one home after the other.
 pub(super) fn outlast_a_pause(world: &mut Pods) {
+    // That allows a transaction 16,384 keys.
+    world.memory_max = Some(128 << 20);
+    for voter in 0..VOTERS {
+        world.kill(voter);
+        world.boot(voter);
+        world.pass(2 * IDLE_LIMIT);
+        world.until_ready(world.pods.len());
+    }
     let mut pod = world.connect(POD);
     expect(world, &mut pod, "RPUSH list first", &["1"]);
     slow_links(world);
@@ -86,7 +94,7 @@ pub(super) fn outlast_a_pause(world: &mut Pods) {
     // This one leaves no room for a receipt, so the pod runs it. No other home is asked, and the first one's time is not held against it.
     slow_links(world);
     let requests_before = world.weather.traffic(&world.name(POD)).0;
-    pod.send(&script_of_keys(131_072));
+    pod.send(&script_of_keys(16_384));
     pause_voters(world, Duration::from_millis(2_100));
     let (reply, _) = last_reply(world, &mut pod, 1, "the widest script");
     let requests = world.weather.traffic(&world.name(POD)).0 - requests_before;
