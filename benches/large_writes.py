@@ -5,9 +5,11 @@
 
 All nodes have the chart's 1 GiB. The other pod sends a SET, a script and a GET, each 50 times a second on keys of its own.
 Prints the medians of the rounds as Markdown, and ends with status 1 after an error. BINARY and ROUNDS may be set.
+Arguments pick the rows whose names contain them.
 """
 
 import re
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -39,6 +41,14 @@ def jobs(key: str) -> tuple[Commands, Commands]:
     return [], 5 * push_and_pop
 
 
+def on_values(command: str, count: int) -> Callable[[str], tuple[Commands, Commands]]:
+    def row(key: str) -> tuple[Commands, Commands]:
+        keys = [f"{key}{n}" for n in range(count)]
+        return [["SET", each, VALUE] for each in keys], [[command, *keys]]
+
+    return row
+
+
 def drain(key: str) -> tuple[Commands, Commands]:
     ids = [str(n) for n in range(JOBS)]
     return [*(f"HSET {key}{n} data 1" for n in ids), ["RPUSH", key, *ids]], [["EVAL", DRAIN, "1", key]]
@@ -53,6 +63,9 @@ def trim(key: str) -> tuple[Commands, Commands]:
 ROWS: dict[str, Callable[[str], tuple[Commands, Commands]]] = {
     "ten `SET`s of 8 MiB": values,
     "five jobs of 8 MiB are pushed and popped": jobs,
+    "`MGET` of seven values of 8 MiB": on_values("MGET", 7),
+    "`EXISTS` of 30 such values": on_values("EXISTS", 30),
+    "`DEL` of 30 such values": on_values("DEL", 30),
     "a script deletes 90,000 keys": drain,
     "a tenth of a sorted set of a million is removed": trim,
 }
@@ -93,6 +106,8 @@ def peak_mib(pid: int) -> int:
 def main() -> None:
     print("| | takes | longest `SET` | longest script | longest `GET` | most memory of a node |\n" + "| --- " * 6 + "|")
     for name, row in ROWS.items():
+        if not any(part in name for part in sys.argv[1:] or [""]):
+            continue
         with Cluster(BINARY, 2) as cluster:
             cluster.environment["OUTRIGGER__NODE__MEMORY_MAX"] = "1GiB"
             cluster.start_all()

@@ -60,6 +60,7 @@ pub use outrigger_protocol::store::{
 pub(crate) use outrigger_protocol::store::{ShardFigures, recent};
 pub use shard::applier::APPLIERS;
 pub use shard::backup::{COPY_FREE_BYTES_MIN, ShardCopy};
+pub(crate) use shard::bounded_rows::{BoundedRows, LargeValues};
 pub use shard::context::{APPLY_BACKLOG_BYTES_MAX, APPLY_BACKLOG_FRAMES_MAX};
 pub use shard::cursor::KeyPage;
 pub use shard::frames::{APPLY_BATCH_BYTES_SOFT_MAX, APPLY_BATCH_FRAMES_MAX};

@@ -131,6 +131,11 @@ pub(in crate::api) fn is_heavy(bytes: usize) -> bool {
     bytes > LIGHT_BYTES_MAX
 }
 
+/// What the number of its keys adds to the size of a command.
+pub(in crate::api) fn key_overhead_bytes(keys: usize) -> usize {
+    if keys > SMALL_KEYS_MAX { keys * KEY_COST_BYTES } else { 0 }
+}
+
 impl Load {
     pub(in crate::api) fn new(
         pools: &Pools,
@@ -232,8 +237,7 @@ impl Load {
         } else {
             local_bytes
         };
-        let key_overhead = if key_count > SMALL_KEYS_MAX { key_count * KEY_COST_BYTES } else { 0 };
-        demand.bytes.max(stored_bytes) + key_overhead
+        demand.bytes.max(stored_bytes) + key_overhead_bytes(key_count)
     }
 
     /// The command's size estimate, reading the shard's file on another thread if necessary.

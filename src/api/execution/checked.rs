@@ -6,20 +6,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::sync::oneshot;
 
 use super::command::Address;
 use super::service::Service;
 use crate::api::admission::budget::{Deadline, READ_STEPS, TimeSlice, copy_steps};
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
+use crate::replication::quorum::RoundOptions;
 use crate::replication::register::{CHECK_KEYS_MAX, CheckOutcome, OnConflict, ReadVersion};
 use crate::store::transaction::{BASELINE_KEYS_MAX, Transaction, TransactionOutcome};
 use crate::store::update::{Condition, Row};
 use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Key, ShardId};
 
-/// The most bytes of values that one read has checked. Replicas load a row to see its version, so more must wait for admission.
-const CHECKED_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The most bytes of values that one read has checked beside a replica before 0.5.0, which loads a row to see its version.
+const OLDER_CHECKED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// After this many failed checks, a read takes all its keys to a round.
 const CHECKS_MAX: usize = 3;
 
@@ -33,12 +35,16 @@ pub(in crate::api) enum SnapshotRead {
     KeyByKey,
     /// Its round has lost to those of other nodes.
     Contended,
+    /// The version of each key's value. The values are large, and were [left](IfWithheld::Leave) on the replicas.
+    Versions(Vec<Option<Ballot>>),
 }
 
-impl SnapshotRead {
-    pub(in crate::api) fn into_rows(self) -> Option<FoundRows> {
-        if let Self::Found(rows) = self { Some(rows) } else { None }
-    }
+/// What a read of several keys does if the replicas withhold their values (rule 30 of docs/protocol.md).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::api) enum IfWithheld {
+    Load,
+    /// The caller needs only their versions, or would rather have a replica run its commands.
+    Leave,
 }
 
 /// Committed rows of this node's copy, and what is needed to confirm them.
@@ -135,7 +141,8 @@ impl ReadSet {
         if self.bytes > pool.allowance() {
             self.reservation.get_or_insert_with(|| pool.reservation_for(&shard.org)).resize(self.bytes).ok()?;
         }
-        (self.bytes <= CHECKED_BYTES_MAX).then_some(())
+        let has_older_replica = || service.peers.get().is_some_and(|peers| peers.has_older_replica(shard));
+        (self.bytes <= OLDER_CHECKED_BYTES_MAX || !has_older_replica()).then_some(())
     }
 }
 
@@ -206,10 +213,11 @@ impl Service {
         keys: &[Key],
         at_hand: Option<ReadSet>,
         timeout: Option<Duration>,
+        if_withheld: IfWithheld,
     ) -> Result<SnapshotRead, ApiError> {
-        match self.try_read_snapshot(shard, keys, at_hand, timeout).await? {
+        match self.try_read_snapshot(shard, keys, at_hand, timeout, if_withheld).await? {
             Some(read) => Ok(read),
-            None => Box::pin(self.read_by_round(shard, keys, timeout)).await,
+            None => Box::pin(self.read_by_round(shard, keys, timeout, if_withheld)).await,
         }
     }
 
@@ -220,6 +228,7 @@ impl Service {
         keys: &[Key],
         mut at_hand: Option<ReadSet>,
         timeout: Option<Duration>,
+        if_withheld: IfWithheld,
     ) -> Result<Option<SnapshotRead>, ApiError> {
         let deadline = self.deadline(timeout.unwrap_or_else(|| self.default_transaction_timeout(keys.len(), 0)));
         let time_left = || timeout.map(|_| deadline.replication_timeout());
@@ -244,12 +253,12 @@ impl Service {
                 if wanted.len() > BASELINE_KEYS_MAX && self.replicator.is_remote(shard) {
                     // Several rounds bring the rows here, and the next check finds whether they are of one moment.
                     for part in wanted.chunks(BASELINE_KEYS_MAX) {
-                        Box::pin(self.read_by_round(shard, part, time_left())).await?;
+                        Box::pin(self.read_by_round(shard, part, time_left(), IfWithheld::Load)).await?;
                     }
                     needs_round.clear();
                     continue;
                 }
-                let found = match Box::pin(self.read_by_round(shard, &wanted, time_left())).await? {
+                let found = match Box::pin(self.read_by_round(shard, &wanted, time_left(), IfWithheld::Load)).await? {
                     SnapshotRead::Found(found) => found,
                     other => return Ok(Some(other)),
                 };
@@ -266,7 +275,7 @@ impl Service {
                 }
             }
         }
-        Box::pin(self.read_by_round(shard, keys, time_left())).await.map(Some)
+        Box::pin(self.read_by_round(shard, keys, time_left(), if_withheld)).await.map(Some)
     }
 
     async fn read_by_round(
@@ -274,8 +283,9 @@ impl Service {
         shard: &ShardId,
         keys: &[Key],
         timeout: Option<Duration>,
+        if_withheld: IfWithheld,
     ) -> Result<SnapshotRead, ApiError> {
-        let read = self.propose_read(shard, keys, timeout).await?;
+        let read = self.propose_read(shard, keys, timeout, if_withheld).await?;
         if let SnapshotRead::Found(rows) = &read {
             self.remember_absences(shard, keys, rows);
         }
@@ -288,6 +298,7 @@ impl Service {
         shard: &ShardId,
         keys: &[Key],
         timeout: Option<Duration>,
+        if_withheld: IfWithheld,
     ) -> Result<SnapshotRead, ApiError> {
         if keys.len() > BASELINE_KEYS_MAX {
             return Ok(SnapshotRead::KeyByKey);
@@ -299,7 +310,15 @@ impl Service {
             return Ok(row.map_or(SnapshotRead::Contended, |row| SnapshotRead::Found(vec![row; keys.len()])));
         }
         let read = Transaction::read(distinct.iter().copied().cloned());
-        match self.try_transact(shard, read, timeout, OnConflict::ReturnToCaller).await {
+        let (versions_tx, mut versions_rx) = oneshot::channel();
+        let options = (if_withheld == IfWithheld::Leave)
+            .then(|| Box::new(RoundOptions { versions_tx: Some(versions_tx), ..RoundOptions::default() }));
+        let read = self.try_transact_with(shard, read, timeout, OnConflict::ReturnToCaller, options).await;
+        if let Ok(versions) = versions_rx.try_recv() {
+            let versions: BTreeMap<_, _> = distinct.into_iter().zip(versions).collect();
+            return Ok(SnapshotRead::Versions(keys.iter().map(|key| *versions.get(key)?).collect()));
+        }
+        match read {
             Ok(Err(_)) => Ok(SnapshotRead::Contended),
             Ok(Ok(read)) => Ok(SnapshotRead::Found(rows_of(keys, distinct, read))),
             Err(why) if rules_out_transaction(&why) => Ok(SnapshotRead::KeyByKey),

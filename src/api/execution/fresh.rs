@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use super::checked::{ReadSet, SnapshotRead};
+use super::checked::{IfWithheld, ReadSet, SnapshotRead};
 use super::command::{Address, ClientGet, Consistency, Get, ReadConsistency};
 use super::service::Service;
 use crate::api::error::ApiError;
@@ -75,12 +75,12 @@ impl Service {
         timeout: Option<Duration>,
         read_contended: impl Fn() -> F,
     ) -> Result<Option<Option<Row>>, ApiError> {
-        match self.read_fresh(&at.shard, std::slice::from_ref(&at.key), None, timeout).await? {
+        match self.read_fresh(&at.shard, std::slice::from_ref(&at.key), None, timeout, IfWithheld::Load).await? {
             Some(SnapshotRead::Found(mut rows)) => Ok(rows.pop()),
             Some(SnapshotRead::Contended) => {
                 Box::pin(self.unless_majority_lost(&at.shard, 1, timeout, read_contended)).await
             }
-            Some(SnapshotRead::KeyByKey) | None => Ok(None),
+            Some(SnapshotRead::KeyByKey | SnapshotRead::Versions(_)) | None => Ok(None),
         }
     }
 
@@ -123,6 +123,7 @@ impl Service {
         keys: &[Key],
         mut at_hand: Option<ReadSet>,
         timeout: Option<Duration>,
+        if_withheld: IfWithheld,
     ) -> Result<Option<SnapshotRead>, ApiError> {
         if at_hand.is_none() {
             // No replica knows of a local write.
@@ -141,10 +142,12 @@ impl Service {
         let unleased = at_hand.as_ref().map_or(keys.len(), ReadSet::unconfirmed);
         let refused =
             || ApiError::NoQuorum(format!("too many replicas of {shard} refuse to vouch; `outrigger status` says why"));
-        let attempt =
-            || self.try_read_snapshot(shard, keys, at_hand.take(), timeout).map(|read| read?.ok_or_else(refused));
+        let attempt = || {
+            self.try_read_snapshot(shard, keys, at_hand.take(), timeout, if_withheld)
+                .map(|read| read?.ok_or_else(refused))
+        };
         let read = Box::pin(self.unless_majority_lost(shard, unleased, timeout, attempt)).await?;
-        if matches!(read, Some(SnapshotRead::Found(_))) {
+        if matches!(read, Some(SnapshotRead::Found(_) | SnapshotRead::Versions(_))) {
             self.metrics.fresh_reads.by_majority.increment(unleased as u64);
         }
         Ok(read)

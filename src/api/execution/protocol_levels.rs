@@ -53,9 +53,11 @@ impl Service {
         transaction: Option<&Transaction>,
     ) -> Result<(), ApiError> {
         let for_size = transaction.and_then(level_needed_for_size);
-        let highest =
-            changes.into_iter().filter_map(|(key, change)| level_needed_by(key, change)).chain(for_size).max();
-        match highest.filter(|(level, _)| self.replicator.protocol_level() < *level) {
+        let present = self.replicator.protocol_level();
+        // No single change needs more than streams do.
+        let changes = changes.into_iter().take_while(|_| present < ProtocolLevel::STREAMS);
+        let highest = changes.filter_map(|(key, change)| level_needed_by(key, change)).chain(for_size).max();
+        match highest.filter(|(level, _)| present < *level) {
             Some((level, what)) => Box::pin(self.require_protocol(level, what)).await,
             None => Ok(()),
         }

@@ -13,7 +13,7 @@ use crate::api::access::Permission;
 use crate::api::access::caller::{Caller, QuotaCharge};
 use crate::api::access::limits::growth;
 use crate::api::admission::budget::Stop;
-use crate::api::admission::load::{Demand, LoadPermit, MULTI_KEY_ROW_FACTOR};
+use crate::api::admission::load::{Demand, LoadPermit, MULTI_KEY_ROW_FACTOR, key_overhead_bytes};
 use crate::api::admission::work_memory::{MemoryUse, WorkMemory, replication_bytes};
 use crate::api::error::{ApiError, Written};
 use crate::replication::quorum::RoundOptions;
@@ -82,13 +82,24 @@ impl Service {
         timeout: Option<Duration>,
         on_conflict: OnConflict,
     ) -> Result<Result<TransactionOutcome, Contended>, ApiError> {
+        self.try_transact_with(shard, transaction, timeout, on_conflict, None).await
+    }
+
+    pub(super) async fn try_transact_with(
+        &self,
+        shard: &ShardId,
+        transaction: Transaction,
+        timeout: Option<Duration>,
+        on_conflict: OnConflict,
+        options: Option<Box<RoundOptions>>,
+    ) -> Result<Result<TransactionOutcome, Contended>, ApiError> {
         check(&transaction)?;
         let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
         // The reservation is held until the transaction has ended.
         let reservation = self.pools.work.new_reservation();
         let mut load_permit = self.admit_and_reserve(demand(shard, &keys, &transaction, timeout), &reservation).await?;
         let timeout = self.timeout_after_admission(timeout, keys.len(), &load_permit);
-        self.transact_admitted(&mut load_permit, shard, transaction, timeout, on_conflict, None).await
+        self.transact_admitted(&mut load_permit, shard, transaction, timeout, on_conflict, options).await
     }
 
     /// Waits for the admission of a transaction by its size, and raises `reservation` to the memory that it needs.
@@ -201,6 +212,8 @@ impl Caller {
 /// Reserves the memory for a transaction: for the copies that replication makes, and for the rows. `estimated_bytes` is the size for which
 /// it was admitted.
 fn reserve_memory(reservation: &WorkMemory, rows: usize, estimated_bytes: usize) -> Result<(), Stop> {
+    // That includes a cost for many keys, which `replication_bytes` counts in its own way.
+    let estimated_bytes = estimated_bytes.saturating_sub(key_overhead_bytes(rows));
     // Both are requested even if the first fails, so that one wait for memory covers both.
     let for_replication = reservation.reserve(MemoryUse::Replication, replication_bytes(rows, estimated_bytes));
     // Admission multiplies the size of stored rows by this factor, because they are sent several times. Dividing undoes that.

@@ -97,6 +97,7 @@ impl MultiAndLogin {
                 line: "NOAUTH the AUTH of this connection failed, so its keys are in no shard: AUTH or RESET first"
                     .to_owned(),
                 label: "unauthorized",
+                cause: None,
             });
         }
         // `EXEC` with arguments is an error, and also discards the open transaction.

@@ -162,17 +162,19 @@ impl<'c> Limits<'c> {
 pub(super) struct Refusal {
     pub(super) line: String,
     pub(super) label: &'static str,
+    /// The node's own error, if the refusal was made from one.
+    pub(super) cause: Option<Box<ApiError>>,
 }
 
 impl Refusal {
     pub(super) fn new(line: impl Into<String>) -> Self {
-        Self { line: line.into(), label: "invalid-request" }
+        Self { line: line.into(), label: "invalid-request", cause: None }
     }
 }
 
 impl From<ApiError> for Refusal {
     fn from(error: ApiError) -> Self {
-        Self { line: error.resp_line(), label: error.row().label }
+        Self { line: error.resp_line(), label: error.row().label, cause: Some(Box::new(error)) }
     }
 }
 

@@ -56,7 +56,10 @@ impl Connection {
         let Some(way) = way else { return StartResult::Deferred(request) };
         let needs_data = matches!(request, Request::OnKey(..) | Request::Exclusive(_));
         if needs_data && self.refuses_as_loading() {
-            self.refuse_request(request, &Refusal { line: format!("LOADING {RESTORING_MESSAGE}"), label: "busy" });
+            self.refuse_request(
+                request,
+                &Refusal { line: format!("LOADING {RESTORING_MESSAGE}"), label: "busy", cause: None },
+            );
             return StartResult::Started;
         }
         if self.is_after_unknown && request.may_have_effect() {

@@ -12,10 +12,9 @@ use super::workspace::Workspace;
 use crate::api::admission::budget::Stop;
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
-use crate::api::execution::element_sizes::element_bytes_max;
 use crate::collections::paged::PageSource;
 use crate::collections::{Malformed, RawCollection};
-use crate::types::{InvalidInput, Value, ValueType};
+use crate::types::{Value, ValueType};
 
 /// This many bytes can be copied within the usual timeout of a command.
 const SHORT_TIMEOUT_BYTES_MAX: usize = 256 * 1024;
@@ -45,12 +44,6 @@ impl Workspace<'_> {
             self.page_reader().write(changed_pages);
         }
         Ok(value)
-    }
-
-    /// Fails if an element is too long, as one from a script or a dump can be.
-    pub(super) fn check_element_size(&self, bytes: usize) -> Result<(), ApiError> {
-        let max = self.buffer.value_bytes_max();
-        if bytes > element_bytes_max(max) { Err(InvalidInput::ValueTooLarge { bytes, max }.into()) } else { Ok(()) }
     }
 
     /// Stops the command unless it has the longer timeout of a large transaction. The command is then run again with that timeout.

@@ -1,8 +1,8 @@
 //! Answers a *run*: consecutive reads of one connection and one shard, which see one moment.
 //!
 //! Their rows are confirmed together (`execution/checked.rs`). If rounds lose to writers, the rows are read between the writers' batches, or
-//! one after the other if they are too many for that. A node without a copy sends the first read that needs pages to a replica, with all behind
-//! it (`replica_reads.rs`).
+//! one after the other if they are too many for that. A node without a copy sends the first read that needs pages or large values to a
+//! replica, with all behind it (`replica_reads.rs`).
 
 use bytes::BytesMut;
 
@@ -19,7 +19,7 @@ use crate::api::access::Permission;
 use crate::api::admission::budget::{SMALL_STEPS_MAX, TimeSlice, copy_steps};
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, known_label};
-use crate::api::execution::checked::{FoundRows, ReadSet, SnapshotRead, rules_out_transaction};
+use crate::api::execution::checked::{FoundRows, IfWithheld, ReadSet, SnapshotRead, rules_out_transaction};
 use crate::api::execution::command::{Address, Consistency, ReadConsistency};
 use crate::api::execution::executor::{FORWARDED_BYTES_MAX, is_outage, retry_in_outage};
 use crate::api::execution::remote::messages::{SentRead, SentReply};
@@ -131,6 +131,8 @@ pub(super) enum RowSource {
     NextSnapshot,
     Snapshot(std::vec::IntoIter<Option<Row>>),
     OneByOne,
+    /// The keys have these versions, and their values are too large to be brought here.
+    Versions(Vec<Option<Ballot>>),
     /// A replica runs them. These replies have come so far.
     Replica(std::vec::IntoIter<SentReply>),
     Failed(ApiError),
@@ -164,7 +166,7 @@ impl Context {
             .then(|| shard.into_owned())
     }
 
-    /// What these keys held at one moment. They are already charged to the rate limit. `None` if they have to be read one by one.
+    /// What these keys held at one moment. They are already charged to the rate limit.
     ///
     /// In an outage a quorum read waits, if the shard has workers. A fresh one goes on key by key, with local reads.
     pub(super) async fn read_snapshot(
@@ -172,49 +174,62 @@ impl Context {
         shard: &ShardId,
         keys: &[Key],
         at_hand: Option<ReadSet>,
-    ) -> Result<Option<FoundRows>, ApiError> {
+        if_withheld: IfWithheld,
+    ) -> Result<SnapshotRead, ApiError> {
         self.caller.check(Permission::Read(shard))?;
         let service = self.caller.service();
         let read_contended = || Box::pin(self.read_contended(shard, keys));
         if self.read_consistency_of(shard) != ReadConsistency::Quorum {
-            let read = match service.read_fresh(shard, keys, at_hand, None).await? {
+            let read = match service.read_fresh(shard, keys, at_hand, None, if_withheld).await? {
                 Some(SnapshotRead::Contended) => {
                     Box::pin(service.unless_majority_lost(shard, keys.len(), None, read_contended)).await?
                 }
-                read => read.map(SnapshotRead::into_rows),
+                read => read,
             };
             if read.is_none() {
                 self.read_consistency = ReadConsistency::Local;
             }
-            return Ok(read.flatten());
+            return Ok(read.unwrap_or(SnapshotRead::KeyByKey));
         }
         let at_hand = &parking_lot::Mutex::new(at_hand);
         let attempt = |timeout| async move {
             let at_hand = at_hand.lock().take();
-            match service.read_snapshot(shard, keys, at_hand, timeout).await? {
+            match service.read_snapshot(shard, keys, at_hand, timeout, if_withheld).await? {
                 SnapshotRead::Contended => read_contended().await,
-                read => Ok(read.into_rows()),
+                read => Ok(read),
             }
         };
         let Some(wait) = self.shared.executor.outage_wait(shard) else { return attempt(None).await };
         Box::pin(retry_in_outage(service, self.caller.client_probe(), wait, |timeout| attempt(Some(timeout)))).await
     }
 
-    /// `None` if the keys do not fit a transaction. Also for one key, whose own read need not wait behind a long command.
-    async fn read_contended(&self, shard: &ShardId, keys: &[Key]) -> Result<Option<FoundRows>, ApiError> {
+    /// `KeyByKey` also for one key, whose own read need not wait behind a long command.
+    async fn read_contended(&self, shard: &ShardId, keys: &[Key]) -> Result<SnapshotRead, ApiError> {
         if keys.len() > BASELINE_KEYS_MAX || (keys.len() == 1 && !self.shared.executor.may_queue(shard)) {
-            return Ok(None);
+            return Ok(SnapshotRead::KeyByKey);
         }
         match self.shared.executor.read_contended(&self.caller, shard, keys, None).await {
-            Err(why) if rules_out_transaction(&why) => Ok(None),
-            read => read.map(Some),
+            Err(why) if rules_out_transaction(&why) => Ok(SnapshotRead::KeyByKey),
+            read => read.map(SnapshotRead::Found),
         }
     }
 
-    pub(super) async fn next_snapshot(&mut self, shard: &ShardId, keys: &[Key], at_hand: Option<ReadSet>) -> RowSource {
-        match self.read_snapshot(shard, keys, at_hand).await {
-            Ok(Some(rows)) => RowSource::Snapshot(rows.into_iter()),
-            Ok(None) => RowSource::OneByOne,
+    /// `sent` are the commands of the run, if a replica may run them.
+    pub(super) async fn next_snapshot(
+        &mut self,
+        shard: &ShardId,
+        keys: &[Key],
+        at_hand: Option<ReadSet>,
+        sent: &[SentRead],
+    ) -> RowSource {
+        let may_leave = keys.len() > 1 && !sent.is_empty() && self.caller.service().reads_on_replicas(shard);
+        match self
+            .read_snapshot(shard, keys, at_hand, if may_leave { IfWithheld::Leave } else { IfWithheld::Load })
+            .await
+        {
+            Ok(SnapshotRead::Found(rows)) => RowSource::Snapshot(rows.into_iter()),
+            Ok(SnapshotRead::Versions(versions)) => RowSource::Versions(versions),
+            Ok(SnapshotRead::KeyByKey | SnapshotRead::Contended) => RowSource::OneByOne,
             Err(why) => RowSource::Failed(why),
         }
     }
@@ -222,7 +237,7 @@ impl Context {
     /// The replies to all reads of a connection's run, in order.
     pub(super) async fn answer_run(mut self, mut run: ReadRun, mut source: RowSource) -> CommandResponse {
         if let Some(draft) = run.draft.take() {
-            source = self.next_snapshot(&run.shard, &run.keys, run.rows.take()).await;
+            source = self.next_snapshot(&run.shard, &run.keys, run.rows.take(), &run.sent).await;
             if matches!(&source, RowSource::Snapshot(rows) if draft.rests_on(rows.as_slice())) {
                 return CommandResponse {
                     encoded_reply: draft.confirm(&self.shared.statistics),
@@ -255,7 +270,7 @@ impl Context {
         let mut keys_left = keys.as_slice();
         for (index, command) in commands.into_iter().enumerate() {
             if matches!(source, RowSource::NextSnapshot) {
-                source = self.next_snapshot(&shard, keys_left, rows.take()).await;
+                source = self.next_snapshot(&shard, keys_left, rows.take(), &sent).await;
             }
             if let Some(unanswered) = sent.get(index..).filter(|unanswered| !unanswered.is_empty())
                 && self.is_for_replica(&shard, &source, &command)
@@ -306,6 +321,7 @@ impl Context {
     fn is_for_replica(&self, shard: &ShardId, source: &RowSource, command: &RunCommand) -> bool {
         match source {
             RowSource::Replica(replies) => return replies.len() == 0,
+            RowSource::Versions(_) => return true,
             RowSource::Snapshot(rows)
                 if command.read.needs_pages(rows.as_slice().get(..command.keys).unwrap_or_default()) => {}
             // Reads have become local if no majority answers.
@@ -333,7 +349,7 @@ impl Context {
                 out.extend_from_slice(&encoded);
                 return Ok(error.as_deref().and_then(known_label));
             }
-            RowSource::NextSnapshot | RowSource::OneByOne => None,
+            RowSource::NextSnapshot | RowSource::OneByOne | RowSource::Versions(_) => None,
             RowSource::Snapshot(rows) => Some(rows.take(keys.len()).collect()),
         };
         let address =

@@ -233,10 +233,13 @@ impl Context {
             return RowSource::NextSnapshot;
         }
         let mut early = self.clone();
-        let (_, source) = tokio::join!(followed, early.next_snapshot(&run.shard, &run.keys, None));
+        let (_, source) = tokio::join!(followed, early.next_snapshot(&run.shard, &run.keys, None, &run.sent));
         let service = self.caller.service();
-        if let (RowSource::Snapshot(rows), Some(first_key)) = (&source, run.keys.first())
-            && run.needs_pages(rows.as_slice())
+        let is_for_replica = match &source {
+            RowSource::Snapshot(rows) => run.needs_pages(rows.as_slice()),
+            other => matches!(other, RowSource::Versions(_)),
+        };
+        if let Some(first_key) = run.keys.first().filter(|_| is_for_replica)
             && service.reads_on_replicas(&run.shard)
             && let Some(replies) = service
                 .read_where_followed(&run.shard, first_key, self.read_request(&run.shard, &run.sent, &source))

@@ -86,13 +86,17 @@ fn transaction_of(operations: Vec<Operation>) -> CommandFn {
 impl Context {
     /// `source` has the rows of the reads, if this node has confirmed them.
     pub(super) fn read_request(&self, shard: &ShardId, reads: &[SentRead], source: &RowSource) -> ReadRequest {
-        let rows = if let RowSource::Snapshot(rows) = source { rows.as_slice() } else { &[] };
+        let confirmed = match source {
+            RowSource::Snapshot(rows) => rows.as_slice().iter().map(|row| row.as_ref().map(|row| row.upd)).collect(),
+            RowSource::Versions(versions) => versions.clone(),
+            _ => Vec::new(),
+        };
         ReadRequest {
             keyspace: self.keyspace.pack(),
             is_resp3: self.version == Version::Resp3,
             may_use_leases: self.read_consistency_of(shard) != ReadConsistency::Quorum,
             reads: reads.to_vec(),
-            confirmed: rows.iter().map(|row| row.as_ref().map(|row| row.upd)).collect(),
+            confirmed,
         }
     }
 

@@ -20,8 +20,7 @@ pub const BASELINE_KEYS_MAX: usize = 16_384;
 pub const TRANSACTION_PARTS_MAX: usize = 2 * TRANSACTION_KEYS_MAX;
 /// The most bytes of a transaction's keys and values together.
 pub const TRANSACTION_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The most bytes of stored values that a transaction's keys may hold when it begins. Every replica reads them, and
-/// sends them with its promise.
+/// The most bytes of stored values that a transaction's keys may hold when it begins. Its proposer loads them all.
 #[doc(hidden)]
 pub const FOUND_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// The most keys of a transaction that is not [large](Transaction::is_large).

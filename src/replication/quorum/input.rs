@@ -22,7 +22,7 @@ use crate::replication::{Decision, Proposal};
 use crate::store;
 use crate::store::digest::Root;
 use crate::store::transaction::{Transaction, TransactionOutcome};
-use crate::store::update::Outcome;
+use crate::store::update::{Outcome, Row};
 use crate::traces::{self, TraceSpan};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
@@ -52,6 +52,8 @@ pub(super) enum Input {
     GetTermsLeft { reply: oneshot::Sender<Duration> },
     /// The rows that parked work needs were read from the shard's file on another thread, or that failed.
     ReadAheadDone { shard: ShardId, result: Result<(), store::Error> },
+    /// The withheld values that were found for the round of this ballot, or why it has to end.
+    ValuesLoaded { ballot: Ballot, loaded: Result<Vec<(Key, Row)>, store::Rejection> },
     /// Commits rows that were fetched from a peer. `done` is dropped if some could not be stored.
     CommitFetchedRows { rows: Vec<(Address, Record)>, done: oneshot::Sender<()> },
     /// The same for rows of a snapshot, which are not journalled. The caller first sends no rows: that is answered once the copy is durably

@@ -7,12 +7,13 @@ use tokio::sync::oneshot;
 use crate::replication::Decision;
 use crate::replication::register::{Bundle, Contended, OnConflict};
 use crate::store::transaction::TransactionOutcome;
-use crate::types::NodeId;
+use crate::store::update::Row;
+use crate::types::{Ballot, Key, NodeId};
 
 /// [`OnChosen`](crate::replication::register::OnChosen), with the transaction's outcome if the replicator can tell it.
 pub(crate) type OnOutcomeChosen = Box<dyn FnOnce(Option<&TransactionOutcome>) + Send + Sync>;
 
-/// Who waits for a transaction, apart from its caller's wait for the decision.
+/// What a transaction's caller wants apart from the decision.
 #[derive(Default)]
 pub(crate) struct RoundOptions {
     pub(crate) on_chosen: Option<OnOutcomeChosen>,
@@ -22,6 +23,10 @@ pub(crate) struct RoundOptions {
     pub(crate) is_forwarded: bool,
     /// Those of these nodes whose copy has to show it before they answer (rule 27 of docs/protocol.md).
     pub(crate) learners: Vec<NodeId>,
+    /// Rows that the caller holds anyway, and that need not be loaded if replicas withhold them (rule 30 of docs/protocol.md).
+    pub(crate) known_rows: Vec<(Key, Row)>,
+    /// For a read whose caller does not want withheld values. It gets the version of each key instead, and the read is rejected.
+    pub(crate) versions_tx: Option<oneshot::Sender<Vec<Option<Ballot>>>>,
 }
 
 pub(crate) enum DecisionSender<T> {

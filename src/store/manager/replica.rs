@@ -7,8 +7,8 @@ use std::sync::{Arc, Weak};
 
 use super::Store;
 use crate::blocking;
-use crate::store::Stored;
 use crate::store::update::Op;
+use crate::store::{BoundedRows, LargeValues, Stored};
 use crate::store::{Error, Frame, Subscriber};
 use crate::types::{Ballot, Key, ShardId};
 
@@ -68,13 +68,29 @@ impl Store {
     }
 
     /// Opens the shard if need be, and reads into memory what its file holds of these keys, so that
-    /// [`Store::committed_row_without_opening`] finds it there.
+    /// [`Store::committed_row_without_opening`] finds it there. That ends after 4 MiB of large values.
     pub async fn read_ahead(&self, id: &ShardId, keys: Vec<Key>) -> Result<(), Error> {
+        self.read_ahead_for_each(id, vec![keys]).await
+    }
+
+    /// [`Store::read_ahead`] for several requests, each with its keys.
+    pub(crate) async fn read_ahead_for_each(&self, id: &ShardId, requests: Vec<Vec<Key>>) -> Result<(), Error> {
         let shard = self.shard(id);
         let read = move || {
             // Open the file, so that the lookups can read it and fill the row cache.
             shard.file()?;
-            keys.iter().try_for_each(|key| shard.committed_row_without_opening(key).map(drop))
+            for keys in requests {
+                let mut rows = BoundedRows::new(LargeValues::IfFew);
+                // Key by key, so that the driver does not wait long for a connection.
+                for key in keys {
+                    match shard.with_reads(|reads| reads.add_to(&mut rows, &key)).flatten() {
+                        Err(_) if shard.is_closed() => return Ok(()),
+                        added => added?,
+                    }
+                    rows.stored.clear();
+                }
+            }
+            Ok(())
         };
         blocking::run(read).await.unwrap_or(Err(Error::Closed))
     }

@@ -7,7 +7,7 @@
 //! - The applier writes frames to the file, then caches their rows, and only then removes them from the overlay.
 //!
 //! One cache serves all shards, so one bound covers all of them. Absence is cached too, because each step of a key's first write
-//! looks the key up.
+//! looks the key up. Of a large row it may have only the *header*: all but the bytes of its value.
 //!
 //! Each shard has a cache *generation*, a number that is part of every cache key. Any change to a file other than applying
 //! frames starts a new generation, and leaves the entries of the old one to be evicted.
@@ -98,12 +98,21 @@ impl Equivalent<CacheKey> for CacheKeyRef<'_> {
     }
 }
 
+/// A row whose value is left empty, and that value's length.
+pub(crate) type RowHeader = (StoredRow, u32);
+
+#[derive(Debug, Clone)]
+enum CachedRow {
+    Whole(Option<StoredRow>),
+    Header(Box<RowHeader>),
+}
+
 #[derive(Debug, Clone)]
 struct RowWeigher;
 
-impl Weighter<CacheKey, Option<StoredRow>> for RowWeigher {
-    fn weight(&self, CacheKey(_, key): &CacheKey, row: &Option<StoredRow>) -> u64 {
-        let value = row.as_ref().map_or(0, |row| row.op.value_bytes());
+impl Weighter<CacheKey, CachedRow> for RowWeigher {
+    fn weight(&self, CacheKey(_, key): &CacheKey, cached: &CachedRow) -> u64 {
+        let value = if let CachedRow::Whole(Some(row)) = cached { row.op.value_bytes() } else { 0 };
         u64::try_from(ENTRY_OVERHEAD_BYTES + key.as_str().len() + value).unwrap_or(u64::MAX)
     }
 }
@@ -115,12 +124,14 @@ pub(crate) struct RowCache {
     rows: RwLock<Entries>,
     bytes_max: usize,
     partitions: usize,
+    /// A partition takes no longer value.
+    value_bytes_max: usize,
     /// The next unused generation.
     next_generation: AtomicU64,
     enlarged_until: Mutex<Option<Duration>>,
 }
 
-type Entries = Cache<CacheKey, Option<StoredRow>, RowWeigher, Seeded, DefaultLifecycle<CacheKey, Option<StoredRow>>>;
+type Entries = Cache<CacheKey, CachedRow, RowWeigher, Seeded, DefaultLifecycle<CacheKey, CachedRow>>;
 
 impl RowCache {
     /// A cache of about the given size, for rows whose key and value have up to `row_bytes_max`.
@@ -131,6 +142,7 @@ impl RowCache {
             rows: RwLock::new(new_entries(bytes_max, partitions)),
             bytes_max,
             partitions,
+            value_bytes_max: bytes_max / partitions / 100 * USABLE_PERCENT,
             next_generation: AtomicU64::new(0),
             enlarged_until: Mutex::default(),
         }
@@ -155,14 +167,31 @@ impl RowCache {
 
     /// What the file of this generation holds of the key.
     pub(crate) fn get(&self, generation: CacheGeneration, key: &Key) -> CacheLookup {
-        self.rows
-            .read()
-            .get(&CacheKeyRef(generation, key))
-            .map_or(CacheLookup::Miss, |row| row.map_or(CacheLookup::Absent, CacheLookup::Row))
+        match self.rows.read().get(&CacheKeyRef(generation, key)) {
+            Some(CachedRow::Whole(row)) => row.map_or(CacheLookup::Absent, CacheLookup::Row),
+            Some(CachedRow::Header(_)) | None => CacheLookup::Miss,
+        }
+    }
+
+    /// `None` also if the whole row is cached.
+    pub(crate) fn header(&self, generation: CacheGeneration, key: &Key) -> Option<RowHeader> {
+        let CachedRow::Header(header) = self.rows.read().get(&CacheKeyRef(generation, key))? else { return None };
+        Some(*header)
     }
 
     pub(crate) fn insert(&self, generation: CacheGeneration, key: &Key, row: Option<StoredRow>) {
-        self.rows.read().insert(CacheKey(generation, key.clone()), row.map(with_copied_value));
+        if let Some(row @ StoredRow { op: Op::Put(value), .. }) = &row
+            && value.as_bytes().len() > self.value_bytes_max
+            && let Ok(bytes) = u32::try_from(value.as_bytes().len())
+        {
+            let op = Op::Put(Value::from(Bytes::new()).with_type(value.value_type()).expiring(value.expires()));
+            return self.insert_header(generation, key, (StoredRow { op, ..*row }, bytes));
+        }
+        self.rows.read().insert(CacheKey(generation, key.clone()), CachedRow::Whole(row.map(with_copied_value)));
+    }
+
+    pub(crate) fn insert_header(&self, generation: CacheGeneration, key: &Key, header: RowHeader) {
+        self.rows.read().insert(CacheKey(generation, key.clone()), CachedRow::Header(Box::new(header)));
     }
 
     pub(crate) fn remove(&self, generation: CacheGeneration, key: &Key) {

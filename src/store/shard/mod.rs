@@ -13,7 +13,7 @@
 //! | `state`, `file`, `context` | the two parts above, and what all shards of a store have in common |
 //! | `open_files`, `closed_file` | open and close files within their bound; work on a file that stays closed |
 //! | `admission`, `frames`, `queue`, `applier` | a write: disk space for it, its frame in memory, its row in the file |
-//! | `reads`, `value_size`, `scans`, `list`, `cursor`, `portable_scan` | read keys and ranges |
+//! | `reads`, `bounded_rows`, `value_size`, `scans`, `list`, `cursor`, `portable_scan` | read keys and ranges |
 //! | `compare`, `recent_changes`, `scrub`, `tombstones`, `expiry` | serve repair and garbage collection |
 //! | `pages`, `orphans` | serve collections that are stored in pages |
 //! | `remote_rows` | rows of a shard that is used without a copy |
@@ -25,6 +25,7 @@
 mod admission;
 pub(super) mod applier;
 pub(super) mod backup;
+pub(super) mod bounded_rows;
 mod closed_file;
 pub mod compare;
 pub(super) mod context;

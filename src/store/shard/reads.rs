@@ -39,7 +39,7 @@ pub type VisibleValue<'a> = Option<(&'a Value, Ballot)>;
 /// A transaction shows the file as it was at its first read, and the overlay drops the frames that reach the file after that. So a new
 /// transaction begins whenever the file has changed. A read is thus never older than its call.
 pub struct Reads<'a> {
-    shard: &'a Shard,
+    pub(super) shard: &'a Shard,
     /// Taken from the pool at the first read of the file.
     reader: Option<PooledReader<'a>>,
     transaction: ReadTransaction,
@@ -236,6 +236,14 @@ impl<'a> Reads<'a> {
 
     /// Reads the key's row from the file, at `file_version` or later.
     fn read_file(&mut self, file_version: FileVersion, key: &Key) -> Result<Option<StoredRow>, Error> {
+        self.query_file(file_version, |conn| queries::row_by_key(conn, key))
+    }
+
+    pub(super) fn query_file<T>(
+        &mut self,
+        file_version: FileVersion,
+        read: impl Fn(&rusqlite::Connection) -> rusqlite::Result<T>,
+    ) -> Result<T, Error> {
         let reader = match self.reader.take() {
             Some(reader) => reader,
             None => self.shard.file()?.reader()?,
@@ -244,7 +252,7 @@ impl<'a> Reads<'a> {
         let transaction = self.transaction;
         let query = |conn: &_| {
             let transaction = transaction.refresh(file_version, conn)?;
-            Ok((transaction, queries::row_by_key(conn, key)?))
+            Ok((transaction, read(conn)?))
         };
         let (read_latency, path) = (&self.shard.context().read_latency, self.shard.path());
         let result = read_latency.read(|| reader.run(|conn| query(conn).map_err(Error::sqlite("reading", path))));

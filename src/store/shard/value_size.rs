@@ -11,7 +11,7 @@ use crate::store::update::Op;
 use crate::types::Key;
 
 /// The largest value that is read in full when its size is requested.
-const READ_BYTES_MAX: u32 = 4 * 1024;
+pub(super) const SMALL_VALUE_BYTES_MAX: u32 = 4 * 1024;
 
 impl Shard {
     /// [`Shard::value_bytes`] without waiting. `None` if the row is not in memory and the file is closed or slow.
@@ -29,8 +29,9 @@ impl Shard {
         // `pending` is the key's committed frame in the overlay, if any. `file_version` identifies the file's state, so that `cache_row`
         // does not cache a row that has changed since. The result is the larger of the sizes in the overlay and in the file.
         let (pending, file_version) = self.state.overlay.lookup(Visibility::Committed, key);
-        let query =
-            |conn: &_| queries::row_if_small(conn, key, READ_BYTES_MAX).map_err(Error::sqlite("reading", self.path()));
+        let query = |conn: &_| {
+            queries::row_if_small(conn, key, SMALL_VALUE_BYTES_MAX).map_err(Error::sqlite("reading", self.path()))
+        };
         let bytes_in_file = match self
             .check_usable()
             .and_then(|context| context.read_latency.read(|| self.file()?.reader()?.run(query)))

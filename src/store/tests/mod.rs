@@ -4,6 +4,7 @@
 //! `commit(&store, &put(&shard_a(), "k", "v", 5))` writes `k` at version 5.
 
 mod basics;
+mod bounded_rows;
 mod compare;
 mod copying;
 mod counts;

@@ -63,7 +63,13 @@ pub(super) fn fill(world: &mut Pods, voter: &mut Client, suffix: &str, elements:
 }
 
 /// The words of the replies to these lines, which may take `trips_max` round trips and as many requests.
-fn ask_within(world: &mut Pods, client: &mut Client, lines: &str, trips_max: u128, bytes_more: usize) -> Vec<String> {
+pub(super) fn ask_within(
+    world: &mut Pods,
+    client: &mut Client,
+    lines: &str,
+    trips_max: u128,
+    bytes_more: usize,
+) -> Vec<String> {
     let before = world.weather.traffic(&world.name(POD));
     let (took, reply) = ask(world, client, lines);
     let (after, trips) = (world.weather.traffic(&world.name(POD)), round_trips(took));

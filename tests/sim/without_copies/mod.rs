@@ -8,6 +8,7 @@ mod copies;
 mod costs;
 mod events;
 mod garbage;
+mod large_values;
 mod long_commands;
 mod outage;
 mod queues;
@@ -32,7 +33,7 @@ const WRITE_TRIPS: u128 = 2;
 type Episode = (&'static str, fn(&mut Pods));
 
 /// These count, and nothing in them depends on the seed.
-const COSTS: [Episode; 31] = [
+const COSTS: [Episode; 33] = [
     ("every read takes two round trips", costs::every_read),
     ("many keys take two round trips", costs::many_keys),
     ("a write is sent as it came", costs::writes),
@@ -47,6 +48,8 @@ const COSTS: [Episode; 31] = [
     ("a busy queue is read without a vote", busy_queues::are_read_without_a_vote),
     ("a key that keeps changing is read in one round trip", busy_queues::are_polled_without_a_check),
     ("two busy queues are read together", busy_queues::are_read_together),
+    ("large values stay where they are", large_values::stay_where_they_are),
+    ("large values come from one replica", large_values::come_from_one_replica),
     ("a long command is sent as it came", long_commands::run_on_a_replica),
     ("a large write is waited for", long_commands::outlast_a_pause),
     ("a large write is not taken for an outage", long_commands::are_no_outage),
@@ -66,13 +69,14 @@ const COSTS: [Episode; 31] = [
     ("an outage leaves leased keys readable", outage::leased_keys_are_answered),
 ];
 
-const COSTS_WITH_COPIES: [Episode; 8] = [
+const COSTS_WITH_COPIES: [Episode; 9] = [
     ("with copies, every write takes two round trips", writes::take_two_round_trips),
     ("with copies, every write takes two syncs", copies::writes_take_two_syncs),
     ("with copies, a voter's write of a hot key takes two round trips", copies::voters_learn_early),
     ("with copies, a busy queue serves pods in turn", busy_queues::serve_pods_in_turn),
     ("with copies, a seldom job shares its write with the pop", copies::seldom_jobs_take_one_write),
     ("with copies, an acknowledged write outlives its pod", copies::writes_outlive_their_pod),
+    ("with copies, large values stay where they are", large_values::stay_where_they_are),
     ("with copies, a mass expiry is told in time", garbage::expiry_is_told_in_time),
     ("with copies, a write that has failed holds nothing up", copies::failed_writes_are_dropped),
 ];

@@ -52,7 +52,7 @@ use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::replication::quorum::RoundOptions;
 use crate::replication::register::OnConflict;
-use crate::store::transaction::{BASELINE_KEYS_MAX, Transaction};
+use crate::store::transaction::{BASELINE_KEYS_MAX, SMALL_BYTES_MAX, Transaction};
 use crate::store::update::{Condition, Row, Writes};
 use crate::types::{Ballot, Key, ShardId};
 
@@ -410,7 +410,7 @@ impl Attempts<'_> {
             }
         }
         if keys.len() > self.first_keys.len() {
-            // The replicas send the old values of all keys, and only those of the first command are admitted so far.
+            // The round needs the old values of all keys, and only those of the first command are admitted so far.
             let (bytes, writes) = (buffer.loaded_bytes(), transaction.may_write());
             let demand = Demand {
                 shard: &self.copy.shard,
@@ -421,6 +421,9 @@ impl Attempts<'_> {
                 timeout: None,
             };
             self.service.load.readmit_if_larger(&mut self.load_permit, demand).await?;
+        }
+        if buffer.loaded_bytes() > SMALL_BYTES_MAX {
+            self.round_options.get_or_insert_default().known_rows = buffer.loaded_rows();
         }
         // The first few lost rounds are returned to the caller. Later ones are retried by the driver.
         let on_conflict =

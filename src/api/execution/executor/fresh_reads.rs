@@ -10,7 +10,7 @@ use super::state::RunningBatch;
 use crate::api::admission::budget::Stop;
 use crate::api::error::ApiError;
 use crate::api::execution::attempts::Attempts;
-use crate::api::execution::checked::SnapshotRead;
+use crate::api::execution::checked::{IfWithheld, SnapshotRead};
 use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::store::transaction::SMALL_KEYS_MAX;
 
@@ -58,7 +58,7 @@ impl FreshReadPlan {
         }
         let keys: Vec<_> = keys.into_iter().cloned().collect();
         batch.wait_for_earlier_writes(&keys).await;
-        let access = match batch.service.read_fresh(&batch.shard, &keys, None, None).await? {
+        let access = match batch.service.read_fresh(&batch.shard, &keys, None, None, IfWithheld::Load).await? {
             // Only the fallback promises no order.
             Some(_) if batch.entry(0).is_some_and(QueueEntry::may_be_overtaken) => {
                 let why = "a write of this pipeline has an unknown outcome, and may overtake this read; try again";
@@ -68,7 +68,7 @@ impl FreshReadPlan {
                 keys.iter().zip(rows).for_each(|(key, row)| buffer.load(key, row));
                 RowAccess::Confirmed
             }
-            Some(SnapshotRead::Contended | SnapshotRead::KeyByKey) => RowAccess::Condition,
+            Some(_) => RowAccess::Condition,
             None => RowAccess::LocalRead,
         };
         Ok(Self { entries, access })

@@ -52,6 +52,9 @@ impl Service {
         row: Row,
     ) -> Result<Option<Row>, ApiError> {
         let deadline = self.deadline(get.timeout.unwrap_or(self.config().timeout_max));
+        if row.value.is_paged() && self.reads_on_replicas(&get.at.shard) {
+            return self.assemble_on_replica(get.at, row, &deadline).await;
+        }
         let (mut resources, mut latest_row) = (self.resources_without_page_limit(&get.at.shard), Some(row));
         while let Some(Row { value, upd }) = latest_row.take_if(|row| row.value.is_paged()) {
             match self.flatten(&get.at, &value, &mut resources, &deadline).await {
@@ -218,6 +221,13 @@ impl VersionAssembler<'_> {
     pub(in crate::api) async fn assemble(&self, key: &Key, row: &Row, deadline: &Deadline) -> Result<Value, ApiError> {
         let (address, mut resources) =
             (Address { shard: self.shard.clone(), key: key.clone() }, Arc::clone(&self.resources));
+        if self.service.reads_on_replicas(self.shard) {
+            let found = self.service.assemble_on_replica(address, row.clone(), deadline).await?;
+            return found
+                .filter(|found| found.upd == row.upd)
+                .map(|found| found.value)
+                .ok_or_else(|| replaced_error(row));
+        }
         let failure = loop {
             match self.service.flatten(&address, &row.value, &mut resources, deadline).await {
                 Ok(value) => return Ok(value),
@@ -238,13 +248,17 @@ impl VersionAssembler<'_> {
         if current.is_some_and(|current| current.upd == row.upd) {
             return Err(failure);
         }
-        Err(ApiError::Busy(format!(
-            "the {} has changed since the transaction, and its version {} cannot be put together any more; the transaction stands: \
-             read the key again",
-            row.value.value_type(),
-            row.upd
-        )))
+        Err(replaced_error(row))
     }
+}
+
+fn replaced_error(row: &Row) -> ApiError {
+    ApiError::Busy(format!(
+        "the {} has changed since the transaction, and its version {} cannot be put together any more; the transaction stands: \
+         read the key again",
+        row.value.value_type(),
+        row.upd
+    ))
 }
 
 #[cfg(test)]

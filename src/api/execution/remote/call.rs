@@ -119,7 +119,7 @@ impl Service {
         let scanned = self.remote.scanned_on.lock().get(shard).filter(|_| has_cursor && asked.is_empty()).cloned();
         let best = scanned.or_else(|| match query {
             // Reads spread over the replicas, and each replica is asked for the same keys again.
-            ReplicaQuery::Read(key, _) => {
+            ReplicaQuery::Read(key, _) | ReplicaQuery::Assemble(key, _) => {
                 liveness.best_replica_for(shard, &Key::internal(format_args!("{} {key}", peers.identity().0)), asked)
             }
             _ => liveness.best_replica(shard, asked),

@@ -1,8 +1,12 @@
-//! Redis commands that only read, and that a replica runs for a node without a copy. They need no receipt, so any replica will do, and
+//! Commands that only read, and that a replica runs for a node without a copy. They need no receipt, so any replica will do, and
 //! they may be sent again to another.
 
-use super::messages::{ReadAnswer, ReadHandler, ReadRequest, ReplicaQuery, SentReply};
+use super::messages::{AssembledRow, ReadAnswer, ReadHandler, ReadRequest, ReplicaQuery, SentReply};
+use crate::api::admission::budget::Deadline;
+use crate::api::error::{ApiError, Written};
+use crate::api::execution::command::Address;
 use crate::api::execution::service::Service;
+use crate::store::update::Row;
 use crate::types::{Key, ShardId};
 
 impl Service {
@@ -38,6 +42,21 @@ impl Service {
         let (replica, _) = self.follower(shard)?.progress.borrow().subscription.clone()?;
         let query = ReplicaQuery::Read(first_key.clone(), request);
         Some(self.call_replica(&replica, shard, &query).await.ok()?.0)
+    }
+
+    /// Has the whole collection under this `head` put together. If writers have replaced its pages meanwhile, a later row is returned.
+    pub(in crate::api) async fn assemble_on_replica(
+        &self,
+        Address { shard, key }: Address,
+        head: Row,
+        deadline: &Deadline,
+    ) -> Result<Option<Row>, ApiError> {
+        let assemble = async {
+            let _permit = self.permits.remote_reads.take(Some(&shard.org)).await;
+            self.call_any_replica::<AssembledRow>(&shard, &ReplicaQuery::Assemble(key, head)).await
+        };
+        let in_time = Box::pin(tokio::time::timeout(deadline.left(), assemble)).await;
+        in_time.unwrap_or(Err(ApiError::Timeout(Written::No)))?.0.map_err(ApiError::TooLarge)
     }
 
     /// Has a command run that searches all keys. A `SCAN` has a `cursor`.

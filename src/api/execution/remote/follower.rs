@@ -19,7 +19,7 @@ use super::lists::RemoteRows;
 use super::messages::{ChangesPoll, PollEnd, PollKind, PolledChange, PolledChanges, ReplicaQuery};
 use super::state::{EventNumbering, PollProgress, ShardFollower};
 use crate::api::error::ApiError;
-use crate::api::execution::checked::SnapshotRead;
+use crate::api::execution::checked::{IfWithheld, SnapshotRead};
 use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::RowVersion;
 use crate::store::feed::{Event, EventId, WatchEnd};
@@ -132,15 +132,17 @@ impl Service {
         keys: Arc<[Key]>,
         read: BTreeMap<Key, RowVersion>,
     ) {
-        let (mut rows, mut memory) = (Vec::new(), self.pools.tracking.reservation_for(&shard.org));
+        let (mut versions, mut memory) = (Vec::new(), self.pools.tracking.reservation_for(&shard.org));
         let bytes = read.keys().map(|key| key.as_str().len() + size_of::<(Key, RowVersion)>()).sum();
         if !read.is_empty() && !keys.is_empty() && memory.resize(bytes).is_ok() {
             OptionFuture::from(self.follow_keys(&shard, &keys)).await;
-            if let Ok(SnapshotRead::Found(found)) = self.read_snapshot(&shard, &keys, None, None).await {
-                rows = found;
-            }
+            versions = match self.read_snapshot(&shard, &keys, None, None, IfWithheld::Leave).await {
+                Ok(SnapshotRead::Found(rows)) => rows.into_iter().map(|row| row.map(|row| row.upd)).collect(),
+                Ok(SnapshotRead::Versions(versions)) => versions,
+                _ => Vec::new(),
+            };
         }
-        let mut versions = rows.into_iter().map(|row| row.map(|row| row.upd));
+        let mut versions = versions.into_iter();
         for key in &*keys {
             if versions.next().is_none_or(|now| read.get(key) != Some(&now)) {
                 self.feed().note_changed_key(&shard, key);

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::error::ApiError;
 use crate::api::execution::executor::{ForwardedKeyspace, OwnedArgs};
 use crate::store::Item;
-use crate::store::update::Op;
+use crate::store::update::{Op, Row};
 use crate::types::{Ballot, Key, ShardId, Value, ValueType};
 
 pub(super) type ReplicaRequest = (ShardId, ReplicaQuery);
@@ -41,7 +41,12 @@ pub(super) enum ReplicaQuery {
     Search(Option<u64>, ReadRequest),
     /// `PolledChanges`, with their `end`.
     Changes(ChangesPoll, PollKind),
+    /// `AssembledRow`, from this head of a paged collection, or from a later one if its pages are gone.
+    Assemble(Key, Row),
 }
+
+/// A whole collection in the flat form, or why it is too large for that.
+pub(super) type AssembledRow = Result<Option<Row>, String>;
 
 impl ReplicaQuery {
     pub(super) fn scan_cursor(&self) -> Option<u64> {

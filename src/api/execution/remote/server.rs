@@ -7,8 +7,9 @@ use bytes::Bytes;
 use serde::Serialize;
 use tokio::sync::mpsc::Sender;
 
-use super::messages::{ReplicaQuery, ReplicaRequest, SentRow};
+use super::messages::{AssembledRow, ReplicaQuery, ReplicaRequest, SentRow};
 use crate::api::error::ApiError;
+use crate::api::execution::command::{Address, ClientGet, ReadConsistency};
 use crate::api::execution::list::PAGE_KEYS_MAX;
 use crate::api::execution::parts::{HEARTBEAT, send_parts};
 use crate::api::execution::peers::Peers;
@@ -77,7 +78,7 @@ impl Service {
                 return Ok(());
             }
             // They catch up by themselves.
-            ReplicaQuery::Read(..) | ReplicaQuery::Search(..) => false,
+            ReplicaQuery::Read(..) | ReplicaQuery::Search(..) | ReplicaQuery::Assemble(..) => false,
             ReplicaQuery::Poll(_) | ReplicaQuery::Usage { .. } | ReplicaQuery::KeyCounts { is_exact: false } => false,
             ReplicaQuery::Scan { cursor, .. } => !self.store().shard(shard).has_issued(cursor),
             _ => true,
@@ -113,6 +114,15 @@ impl Service {
                     self.remote.read_handler.read().as_ref().and_then(|handle| handle(shard.clone(), request));
                 let reading = reading.ok_or_else(|| ApiError::Busy("it serves no Redis clients".to_owned()))?;
                 encode(&reading.await.map_err(ApiError::timeout_as_no_quorum)?)
+            }
+            ReplicaQuery::Assemble(key, head) => {
+                let at = Address { shard: shard.clone(), key };
+                let get = ClientGet { at, consistency: ReadConsistency::Quorum, timeout: None };
+                let assembled: AssembledRow = match Box::pin(self.assemble(get, head)).await {
+                    Err(ApiError::TooLarge(why)) => Err(why),
+                    row => Ok(row?),
+                };
+                encode(&assembled)
             }
             ReplicaQuery::Wake | ReplicaQuery::Changes(..) => return Ok(()),
         };

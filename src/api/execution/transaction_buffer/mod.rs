@@ -252,6 +252,10 @@ impl TransactionBuffer {
         self.loaded_bytes
     }
 
+    pub(in crate::api) fn loaded_rows(&self) -> Vec<(Key, Row)> {
+        self.entries.iter().filter_map(|(key, entry)| Some((key.clone(), entry.loaded.clone()?))).collect()
+    }
+
     /// Removes a key that the transaction neither depends on nor writes. Returns false if it does.
     pub(super) fn unload_if_unused(&mut self, key: &Key) -> bool {
         if self.is_used(key) {

@@ -191,7 +191,7 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
             }
         };
         let form = RawCollection::flat(&flat).unwrap_or_default();
-        workspace.check_element_size(form.largest_element_bytes(flat.value_type()))?;
+        workspace.resources.check_added_size(flat.value_type(), form.largest_element_bytes(flat.value_type()))?;
         // Split the collection into pages, which are written when the command ends, and get its head.
         let is_first_change = true;
         let head = workspace.encode_collection(&form, flat.value_type(), is_first_change)?;

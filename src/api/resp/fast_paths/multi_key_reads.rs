@@ -18,7 +18,7 @@ use crate::api::admission::budget::{Budget, READ_STEPS, SMALL_STEPS_MAX, TimeSli
 use crate::api::admission::pool::Reservation;
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
-use crate::api::execution::checked::FoundRows;
+use crate::api::execution::checked::{FoundRows, IfWithheld, SnapshotRead};
 use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::operation::MultiReadReply;
@@ -79,7 +79,8 @@ impl Context {
     /// The rows of a fresh or quorum read at one moment. `None` if the keys are to be read separately.
     async fn read_together(&mut self, keys: &[Key]) -> Result<Option<FoundRows>, ApiError> {
         let Some(shard) = self.shard_of_checked_read(keys) else { return Ok(None) };
-        Box::pin(self.read_snapshot(&shard, keys, None)).await
+        let read = Box::pin(self.read_snapshot(&shard, keys, None, IfWithheld::Load)).await?;
+        Ok(if let SnapshotRead::Found(rows) = read { Some(rows) } else { None })
     }
 
     async fn read_rows(&mut self, keys: &[Key]) -> Result<BTreeMap<Key, Row>, ApiError> {

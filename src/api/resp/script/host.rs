@@ -68,6 +68,8 @@ pub(super) struct ScriptHost<'a> {
     pub(super) keyspace: &'a Keyspace,
     /// The request's memory reservation, and the pages of large collections.
     pub(super) resources: &'a Arc<RequestResources>,
+    /// Why the last command was refused, if a key or string was too long.
+    pub(super) exceeded_limit: Option<Box<ApiError>>,
 }
 
 impl ScriptHost<'_> {
@@ -90,6 +92,7 @@ impl ScriptHost<'_> {
         budget.charge(ITEM_STEPS + arguments.len() * ARGUMENT_STEPS + bytes)?;
         let request = self.parse_call(arguments, buffers);
         buffers.reply.clear();
+        self.exceeded_limit = None;
         let mut reply = Reply::new(&mut buffers.reply, version);
         // A command's own error goes into the reply, which the script may catch. An `Err` ends the whole run.
         match request {
@@ -133,11 +136,10 @@ impl ScriptHost<'_> {
                 answer(&mut HandlerContext { session, caller: self.caller, shared: &shared, client }, &mut reply);
             }
             Ok(_) => reply.error(NOT_ALLOWED),
-            // Redis has no such limit, so the script does not expect to end here with half of its writes.
-            Err(Refusal { line, label: "too-large" }) => {
-                return Err(ApiError::TooLarge(line.trim_start_matches("ERR ").to_owned()).into());
+            Err(Refusal { line, cause, .. }) => {
+                reply.error(&line);
+                self.exceeded_limit = cause.filter(|cause| matches!(**cause, ApiError::TooLarge(_)));
             }
-            Err(refusal) => reply.error(&refusal.line),
         }
         Ok(())
     }

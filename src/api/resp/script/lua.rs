@@ -65,7 +65,7 @@ pub(in super::super) fn run(
         resources.memory.reserve(MemoryUse::Script, bytes_max)?;
     }
     let mut state = take_or_create_state(&keyspace.shard.org, budget)?;
-    let host = ScriptHost { copy, caller, shared, is_read_only, buffer, keyspace, resources };
+    let host = ScriptHost { copy, caller, shared, is_read_only, buffer, keyspace, resources, exceeded_limit: None };
     let has_panicked = Cell::new(false);
     state.meter.has_full_memory_limit.set(has_full_memory_limit);
     let lua_result = state.meter.begin(&state.lua, caller, budget).and_then(|()| {
@@ -169,6 +169,10 @@ fn call_script(
     let (has_succeeded, value): (bool, Value) = lua.scope(|scope| {
         state.run_protected.call((state.loaded(script)?, scope.create_function_mut(redis_call)?, keys, arguments))
     })?;
+    // Redis has no such limit, so a script that does not catch the error does not expect to end with half of its writes.
+    if let Some(why) = host.exceeded_limit.filter(|_| !has_succeeded) {
+        return meter.run_command(budget, || Err(Stop::from(*why)));
+    }
     // As with Lua's `pcall`, `value` is the script's result if it has succeeded, and otherwise its error.
     match (has_succeeded, &value) {
         (true, value) => values::write(value, version.get(), meter, &host.resources.memory, reply),

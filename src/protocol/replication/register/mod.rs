@@ -65,7 +65,7 @@ pub use acceptor::{Acceptor, AcceptorConfig, Commit, Entry, Learned, Restored};
 pub use action::Action;
 pub use bundles::LEGACY_ROUND_KEYS_MAX;
 pub use bundles::{Bundle, BundleBody, BundleMessage};
-pub use bundles::{Claims, Learner, LearnerStep, check_transaction_size};
+pub use bundles::{Claims, Learner, LearnerStep, WantedValues, check_transaction_size};
 pub use checks::{
     CHECK_KEYS_MAX, Check, CheckAction, CheckAnswer, CheckMessage, CheckOutcome, CheckTargets, Checker, ReadVersion,
 };

@@ -129,7 +129,7 @@ pub enum Vote {
     /// The acceptor has no record, and has everything that was chosen up to this GC floor.
     #[serde(rename = "a")]
     Absent(Ballot),
-    /// A record. Its `op` is left out if the proposer already holds that version.
+    /// A record. Its `op` is left out if the proposer already holds that version, or if it is a withheld value (rule 30).
     #[serde(rename = "r")]
     Record {
         #[serde(rename = "b")]

@@ -25,6 +25,7 @@ use crate::cluster::hello::VERSION_WITH_NAMED_MESSAGES;
 use crate::replication::peer_protocol::PeerBatch;
 use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, OpId, Refusal, Sealed};
+use crate::store::LargeValues;
 use crate::store::transaction::TransactionOutcome;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key, NodeId, ShardId};
@@ -118,8 +119,8 @@ impl Core {
         let prepare =
             BundleMessage { shard, body: BundleBody::Prepare { ballot: accept.ballot(), keys: keys.clone() } };
         if self.bundle_refusal(&prepare, &keys).is_none()
-            && let Ok(Some(stored)) = self.rounds.read_rows(&bundle.shard, &keys, &mut self.files)
-            && self.rounds.promise_if_nothing_newer(now, bundle, &stored)
+            && let Ok(Some(rows)) = self.rounds.read_rows(&bundle.shard, &keys, LargeValues::IfFew, &mut self.files)
+            && self.rounds.promise_if_nothing_newer(now, bundle, &rows.stored)
         {
             return accept;
         }
@@ -258,6 +259,7 @@ impl Core {
             let is_own_note = self.members.me() == Some(from) && matches!(message.body, BundleBody::Noted(_));
             let noted = is_own_note.then(|| (message.shard.clone(), message.ballot()));
             self.run_step(now, message.processing_cost(), |core| core.rounds.on_bundle_answer(now, from, message));
+            self.load_wanted_values(now);
             if let Some((shard, ballot)) = noted {
                 self.on_own_note(now, &shard, ballot);
             }
@@ -291,8 +293,12 @@ impl Core {
             self.commit_predecessors(now, bundle);
         }
         let epoch = self.members.epoch();
-        let stored = match self.rounds.read_rows(shard, &keys, &mut self.files) {
-            Ok(Some(stored)) => stored,
+        let large_values = self.large_values_for(from, body);
+        if large_values == LargeValues::All && self.files.rows_exceed_read_limit(shard, &keys) {
+            return self.refuse_bundle_request(now, from, message, Refusal::Full);
+        }
+        let rows = match self.rounds.read_rows(shard, &keys, large_values, &mut self.files) {
+            Ok(Some(rows)) => rows,
             // The first key is in memory, but another one needs the closed file.
             Ok(None) => return self.park(now, Task::Bundle { from, epoch, address, message, handling }),
             // Treat the message as lost. The sender will retry.
@@ -300,7 +306,7 @@ impl Core {
         };
         if let BundleBody::Read { .. } = body
             && let bytes = message.transfer_cost()
-            && let Some(bundle) = keys.iter().zip(&stored).find_map(|(key, stored)| {
+            && let Some(bundle) = keys.iter().zip(&rows.stored).find_map(|(key, stored)| {
                 self.bundle_to_await(now, &Address { shard: shard.clone(), key: key.clone() }, stored, bytes)
             })
         {
@@ -312,7 +318,7 @@ impl Core {
             return self.intent_waiters.add(bundle, task, bytes);
         }
         if let BundleBody::Accept(bundle) = body {
-            let records = bundle.records.iter().zip(&stored).map(|((key, record), stored)| (key, record, stored));
+            let records = bundle.records.iter().zip(&rows.stored).map(|((key, record), stored)| (key, record, stored));
             if let Some(awaited) = self.leases.grantor.on_accept(now.monotonic, shard, records) {
                 let bytes = message.transfer_cost();
                 let task = Task::Bundle { from, epoch, address, message, handling };
@@ -321,7 +327,7 @@ impl Core {
         }
         let patched_keys = self.keys_to_patch(from, &message);
         let voted = matches!(body, BundleBody::Accept(_)).then(|| (shard.clone(), message.ballot()));
-        match self.rounds.vote_on_bundle(now, message, keys, &stored) {
+        match self.rounds.vote_on_bundle(now, message, keys, &rows) {
             Ok(answer) => {
                 let effect = answer.map(|message| {
                     let patched = patched_keys.and_then(|keys| self.patch_answer(&message, &keys));
@@ -348,9 +354,6 @@ impl Core {
         let BundleMessage { shard, body } = message;
         let me = members.active_slot();
         match body {
-            BundleBody::Read { .. } | BundleBody::Prepare { .. } if files.rows_exceed_read_limit(shard, keys) => {
-                Some(Refusal::Full)
-            }
             // A read needs no disk space, only a node that still answers for the shard.
             BundleBody::Read { .. } => (me.is_none() || rounds.acceptor().has_lost(shard)).then_some(Refusal::Barred),
             BundleBody::Accept(bundle) if !members.has_space_to_vote(shard, operations(bundle), rounds, files) => {
@@ -378,7 +381,7 @@ impl Core {
         // A bundle that the acceptor already holds is committed even if space is short.
         let has_space = self.admit_chosen(&bundle.shard, operations(&bundle))
             || self.rounds.unsettled_bundle(&bundle.shard, bundle.id).is_some();
-        match self.rounds.read_rows(&bundle.shard, &keys, &mut self.files) {
+        match self.rounds.read_rows(&bundle.shard, &keys, LargeValues::IfFew, &mut self.files) {
             // The first key is in memory, but another one needs the closed file.
             Ok(None) => {
                 if let Some(task) = commit_task(bundle, completed) {
@@ -386,8 +389,8 @@ impl Core {
                 }
             }
             // A local client's bundle is always committed, because the client waits until it can read its write here.
-            Ok(Some(stored)) if completed.is_some() || (has_space && self.rounds.can_store_records(&self.files)) => {
-                match self.rounds.seal_bundle(now, bundle, &stored, &self.files) {
+            Ok(Some(rows)) if completed.is_some() || (has_space && self.rounds.can_store_records(&self.files)) => {
+                match self.rounds.seal_bundle(now, bundle, &rows.stored, &self.files) {
                     Some(commits) => self.commit_and_reply(now, commits, completed),
                     // The store has the bundle's records already, or they already wait for the journal.
                     None => self.reply_after_pending_commits(now, completed),

@@ -13,6 +13,7 @@ use crate::clock::Now;
 use crate::cluster::hello::VERSION_WITH_CHECKS;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::register::{Address, Check, CheckAction, CheckAnswer, CheckOutcome, CheckTargets};
+use crate::store::LargeValues;
 use crate::telemetry;
 use crate::types::NodeId;
 
@@ -134,7 +135,11 @@ impl Core {
             return CheckAnswer::Abstains;
         }
         let (acceptor, epoch) = (self.rounds.acceptor(), self.members.epoch());
-        let answer = self.files.with_rows(&check.shard, |stored| acceptor.on_check(check, epoch, stored));
-        answer.unwrap_or(CheckAnswer::Abstains)
+        let keys = check.versions.iter().map(|read| read.key());
+        let Ok(Some(rows)) = self.files.all_stored(&check.shard, keys, LargeValues::IfFew) else {
+            return CheckAnswer::Abstains;
+        };
+        let mut rows = rows.stored.into_iter();
+        acceptor.on_check(check, epoch, |_| rows.next())
     }
 }

@@ -18,8 +18,8 @@
 //! [`Core`] routes between the parts: `inputs` handles this node's requests, `dispatch`, `messages` and `bundles` the peers' messages,
 //! `tasks` work that needs a stored row, and `commits` chosen records and effects that waited for the journal. `patches`
 //! delta-encodes messages, `checks` and `leases` serve reads of a copy, `intent_waiters` holds requests back until a bundle is
-//! settled, `learners` and `tentative` let a copy show a write sooner, `pipeline` lets the next bundle begin sooner, and
-//! `traces` only observes.
+//! settled, `learners` and `tentative` let a copy show a write sooner, `pipeline` lets the next bundle begin sooner,
+//! `withheld` loads large values for rounds, and `traces` only observes.
 //!
 //! - A *register* is the Paxos state of one key.
 //! - A *sealed* effect is held back until the journal entries that it depends on are on disk.
@@ -48,11 +48,13 @@ mod rounds;
 mod tasks;
 mod tentative;
 mod traces;
+mod withheld;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram};
+use tokio_util::task::AbortOnDropHandle;
 
 use self::checks::{CheckClient, CheckMetrics};
 pub(super) use self::dispatch::{Arrival, dispatch};
@@ -101,6 +103,8 @@ pub(super) struct Core {
     intent_waiters: IntentWaiters,
     learner: Learner,
     spare_learns: SpareLearns,
+    /// The tasks that load withheld values, by the ballots of their rounds.
+    value_loads: BTreeMap<Ballot, AbortOnDropHandle<()>>,
     patcher: Patcher,
     traced: TracedRounds,
     /// A peer's batch with messages has arrived since the last slow tick.
@@ -138,6 +142,7 @@ impl Core {
             intent_waiters: IntentWaiters::default(),
             learner: Learner::default(),
             spare_learns: SpareLearns::default(),
+            value_loads: BTreeMap::new(),
             patcher: Patcher::default(),
             traced: TracedRounds::default(),
             has_received_messages: false,
@@ -326,6 +331,7 @@ impl Core {
         self.run_timeouts(now, &reachable);
         self.fetch_missing_rows(now, &reachable);
         self.maintain_parts(now);
+        self.drop_unwanted_loads();
         self.checker.forget_fastest();
         self.leases.on_slow_tick(now, &self.handles);
         self.members.repeat_probes(now);

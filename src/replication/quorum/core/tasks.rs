@@ -23,7 +23,7 @@ impl Core {
 
     /// Runs a task even if its file is slow. The task waits only if the file is not open.
     pub(super) fn run_task_at_once(&mut self, now: Now, task: Task) {
-        match self.files.stored(task.address()) {
+        match self.files.stored_for(&task) {
             Ok(Some(stored)) => self.run_task_with_row(now, task, &stored),
             Ok(None) => self.park(now, task),
             Err(error) if self.files.is_transient(&error) => self.retry_later(now, task, &error),

@@ -7,8 +7,8 @@ use super::{Core, Task};
 use crate::clock::Now;
 use crate::replication::quorum::copies::CopyState;
 use crate::replication::register::{Address, Bundle, Record};
-use crate::store::Stored;
 use crate::store::update::Op;
+use crate::store::{LargeValues, Stored};
 use crate::timers::SETTLE_ROUND_TIMEOUT;
 use crate::types::{Ballot, Key, ShardId};
 
@@ -58,7 +58,7 @@ impl Core {
         if self.handles.store.would_block(shard, || keys.to_vec()) {
             return None;
         }
-        self.rounds.read_rows(shard, keys, &mut self.files).ok().flatten()
+        Some(self.rounds.read_rows(shard, keys, LargeValues::IfFew, &mut self.files).ok()??.stored)
     }
 
     /// Ends a tentative record or bundle whose outcome has not been heard for too long. It has this `ballot`, and these `keys`.

@@ -9,7 +9,7 @@
 
 use super::{FileVersion, FrameBatch, Overlay};
 use crate::store::StoredRow;
-use crate::store::memory::cache::{CacheGeneration, CacheLookup};
+use crate::store::memory::cache::{CacheGeneration, CacheLookup, RowHeader};
 use crate::types::Key;
 
 impl Overlay {
@@ -59,6 +59,18 @@ impl Overlay {
         // If the file has changed since then, the row may be outdated.
         if state.file_version == file_version {
             self.cache.insert(file_version.cache_generation, key, row.clone());
+        }
+    }
+
+    pub(crate) fn cached_header(&self, file_version: FileVersion, key: &Key) -> Option<RowHeader> {
+        self.cache.header(file_version.cache_generation, key)
+    }
+
+    /// [`Self::cache_row`] for a row whose value was not read.
+    pub(crate) fn cache_header(&self, file_version: FileVersion, key: &Key, header: &RowHeader) {
+        let state = self.state.lock();
+        if state.file_version == file_version {
+            self.cache.insert_header(file_version.cache_generation, key, header.clone());
         }
     }
 

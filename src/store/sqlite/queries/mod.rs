@@ -34,7 +34,8 @@ pub(crate) use self::expiry::{ExpiryOrder, expired, expired_size, first_expiry_f
 pub(crate) use self::integrity::{IntegrityCheck, integrity_check};
 pub(crate) use self::key_range::KeyRange;
 pub(crate) use self::rows::{
-    ValueSize, row_by_key, row_by_rowid, row_if_small, rowid_of, rows_after, stored_keys_among, visit_keys,
+    ValueSize, row_by_key, row_by_rowid, row_if_small, row_or_header, rowid_of, rows_after, stored_keys_among,
+    visit_keys,
 };
 pub(crate) use self::snapshot::{ScanEnd, ScanFor, Snapshot};
 use crate::collections::paged::ANCHORS_PREFIX;

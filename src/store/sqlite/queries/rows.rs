@@ -29,6 +29,16 @@ const ROW_IF_SMALL: &str = "\
     SELECT 0, NULL, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), NULL, NULL, 0 \
         FROM tombstone WHERE key = ?1 \
     LIMIT 1";
+/// `ROW_BY_KEY` plus the value's length. If that exceeds `?2`, the value is empty. SQLite still reads past it to find `upd`.
+const ROW_OR_HEADER: &str = "\
+    SELECT 1, iif(octet_length(value) > ?2, x'', value), upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), \
+        (SELECT expires FROM outrigger_expiry AS e WHERE e.key = ?1 AND e.upd = kv.upd), \
+        (SELECT type FROM outrigger_type AS t WHERE t.key = ?1 AND t.upd = kv.upd), \
+        octet_length(value) FROM kv WHERE key = ?1 \
+    UNION ALL \
+    SELECT 0, NULL, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), NULL, NULL, 0 \
+        FROM tombstone WHERE key = ?1 \
+    LIMIT 1";
 /// `ROW_BY_KEY` for a live row whose rowid is known.
 const ROW_BY_ROWID: &str = "\
     SELECT 1, value, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), \
@@ -133,6 +143,16 @@ pub(crate) fn row_if_small(conn: &Connection, key: &Key, bytes_max: u32) -> rusq
     };
     let found = conn.prepare_cached(ROW_IF_SMALL)?.query_row((key.as_str(), bytes_max), decode).optional()?;
     Ok(found.unwrap_or(ValueSize::Small(None)))
+}
+
+/// The row as [`row_by_key`] reads it, and the length of its value. The value is left empty if that exceeds `bytes_max`.
+pub(crate) fn row_or_header(
+    conn: &Connection,
+    key: &Key,
+    bytes_max: u32,
+) -> rusqlite::Result<Option<(StoredRow, u32)>> {
+    let decode = |row: &rusqlite::Row<'_>| Ok((stored_row(row)?, row.get::<_, Option<u32>>(6)?.unwrap_or(0)));
+    conn.prepare_cached(ROW_OR_HEADER)?.query_row((key.as_str(), bytes_max), decode).optional()
 }
 
 /// The rowid of the live row of `key`. Only the index is read.

@@ -22,7 +22,8 @@ use crate::replication::register::sealed::{Lsn, Sealed};
 use crate::store::Stored;
 use crate::types::{Ballot, Key, ShardId};
 
-/// A request about several keys does not say which versions its proposer already has, so every vote includes its value.
+/// A request about several keys does not say which versions its proposer already has, so every vote includes its value. The driver
+/// may then take large ones out (`withheld.rs`).
 const NO_PROPOSER_VERSION: Option<Ballot> = None;
 
 /// The ballots that can block a bundle. Each field is the maximum over all keys of the bundle.

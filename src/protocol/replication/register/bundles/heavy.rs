@@ -74,7 +74,7 @@ pub fn check_transaction_size(
     }
     let changes = transaction.then.iter().chain(&transaction.otherwise);
     let written_keys: BTreeSet<_> = changes.filter(|(_, change)| *change != Change::Read).map(|(key, _)| key).collect();
-    // The current values of all keys, which every replica sends with its promise.
+    // The current values of all keys, which the proposer has to load.
     let mut current_bytes = 0;
     // The values of the keys that are only read. They go into the bundle unchanged, but a transaction that writes nothing has no bundle.
     let mut read_only_bytes = 0;

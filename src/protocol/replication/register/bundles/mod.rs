@@ -39,6 +39,7 @@ mod tests;
 mod timing;
 mod tries;
 mod waiting;
+mod withheld;
 
 pub use claims::Claims;
 pub use heavy::check_transaction_size;
@@ -46,6 +47,7 @@ pub(super) use heavy::time_for_bytes;
 pub(super) use index::Bundles;
 pub use learner::{Learner, LearnerStep};
 pub(super) use round::Transactions;
+pub use round::WantedValues;
 
 use std::collections::BTreeMap;
 

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use super::claims::is_contested;
 use super::heavy::{BUNDLE_BYTES_MAX, too_large_error};
 use super::resolve::{BaseState, Promise, Resolved, resolve, snapshot};
-use super::round::{BundlePhase, BundleRound, Conditional, Purpose, Voting};
+use super::round::{BundlePhase, BundleRound, Conditional, Purpose, ValueLoad, Voting};
 use super::tries::{self, BundleTry, new_records};
 use super::{Bundle, BundleBody, BundleMessage, address};
 use crate::clock::Now;
@@ -86,7 +86,7 @@ impl Proposer {
     pub(super) fn send_bundle_request(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, body: BundleBody) {
         round.can_answer = Arc::clone(&self.reachable);
         round.refused.clear();
-        round.rival_refusal = None;
+        (round.rival_refusal, round.value_load) = (None, ValueLoad::NotAsked);
         let message = BundleMessage { shard: round.job.shard.clone(), body };
         self.start_step_timer(now, &mut round, message.transfer_cost());
         self.actions.push(Action::AskAll { ballot, message });
@@ -160,7 +160,8 @@ impl Proposer {
     }
 
     /// Answers a read-only transaction as soon as a majority agrees on what its keys hold. This needs no promises.
-    pub(super) fn try_answer_read(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
+    pub(super) fn try_answer_read(&mut self, now: Now, ballot: Ballot, round: BundleRound) {
+        let Some(mut round) = self.unless_loading(ballot, round) else { return };
         let BundlePhase::Reading(replies) = &round.phase else { return };
         if let Some(bases) = snapshot(&round.keys, replies, &round.replica_set.quorums) {
             if bases.values().any(|base| base.has_expired(ballot)) {
@@ -188,7 +189,8 @@ impl Proposer {
     }
 
     /// Takes the next step after a Prepare.
-    pub(super) fn on_majority_promised(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
+    pub(super) fn on_majority_promised(&mut self, now: Now, ballot: Ballot, round: BundleRound) {
+        let Some(mut round) = self.unless_loading(ballot, round) else { return };
         let BundlePhase::Preparing(promises) = &round.phase else { return };
         let resolved = resolve(&round.keys, promises, &round.replica_set.quorums);
         round.has_contested_bundle = matches!(
@@ -215,7 +217,7 @@ impl Proposer {
                     self.back_off_bundle(now, ballot, round);
                 }
             }
-            // No replica has sent a value that is needed.
+            // A withheld value was not found.
             None => self.back_off_bundle(now, ballot, round),
         }
     }

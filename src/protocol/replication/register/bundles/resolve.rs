@@ -86,6 +86,14 @@ pub(super) fn snapshot(
     replies: &BTreeMap<usize, Vec<Vote>>,
     quorums: &Quorums,
 ) -> Option<BTreeMap<Key, Base>> {
+    find_bases(keys, &agreeing_majority(replies, quorums)?.iter().copied(), quorums)
+}
+
+/// The slots and votes of the replicas of a [`snapshot`].
+pub(super) fn agreeing_majority<'a>(
+    replies: &'a BTreeMap<usize, Vec<Vote>>,
+    quorums: &Quorums,
+) -> Option<Vec<(usize, &'a [Vote])>> {
     // What each replica knew to be chosen. A replica with an undecided vote on any key is left out.
     let mut states: BTreeMap<usize, Vec<KnownChosen>> = BTreeMap::new();
     for (voter, votes) in replies {
@@ -96,7 +104,7 @@ pub(super) fn snapshot(
     let has_state = |voter: usize, state: &Vec<KnownChosen>| states.get(&voter) == Some(state);
     let majority_state = states.values().find(|state| quorums.is_met(|voter| has_state(voter, state)))?;
     let majority = replies.iter().filter(|(voter, _)| has_state(**voter, majority_state));
-    find_bases(keys, &majority.map(|(voter, votes)| (*voter, votes.as_slice())), quorums)
+    Some(majority.map(|(voter, votes)| (*voter, votes.as_slice())).collect())
 }
 
 /// Each key's base. `replies` has each replica's slot and its votes, in the order of `keys`. `None` if no replica sent a needed value.

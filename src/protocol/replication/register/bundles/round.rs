@@ -23,6 +23,7 @@ use crate::replication::register::record::{Record, Vote};
 use crate::replication::register::updates::OpId;
 use crate::store::Rejection;
 use crate::store::transaction::{BASELINE_KEYS_MAX, KEY_COST_BYTES, SMALL_KEYS_MAX, Transaction, TransactionOutcome};
+use crate::store::update::Row;
 use crate::types::{Ballot, Key, KeyMap, ShardId};
 
 /// The rounds over several keys of one proposer.
@@ -37,6 +38,8 @@ pub(in crate::replication::register) struct Transactions {
     pub(super) busy: KeyMap<Address, usize>,
     /// A waiting job has free keys, and lets a single-key round begin first (`pipeline.rs`).
     pub(super) yields_to_updates: bool,
+    /// For the driver to load (`withheld.rs`).
+    pub(super) wanted_values: Vec<WantedValues>,
     /// A moving average of how long a majority takes to promise.
     pub(super) step_time: StepTime,
     /// Overrides `keys_max_for`, so that model checks reach that limit with few keys.
@@ -193,6 +196,9 @@ pub(super) struct BundleRound {
     /// While the round learns: the replicas that have accepted its bundle.
     pub(super) accepted_by: BTreeSet<usize>,
     pub(super) tries: Vec<BundleTry>,
+    pub(super) value_load: ValueLoad,
+    /// The withheld values that were loaded. A retry needs only those that have changed, so a busy key does not starve it.
+    pub(super) loaded: BTreeMap<Key, Row>,
     /// How often the round has started over.
     pub(super) retries: u32,
     /// The last step failed because of a rival round, and not for missing answers or another refusal.
@@ -255,6 +261,29 @@ pub(super) enum Conditional {
     No,
 }
 
+/// How far the current step is with the values that replicas have withheld (`withheld.rs`). It asks for them once at most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ValueLoad {
+    NotAsked,
+    Pending,
+    Done,
+}
+
+/// A round waits for values that the replicas have withheld.
+#[derive(Debug, Clone)]
+pub struct WantedValues {
+    /// Identifies the round.
+    pub ballot: Ballot,
+    /// The shard of the keys.
+    pub shard: ShardId,
+    /// The version that is wanted of each key.
+    pub versions: BTreeMap<Key, Ballot>,
+    /// The slots of the replicas that have answered.
+    pub replicas: Vec<usize>,
+    /// If the round only reads: the versions that all its keys had at one moment, in their order. `None` stands for no value.
+    pub snapshot: Option<Vec<Option<Ballot>>>,
+}
+
 /// A bundle in its Accept or Learn step.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone, Hash))]
@@ -290,6 +319,8 @@ impl BundleRound {
             predecessors: Vec::new(),
             accepted_by: BTreeSet::new(),
             tries: Vec::new(),
+            value_load: ValueLoad::NotAsked,
+            loaded: BTreeMap::new(),
             retries: 0,
             was_outbid: false,
             was_refused: false,

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use super::heavy::{processing_time, slowest_transfer, transfer_time};
-use super::round::{BundlePhase, BundleRound};
+use super::round::{BundlePhase, BundleRound, ValueLoad};
 use super::{BundleBody, BundleMessage, LEGACY_ROUND_KEYS_MAX};
 use crate::clock::Now;
 use crate::replication::register::action::Action;
@@ -44,7 +44,7 @@ impl Proposer {
     pub(super) fn extend_step_for_large_answer(&self, now: Now, round: &mut BundleRound, answer_bytes: usize) {
         if answer_bytes > round.message_bytes && !round.is_backing_off() {
             round.message_bytes = answer_bytes;
-            if round.is_heavy() {
+            if round.is_heavy() && round.value_load != ValueLoad::Pending {
                 self.set_bundle_step_deadline(now, round);
             }
         }

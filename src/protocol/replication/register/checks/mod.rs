@@ -62,7 +62,8 @@ pub enum CheckMessage {
 }
 
 impl Acceptor {
-    /// Answers a check on a replica that is in `epoch`. `stored` returns a key's committed row, or `None` if that cannot be read.
+    /// Answers a check on a replica that is in `epoch`. `stored` is called for each key in turn, and returns its committed row, or `None`
+    /// if that cannot be read.
     ///
     /// The answer promises nothing, so it waits for no sync. A vote that a crash may take back only makes it more cautious.
     pub fn on_check(&self, check: &Check, epoch: u64, mut stored: impl FnMut(&Key) -> Option<Stored>) -> CheckAnswer {

@@ -20,14 +20,12 @@ use crate::replication::quorum::handles::{Handles, Subscribers};
 use crate::replication::quorum::input::Input;
 use crate::replication::register::{Address, Commit, LocalWrite, Record};
 use crate::store::transaction::{FOUND_BYTES_MAX, SMALL_KEYS_MAX};
-use crate::store::{self, Frame, InconsistencyFlag, Store, Stored, StoredRow};
+use crate::store::{self, BoundedRows, Frame, InconsistencyFlag, LargeValues, Store, Stored, StoredRow};
 use crate::telemetry;
 use crate::types::{Ballot, Key, KeyMap, ShardId};
 
 /// A transaction may read its own keys, and those of one conflicting bundle.
 const READ_BYTES_MAX: usize = 2 * FOUND_BYTES_MAX;
-/// The most bytes of values that the driver loads from a file for one check.
-const CHECK_LOADED_BYTES_MAX: usize = 8 << 20;
 
 pub(super) struct Files {
     store: Arc<Store>,
@@ -86,14 +84,42 @@ impl Files {
     }
 
     /// [`Files::stored`] for several keys. An open file is read in one transaction.
-    pub(crate) fn all_stored(&self, shard: &ShardId, keys: &[Key]) -> Result<Option<Vec<Stored>>, store::Error> {
+    pub(crate) fn all_stored<'k>(
+        &self,
+        shard: &ShardId,
+        keys: impl IntoIterator<Item = &'k Key> + Clone,
+        wanted: LargeValues,
+    ) -> Result<Option<BoundedRows>, store::Error> {
         if let Some(open) = self.store.get_if_open(shard) {
-            match open.with_reads(|reader| keys.iter().map(|key| reader.committed_row(key)).collect()).flatten() {
+            let (mut rows, mut keys) = (BoundedRows::new(wanted), keys.clone().into_iter());
+            match open.with_reads(|reader| keys.try_for_each(|key| reader.add_to(&mut rows, key))).flatten() {
                 Err(_) if open.is_closed() => {}
-                rows => return rows.map(Some),
+                read => return read.map(|()| Some(rows)),
             }
         }
-        keys.iter().map(|key| self.store.committed_row_without_opening(shard, key)).collect()
+        let (mut rows, is_absent) = (BoundedRows::new(wanted), self.store.is_absent(shard));
+        for key in keys {
+            let stored = if is_absent {
+                Some(Stored::default())
+            } else {
+                self.store.committed_row_without_opening(shard, key)?
+            };
+            let Some(stored) = stored else { return Ok(None) };
+            rows.push(stored);
+        }
+        Ok(Some(rows))
+    }
+
+    /// [`Files::stored`] for the task's address. A large value may be left empty if the task looks only at its version and type.
+    pub(crate) fn stored_for(&self, task: &Task) -> Result<Option<Stored>, store::Error> {
+        let address = task.address();
+        let wanted = match task {
+            Task::Bundle { .. } | Task::CommitBundle { .. } | Task::Check { .. } => LargeValues::IfFew,
+            // A transaction that only reads has one for each of its keys.
+            Task::Chosen { decisions, .. } if decisions.is_empty() => LargeValues::Never,
+            _ => return self.stored(address),
+        };
+        Ok(self.all_stored(&address.shard, [&address.key], wanted)?.and_then(|mut rows| rows.stored.pop()))
     }
 
     /// The first of these keys whose row cannot be read without opening the shard's file.
@@ -108,44 +134,26 @@ impl Files {
         keys.find(|key| matches!(self.store.committed_row_without_opening(shard, key), Ok(None)))
     }
 
-    /// Lends `work` a cheaper [`Files::stored`] for the keys of a check. That returns `None` for a row that cannot be read now.
-    pub(crate) fn with_rows<T>(
-        &self,
-        shard: &ShardId,
-        work: impl FnOnce(&mut dyn FnMut(&Key) -> Option<Stored>) -> T,
-    ) -> Option<T> {
-        let Some(open) = self.store.get_if_open(shard) else {
-            if self.store.is_absent(shard) {
-                return Some(work(&mut |_| Some(Stored::default())));
-            }
-            return Some(work(&mut |key| self.store.committed_row_without_opening(shard, key).ok()?));
-        };
-        let mut loaded_bytes = 0;
-        let result = open.with_reads(|reader| {
-            work(&mut |key| {
-                let stored = reader.committed_row(key).ok()?;
-                loaded_bytes += reader.take_file_reads() * stored.row.as_ref().map_or(0, |row| row.op.value_bytes());
-                (loaded_bytes <= CHECK_LOADED_BYTES_MAX).then_some(stored)
-            })
-        });
-        result.ok()
-    }
-
     /// The key's row, if it can be read without waiting for a closed or slow file.
     pub(crate) fn row_without_waiting(&self, address: &Address) -> Option<StoredRow> {
         let has_to_wait = self.store.would_block(&address.shard, || vec![address.key.clone()]);
         if has_to_wait { None } else { self.stored(address).ok()??.row }
     }
 
+    /// The bytes of the key's value, if they are known without waiting for a closed or slow file.
+    pub(crate) fn value_size(&self, shard: &ShardId, key: &Key) -> Option<usize> {
+        self.store.value_size(shard, key)
+    }
+
     /// The bytes of the key's row, if they are known without opening a file.
-    pub(crate) fn row_bytes(&self, shard: &ShardId, key: &Key) -> Option<usize> {
+    fn row_bytes(&self, shard: &ShardId, key: &Key) -> Option<usize> {
         self.store
             .value_size(shard, key)
             .or_else(|| Some(self.store.committed_row_without_opening(shard, key).ok()??.row?.op.value_bytes()))
     }
 
-    /// Whether the keys' rows together are too large for one transaction. Replicas check this because the proposer may have no copy of the
-    /// shard. Requests with few keys are not checked.
+    /// Whether the keys' rows together are too large to be sent to a proposer before 0.5.0, which may have no copy of the shard.
+    /// Requests with few keys are not checked.
     pub(crate) fn rows_exceed_read_limit(&self, shard: &ShardId, keys: &[Key]) -> bool {
         let mut bytes = 0;
         keys.len() > SMALL_KEYS_MAX

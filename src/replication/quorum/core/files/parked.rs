@@ -114,7 +114,27 @@ pub(super) struct Parked {
 impl Files {
     /// Whether reading the task's rows here would hold the driver up.
     pub(crate) fn would_block(&self, task: &Task) -> bool {
-        task.begins_large_round() || self.store.would_block(&task.address().shard, || task.keys())
+        task.begins_large_round()
+            || self.store.would_block(&task.address().shard, || task.keys())
+            || self.has_much_to_read(task)
+    }
+
+    /// Whether the task is the first to need the versions of large values. Later steps find those in memory.
+    fn has_much_to_read(&self, task: &Task) -> bool {
+        let are_slow = |keys: &mut dyn Iterator<Item = &Key>| {
+            let open = self.store.get_if_open(&task.address().shard);
+            open.is_some_and(|open| open.with_reads(|reads| reads.are_slow_to_read(keys)).unwrap_or(false))
+        };
+        match task {
+            Task::Check { check, .. } if check.versions.len() > 1 => {
+                are_slow(&mut check.versions.iter().map(|read| read.key()))
+            }
+            Task::Bundle { message, .. } => match &message.body {
+                BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => are_slow(&mut keys.iter()),
+                _ => false,
+            },
+            _ => false,
+        }
     }
 
     pub(crate) fn parked_tasks(&self) -> usize {
@@ -163,11 +183,11 @@ impl Files {
     fn start_read(&mut self, shard: ShardId, delay: Duration) {
         let Some(parked) = self.parked.get_mut(&shard).filter(|parked| parked.being_read == 0) else { return };
         parked.being_read = parked.tasks.len();
-        let keys = parked.tasks.iter().flat_map(Task::keys).collect();
+        let keys = parked.tasks.iter().map(Task::keys).collect();
         let (store, inputs) = (self.store.clone(), self.inputs.clone());
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;
-            let result = store.read_ahead(&shard, keys).await;
+            let result = store.read_ahead_for_each(&shard, keys).await;
             // The send fails only during shutdown.
             let _ = inputs.send(Input::ReadAheadDone { shard, result }).await;
         });

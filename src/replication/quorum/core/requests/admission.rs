@@ -143,7 +143,8 @@ impl Requests {
         let refused = || Rejection::Refused("the cluster's own shard takes no transactions".to_owned());
         self.rejection_of_proposal(shard, transaction.may_write(), members, rounds, files)
             .or_else(|| {
-                check_transaction_size(transaction, self.value_bytes_max, |key: &Key| files.row_bytes(shard, key)).err()
+                check_transaction_size(transaction, self.value_bytes_max, |key: &Key| files.value_size(shard, key))
+                    .err()
             })
             .or_else(|| shard.is_system().then(refused))
     }

@@ -19,7 +19,7 @@ use crate::replication::quorum::core::effect::Effect;
 use crate::replication::quorum::core::files::Files;
 use crate::replication::register::{Address, Body, Commit, Learned, Message, Record, Sealed};
 use crate::replication::wire::ROWS_BYTES_PER_ANSWER;
-use crate::store::{self, Stored, StoredRow};
+use crate::store::{self, BoundedRows, LargeValues, Stored, StoredRow};
 use crate::types::{Ballot, Key, ShardId};
 
 /// The most keys with pulls that wait for their record to be committed here. Further pulls are dropped.
@@ -78,11 +78,12 @@ impl Rounds {
         &mut self,
         shard: &ShardId,
         keys: &[Key],
+        large_values: LargeValues,
         files: &mut Files,
-    ) -> Result<Option<Vec<Stored>>, store::Error> {
-        let Some(rows) = files.all_stored(shard, keys)? else { return Ok(None) };
+    ) -> Result<Option<BoundedRows>, store::Error> {
+        let Some(rows) = files.all_stored(shard, keys, large_values)? else { return Ok(None) };
         if files.unsettled_keys() > 0 || !self.waiters.is_empty() {
-            for (key, stored) in keys.iter().zip(&rows) {
+            for (key, stored) in keys.iter().zip(&rows.stored) {
                 self.mark_settled(&Address { shard: shard.clone(), key: key.clone() }, stored.ballot(), files);
             }
         }

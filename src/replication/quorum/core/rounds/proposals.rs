@@ -11,10 +11,10 @@ use crate::clock::{Now, TooFarAhead};
 use crate::cluster::membership::Membership;
 use crate::cluster::placement::ReplicaLookup;
 use crate::replication::register::OnConflict;
-use crate::replication::register::{Action, Address, Bundle, BundleMessage, Message, OpId};
+use crate::replication::register::{Action, Address, Bundle, BundleMessage, Message, OpId, WantedValues};
 use crate::store::StoredRow;
 use crate::store::transaction::{Transaction, TransactionOutcome};
-use crate::store::update::Update;
+use crate::store::update::{Row, Update};
 use crate::store::{Rejection, Stored};
 use crate::types::{Ballot, Key, RoundKind, ShardId, Slot};
 
@@ -154,6 +154,17 @@ impl Rounds {
 
     pub(crate) fn on_bundle_answer(&mut self, now: Now, from: usize, message: BundleMessage) {
         self.proposer.on_bundle_message(now, from, message);
+    }
+
+    pub(crate) fn take_wanted_values(&mut self) -> Vec<WantedValues> {
+        self.proposer.take_wanted_values()
+    }
+
+    pub(crate) fn on_values(&mut self, now: Now, ballot: Ballot, loaded: Result<Vec<(Key, Row)>, Rejection>) {
+        match loaded {
+            Ok(rows) => self.proposer.on_values(now, ballot, rows),
+            Err(why) => self.proposer.reject_round(now, ballot, why),
+        }
     }
 
     pub(crate) fn allow_successors(&mut self, now: Now, ballot: Ballot) -> Option<Bundle> {

@@ -19,8 +19,8 @@ use crate::replication::quorum::core::files::Files;
 use crate::replication::register::{
     Address, Body, BrokenRule, Bundle, BundleBody, BundleMessage, Message, Record, Refusal, Sealed,
 };
-use crate::store::Stored;
 use crate::store::transaction::KEY_COST_BYTES;
+use crate::store::{BoundedRows, Stored};
 use crate::types::{Ballot, Key, ShardId};
 
 /// If more shard files than this fail, the whole disk counts as failed.
@@ -71,15 +71,15 @@ impl Rounds {
         })))
     }
 
-    /// Answers a request about several keys; `keys` are the message's, and `stored` has the row of each.
+    /// Answers a request about several keys; `keys` are the message's, and `rows` has the row of each.
     pub(crate) fn vote_on_bundle(
         &mut self,
         now: Now,
         message: BundleMessage,
         keys: Vec<Key>,
-        stored: &[Stored],
+        rows: &BoundedRows,
     ) -> Result<Sealed<BundleMessage>, BrokenRule> {
-        let (ballot, request_bytes) = (message.ballot(), message.transfer_cost());
+        let (ballot, request_bytes, stored) = (message.ballot(), message.transfer_cost(), &rows.stored);
         let BundleMessage { shard, body } = message;
         let is_prepare = matches!(body, BundleBody::Prepare { .. });
         let answer = match body {
@@ -88,7 +88,8 @@ impl Rounds {
             BundleBody::Read { round, .. } => self.acceptor.on_read_all(&shard, round, &keys, stored),
             _ => self.acceptor.on_prepare_all(now, &shard, ballot, &keys, stored)?,
         };
-        Ok(answer.map(|body| {
+        Ok(answer.map(|mut body| {
+            rows.withheld().iter().for_each(|(position, upd)| body.withhold(*position, *upd));
             let message = BundleMessage { shard, body };
             // Only a round whose ballot has the kind `RoundKind::Claim` claims its keys. Its `Prepare` takes the claim if it was promised
             // or outbid. An outbid one does too, because on a busy key a long `Prepare` is always outbid, and the claim then protects its
@@ -97,7 +98,9 @@ impl Rounds {
                 matches!(message.body, BundleBody::Promised { .. } | BundleBody::Refused { why: Refusal::Outbid, .. });
             if (is_prepare && is_promised_or_outbid) || self.claims.is_held_by(ballot) {
                 // The more bytes a round has to move, the longer its claim lasts.
-                let round_bytes = (request_bytes + message.transfer_cost()).max(keys.len() * KEY_COST_BYTES);
+                let withheld_bytes = if is_prepare { rows.withheld_bytes() } else { 0 };
+                let round_bytes =
+                    (request_bytes + message.transfer_cost() + withheld_bytes).max(keys.len() * KEY_COST_BYTES);
                 // This does nothing for the other kinds of round.
                 self.claims.on_step(now.monotonic, &message.shard, keys, ballot, round_bytes);
             }

@@ -214,7 +214,7 @@ fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         }
         let fields_and_values = context.args.from(first_field);
         let id = requested.after(stream.header().last_id, context.workspace.now_unix_millis())?;
-        context.workspace.check_element_size(fields_and_values.clone().map(<[u8]>::len).sum())?;
+        context.workspace.resources.check_added_size(Stream::KIND, fields_and_values.clone().map(<[u8]>::len).sum())?;
         let mut edit = stream.edit();
         edit.set_entry(id, fields_and_values);
         edit.header.entries_added = edit.header.entries_added.saturating_add(1);

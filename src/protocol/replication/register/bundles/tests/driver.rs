@@ -10,9 +10,9 @@ use super::messages::Payload;
 use super::world::{Answer, Effect, Fault, SETTLING_OP, World, shard};
 use crate::replication::Decision;
 use crate::replication::register::*;
-use crate::store::Rejection;
 use crate::store::transaction::TransactionOutcome;
-use crate::types::Ballot;
+use crate::store::{Rejection, StoredRow};
+use crate::types::{Ballot, Key};
 
 /// What the client of this round is told, if its bundle is chosen and has yet to be settled (rule 26 of docs/protocol.md).
 pub(super) fn early_answer(proposer: &Proposer, ballot: Ballot) -> Option<(OpId, Answer)> {
@@ -34,6 +34,26 @@ impl World {
         }
         let node = &mut self.nodes[n];
         node.disk.write(&mut node.acceptor);
+        if let Some(loads) = &mut self.value_loads {
+            loads.extend(node.proposer.take_wanted_values().into_iter().map(|wanted| (n, wanted)));
+        }
+    }
+
+    /// Ends node `n`'s loads of withheld values, with the newest rows that it and the replicas have by now.
+    fn load_values(&mut self, n: usize) {
+        let Some(loads) = &mut self.value_loads else { return };
+        for (_, wanted) in loads.extract_if(.., |(node, _)| *node == n).collect::<Vec<_>>() {
+            let load = |(key, upd): (Key, Ballot)| {
+                let mut rows = [&n].into_iter().chain(&wanted.replicas).filter_map(|copy| self.stored(*copy, &key).row);
+                let row = match self.fault {
+                    Some(Fault::OtherVersionLoaded) => StoredRow { upd, ..rows.next()? },
+                    _ => rows.max_by_key(|row| row.ballot)?,
+                };
+                Some((key, row.into_row()?))
+            };
+            let (rows, now) = (wanted.versions.into_iter().filter_map(load).collect(), self.now(n));
+            self.nodes[n].proposer.on_values(now, wanted.ballot, rows);
+        }
     }
 
     /// Sends a request to its replicas, once its ballot is under the sender's durable ceiling (rule 2 of docs/protocol.md).
@@ -239,6 +259,7 @@ impl World {
         for effect in effects {
             self.run_effect(n, effect);
         }
+        self.load_values(n);
         self.run_node(n);
     }
 }

@@ -250,7 +250,12 @@ impl World {
                 return self.hear_report(from, to, &message);
             }
         };
-        let reply = reply.map(|body| Effect::Send(self.packet(to, from, Payload::of_bundle(body))));
+        let reply = reply.map(|mut body| {
+            for (position, stored) in stored.iter().enumerate().filter(|_| self.value_loads.is_some()) {
+                stored.row.iter().for_each(|row| body.withhold(position, row.upd));
+            }
+            Effect::Send(self.packet(to, from, Payload::of_bundle(body)))
+        });
         self.run_when_durable(to, reply);
         if is_accept {
             self.on_bundle_journalled(to, ballot);

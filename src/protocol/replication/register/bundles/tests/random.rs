@@ -192,14 +192,17 @@ pub(super) fn apply(bank: &mut Bank, event: &Event) {
 /// Runs these events on a new cluster. Panics if a check fails.
 fn run(nodes: usize, events: &[Event], fault: Option<Fault>) {
     let mut bank = Bank::new(nodes, fault);
+    bank.world.value_loads = (fault == Some(Fault::OtherVersionLoaded)).then(Vec::new);
     events.iter().for_each(|event| apply(&mut bank, event));
     bank.heal_and_check();
 }
 
-/// Like `run`. Two transactions in three may have a conditional Accept, and then the last node is their learner.
+/// Like `run`. Two transactions in three may have a conditional Accept, and then the last node is their learner. In half of the
+/// runs, the replicas withhold the values of all rows.
 fn run_with_conditional_accepts(nodes: usize, events: &[Event]) {
     let mut bank = Bank::new(nodes, None);
     (bank.world.has_conditional_accepts, bank.world.learners) = (true, Some([nodes - 1].into()));
+    bank.world.value_loads = events.len().is_multiple_of(2).then(Vec::new);
     for (index, event) in events.iter().enumerate() {
         bank.world.on_conflict = if index % 3 == 0 { OnConflict::Retry } else { OnConflict::ReturnToCaller };
         apply(&mut bank, event);
@@ -271,9 +274,13 @@ fn assert_fault_is_caught(nodes: usize, event: impl Strategy<Value = Event>, fau
 #[test]
 #[ignore = "long"]
 fn faults_in_the_rule_of_bundles_are_caught() {
-    for fault in
-        [Fault::NotedByProposerOnly, Fault::IntentIgnored, Fault::OnlyFirstRecordStored, Fault::AbsentKeysLeftOut]
-    {
+    for fault in [
+        Fault::NotedByProposerOnly,
+        Fault::IntentIgnored,
+        Fault::OnlyFirstRecordStored,
+        Fault::AbsentKeysLeftOut,
+        Fault::OtherVersionLoaded,
+    ] {
         assert_fault_is_caught(VOTERS, event(VOTERS), fault);
     }
 }

@@ -120,6 +120,8 @@ pub(super) enum Fault {
     RefusedLearnIgnored,
     /// Rule 29: the proposer sends a successor although its own replica has not noted the predecessor.
     NoOwnNote,
+    /// Rule 30: the proposer takes its own row for a withheld value, whatever its version.
+    OtherVersionLoaded,
     /// Epochs: a joint epoch ends although no rows were compared.
     NoComparison,
     /// Epochs: rows are compared while an old voter's votes are open.
@@ -160,6 +162,8 @@ pub(super) struct World {
     /// The learners of each bundle with a conditional Accept (rule 27). `None` if only proposers count reports.
     pub(super) learners: Option<BTreeSet<usize>>,
     pub(super) sent_reports: SentReports,
+    /// The loads of withheld values, each with its node, which end at that node's next sync (rule 30). `None` if none are withheld.
+    pub(super) value_loads: Option<Vec<(usize, WantedValues)>>,
     pub(super) next_op: u64,
     /// The latest voters, and how far a change of them is.
     pub(super) voter_change: VoterChangeProgress,
@@ -207,6 +211,7 @@ impl World {
             early_answers: None,
             learners: None,
             sent_reports: SentReports::default(),
+            value_loads: None,
             next_op: 0,
             voter_change: VoterChangeProgress::new(voters, nodes),
             gc: None,

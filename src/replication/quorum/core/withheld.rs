@@ -1,0 +1,152 @@
+//! Loads the values that replicas have withheld from this node's rounds (rule 30 of docs/protocol.md), on tasks beside the driver.
+
+use std::collections::BTreeMap;
+
+use tokio_util::task::AbortOnDropHandle;
+
+use super::Core;
+use crate::clock::Now;
+use crate::cluster::hello::VERSION_WITH_NAMED_MESSAGES;
+use crate::replication::peer_protocol::PeerMessage;
+use crate::replication::quorum::handles::{Handles, HelperError, blocking};
+use crate::replication::quorum::input::Input;
+use crate::replication::quorum::peer_client::PeerClient;
+use crate::replication::register::{BundleBody, WantedValues};
+use crate::replication::repair::split_into_requests;
+use crate::replication::wire::Answer;
+use crate::store::transaction::FOUND_BYTES_MAX;
+use crate::store::update::{Op, Row};
+use crate::store::{LargeValues, Rejection};
+use crate::types::{Ballot, Key, NodeId, ShardId};
+
+/// A round without a client settles a bundle, whose keys stay blocked until then. So it may load more than any transaction.
+const SETTLING_BYTES_MAX: usize = 4 * FOUND_BYTES_MAX;
+/// How many rows are read from this node's file in one go. A load that is given up ends after those.
+const READ_KEYS_MAX: usize = 8;
+
+impl Core {
+    /// Whether the answer to this request of a member has to carry large values. Nodes before 0.5.0 cannot load them.
+    pub(super) fn large_values_for(&self, from: usize, request: &BundleBody) -> LargeValues {
+        let is_needed = matches!(request, BundleBody::Read { .. } | BundleBody::Prepare { .. })
+            && self.members.me() != Some(from)
+            && !self.members.peer_speaks(from, VERSION_WITH_NAMED_MESSAGES);
+        if is_needed { LargeValues::All } else { LargeValues::IfFew }
+    }
+
+    pub(super) fn load_wanted_values(&mut self, now: Now) {
+        for WantedValues { ballot, shard, versions, replicas, snapshot } in self.rounds.take_wanted_values() {
+            let client = self.rounds.proposer().client_of(ballot);
+            let mut options = client.and_then(|id| self.requests.options_of(id));
+            if let Some(snapshot) = snapshot
+                && let Some(versions_tx) = options.as_mut().and_then(|options| options.versions_tx.take())
+            {
+                let _ = versions_tx.send(snapshot);
+                self.rounds.on_values(now, ballot, Err(Rejection::Refused("its values were not loaded".to_owned())));
+                continue;
+            }
+            let bytes_max = match client {
+                Some(_) => self.handles.store.memory().request_work.min(FOUND_BYTES_MAX),
+                None => SETTLING_BYTES_MAX,
+            };
+            let mut load = ValueLoader { shard, missing: versions, found: Vec::new(), bytes: 0, bytes_max };
+            for (key, Row { value, upd }) in options.map(|options| options.known_rows.clone()).unwrap_or_default() {
+                load.add(key, upd, Op::Put(value));
+            }
+            let peers = self.members.voters().peers.into_iter().filter(|(slot, _)| replicas.contains(slot));
+            let peers = peers.map(|(_, node)| node).collect();
+            let (handles, has_copy) = (self.handles.clone(), !self.is_remote(&load.shard));
+            let task = tokio::spawn(async move {
+                let loaded = load.run(&handles, has_copy, peers).await;
+                // The send fails only during shutdown.
+                let _ = handles.inputs.send(Input::ValuesLoaded { ballot, loaded }).await;
+            });
+            self.value_loads.insert(ballot, AbortOnDropHandle::new(task));
+        }
+    }
+
+    /// Ends the loads for which no round waits any more.
+    pub(super) fn drop_unwanted_loads(&mut self) {
+        self.value_loads.retain(|ballot, _| self.rounds.proposer().is_reading_or_preparing(*ballot));
+    }
+}
+
+struct ValueLoader {
+    shard: ShardId,
+    missing: BTreeMap<Key, Ballot>,
+    found: Vec<(Key, Row)>,
+    bytes: usize,
+    bytes_max: usize,
+}
+
+impl ValueLoader {
+    /// What a source lacks or fails to give is left to the next. The round starts over if none has it.
+    async fn run(
+        mut self,
+        handles: &Handles,
+        has_copy: bool,
+        peers: Vec<NodeId>,
+    ) -> Result<Vec<(Key, Row)>, Rejection> {
+        if has_copy && let Err(error) = self.read_copy(handles).await {
+            tracing::debug!(shard = %self.shard, %error, "withheld values were not read here");
+        }
+        for peer in peers {
+            if let Err(error) = self.fetch(&PeerClient::new(&peer, handles)).await {
+                tracing::debug!(shard = %self.shard, %peer, %error, "withheld values were not fetched");
+            }
+        }
+        if self.is_full() {
+            return Err(Rejection::Refused(format!(
+                "the keys of a transaction hold at most {} bytes on this node; name fewer of them at once",
+                self.bytes_max
+            )));
+        }
+        Ok(self.found)
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes > self.bytes_max
+    }
+
+    fn missing_keys(&self) -> Vec<Key> {
+        if self.is_full() { Vec::new() } else { self.missing.keys().cloned().collect() }
+    }
+
+    fn add(&mut self, key: Key, upd: Ballot, op: Op) {
+        if let Op::Put(value) = op
+            && self.missing.get(&key) == Some(&upd)
+        {
+            self.missing.remove(&key);
+            self.bytes += value.as_bytes().len();
+            self.found.push((key, Row { value, upd }));
+        }
+    }
+
+    async fn read_copy(&mut self, handles: &Handles) -> Result<(), HelperError> {
+        let Some(copy) = handles.store.find(&self.shard).await? else { return Ok(()) };
+        for keys in self.missing_keys().chunks(READ_KEYS_MAX) {
+            let (copy, keys) = (copy.clone(), keys.to_vec());
+            let read = move || keys.into_iter().map(|key| Ok((copy.stored(&key)?, key))).collect::<Result<Vec<_>, _>>();
+            for (row, key) in blocking(read).await? {
+                row.into_iter().for_each(|row| self.add(key.clone(), row.upd, row.op));
+            }
+            if self.is_full() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn fetch(&mut self, peer: &PeerClient<'_>) -> Result<(), HelperError> {
+        for keys in split_into_requests(self.missing_keys()) {
+            let mut answers = peer.ask(&PeerMessage::Rows(self.shard.clone(), keys)).await?;
+            while let Some(answer) = answers.next().await? {
+                let Answer::Rows(rows) = answer else { return Err(HelperError::UnexpectedAnswer) };
+                rows.into_iter().for_each(|(key, record)| self.add(key, record.upd, record.op));
+                if self.is_full() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+}
