@@ -59,6 +59,20 @@ def test_what_a_node_has_not_seen_is_not_absent(without_copies):
     assert not has_file(without_copies, "unseen")
 
 
+def test_a_replica_puts_a_large_collection_together(without_copies):
+    """The pod fetched each page by a round of its own."""
+
+    def rounds():
+        return json.load(ask(without_copies, "/v1/cluster"))["decisions"]["accept"]
+
+    fields = {f"field:{number}": f"{number:0100}" for number in range(20_000)}
+    without_copies.client("whole", "b").hset("hash", mapping=fields)
+    assert without_copies.client("whole").hlen("hash") == len(fields)
+    before = rounds()
+    assert json.load(ask(without_copies, "/v1/kv/acme/whole/hash")) == fields
+    assert rounds() - before < 10
+
+
 def test_a_local_write_is_read_and_listed(without_copies):
     assert ask(without_copies, "/v1/kv/acme/alone/k?consistency=local", method="PUT", body="v").status < 300
     client = without_copies.client("alone")
