@@ -7,8 +7,6 @@
 //! Most bounds are written `share(part, count, max_mib)`: this many parts, but at most `max_mib` MiB. A node without a limit gets that
 //! maximum.
 
-use outrigger_protocol::store::transaction::{BASELINE_KEYS_MAX, TRANSACTION_KEYS_MAX};
-
 const MIB: usize = 1024 * 1024;
 const PARTS: usize = 64;
 /// The parts that make up the clients' pool.
@@ -174,7 +172,7 @@ impl MemoryBounds {
 
     /// The most keys of one transaction (a count).
     pub(crate) fn transaction_keys(&self) -> usize {
-        clamp(self.part() / 128, BASELINE_KEYS_MAX, TRANSACTION_KEYS_MAX)
+        clamp(self.part() / 128, 16_384, 131_072)
     }
 
     /// The default of `store.value_size_max`: whole mebibytes, up to one part.
@@ -265,7 +263,7 @@ const fn min(one: usize, other: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::transaction::TRANSACTION_BYTES_MAX;
+    use crate::store::transaction::{BASELINE_KEYS_MAX, TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
     use crate::{api, store, transport};
 
     fn of_mib(mib: usize) -> MemoryBounds {

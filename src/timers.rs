@@ -153,6 +153,8 @@ pub(crate) const SPARE_LEARN_DELAY: Duration = millis(10);
 pub(crate) const VOTE_STALE_AFTER: Duration = secs(1);
 /// How long one such round may take.
 pub(crate) const SETTLE_ROUND_TIMEOUT: Duration = secs(2);
+/// A copy that brings no withheld value for so long is passed over, if another is left to ask (rule 30 of docs/protocol.md).
+pub(crate) const VALUE_SOURCE_STALL: Duration = secs(1);
 /// How long a helper waits for the undecided votes of a shard.
 pub(crate) const SETTLED_WITHIN: Duration = secs(10);
 

@@ -90,6 +90,16 @@ impl ReadRun {
         self.keys.extend(keys);
     }
 
+    /// Whether a replica may run it if its values turn out to be large. That answers one long reply at a time, so not for a pipeline of
+    /// reads that reply with their values.
+    pub(super) fn may_leave_values(&self) -> bool {
+        let sends_values = |command: &RunCommand| match &command.read {
+            RunRead::OneKey(read) => read.sends_value(),
+            read => matches!(read, RunRead::Each(MultiReadReply::Values)),
+        };
+        !self.sent.is_empty() && !self.commands.iter().rev().skip(1).any(sends_values)
+    }
+
     /// Whether a command needs pages, if the keys have these rows.
     pub(super) fn needs_pages(&self, mut rows: &[Option<Row>]) -> bool {
         self.commands.iter().any(|command| command.read.needs_pages(rows.split_off(..command.keys).unwrap_or_default()))
@@ -214,15 +224,14 @@ impl Context {
         }
     }
 
-    /// `sent` are the commands of the run, if a replica may run them.
     pub(super) async fn next_snapshot(
         &mut self,
         shard: &ShardId,
         keys: &[Key],
         at_hand: Option<ReadSet>,
-        sent: &[SentRead],
+        may_leave_values: bool,
     ) -> RowSource {
-        let may_leave = keys.len() > 1 && !sent.is_empty() && self.caller.service().reads_on_replicas(shard);
+        let may_leave = keys.len() > 1 && may_leave_values && self.caller.service().reads_on_replicas(shard);
         match self
             .read_snapshot(shard, keys, at_hand, if may_leave { IfWithheld::Leave } else { IfWithheld::Load })
             .await
@@ -237,7 +246,7 @@ impl Context {
     /// The replies to all reads of a connection's run, in order.
     pub(super) async fn answer_run(mut self, mut run: ReadRun, mut source: RowSource) -> CommandResponse {
         if let Some(draft) = run.draft.take() {
-            source = self.next_snapshot(&run.shard, &run.keys, run.rows.take(), &run.sent).await;
+            source = self.next_snapshot(&run.shard, &run.keys, run.rows.take(), run.may_leave_values()).await;
             if matches!(&source, RowSource::Snapshot(rows) if draft.rests_on(rows.as_slice())) {
                 return CommandResponse {
                     encoded_reply: draft.confirm(&self.shared.statistics),
@@ -264,13 +273,14 @@ impl Context {
     }
 
     pub(super) async fn answer_reads(&mut self, run: ReadRun, mut source: RowSource, end: RunExtent) -> RunReplies {
+        let may_leave_values = run.may_leave_values();
         let ReadRun { shard, keys, commands, mut sent, mut rows, .. } = run;
         let (mut out, mut ends, mut stopped_by) = (BytesMut::new(), Vec::with_capacity(commands.len()), None);
         let (mut reservation, mut slice) = (self.caller.reply_reservation(&shard.org), TimeSlice::default());
         let mut keys_left = keys.as_slice();
         for (index, command) in commands.into_iter().enumerate() {
             if matches!(source, RowSource::NextSnapshot) {
-                source = self.next_snapshot(&shard, keys_left, rows.take(), &sent).await;
+                source = self.next_snapshot(&shard, keys_left, rows.take(), may_leave_values && !sent.is_empty()).await;
             }
             if let Some(unanswered) = sent.get(index..).filter(|unanswered| !unanswered.is_empty())
                 && self.is_for_replica(&shard, &source, &command)

@@ -233,7 +233,8 @@ impl Context {
             return RowSource::NextSnapshot;
         }
         let mut early = self.clone();
-        let (_, source) = tokio::join!(followed, early.next_snapshot(&run.shard, &run.keys, None, &run.sent));
+        let (_, source) =
+            tokio::join!(followed, early.next_snapshot(&run.shard, &run.keys, None, run.may_leave_values()));
         let service = self.caller.service();
         let is_for_replica = match &source {
             RowSource::Snapshot(rows) => run.needs_pages(rows.as_slice()),

@@ -274,7 +274,7 @@ impl ServedCall {
                     && let Some(key) = keys.next()
                 {
                     // Garbage-collected in the meantime: the caller will see that in its next comparison.
-                    let Some(row) = copy.stored(&key)? else { continue };
+                    let Some(row) = copy.stored_without_caching(&key)? else { continue };
                     bytes += key.as_str().len() + row.op.value().map_or(0, |value| value.as_bytes().len());
                     rows.push((key, row));
                 }

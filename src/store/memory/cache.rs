@@ -312,7 +312,11 @@ mod tests {
             let rows = new_entries(CACHE_BYTES_MAX, partition_count(CACHE_BYTES_MAX, bytes + 1, cores));
             rows.insert(
                 cache_key.clone(),
-                Some(StoredRow { op: Op::Put(vec![0; bytes].into()), upd: Ballot(1), ballot: Ballot(1) }),
+                CachedRow::Whole(Some(StoredRow {
+                    op: Op::Put(vec![0; bytes].into()),
+                    upd: Ballot(1),
+                    ballot: Ballot(1),
+                })),
             );
             assert!(rows.get(&cache_key).is_some(), "{cores} cores");
         }

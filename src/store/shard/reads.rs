@@ -118,6 +118,15 @@ impl Shard {
         self.row(Visibility::Committed, key)
     }
 
+    /// [`Shard::stored`] for a reader of many large rows, which would evict each other and their headers from the cache.
+    pub(crate) fn stored_without_caching(&self, key: &Key) -> Result<Option<StoredRow>, Error> {
+        self.check_usable()?;
+        let (pending, file_version) = self.state.overlay.lookup(Visibility::Committed, key);
+        let read = || self.query("reading", |conn| queries::row_by_key(conn, key));
+        let file_row = || self.state.overlay.cached_row(file_version, key).or_read(read);
+        pending.map_or_else(file_row, |pending| self.newest_of(&pending, file_row))
+    }
+
     /// The committed row of `key`, and the GC floor, which gives meaning to a missing row.
     pub fn committed_row(&self, key: &Key) -> Result<Stored, Error> {
         // Read the row first: if it was garbage-collected, the floor that removed it is visible by then.

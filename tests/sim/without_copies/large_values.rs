@@ -30,12 +30,16 @@ pub(super) fn stay_where_they_are(world: &mut Pods) {
     }
 }
 
-/// The pod has a replica run the first command, and runs the second itself.
+/// The pod has a replica run the first command, and runs the others itself.
 pub(super) fn come_from_one_replica(world: &mut Pods) {
     write_values(world);
     let mut pod = world.connect(POD);
     let values = ask_within(world, &mut pod, &format!("MGET {}", each("{} ")), 20, 0);
     check(values.iter().map(String::len).eq([VALUE_BYTES; VALUES]), || "MGET has lost bytes".to_owned());
+    let requests_before = world.weather.traffic(&world.name(POD)).0;
+    let same = ask_within(world, &mut pod, &each("GET {}\r\n"), 20, 0);
+    let requests = world.weather.traffic(&world.name(POD)).0 - requests_before;
+    check(same == values && requests <= 2, || format!("a pipeline of GETs took {requests} requests"));
     ask_within(world, &mut pod, "FLUSHDB", 20, VALUES * VALUE_BYTES);
     (0..VOTERS).for_each(|voter| expect(world, &mut world.connect(voter), "DBSIZE", &["0"]));
 }

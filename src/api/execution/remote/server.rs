@@ -120,7 +120,7 @@ impl Service {
                 let get = ClientGet { at, consistency: ReadConsistency::Quorum, timeout: None };
                 let assembled: AssembledRow = match Box::pin(self.assemble(get, head)).await {
                     Err(ApiError::TooLarge(why)) => Err(why),
-                    row => Ok(row?),
+                    row => Ok(row.map_err(ApiError::timeout_as_no_quorum)?),
                 };
                 encode(&assembled)
             }

@@ -124,10 +124,14 @@ impl Core {
         self.members.send_at_once_to_node(now, to, PeerMessage::Checked(check.id, CheckAnswer::Abstains));
     }
 
-    /// Abstains rather than wait for a slow file.
+    /// Abstains rather than wait for a slow file, or read past many large values.
     pub(super) fn vouch_at_once(&self, check: &Check) -> CheckAnswer {
         let keys = || check.versions.iter().map(|read| read.key().clone()).collect();
-        if self.handles.store.would_block(&check.shard, keys) { CheckAnswer::Abstains } else { self.vouch(check) }
+        if self.handles.store.would_block(&check.shard, keys) || self.files.is_slow_to_check(check) {
+            CheckAnswer::Abstains
+        } else {
+            self.vouch(check)
+        }
     }
 
     fn vouch(&self, check: &Check) -> CheckAnswer {

@@ -17,6 +17,7 @@ use crate::replication::wire::Answer;
 use crate::store::transaction::FOUND_BYTES_MAX;
 use crate::store::update::{Op, Row};
 use crate::store::{LargeValues, Rejection};
+use crate::timers::VALUE_SOURCE_STALL;
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
 /// A round without a client settles a bundle, whose keys stay blocked until then. So it may load more than any transaction.
@@ -34,7 +35,10 @@ impl Core {
     }
 
     pub(super) fn load_wanted_values(&mut self, now: Now) {
-        for WantedValues { ballot, shard, versions, replicas, snapshot } in self.rounds.take_wanted_values() {
+        for WantedValues { ballot, shard, versions, has_others_keys, replicas, snapshot } in
+            self.rounds.take_wanted_values()
+        {
+            let has_copy = !self.is_remote(&shard);
             let client = self.rounds.proposer().client_of(ballot);
             let mut options = client.and_then(|id| self.requests.options_of(id));
             if let Some(snapshot) = snapshot
@@ -45,6 +49,8 @@ impl Core {
                 continue;
             }
             let bytes_max = match client {
+                Some(_) if has_copy => FOUND_BYTES_MAX,
+                // No memory is reserved for them, because their size was not known.
                 Some(_) => self.handles.store.memory().request_work.min(FOUND_BYTES_MAX),
                 None => SETTLING_BYTES_MAX,
             };
@@ -54,9 +60,12 @@ impl Core {
             }
             let peers = self.members.voters().peers.into_iter().filter(|(slot, _)| replicas.contains(slot));
             let peers = peers.map(|(_, node)| node).collect();
-            let (handles, has_copy) = (self.handles.clone(), !self.is_remote(&load.shard));
+            let handles = self.handles.clone();
             let task = tokio::spawn(async move {
-                let loaded = load.run(&handles, has_copy, peers).await;
+                let loaded = load
+                    .run(&handles, has_copy, peers)
+                    .await
+                    .ok_or_else(|| too_large_error(bytes_max, has_others_keys));
                 // The send fails only during shutdown.
                 let _ = handles.inputs.send(Input::ValuesLoaded { ballot, loaded }).await;
             });
@@ -70,6 +79,26 @@ impl Core {
     }
 }
 
+fn too_large_error(bytes_max: usize, has_others_keys: bool) -> Rejection {
+    if has_others_keys {
+        return Rejection::Busy("an unfinished transaction on large values has one of the keys; try again".to_owned());
+    }
+    Rejection::Refused(format!(
+        "the keys of a transaction hold at most {bytes_max} bytes on this node; name fewer of them at once"
+    ))
+}
+
+/// Waits for the next step of a source. The last source may take any time, since its link may just be slow.
+async fn unless_stalled<T>(
+    is_last: bool,
+    step: impl Future<Output = Result<T, HelperError>>,
+) -> Result<T, HelperError> {
+    if is_last {
+        return step.await;
+    }
+    tokio::time::timeout(VALUE_SOURCE_STALL, step).await.unwrap_or(Err(HelperError::GaveWay))
+}
+
 struct ValueLoader {
     shard: ShardId,
     missing: BTreeMap<Key, Ballot>,
@@ -79,28 +108,17 @@ struct ValueLoader {
 }
 
 impl ValueLoader {
-    /// What a source lacks or fails to give is left to the next. The round starts over if none has it.
-    async fn run(
-        mut self,
-        handles: &Handles,
-        has_copy: bool,
-        peers: Vec<NodeId>,
-    ) -> Result<Vec<(Key, Row)>, Rejection> {
-        if has_copy && let Err(error) = self.read_copy(handles).await {
+    /// What a source lacks or fails to give is left to the next. The round starts over if none has it. `None` if the values are too large.
+    async fn run(mut self, handles: &Handles, has_copy: bool, peers: Vec<NodeId>) -> Option<Vec<(Key, Row)>> {
+        if has_copy && let Err(error) = self.read_copy(handles, peers.is_empty()).await {
             tracing::debug!(shard = %self.shard, %error, "withheld values were not read here");
         }
-        for peer in peers {
-            if let Err(error) = self.fetch(&PeerClient::new(&peer, handles)).await {
+        for peer in &peers {
+            if let Err(error) = self.fetch(&PeerClient::new(peer, handles), peers.last() == Some(peer)).await {
                 tracing::debug!(shard = %self.shard, %peer, %error, "withheld values were not fetched");
             }
         }
-        if self.is_full() {
-            return Err(Rejection::Refused(format!(
-                "the keys of a transaction hold at most {} bytes on this node; name fewer of them at once",
-                self.bytes_max
-            )));
-        }
-        Ok(self.found)
+        (!self.is_full()).then_some(self.found)
     }
 
     fn is_full(&self) -> bool {
@@ -121,12 +139,16 @@ impl ValueLoader {
         }
     }
 
-    async fn read_copy(&mut self, handles: &Handles) -> Result<(), HelperError> {
-        let Some(copy) = handles.store.find(&self.shard).await? else { return Ok(()) };
+    async fn read_copy(&mut self, handles: &Handles, is_last: bool) -> Result<(), HelperError> {
+        let Some(copy) = unless_stalled(is_last, async { Ok(handles.store.find(&self.shard).await?) }).await? else {
+            return Ok(());
+        };
         for keys in self.missing_keys().chunks(READ_KEYS_MAX) {
             let (copy, keys) = (copy.clone(), keys.to_vec());
-            let read = move || keys.into_iter().map(|key| Ok((copy.stored(&key)?, key))).collect::<Result<Vec<_>, _>>();
-            for (row, key) in blocking(read).await? {
+            let read = move || {
+                keys.into_iter().map(|key| Ok((copy.stored_without_caching(&key)?, key))).collect::<Result<Vec<_>, _>>()
+            };
+            for (row, key) in unless_stalled(is_last, blocking(read)).await? {
                 row.into_iter().for_each(|row| self.add(key.clone(), row.upd, row.op));
             }
             if self.is_full() {
@@ -136,10 +158,10 @@ impl ValueLoader {
         Ok(())
     }
 
-    async fn fetch(&mut self, peer: &PeerClient<'_>) -> Result<(), HelperError> {
+    async fn fetch(&mut self, peer: &PeerClient<'_>, is_last: bool) -> Result<(), HelperError> {
         for keys in split_into_requests(self.missing_keys()) {
-            let mut answers = peer.ask(&PeerMessage::Rows(self.shard.clone(), keys)).await?;
-            while let Some(answer) = answers.next().await? {
+            let mut answers = unless_stalled(is_last, peer.ask(&PeerMessage::Rows(self.shard.clone(), keys))).await?;
+            while let Some(answer) = unless_stalled(is_last, answers.next()).await? {
                 let Answer::Rows(rows) = answer else { return Err(HelperError::UnexpectedAnswer) };
                 rows.into_iter().for_each(|(key, record)| self.add(key, record.upd, record.op));
                 if self.is_full() {

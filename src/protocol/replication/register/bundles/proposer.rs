@@ -217,7 +217,7 @@ impl Proposer {
                     self.back_off_bundle(now, ballot, round);
                 }
             }
-            // A withheld value was not found.
+            // No replica has sent a value that is needed.
             None => self.back_off_bundle(now, ballot, round),
         }
     }

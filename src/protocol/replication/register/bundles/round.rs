@@ -197,7 +197,7 @@ pub(super) struct BundleRound {
     pub(super) accepted_by: BTreeSet<usize>,
     pub(super) tries: Vec<BundleTry>,
     pub(super) value_load: ValueLoad,
-    /// The withheld values that were loaded. A retry needs only those that have changed, so a busy key does not starve it.
+    /// The withheld values that were loaded. A retry needs only those that have changed.
     pub(super) loaded: BTreeMap<Key, Row>,
     /// How often the round has started over.
     pub(super) retries: u32,
@@ -227,6 +227,8 @@ pub(super) struct BundleRound {
     pub(super) is_prolonged: bool,
     /// It has to complete a bundle that rivals keep taking from each other.
     pub(super) has_contested_bundle: bool,
+    /// A withheld value was overwritten before it was loaded.
+    pub(super) has_missed_a_value: bool,
 }
 
 /// The current step of a round. Answers are kept by the replica's slot.
@@ -278,6 +280,8 @@ pub struct WantedValues {
     pub shard: ShardId,
     /// The version that is wanted of each key.
     pub versions: BTreeMap<Key, Ballot>,
+    /// Some of the keys are only those of an unfinished transaction that the round has found.
+    pub has_others_keys: bool,
     /// The slots of the replicas that have answered.
     pub replicas: Vec<usize>,
     /// If the round only reads: the versions that all its keys had at one moment, in their order. `None` stands for no value.
@@ -336,6 +340,7 @@ impl BundleRound {
             previous_claim: None,
             is_prolonged: false,
             has_contested_bundle: false,
+            has_missed_a_value: false,
         }
     }
 
@@ -365,7 +370,7 @@ impl BundleRound {
 
     /// Whether the round claims its keys, to keep rivals from outbidding it.
     pub(super) fn may_claim(&self) -> bool {
-        self.settles_heavy_bundle() || self.has_contested_bundle || self.job.is_large
+        self.settles_heavy_bundle() || self.has_contested_bundle || self.has_missed_a_value || self.job.is_large
     }
 
     /// Forgets the reasons for a claim that another proposer's bundle has given.

@@ -40,7 +40,11 @@ impl Proposer {
         round.loaded.extend(rows);
         round.value_load = ValueLoad::Done;
         self.start_step_timer(now, &mut round, 0);
-        if matches!(round.phase, BundlePhase::Reading(_)) {
+        if round.fill_in_values() && round.wanted_values(ballot).is_some() {
+            // A busy key would be overwritten during each load, so the next Prepare claims the keys.
+            round.has_missed_a_value = true;
+            self.back_off_bundle(now, ballot, round);
+        } else if matches!(round.phase, BundlePhase::Reading(_)) {
             self.try_answer_read(now, ballot, round);
         } else {
             self.on_majority_promised(now, ballot, round);
@@ -127,6 +131,7 @@ impl BundleRound {
         (!versions.is_empty()).then(|| WantedValues {
             ballot,
             shard: self.job.shard.clone(),
+            has_others_keys: versions.keys().any(|key| !self.job.has_key(key)),
             versions,
             replicas: answers.iter().map(|(voter, _)| *voter).collect(),
             snapshot: matches!(self.phase, BundlePhase::Reading(_)).then_some(snapshot),

@@ -121,20 +121,25 @@ impl Files {
 
     /// Whether the task is the first to need the versions of large values. Later steps find those in memory.
     fn has_much_to_read(&self, task: &Task) -> bool {
-        let are_slow = |keys: &mut dyn Iterator<Item = &Key>| {
-            let open = self.store.get_if_open(&task.address().shard);
-            open.is_some_and(|open| open.with_reads(|reads| reads.are_slow_to_read(keys)).unwrap_or(false))
-        };
         match task {
-            Task::Check { check, .. } if check.versions.len() > 1 => {
-                are_slow(&mut check.versions.iter().map(|read| read.key()))
-            }
+            Task::Check { check, .. } => self.is_slow_to_check(check),
             Task::Bundle { message, .. } => match &message.body {
-                BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => are_slow(&mut keys.iter()),
+                BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => {
+                    self.are_slow_to_read(&message.shard, keys.iter())
+                }
                 _ => false,
             },
             _ => false,
         }
+    }
+
+    pub(crate) fn is_slow_to_check(&self, check: &Check) -> bool {
+        check.versions.len() > 1 && self.are_slow_to_read(&check.shard, check.versions.iter().map(|read| read.key()))
+    }
+
+    fn are_slow_to_read<'k>(&self, shard: &ShardId, keys: impl Iterator<Item = &'k Key>) -> bool {
+        let open = self.store.get_if_open(shard);
+        open.is_some_and(|open| open.with_reads(|reads| reads.are_slow_to_read(keys)).unwrap_or(false))
     }
 
     pub(crate) fn parked_tasks(&self) -> usize {
