@@ -66,7 +66,7 @@ impl Core {
             // The results of file work on other threads.
             Input::ReadAheadDone { shard, result } => self.on_file_read(now, &shard, result),
             Input::ValuesLoaded { ballot, loaded } => {
-                crate::blocking::in_place(|| rounds.on_values(now, ballot, loaded))
+                crate::blocking::in_place(|| rounds.on_values(now, ballot, loaded));
             }
             // The error concerns the whole disk, not one shard: a directory failed to sync. That is not retried.
             Input::ShardFilesSynced { result: Err(error), .. } if error.affects_whole_disk() => {
