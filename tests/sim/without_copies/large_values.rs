@@ -1,8 +1,11 @@
 //! Commands on several keys whose values are large together (rule 30). Every replica sent all of those, even for `EXISTS` and `DEL`.
 
+use std::time::Duration;
+
 use super::costs::ask_within;
-use super::{POD, VOTERS, ask, check, expect, slow_links};
+use super::{LAG, POD, VOTERS, ask, check, expect, slow_links, words};
 use crate::pods::Pods;
+use crate::story;
 
 const VALUES: usize = 6;
 const VALUE_BYTES: usize = 800_000;
@@ -42,4 +45,22 @@ pub(super) fn come_from_one_replica(world: &mut Pods) {
     check(same == values && requests <= 2, || format!("a pipeline of GETs took {requests} requests"));
     ask_within(world, &mut pod, "FLUSHDB", 20, VALUES * VALUE_BYTES);
     (0..VOTERS).for_each(|voter| expect(world, &mut world.connect(voter), "DBSIZE", &["0"]));
+}
+
+/// Each voter in turn stands still between its answer with the versions and the request for the values.
+pub(super) fn outlast_a_stalled_replica(world: &mut Pods) {
+    for voter in 0..VOTERS {
+        write_values(world);
+        let mut pod = world.connect(POD);
+        pod.send(&each("GET {}\r\n"));
+        world.pass(2 * LAG);
+        world.pods[voter].host.stop();
+        let (stopped_at, (ended_at, replies)) = (story::now(), world.hear(&mut pod, VALUES, "the GETs are answered"));
+        let lengths = replies.into_iter().flat_map(|said| words("GET", said)).map(|value| value.len());
+        check(lengths.eq([VALUE_BYTES; VALUES]), || "a GET has lost bytes".to_owned());
+        let waited = ended_at.saturating_sub(stopped_at);
+        check(waited < Duration::from_millis(1_500), || format!("n{voter} has held the GETs up for {waited:?}"));
+        world.pods[voter].host.wake();
+        world.until_ready(VOTERS);
+    }
 }

@@ -33,7 +33,7 @@ const WRITE_TRIPS: u128 = 2;
 type Episode = (&'static str, fn(&mut Pods));
 
 /// These count, and nothing in them depends on the seed.
-const COSTS: [Episode; 33] = [
+const COSTS: [Episode; 34] = [
     ("every read takes two round trips", costs::every_read),
     ("many keys take two round trips", costs::many_keys),
     ("a write is sent as it came", costs::writes),
@@ -50,6 +50,7 @@ const COSTS: [Episode; 33] = [
     ("two busy queues are read together", busy_queues::are_read_together),
     ("large values stay where they are", large_values::stay_where_they_are),
     ("large values come from one replica", large_values::come_from_one_replica),
+    ("large values outlast a stalled replica", large_values::outlast_a_stalled_replica),
     ("a long command is sent as it came", long_commands::run_on_a_replica),
     ("a large write is waited for", long_commands::outlast_a_pause),
     ("a large write is not taken for an outage", long_commands::are_no_outage),

@@ -9,6 +9,7 @@
 //!   the tests     random                    random orders of events       exhaustive   every order, in small scenarios
 //!                 scripted                  particular orders             contention   progress of competing writers
 //!                 yielding                  rounds that would need too many keys
+//!                 withheld                  values that are gone before they are loaded
 //! ```
 
 mod bank;
@@ -24,6 +25,7 @@ mod pipeline;
 mod random;
 mod scripted;
 mod table;
+mod withheld;
 mod world;
 mod yielding;
 
