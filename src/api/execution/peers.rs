@@ -78,13 +78,13 @@ impl Peers {
 
     /// Whether this node votes on the shard, as far as it knows. Only a replica can be a home, so forwarded batches never wait in a cycle.
     pub(in crate::api) fn is_replica(&self, shard: &ShardId) -> bool {
-        self.handshake().slot().is_some_and(|slot| self.handshake().membership().is_replica(shard, slot.replica()))
+        self.handshake().is_replica(shard)
     }
 
     pub(in crate::api) fn other_replicas(&self, shard: &ShardId) -> Vec<NodeId> {
         let (membership, me) = (self.handshake().membership(), self.handshake().node());
-        let members = membership.members().iter().filter(|member| membership.is_replica(shard, member.slot_index()));
-        members.map(|member| member.node.clone()).filter(|node| *node != me).collect()
+        let replicas = membership.voters().filter(|voter| membership.is_replica(shard, voter.slot_index()));
+        replicas.map(|replica| replica.node.clone()).filter(|node| *node != me).collect()
     }
 
     /// Whether this node and those that it is connected to are a majority of the shard's replicas.

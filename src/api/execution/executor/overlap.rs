@@ -9,6 +9,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 
+use futures_util::future::OptionFuture;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use super::batch_execution::{BatchExecution, EntryResult};
@@ -41,16 +42,10 @@ impl RunningBatch {
     ) -> (Result<CommitResult, ApiError>, OverlapGuards) {
         let (buffer, mut guards) = (&execution.buffer, OverlapGuards::default());
         let earlier_writes = self.service.chosen_writes.of_keys(&self.shard, buffer.keys());
-        let mut result = if buffer.rows() > 1 && buffer.has_writes() {
+        let overlap = if buffer.rows() > 1 && buffer.has_writes() {
             let ((chosen_tx, chosen), (noted_tx, noted)) = (oneshot::channel(), oneshot::channel());
             attempts.round_options = Some(self.round_options(execution, send_version(chosen_tx), noted_tx));
-            let overlap = Box::pin(self.overlap(execution, chosen, noted, &mut guards));
-            let mut committing = pin!(attempts.try_commit(buffer));
-            tokio::select! {
-                biased;
-                result = &mut committing => result,
-                () = overlap => committing.await,
-            }
+            Some(Box::pin(self.overlap(execution, chosen, noted, &mut guards)))
         } else {
             // Only a bundle can build on a write that is not settled.
             if !earlier_writes.is_empty() {
@@ -58,7 +53,13 @@ impl RunningBatch {
                 earlier_writes.ended().await;
                 attempts.deadline.postpone(self.service.monotonic().saturating_sub(began));
             }
-            attempts.try_commit(buffer).await
+            None
+        };
+        let mut committing = pin!(attempts.try_commit(buffer));
+        let mut result = tokio::select! {
+            biased;
+            result = &mut committing => result,
+            Some(()) = OptionFuture::from(overlap) => committing.await,
         };
         earlier_writes.ended().await;
         if guards.sequence.is_none() {

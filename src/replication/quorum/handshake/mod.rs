@@ -34,7 +34,7 @@ use crate::cluster::memory::{DiskReport, PeerDiskRecords, VoteEligibility};
 use crate::cluster::protocol::{ProtocolLevel, SeenVersion};
 use crate::cluster::timekeeping::ClockReading;
 use crate::replication::journal::Header;
-use crate::types::{Ballot, NodeId, Slot, StorageId};
+use crate::types::{Ballot, NodeId, ShardId, Slot, StorageId};
 
 /// Builds this node's hellos and validates those of its peers.
 #[derive(Debug)]
@@ -222,6 +222,12 @@ impl NodeHandshake {
     #[must_use]
     pub fn membership(&self) -> Membership {
         self.state.lock().local.membership.clone()
+    }
+
+    /// Whether that configuration has this node vote on the shard.
+    pub(crate) fn is_replica(&self, shard: &ShardId) -> bool {
+        let state = self.state.lock();
+        state.slot().is_some_and(|slot| state.local.membership.is_replica(shard, slot.replica()))
     }
 
     /// Stores this node's reading of the cluster's time, taken at `monotonic`, to be sent along with each hello.

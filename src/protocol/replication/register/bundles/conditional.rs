@@ -78,7 +78,7 @@ impl Proposer {
     }
 
     /// Handles the answer of this node's own replica to a Prepare that no other has got.
-    pub(super) fn on_own_answer(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, answer: BundleBody) {
+    pub(super) fn on_own_answer(&mut self, now: Now, ballot: Ballot, mut round: Box<BundleRound>, answer: BundleBody) {
         if let BundleBody::Promised { votes, bundles, .. } = answer {
             let own = Promise { votes, bundles };
             let bundle = self.try_on_own_promise(ballot, &mut round, &own);
@@ -135,7 +135,7 @@ impl Proposer {
         &mut self,
         now: Now,
         ballot: Ballot,
-        mut round: BundleRound,
+        mut round: Box<BundleRound>,
         voter: usize,
         promise: Promise,
     ) {

@@ -86,7 +86,7 @@ impl Proposer {
 
     /// Ends a successor's round that has sent nothing, and cannot have a conditional Accept. Its job begins again once its keys are free,
     /// because a Prepare would find the predecessors open, and have them voted on a second time.
-    pub(super) fn wait_for_predecessors(&mut self, now: Now, round: BundleRound) {
+    pub(super) fn wait_for_predecessors(&mut self, now: Now, round: Box<BundleRound>) {
         self.free_keys(now, &round);
         self.transactions.waiting.push_front(RoundJob { may_be_successor: false, ..round.job });
         self.begin_waiting(now);

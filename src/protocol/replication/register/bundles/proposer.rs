@@ -36,7 +36,7 @@ use crate::types::{Ballot, Key, RoundKind};
 const READS_MAX: u32 = 4;
 
 impl Proposer {
-    pub(super) fn begin_bundle_read(&mut self, now: Now, mut round: BundleRound) {
+    pub(super) fn begin_bundle_read(&mut self, now: Now, mut round: Box<BundleRound>) {
         let ballot = self.clock.issue(now.wall);
         round.phase = BundlePhase::Reading(BTreeMap::new());
         let body = BundleBody::Read { round: ballot, keys: round.keys.clone() };
@@ -44,17 +44,17 @@ impl Proposer {
     }
 
     /// Starts the round over: gives up its claim, if it has one, and sends a Prepare.
-    pub(super) fn begin_bundle_prepare(&mut self, now: Now, mut round: BundleRound) {
+    pub(super) fn begin_bundle_prepare(&mut self, now: Now, mut round: Box<BundleRound>) {
         self.release_claim(&mut round);
         self.send_bundle_prepare(now, round);
     }
 
     /// Sends a Prepare at a new ballot. A large round's Prepare also *claims* its keys, so that acceptors refuse other rounds on them
     /// (`claims.rs`).
-    pub(super) fn send_bundle_prepare(&mut self, now: Now, mut round: BundleRound) {
+    pub(super) fn send_bundle_prepare(&mut self, now: Now, mut round: Box<BundleRound>) {
         let kind = if round.may_claim() { RoundKind::Claim } else { RoundKind::Bundle };
         let claims_a_shared_key = |other: &BundleRound| other.claim.is_some() && other.shares_a_key_with(&round);
-        if kind == RoundKind::Claim && self.transactions.running.values().any(claims_a_shared_key) {
+        if kind == RoundKind::Claim && self.transactions.running.values().any(|other| claims_a_shared_key(other)) {
             // Another round of this node claims one of the keys. Wait for it, because acceptors cannot tell two claims of one node apart.
             let unused_ballot = self.clock.issue(now.wall);
             return self.back_off_bundle(now, unused_ballot, round);
@@ -74,7 +74,7 @@ impl Proposer {
         &mut self,
         now: Now,
         ballot: Ballot,
-        mut round: BundleRound,
+        mut round: Box<BundleRound>,
         bundle: Bundle,
         own_try: Option<usize>,
     ) {
@@ -83,7 +83,13 @@ impl Proposer {
     }
 
     /// Queues the request of the round's next step, sets its timeout, and puts the round back among the running ones under `ballot`.
-    pub(super) fn send_bundle_request(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, body: BundleBody) {
+    pub(super) fn send_bundle_request(
+        &mut self,
+        now: Now,
+        ballot: Ballot,
+        mut round: Box<BundleRound>,
+        body: BundleBody,
+    ) {
         round.can_answer = Arc::clone(&self.reachable);
         round.refused.clear();
         (round.rival_refusal, round.value_load) = (None, ValueLoad::NotAsked);
@@ -160,7 +166,7 @@ impl Proposer {
     }
 
     /// Answers a read-only transaction as soon as a majority agrees on what its keys hold. This needs no promises.
-    pub(super) fn try_answer_read(&mut self, now: Now, ballot: Ballot, round: BundleRound) {
+    pub(super) fn try_answer_read(&mut self, now: Now, ballot: Ballot, round: Box<BundleRound>) {
         let Some(mut round) = self.unless_loading(ballot, round) else { return };
         let BundlePhase::Reading(replies) = &round.phase else { return };
         if let Some(bases) = snapshot(&round.keys, replies, &round.replica_set.quorums) {
@@ -189,7 +195,7 @@ impl Proposer {
     }
 
     /// Takes the next step after a Prepare.
-    pub(super) fn on_majority_promised(&mut self, now: Now, ballot: Ballot, round: BundleRound) {
+    pub(super) fn on_majority_promised(&mut self, now: Now, ballot: Ballot, round: Box<BundleRound>) {
         let Some(mut round) = self.unless_loading(ballot, round) else { return };
         let BundlePhase::Preparing(promises) = &round.phase else { return };
         let resolved = resolve(&round.keys, promises, &round.replica_set.quorums);
@@ -227,7 +233,7 @@ impl Proposer {
         &mut self,
         now: Now,
         ballot: Ballot,
-        mut round: BundleRound,
+        mut round: Box<BundleRound>,
         found: &Bundle,
         base_state: BaseState,
     ) {
@@ -256,7 +262,7 @@ impl Proposer {
     }
 
     /// No bundle is in the way. Evaluates the transaction on what its keys hold, and asks for votes on the result if need be.
-    fn run_transaction(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, base_state: BaseState) {
+    fn run_transaction(&mut self, now: Now, ballot: Ballot, mut round: Box<BundleRound>, base_state: BaseState) {
         let certainty = BaseCertainty { are_final: base_state.is_certain, are_of_one_moment: base_state.is_snapshot };
         let bases = self.adopt_base_state(&round, base_state);
         let earlier_tries = tries::search(&round.tries, &bases);
@@ -322,7 +328,7 @@ impl Proposer {
     }
 
     /// A majority has noted that the bundle is chosen.
-    fn on_settled(&mut self, now: Now, mut round: BundleRound) {
+    fn on_settled(&mut self, now: Now, mut round: Box<BundleRound>) {
         let BundlePhase::Learning(voting) = std::mem::replace(&mut round.phase, BundlePhase::BackingOff) else {
             return;
         };

@@ -29,7 +29,7 @@ impl Proposer {
         &mut self,
         now: Now,
         ballot: Ballot,
-        mut round: BundleRound,
+        mut round: Box<BundleRound>,
         voter: usize,
         why: Refusal,
         ballot_to_exceed: Ballot,
@@ -66,7 +66,7 @@ impl Proposer {
         &mut self,
         now: Now,
         ballot: Ballot,
-        mut round: BundleRound,
+        mut round: Box<BundleRound>,
         why: Refusal,
         ballot_to_exceed: Ballot,
     ) {
@@ -143,7 +143,7 @@ impl Proposer {
     /// The times at which `tick_transactions` has something to do.
     pub(in crate::replication::register) fn transaction_deadlines(&self) -> impl Iterator<Item = Duration> {
         let waiting = self.transactions.waiting.iter().map(|job| job.deadline);
-        self.transactions.running.values().map(BundleRound::due_at).chain(waiting)
+        self.transactions.running.values().map(|round| round.due_at()).chain(waiting)
     }
 
     /// Rejects the transactions whose deadline has passed while they waited for their keys.
@@ -180,7 +180,7 @@ impl Proposer {
         &mut self,
         now: Now,
         ballot: Ballot,
-        mut round: BundleRound,
+        mut round: Box<BundleRound>,
         decision: Decision<TransactionOutcome>,
     ) {
         let is_voting = matches!(round.phase, BundlePhase::Accepting(_) | BundlePhase::Learning(_));

@@ -31,7 +31,7 @@ use crate::types::{Ballot, Key, KeyMap, ShardId};
 #[cfg_attr(test, derive(Clone))]
 pub(in crate::replication::register) struct Transactions {
     /// The rounds in flight, by their latest ballot.
-    pub(super) running: BTreeMap<Ballot, BundleRound>,
+    pub(super) running: BTreeMap<Ballot, Box<BundleRound>>,
     /// The jobs whose keys another job of this node is using, oldest first.
     pub(super) waiting: VecDeque<RoundJob>,
     /// The keys of the running rounds, each with the number of rounds that have it. Only a pipeline makes that more than one.
@@ -52,7 +52,7 @@ impl std::hash::Hash for Transactions {
     /// Hashes the state that decides future behaviour. Timeouts are left out.
     fn hash<H: std::hash::Hasher>(&self, into: &mut H) {
         for (ballot, round) in &self.running {
-            let BundleRound { job, keys, phase, tries, refused, conditional, accepted_by, predecessors, .. } = round;
+            let BundleRound { job, keys, phase, tries, refused, conditional, accepted_by, predecessors, .. } = &**round;
             (ballot, &job.transaction, job.purpose, job.clears_bundle, keys, phase, tries, refused).hash(into);
             (conditional, accepted_by, predecessors).hash(into);
         }
@@ -74,7 +74,7 @@ impl Transactions {
             return;
         }
         let has_key = |round: &&mut BundleRound| round.job.shard == address.shard && round.job.has_key(&address.key);
-        for attempt in self.running.values_mut().filter(has_key).flat_map(|round| &mut round.tries) {
+        for attempt in self.running.values_mut().map(Box::as_mut).filter(has_key).flat_map(|round| &mut round.tries) {
             attempt.on_chosen(&Base::chosen(record));
         }
     }

@@ -167,7 +167,7 @@ impl Proposer {
     fn begin_job(&mut self, now: Now, job: RoundJob, predecessors: Vec<Ballot>) {
         job.addresses().for_each(|address| *self.transactions.busy.entry(address).or_default() += 1);
         let electors = self.config.electorate.for_shard(&job.shard);
-        let round = BundleRound { predecessors, ..BundleRound::new(job, electors) };
+        let round = Box::new(BundleRound { predecessors, ..BundleRound::new(job, electors) });
         match round.job.purpose {
             Purpose::Client(_) if round.job.transaction.is_read() => self.begin_bundle_read(now, round),
             _ => self.begin_bundle_prepare(now, round),
@@ -175,7 +175,7 @@ impl Proposer {
     }
 
     /// Ends the round, and starts a job that clears `latest`, the newest of the bundles whose keys did not fit into the round.
-    pub(super) fn yield_to(&mut self, now: Now, round: BundleRound, latest: &Bundle) {
+    pub(super) fn yield_to(&mut self, now: Now, round: Box<BundleRound>, latest: &Bundle) {
         self.free_keys(now, &round);
         let (keys, required_replica) = (latest.keys().cloned().collect(), None);
         let mut clearing = RoundJob::settling(&latest.shard, keys, required_replica, round.job.deadline);

@@ -95,7 +95,7 @@ impl Proposer {
 
     /// Releases the round's claim, and makes it wait for a random time before its next Prepare. It waits among the running rounds, under
     /// `ballot`.
-    pub(super) fn back_off_bundle(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
+    pub(super) fn back_off_bundle(&mut self, now: Now, ballot: Ballot, mut round: Box<BundleRound>) {
         round.phase = BundlePhase::BackingOff;
         self.release_claim(&mut round);
         let wait = self.random_back_off(&round);

@@ -59,7 +59,7 @@ impl Proposer {
         }
     }
 
-    fn take_if_loading(&mut self, ballot: Ballot) -> Option<BundleRound> {
+    fn take_if_loading(&mut self, ballot: Ballot) -> Option<Box<BundleRound>> {
         let is_loading = self.transactions.running.get(&ballot)?.value_load == ValueLoad::Pending;
         if is_loading && self.is_reading_or_preparing(ballot) {
             self.transactions.running.remove(&ballot)
@@ -69,7 +69,7 @@ impl Proposer {
     }
 
     /// Puts the loaded values into the answers of the round's step. Returns the round, unless it has to wait for more of them.
-    pub(super) fn unless_loading(&mut self, ballot: Ballot, mut round: BundleRound) -> Option<BundleRound> {
+    pub(super) fn unless_loading(&mut self, ballot: Ballot, mut round: Box<BundleRound>) -> Option<Box<BundleRound>> {
         if round.fill_in_values()
             && round.value_load == ValueLoad::NotAsked
             && let Some(wanted) = round.wanted_values(ballot)
