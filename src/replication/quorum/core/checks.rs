@@ -71,8 +71,8 @@ impl Core {
         if self.members.me() == Some(to) {
             // The reader has just had these rows in hand, so they are not waited for. If a slow file alone has them, others can vouch.
             match self.vouch_at_once(check) {
-                CheckAnswer::Abstains => self.checker.skip_replica(now.monotonic, to, check.id),
-                answer => self.checker.on_answer(now.monotonic, to, check.id, &answer),
+                None => self.checker.skip_replica(now.monotonic, to, check.id),
+                Some(answer) => self.checker.on_answer(now.monotonic, to, check.id, &answer),
             }
         } else if !self.members.send_at_once(now, to, PeerMessage::Check(Arc::clone(check))) {
             self.checker.skip_replica(now.monotonic, to, check.id);
@@ -116,7 +116,8 @@ impl Core {
     }
 
     pub(super) fn answer_check(&mut self, now: Now, to: &NodeId, check: &Check) {
-        self.members.send_at_once_to_node(now, to, PeerMessage::Checked(check.id, self.vouch(check)));
+        let answer = self.vouch(check).unwrap_or(CheckAnswer::Abstains);
+        self.members.send_at_once_to_node(now, to, PeerMessage::Checked(check.id, answer));
     }
 
     /// Answers a check whose rows cannot be read, so that its sender asks another replica at once.
@@ -124,26 +125,27 @@ impl Core {
         self.members.send_at_once_to_node(now, to, PeerMessage::Checked(check.id, CheckAnswer::Abstains));
     }
 
-    /// Abstains rather than wait for a slow file, or read past many large values.
-    pub(super) fn vouch_at_once(&self, check: &Check) -> CheckAnswer {
+    /// `None` if it would have to wait for a slow file, or read past many large values.
+    pub(super) fn vouch_at_once(&self, check: &Check) -> Option<CheckAnswer> {
         let keys = || check.versions.iter().map(|read| read.key().clone()).collect();
         if self.handles.store.would_block(&check.shard, keys) || self.files.is_slow_to_check(check) {
-            CheckAnswer::Abstains
+            None
         } else {
             self.vouch(check)
         }
     }
 
-    fn vouch(&self, check: &Check) -> CheckAnswer {
+    /// `None` if the rows are only in a closed file.
+    fn vouch(&self, check: &Check) -> Option<CheckAnswer> {
         if !self.rounds.is_replica(self.members.active_slot(), &check.shard) {
-            return CheckAnswer::Abstains;
+            return Some(CheckAnswer::Abstains);
         }
         let (acceptor, epoch) = (self.rounds.acceptor(), self.members.epoch());
         let keys = check.versions.iter().map(|read| read.key());
-        let Ok(Some(rows)) = self.files.all_stored(&check.shard, keys, LargeValues::IfFew) else {
-            return CheckAnswer::Abstains;
+        let Ok(rows) = self.files.all_stored(&check.shard, keys, LargeValues::IfFew) else {
+            return Some(CheckAnswer::Abstains);
         };
-        let mut rows = rows.stored.into_iter();
-        acceptor.on_check(check, epoch, |_| rows.next())
+        let mut rows = rows?.stored.into_iter();
+        Some(acceptor.on_check(check, epoch, |_| rows.next()))
     }
 }

@@ -11,7 +11,7 @@ use crate::clock::Now;
 use crate::cluster::hello::VERSION_WITH_LEASES;
 use crate::cluster::placement::ReplicaLookup;
 use crate::replication::quorum::handles::Handles;
-use crate::replication::register::{GRANTOR_TERM, KeyHash, LeaseGrantor, LeaseMessage};
+use crate::replication::register::{CheckAnswer, GRANTOR_TERM, KeyHash, LeaseGrantor, LeaseMessage};
 use crate::telemetry;
 use crate::timers::VOTE_STALE_AFTER;
 
@@ -148,8 +148,9 @@ impl Core {
         let answer = match message {
             LeaseMessage::Request(holder, request) => {
                 let (mut grantor, epoch) = (std::mem::take(&mut self.leases.grantor), self.lease_epoch());
-                let answer = grantor
-                    .on_request(now.monotonic, (from, holder), request, epoch, |check| self.vouch_at_once(check));
+                let answer = grantor.on_request(now.monotonic, (from, holder), request, epoch, |check| {
+                    self.vouch_at_once(check).unwrap_or(CheckAnswer::Abstains)
+                });
                 self.leases.grantor = grantor;
                 answer
             }

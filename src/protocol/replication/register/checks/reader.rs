@@ -64,6 +64,8 @@ struct SentCheck<T> {
     asked: BTreeSet<usize>,
     /// The replicas that have vouched for all of `reads`. A read leaves that list as soon as one replica does not.
     vouchers: BTreeSet<usize>,
+    /// The replicas that could not be asked, and may still answer a round.
+    skipped: BTreeSet<usize>,
     /// A replica has abstained.
     is_refused: bool,
 }
@@ -132,8 +134,11 @@ impl<T> Checker<T> {
                 self.last_id += 1;
                 let targets = targets(&shard);
                 let check = Arc::new(Check { id: self.last_id, epoch: targets.epoch, shard: shard.clone(), versions });
-                let (asked, vouchers, is_refused) = Default::default();
-                self.advance(now, SentCheck { check, reads, targets, sent_at: now, asked, vouchers, is_refused });
+                let (asked, vouchers, skipped, is_refused) = Default::default();
+                self.advance(
+                    now,
+                    SentCheck { check, reads, targets, sent_at: now, asked, vouchers, skipped, is_refused },
+                );
             }
         }
     }
@@ -159,7 +164,7 @@ impl<T> Checker<T> {
     /// Stops waiting for a replica that could not be asked for the check `id`.
     pub fn skip_replica(&mut self, now: Duration, replica: usize, id: u64) {
         if let Some(mut sent) = self.sent.remove(&id) {
-            sent.targets.available.remove(&replica);
+            sent.skipped.extend(sent.targets.available.take(&replica));
             self.advance(now, sent);
         }
     }
@@ -216,7 +221,9 @@ impl<T> Checker<T> {
             return sent.reads.into_iter().for_each(|read| self.end(read, CheckOutcome::Confirmed));
         }
         if sent.reads.is_empty() || !quorums.is_met(|slot| has_vouched(slot) || is_available(slot)) {
-            let outcome = if sent.is_refused { CheckOutcome::Refused } else { CheckOutcome::Unavailable };
+            let may_answer_a_round = |slot| has_vouched(slot) || is_available(slot) || sent.skipped.contains(&slot);
+            let is_refused = sent.is_refused && !quorums.is_met(may_answer_a_round);
+            let outcome = if is_refused { CheckOutcome::Refused } else { CheckOutcome::Unavailable };
             return sent.reads.into_iter().for_each(|read| self.end(read, outcome.clone()));
         }
 

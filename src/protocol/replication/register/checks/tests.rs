@@ -62,6 +62,23 @@ fn waiting_reads_share_a_check_and_fail_apart() {
     assert_eq!(checker.waiting_reads(), 0);
 }
 
+/// A refusal lets a fresh read fall back to the copy. One slow file and one lost file were taken for that.
+#[test]
+fn a_check_is_refused_only_if_no_round_could_get_a_majority() {
+    let mut checker = Checker::new(0);
+    for (id, is_only_slow, outcome) in [(1, true, "Unavailable"), (2, false, "Refused")] {
+        checker.add(NOW, shard(), versions(&[2]), Duration::MAX, 0);
+        flush(&mut checker, 3, Some(0));
+        if is_only_slow {
+            checker.skip_replica(NOW, 0, id);
+        } else {
+            checker.on_answer(NOW, 0, id, &CheckAnswer::Abstains);
+        }
+        checker.on_answer(NOW, 1, id, &CheckAnswer::Abstains);
+        assert_eq!(actions(&mut checker), format!("ask 0, ask 1, ask 2, 0: {outcome}"));
+    }
+}
+
 #[test]
 fn the_fastest_majority_is_asked_and_the_rest_if_it_fails() {
     let mut checker = Checker::new(0);
