@@ -91,13 +91,14 @@ impl ReadRun {
     }
 
     /// Whether a replica may run it if its values turn out to be large. That answers one long reply at a time, so not for a pipeline of
-    /// reads that reply with their values.
+    /// reads that all reply with their values.
     pub(super) fn may_leave_values(&self) -> bool {
         let sends_values = |command: &RunCommand| match &command.read {
             RunRead::OneKey(read) => read.sends_value(),
             read => matches!(read, RunRead::Each(MultiReadReply::Values)),
         };
-        !self.sent.is_empty() && !self.commands.iter().rev().skip(1).any(sends_values)
+        let is_pipeline_of_values = self.commands.len() > 1 && self.commands.iter().all(sends_values);
+        !self.sent.is_empty() && !is_pipeline_of_values
     }
 
     /// Whether a command needs pages, if the keys have these rows.

@@ -26,6 +26,7 @@ pub(super) fn stay_where_they_are(world: &mut Pods) {
     for (lines, trips_max, last) in [
         (format!("EXISTS {keys} absent"), 2, VALUES),
         (format!("MULTI\r\n{lengths}\r\nEXEC"), 2, VALUE_BYTES),
+        (format!("GET absent\r\nEXISTS {keys}"), 2, VALUES),
         (format!("DEL {keys}"), 5, VALUES),
     ] {
         let reply = ask_within(world, &mut pod, &lines, trips_max, 0);
@@ -49,6 +50,7 @@ pub(super) fn come_from_one_replica(world: &mut Pods) {
 
 /// Each voter in turn stands still between its answer with the versions and the request for the values.
 pub(super) fn outlast_a_stalled_replica(world: &mut Pods) {
+    let mut longest = Duration::ZERO;
     for voter in 0..VOTERS {
         write_values(world);
         let mut pod = world.connect(POD);
@@ -58,9 +60,10 @@ pub(super) fn outlast_a_stalled_replica(world: &mut Pods) {
         let (stopped_at, (ended_at, replies)) = (story::now(), world.hear(&mut pod, VALUES, "the GETs are answered"));
         let lengths = replies.into_iter().flat_map(|said| words("GET", said)).map(|value| value.len());
         check(lengths.eq([VALUE_BYTES; VALUES]), || "a GET has lost bytes".to_owned());
-        let waited = ended_at.saturating_sub(stopped_at);
-        check(waited < Duration::from_millis(1_500), || format!("n{voter} has held the GETs up for {waited:?}"));
+        longest = longest.max(ended_at.saturating_sub(stopped_at));
         world.pods[voter].host.wake();
         world.until_ready(VOTERS);
     }
+    // The lower bound shows that one of them was the source.
+    check((1_000..1_500).contains(&longest.as_millis()), || format!("the longest wait was {longest:?}"));
 }

@@ -5,6 +5,7 @@ use super::Core;
 use super::files::Task;
 use crate::clock::Now;
 use crate::replication::Decision;
+use crate::replication::quorum::copies::CopyState;
 use crate::replication::register::{Address, Body, Commit, Message, Vote};
 use crate::store::Stored;
 use crate::types::ShardId;
@@ -12,6 +13,11 @@ use crate::types::ShardId;
 impl Core {
     pub(super) fn is_remote(&self, shard: &ShardId) -> bool {
         self.handles.copies.keeps_no_file(shard) && !self.rounds.is_replica(self.members.me(), shard)
+    }
+
+    pub(super) fn has_complete_copy(&self, shard: &ShardId) -> bool {
+        self.rounds.is_replica(self.members.me(), shard)
+            || self.handles.copies.state_of(shard) == Some(CopyState::Complete)
     }
 
     /// Runs the task if it is a step of such a round. Any other is returned, to run on the shard's file.

@@ -5,7 +5,6 @@ use super::files::BundleHandling;
 use super::{Core, Task};
 use crate::blocking::in_place_if_long;
 use crate::clock::Now;
-use crate::replication::quorum::copies::CopyState;
 use crate::replication::register::{Address, OpId, Record};
 use crate::replication::{Decision, journal};
 use crate::store::{self, Rejection, Stored};
@@ -115,12 +114,10 @@ impl Core {
         // The version of the key's pending local write, or zero if there is none.
         let local_version = self.requests.outbox().get(address).map(|write| write.upd).unwrap_or_default();
         // A copy that is being fetched may have a row older than one that it had before, whose direct round is spent.
-        let is_incomplete = !self.rounds.is_replica(self.members.me(), &address.shard)
-            && self.handles.copies.state_of(&address.shard) != Some(CopyState::Complete);
-        let request = if is_incomplete {
-            self.rounds.start_round_without_copy(now, address, stored.and_then(|stored| stored.row.clone()))
-        } else {
+        let request = if self.has_complete_copy(&address.shard) {
             self.rounds.start_round(now, address, stored.unwrap_or(&Stored::default()), local_version)
+        } else {
+            self.rounds.start_round_without_copy(now, address, stored.and_then(|stored| stored.row.clone()))
         };
         if let Some((ballot, request)) = request {
             self.send_request(now, ballot, &request, stored);

@@ -38,7 +38,7 @@ impl Core {
         for WantedValues { ballot, shard, versions, has_others_keys, replicas, snapshot } in
             self.rounds.take_wanted_values()
         {
-            let has_copy = !self.is_remote(&shard);
+            let (has_copy, is_complete) = (!self.is_remote(&shard), self.has_complete_copy(&shard));
             let client = self.rounds.proposer().client_of(ballot);
             let mut options = client.and_then(|id| self.requests.options_of(id));
             if let Some(snapshot) = snapshot
@@ -49,7 +49,7 @@ impl Core {
                 continue;
             }
             let bytes_max = match client {
-                Some(_) if has_copy => FOUND_BYTES_MAX,
+                Some(_) if is_complete => FOUND_BYTES_MAX,
                 // No memory is reserved for them, because their size was not known.
                 Some(_) => self.handles.store.memory().request_work.min(FOUND_BYTES_MAX),
                 None => SETTLING_BYTES_MAX,
@@ -89,7 +89,7 @@ fn too_large_error(bytes_max: usize, has_others_keys: bool) -> Rejection {
 }
 
 /// Waits for the next step of a source. The last source may take any time, since its link may just be slow.
-async fn unless_stalled<T>(
+async fn step_of_source<T>(
     is_last: bool,
     step: impl Future<Output = Result<T, HelperError>>,
 ) -> Result<T, HelperError> {
@@ -140,7 +140,7 @@ impl ValueLoader {
     }
 
     async fn read_copy(&mut self, handles: &Handles, is_last: bool) -> Result<(), HelperError> {
-        let Some(copy) = unless_stalled(is_last, async { Ok(handles.store.find(&self.shard).await?) }).await? else {
+        let Some(copy) = step_of_source(is_last, async { Ok(handles.store.find(&self.shard).await?) }).await? else {
             return Ok(());
         };
         for keys in self.missing_keys().chunks(READ_KEYS_MAX) {
@@ -148,7 +148,7 @@ impl ValueLoader {
             let read = move || {
                 keys.into_iter().map(|key| Ok((copy.stored_without_caching(&key)?, key))).collect::<Result<Vec<_>, _>>()
             };
-            for (row, key) in unless_stalled(is_last, blocking(read)).await? {
+            for (row, key) in step_of_source(is_last, blocking(read)).await? {
                 row.into_iter().for_each(|row| self.add(key.clone(), row.upd, row.op));
             }
             if self.is_full() {
@@ -160,8 +160,8 @@ impl ValueLoader {
 
     async fn fetch(&mut self, peer: &PeerClient<'_>, is_last: bool) -> Result<(), HelperError> {
         for keys in split_into_requests(self.missing_keys()) {
-            let mut answers = unless_stalled(is_last, peer.ask(&PeerMessage::Rows(self.shard.clone(), keys))).await?;
-            while let Some(answer) = unless_stalled(is_last, answers.next()).await? {
+            let mut answers = step_of_source(is_last, peer.ask(&PeerMessage::Rows(self.shard.clone(), keys))).await?;
+            while let Some(answer) = step_of_source(is_last, answers.next()).await? {
                 let Answer::Rows(rows) = answer else { return Err(HelperError::UnexpectedAnswer) };
                 rows.into_iter().for_each(|(key, record)| self.add(key, record.upd, record.op));
                 if self.is_full() {
