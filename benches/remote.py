@@ -6,6 +6,7 @@
     start      a new pod on a large shard: its first answer, the growth of its disk, DBSIZE and a whole SCAN
     bystander  a pod that has read ten keys and waits in BLPOP, while another writes 300 other keys a second
     paced      processor time for 300 new sessions a second (a GET and a SET), and for as many writes or reads alone
+    wakeups    how often a write and a read without a lease wake a thread, at 100 calls a second from five pods
     queues     rate limiters and queues, as fast as the clients go
 
 Runs all parts unless some are named. Ends with status 1 after an error or a wrong answer. Needs Linux and redis-server.
@@ -52,6 +53,8 @@ Commands = list[str | list[str]]
 Client = Callable[[Commands], Awaitable[None]]
 
 RATE, PACED_SECONDS = 300, positive("SECONDS_EACH", 15)
+# So few calls a second share no message and no sync.
+LONE_RATE = 100
 CALLS, START_CALLS, OWN_KEYS = RATE * PACED_SECONDS, 1_000, 10_000
 COPY_SIZE_MAX = os.environ.get("COPY_SIZE_MAX", "0B")
 WAIT: Commands = ["WAIT 1 1000"]
@@ -322,6 +325,35 @@ def paced(program: Path) -> None:
             say(f"  reads by a lease: {leased_share(reads)}")
 
 
+async def wakeups_per_call(paths: list[str], pids: list[int], tail: Commands) -> dict[str, float]:
+    """Of all threads of these processes, less those of as much idle time."""
+
+    def so_far() -> int:
+        threads = (status.read_text() for pid in pids for status in Path(f"/proc/{pid}/task").glob("*/status"))
+        return sum(int(thread.split("\nvoluntary_ctxt_switches:")[1].split()[0]) for thread in threads)
+
+    counts = {}
+    async with connected(paths, 3 * PACED_SECONDS) as clients:
+        for row in "idle", "write", "read":
+            calls, before, began = paced_calls(row, tail)[: LONE_RATE * PACED_SECONDS], so_far(), time.monotonic()
+            for number, call in enumerate(calls):
+                await asyncio.sleep(began + number / LONE_RATE - time.monotonic())
+                for commands in call:
+                    await clients[number % len(clients)](commands)
+            counts[row] = (so_far() - before) / len(calls)
+    return {row: counts[row] - counts["idle"] for row in ("write", "read")}
+
+
+def wakeups(program: Path) -> None:
+    with redis() as primary:
+        theirs = asyncio.run(wakeups_per_call([primary], redis_pids(primary), WAIT))
+    with Cluster(program, 5) as cluster:
+        ours = asyncio.run(wakeups_per_call(cluster.start_all(), cluster.pids([*VOTERS, *cluster.pods]), []))
+        say(f"wakeups: for each call ({cluster.copies(cluster.pods)})")
+    for row, count in ours.items():
+        say(f"  {row:8} Redis {theirs[row]:4.1f} | {count:4.1f}")
+
+
 def queues(program: Path) -> None:
     for count in pod_counts("12"):
         with redis() as primary, Cluster(program, count) as cluster:
@@ -336,7 +368,7 @@ def queues(program: Path) -> None:
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in (start, bystander, paced, queues)}
+    parts = {part.__name__: part for part in (start, bystander, paced, wakeups, queues)}
     program = shutil.which(sys.argv[1]) if sys.argv[1:] else None
     if not program or not set(sys.argv[2:]) <= set(parts):
         sys.exit(__doc__)

@@ -96,6 +96,21 @@ def test_keyspace_events_begin_with_the_subscription(without_copies):
     assert [events.get_message(timeout=PATIENCE)["data"] for _ in "12"] == [b"set", b"expired"]
 
 
+def test_a_voter_runs_a_script_under_the_rights_of_its_pod(tmp_path_factory):
+    readers = {
+        "OUTRIGGER__ACCESS__RULES": """[{ anyone = true, orgs = ["acme"], allow = "read" },
+            { anyone = true, orgs = ["acme"], namespaces = ["ready"], allow = "write" }]""",
+        "OUTRIGGER__STORE__COPY_SIZE_MAX": "0B",
+    }
+    with deployed(tmp_path_factory, PATIENT, pod_variables=readers) as (cluster, _):
+        pod, voter = cluster.client("rights"), cluster.client("rights", "voter-0")
+        voter.set("k", "v")
+        assert pod.eval("return redis.call('GET', 'k')", 0) == b"v"
+        with pytest.raises(redis.exceptions.NoPermissionError):
+            pod.eval("if redis.call('GET', 'k') then redis.call('DEL', 'k') end", 0)
+        assert voter.get("k") == b"v"
+
+
 def test_a_quota_counts_what_other_nodes_have_written(tmp_path_factory):
     limits = {"OUTRIGGER__LIMITS__SHARDS": '[{ shard = "acme/full", bytes_max = "100KiB" }]'}
     with remote(tmp_path_factory, PATIENT | limits) as (cluster, _):

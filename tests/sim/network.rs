@@ -38,8 +38,8 @@ struct Inner {
     delay_ms_max: u64,
     loss: f64,
     twice: f64,
-    /// Of all messages, requests and answers so far.
-    bytes: usize,
+    /// Of all messages, requests and answers that each node has sent.
+    bytes: BTreeMap<NodeId, usize>,
     /// How many requests each node has sent, without the periodic question whether any rows differ.
     requests: BTreeMap<NodeId, usize>,
 }
@@ -100,7 +100,11 @@ impl SeededWeather {
     /// How many requests this node has sent so far, and how many bytes all nodes have.
     pub(crate) fn traffic(&self, of: &NodeId) -> (usize, usize) {
         let inner = self.inner.lock();
-        (inner.requests.get(of).copied().unwrap_or_default(), inner.bytes)
+        (inner.requests.get(of).copied().unwrap_or_default(), inner.bytes.values().sum())
+    }
+
+    pub(crate) fn bytes_sent_by(&self, node: &NodeId) -> usize {
+        self.inner.lock().bytes.get(node).copied().unwrap_or_default()
     }
 
     /// From now on nothing is lost or doubled by chance.
@@ -144,7 +148,7 @@ impl NetworkModel for SeededWeather {
 
     fn said(&self, by: &NodeId, words: TrafficKind, bytes: Bytes) -> Bytes {
         let mut inner = self.inner.lock();
-        inner.bytes += bytes.len();
+        *inner.bytes.entry(by.clone()).or_default() += bytes.len();
         let is_counted = words == TrafficKind::Request && !bytes.ends_with(b"Root");
         *inner.requests.entry(by.clone()).or_default() += usize::from(is_counted);
         let is_later = inner.later.contains(by);

@@ -224,3 +224,17 @@ pub(super) fn scan(world: &mut Pods) {
         ask_within(world, &mut pod, &format!("SCAN {cursor} COUNT 10"), 1, 0);
     }
 }
+
+/// The replica that has run a read is the one that has sent the most.
+pub(super) fn reads_spread(world: &mut Pods) {
+    let (mut voter, mut pod, mut servers) = (world.connect(0), world.connect(POD), BTreeSet::new());
+    let elements = vec!["x".repeat(200); 250].join(" ");
+    for n in 0..12 {
+        ask(world, &mut voter, &format!("RPUSH list:{n} {elements}"));
+        let sent = |world: &Pods, voter| world.weather.bytes_sent_by(&world.name(voter));
+        let before: [_; VOTERS] = std::array::from_fn(|voter| sent(world, voter));
+        ask(world, &mut pod, &vec![format!("LRANGE list:{n} 0 -1"); 4].join("\r\n"));
+        servers.extend((0..VOTERS).max_by_key(|voter| sent(world, *voter) - before[*voter]));
+    }
+    check(servers.len() == VOTERS, || format!("only the voters {servers:?} have run reads"));
+}

@@ -33,9 +33,10 @@ const WRITE_TRIPS: u128 = 2;
 type Episode = (&'static str, fn(&mut Pods));
 
 /// These count, and nothing in them depends on the seed.
-const COSTS: [Episode; 34] = [
+const COSTS: [Episode; 36] = [
     ("every read takes two round trips", costs::every_read),
     ("many keys take two round trips", costs::many_keys),
+    ("reads spread over the replicas", costs::reads_spread),
     ("a write is sent as it came", costs::writes),
     ("every write takes two round trips", writes::take_two_round_trips),
     ("every write takes two syncs", writes::take_two_syncs),
@@ -56,6 +57,7 @@ const COSTS: [Episode; 34] = [
     ("a large write is not taken for an outage", long_commands::are_no_outage),
     ("a large write is answered once it is settled", long_commands::are_answered_once_settled),
     ("a pop waits where the push runs", queues::pop_waits_at_home),
+    ("many workers are served as soon as few", queues::many_workers_are_served_as_soon_as_few),
     ("a pop's keys keep their priority", queues::keys_keep_their_priority),
     ("readers of a stream wait where it is written", queues::readers_wait_at_home),
     ("readers that come and go starve nobody", queues::readers_come_and_go),

@@ -60,6 +60,25 @@ pub(super) fn pop_waits_at_home(world: &mut Pods) {
     world.hear(&mut idle[7], 1, "the worker that has waited longest gets the job");
 }
 
+pub(super) fn many_workers_are_served_as_soon_as_few(world: &mut Pods) {
+    let mut pusher = world.connect(OTHER_POD);
+    slow_links(world);
+    let [few, many] = [(50, 1), (1_800, 20)].map(|(count, queues)| {
+        let queue = |n: usize| format!("of-{count}:{}", n % queues);
+        let mut workers: Vec<_> = (0..count).map(|_| world.connect(POD)).collect();
+        workers.iter().enumerate().for_each(|(n, worker)| worker.send(&format!("BRPOP {} 0", queue(n))));
+        world.pass(3 * BLOCKED_WITHIN);
+        let serve = |n| {
+            let began = story::now();
+            ask(world, &mut pusher, &format!("LPUSH {} job", queue(n)));
+            world.until("a worker has the job", |_| workers.iter_mut().any(|worker| !worker.heard().is_empty()));
+            story::now() - began
+        };
+        (0..20).map(serve).max().unwrap()
+    });
+    check(many <= 2 * few, || format!("a job took {many:?} to one of many workers, and {few:?} to one of few"));
+}
+
 /// The write of a voter that is not the home wakes the pop key by key, in the order of their names.
 pub(super) fn keys_keep_their_priority(world: &mut Pods) {
     for voter in 0..VOTERS {
