@@ -48,8 +48,9 @@ impl Shard {
         timeout: Option<Duration>,
     ) -> Result<TransactionOutcome, Error> {
         let replicator = self.decider();
-        let decide = |transaction| async { Ok(replicator.transact(self.id(), transaction, timeout).await) };
-        Ok(writes::transact(&*replicator, self, transaction, timeout, decide).await?.map_err(Rejection::from)?)
+        let decide =
+            |transaction| async { Ok::<_, Rejection>(replicator.transact(self.id(), transaction, timeout).await) };
+        Ok(writes::transact(&*replicator, self, transaction, timeout, decide).await??)
     }
 
     /// Makes a [blind](Update::blind) update of `key` on this node alone. On return it is on this disk and visible to this node's clients.

@@ -62,20 +62,22 @@ pub(crate) async fn update(
 }
 
 /// Takes a transaction over keys of `shard` to `decide`, which proposes it to the `replicator`. What it wrote is durable on return.
-pub(crate) async fn transact<F: Future<Output = Result<Decision<TransactionOutcome>, Contended>>>(
+pub(crate) async fn transact<E, F: Future<Output = Result<Decision<TransactionOutcome>, E>>>(
     replicator: &dyn Replicator,
     shard: &Shard,
     transaction: Transaction,
     timeout: Option<Duration>,
     decide: impl FnOnce(Transaction) -> F,
-) -> Result<Result<TransactionOutcome, Contended>, Error> {
+) -> Result<Result<TransactionOutcome, E>, Error> {
     let _reservation = shard.admit_transaction(&transaction)?;
     check_overload(replicator, shard, transaction.may_write())?;
     // The driver checks the size of the keys' values before it takes the transaction, and does not open the file itself.
     let _held_open = if keeps_file(replicator, shard) { Some(shard.opened().await?) } else { None };
     let is_read = transaction.is_read();
-    let Ok(decision) = decide(transaction).await else { return Ok(Err(Contended)) };
-    let transacted = result(decision)?;
+    let transacted = match decide(transaction).await {
+        Ok(decision) => result(decision)?,
+        Err(undecided) => return Ok(Err(undecided)),
+    };
     if !replicator.is_durable() && !is_read {
         shard.wait_for_applier_async(timeout).await?;
     }

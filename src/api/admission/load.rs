@@ -89,6 +89,8 @@ pub(in crate::api) struct LoadPermit {
     /// The time after which replication counts as slow. `None` while the command computes, which says nothing about links and disks.
     slow_after: Option<Deadline>,
     bytes: usize,
+    /// The share of `bytes` that stands for the number of the keys.
+    key_overhead: usize,
     org_bytes_max: usize,
     /// The time that the command has left after admission.
     pub(in crate::api) timeout: Duration,
@@ -101,6 +103,11 @@ impl LoadPermit {
 
     pub(in crate::api) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The estimated size of the command's keys and values alone.
+    pub(in crate::api) fn payload_bytes(&self) -> usize {
+        self.bytes - self.key_overhead
     }
 
     /// Releases the permits, for a command that is about to wait again.
@@ -132,7 +139,7 @@ pub(in crate::api) fn is_heavy(bytes: usize) -> bool {
 }
 
 /// What the number of its keys adds to the size of a command.
-pub(in crate::api) fn key_overhead_bytes(keys: usize) -> usize {
+fn key_overhead_bytes(keys: usize) -> usize {
     if keys > SMALL_KEYS_MAX { keys * KEY_COST_BYTES } else { 0 }
 }
 
@@ -169,9 +176,7 @@ impl Load {
             None => self.try_estimate_size(demand),
         };
         match estimate {
-            Some(bytes) if !is_heavy(bytes) => {
-                Ok(LoadPermit { permit: None, slow_after: None, bytes, org_bytes_max: self.org_bytes_max(), timeout })
-            }
+            Some(bytes) if !is_heavy(bytes) => Ok(self.load_permit(demand, bytes, None, timeout)),
             // Boxed, so that the futures of light commands stay small.
             _ => Box::pin(self.admit_with_waiting(demand, estimate, timeout)).await,
         }
@@ -305,13 +310,26 @@ impl Load {
         };
         let permit =
             if is_heavy(bytes) { Some(self.acquire_bytes(demand, bytes, &admission_deadline).await?) } else { None };
-        Ok(LoadPermit {
+        let timeout = client_deadline.map_or(timeout, |client_deadline| client_deadline.left());
+        Ok(self.load_permit(demand, bytes, permit, timeout))
+    }
+
+    /// `bytes` is the estimate for this `demand`.
+    fn load_permit(
+        &self,
+        demand: Demand<'_>,
+        bytes: usize,
+        permit: Option<FairPermit>,
+        timeout: Duration,
+    ) -> LoadPermit {
+        LoadPermit {
             slow_after: permit.is_some().then(|| self.start_timing()),
             permit,
             bytes,
+            key_overhead: key_overhead_bytes(demand.keys.len()),
             org_bytes_max: self.org_bytes_max(),
-            timeout: client_deadline.map_or(timeout, |client_deadline| client_deadline.left()),
-        })
+            timeout,
+        }
     }
 
     /// Waits for one permit per byte. Fails as busy at the deadline `admission_deadline`.

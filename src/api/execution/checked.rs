@@ -6,14 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::sync::oneshot;
 
 use super::command::Address;
 use super::service::Service;
 use crate::api::admission::budget::{Deadline, READ_STEPS, TimeSlice, copy_steps};
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
-use crate::replication::quorum::RoundOptions;
+use crate::replication::quorum::{RoundOptions, Undecided};
 use crate::replication::register::{CHECK_KEYS_MAX, CheckOutcome, OnConflict, ReadVersion};
 use crate::store::transaction::{BASELINE_KEYS_MAX, Transaction, TransactionOutcome};
 use crate::store::update::{Condition, Row};
@@ -131,6 +130,7 @@ impl ReadSet {
 
     /// Adds the next key. `None` if the set has outgrown a check, or the memory for replies.
     pub(in crate::api) fn add(&mut self, service: &Service, shard: &ShardId, key: &Key, stored: Stored) -> Option<()> {
+        let was_small = self.bytes <= OLDER_CHECKED_BYTES_MAX;
         self.bytes += stored.row.as_ref().map_or(0, |row| row.op.value_bytes());
         match ReadVersion::of(key, &stored, self.time) {
             Some(version) => self.versions.push((self.rows.len(), version)),
@@ -141,8 +141,8 @@ impl ReadSet {
         if self.bytes > pool.allowance() {
             self.reservation.get_or_insert_with(|| pool.reservation_for(&shard.org)).resize(self.bytes).ok()?;
         }
-        let has_older_replica = || service.peers.get().is_some_and(|peers| peers.has_older_replica(shard));
-        (self.bytes <= OLDER_CHECKED_BYTES_MAX || !has_older_replica()).then_some(())
+        let has_become_large = was_small && self.bytes > OLDER_CHECKED_BYTES_MAX;
+        (!has_become_large || service.peers.get().is_none_or(|peers| !peers.has_older_replica(shard))).then_some(())
     }
 }
 
@@ -310,16 +310,14 @@ impl Service {
             return Ok(row.map_or(SnapshotRead::Contended, |row| SnapshotRead::Found(vec![row; keys.len()])));
         }
         let read = Transaction::read(distinct.iter().copied().cloned());
-        let (versions_tx, mut versions_rx) = oneshot::channel();
         let options = (if_withheld == IfWithheld::Leave)
-            .then(|| Box::new(RoundOptions { versions_tx: Some(versions_tx), ..RoundOptions::default() }));
-        let read = self.try_transact_with(shard, read, timeout, OnConflict::ReturnToCaller, options).await;
-        if let Ok(versions) = versions_rx.try_recv() {
-            let versions: BTreeMap<_, _> = distinct.into_iter().zip(versions).collect();
-            return Ok(SnapshotRead::Versions(keys.iter().map(|key| *versions.get(key)?).collect()));
-        }
-        match read {
-            Ok(Err(_)) => Ok(SnapshotRead::Contended),
+            .then(|| Box::new(RoundOptions { leaves_withheld: true, ..RoundOptions::default() }));
+        match self.try_transact_with(shard, read, timeout, OnConflict::ReturnToCaller, options).await {
+            Ok(Err(Undecided::Withheld(versions))) => {
+                let versions: BTreeMap<_, _> = distinct.into_iter().zip(versions).collect();
+                Ok(SnapshotRead::Versions(keys.iter().map(|key| *versions.get(key)?).collect()))
+            }
+            Ok(Err(Undecided::Contended)) => Ok(SnapshotRead::Contended),
             Ok(Ok(read)) => Ok(SnapshotRead::Found(rows_of(keys, distinct, read))),
             Err(why) if rules_out_transaction(&why) => Ok(SnapshotRead::KeyByKey),
             Err(why) => Err(why),

@@ -13,10 +13,10 @@ use crate::api::access::Permission;
 use crate::api::access::caller::{Caller, QuotaCharge};
 use crate::api::access::limits::growth;
 use crate::api::admission::budget::Stop;
-use crate::api::admission::load::{Demand, LoadPermit, MULTI_KEY_ROW_FACTOR, key_overhead_bytes};
+use crate::api::admission::load::{Demand, LoadPermit, MULTI_KEY_ROW_FACTOR};
 use crate::api::admission::work_memory::{MemoryUse, WorkMemory, replication_bytes};
 use crate::api::error::{ApiError, Written};
-use crate::replication::quorum::RoundOptions;
+use crate::replication::quorum::{RoundOptions, Undecided};
 use crate::replication::register::{Contended, OnChosen, OnConflict};
 use crate::replication::{Decision, writes};
 use crate::store::transaction::{
@@ -82,7 +82,7 @@ impl Service {
         timeout: Option<Duration>,
         on_conflict: OnConflict,
     ) -> Result<Result<TransactionOutcome, Contended>, ApiError> {
-        self.try_transact_with(shard, transaction, timeout, on_conflict, None).await
+        Ok(self.try_transact_with(shard, transaction, timeout, on_conflict, None).await?.map_err(|_| Contended))
     }
 
     pub(super) async fn try_transact_with(
@@ -92,7 +92,7 @@ impl Service {
         timeout: Option<Duration>,
         on_conflict: OnConflict,
         options: Option<Box<RoundOptions>>,
-    ) -> Result<Result<TransactionOutcome, Contended>, ApiError> {
+    ) -> Result<Result<TransactionOutcome, Undecided>, ApiError> {
         check(&transaction)?;
         let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
         // The reservation is held until the transaction has ended.
@@ -106,7 +106,7 @@ impl Service {
     async fn admit_and_reserve(&self, demand: Demand<'_>, reservation: &WorkMemory) -> Result<LoadPermit, ApiError> {
         let deadline = self.deadline(demand.timeout.unwrap_or(self.config().timeout_max));
         let mut load_permit = self.load.admit(demand).await?;
-        match reserve_memory(reservation, demand.keys.len(), load_permit.bytes()) {
+        match reserve_memory(reservation, demand.keys.len(), load_permit.payload_bytes()) {
             Ok(()) => Ok(load_permit),
             // Wait for the memory, and then for admission again.
             Err(Stop::NeedsMemory) => {
@@ -130,7 +130,7 @@ impl Service {
         timeout: Duration,
         on_conflict: OnConflict,
         options: Option<Box<RoundOptions>>,
-    ) -> Result<Result<TransactionOutcome, Contended>, ApiError> {
+    ) -> Result<Result<TransactionOutcome, Undecided>, ApiError> {
         let max = self.memory_bounds().transaction;
         // Under a small memory limit, this node allows less than the protocol does.
         if max < TRANSACTION_BYTES_MAX && transaction.weight() > max {
@@ -169,17 +169,17 @@ impl Service {
         timeout: Option<Duration>,
         on_conflict: OnConflict,
         options: Option<Box<RoundOptions>>,
-    ) -> Result<Decision<TransactionOutcome>, Contended> {
+    ) -> Result<Decision<TransactionOutcome>, Undecided> {
+        if let Some(peers) = self.peers.get().filter(|_| options.is_some()) {
+            return peers.driver().try_transact_with(shard, transaction, timeout, on_conflict, options).await;
+        }
         if on_conflict == OnConflict::Retry {
             return Ok(self.replicator.transact(shard, transaction, timeout).await);
         }
         // Any other replicator knows only a notice without the outcome.
-        if let Some(peers) = self.peers.get().filter(|_| options.is_some()) {
-            return peers.driver().try_transact_with(shard, transaction, timeout, options).await;
-        }
         let on_chosen =
             options.and_then(|options| options.on_chosen).map(|notify| Box::new(|| notify(None)) as OnChosen);
-        self.replicator.try_transact(shard, transaction, timeout, on_chosen).await
+        self.replicator.try_transact(shard, transaction, timeout, on_chosen).await.map_err(|_| Undecided::Contended)
     }
 }
 
@@ -209,11 +209,9 @@ impl Caller {
     }
 }
 
-/// Reserves the memory for a transaction: for the copies that replication makes, and for the rows. `estimated_bytes` is the size for which
-/// it was admitted.
+/// Reserves the memory for a transaction: for the copies that replication makes, and for the rows. `estimated_bytes` is the size of the
+/// keys and values for which it was admitted.
 fn reserve_memory(reservation: &WorkMemory, rows: usize, estimated_bytes: usize) -> Result<(), Stop> {
-    // That includes a cost for many keys, which `replication_bytes` counts in its own way.
-    let estimated_bytes = estimated_bytes.saturating_sub(key_overhead_bytes(rows));
     // Both are requested even if the first fails, so that one wait for memory covers both.
     let for_replication = reservation.reserve(MemoryUse::Replication, replication_bytes(rows, estimated_bytes));
     // Admission multiplies the size of stored rows by this factor, because they are sent several times. Dividing undoes that.

@@ -13,10 +13,10 @@ use super::calls::{AnswerParts, ApiHandlers};
 use super::handshake::NodeHandshake;
 use super::input::Input;
 use super::liveness::Liveness;
-use super::reply::{DecisionSender, RoundOptions};
+use super::reply::{DecisionSender, RoundOptions, Undecided};
 use crate::replication::Decision;
 use crate::replication::peer_protocol::PeerMessage;
-use crate::replication::register::{Contended, LeaseHolder};
+use crate::replication::register::{LeaseHolder, OnConflict};
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::transport::{CallError, Link};
 use crate::types::{NodeId, ShardId};
@@ -49,8 +49,9 @@ pub(crate) trait DriverAccess: Send + Sync {
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
+        on_conflict: OnConflict,
         options: Option<Box<RoundOptions>>,
-    ) -> Result<Decision<TransactionOutcome>, Contended>;
+    ) -> Result<Decision<TransactionOutcome>, Undecided>;
 }
 
 #[async_trait]
@@ -88,13 +89,14 @@ impl DriverAccess for QuorumReplicator {
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
+        on_conflict: OnConflict,
         options: Option<Box<RoundOptions>>,
-    ) -> Result<Decision<TransactionOutcome>, Contended> {
+    ) -> Result<Decision<TransactionOutcome>, Undecided> {
         if let Err(why) = self.admit_transaction(shard, &transaction).await {
             return Ok(Decision::Reject(why));
         }
         let (reply, decision) = oneshot::channel();
-        let reply = DecisionSender::UnlessContended(reply, options);
+        let reply = DecisionSender::WithOptions(reply, on_conflict, options);
         self.try_submit(Input::Transact { shard: shard.clone(), transaction, timeout, reply }, decision).await
     }
 }

@@ -85,7 +85,7 @@ use self::input::Input;
 use self::lag::LagWatch;
 pub(crate) use self::liveness::{Liveness, NoAnswer, WatchedCall};
 use self::reply::DecisionSender;
-pub(crate) use self::reply::{OnOutcomeChosen, RoundOptions};
+pub(crate) use self::reply::{OnOutcomeChosen, RoundOptions, Undecided};
 pub use self::startup::DriverParts;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub use self::voters::installed::{InstalledMembership, StartError};
@@ -95,7 +95,7 @@ use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{ChangeStatus, ScrubStatus};
-use crate::replication::register::{CheckOutcome, Contended, FreshReads, OnChosen, ReadVersion};
+use crate::replication::register::{CheckOutcome, Contended, FreshReads, OnChosen, OnConflict, ReadVersion};
 use crate::replication::tombstone_gc::Failures;
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::digest::Root;
@@ -348,8 +348,8 @@ impl Replicator for QuorumReplicator {
     async fn try_propose(&self, proposal: Proposal) -> Result<Decision, Contended> {
         self.note_use(&proposal.shard);
         let (reply, decision) = oneshot::channel();
-        self.try_submit(Input::Propose { proposal, reply: DecisionSender::UnlessContended(reply, None) }, decision)
-            .await
+        let reply = DecisionSender::WithOptions(reply, OnConflict::ReturnToCaller, None);
+        self.try_submit(Input::Propose { proposal, reply }, decision).await.map_err(|_| Contended)
     }
 
     async fn transact(
@@ -375,7 +375,9 @@ impl Replicator for QuorumReplicator {
     ) -> Result<Decision<TransactionOutcome>, Contended> {
         let on_chosen = on_chosen.map(|notify| Box::new(|_: Option<&TransactionOutcome>| notify()) as OnOutcomeChosen);
         let options = on_chosen.is_some().then(|| Box::new(RoundOptions { on_chosen, ..RoundOptions::default() }));
-        self.try_transact_with(shard, transaction, timeout, options).await
+        self.try_transact_with(shard, transaction, timeout, OnConflict::ReturnToCaller, options)
+            .await
+            .map_err(|_| Contended)
     }
 
     async fn check_read(&self, shard: &ShardId, versions: Vec<ReadVersion>, timeout: Duration) -> CheckOutcome {

@@ -25,14 +25,23 @@ pub(crate) struct RoundOptions {
     pub(crate) learners: Vec<NodeId>,
     /// Rows that the caller holds anyway, and that need not be loaded if replicas withhold them (rule 30 of docs/protocol.md).
     pub(crate) known_rows: Vec<(Key, Row)>,
-    /// For a read whose caller does not want withheld values. It gets the version of each key instead, and the read is rejected.
-    pub(crate) versions_tx: Option<oneshot::Sender<Vec<Option<Ballot>>>>,
+    /// The caller of this read does not want withheld values, but [`Undecided::Withheld`].
+    pub(crate) leaves_withheld: bool,
+}
+
+/// Why a request has come back without a decision. It has written nothing.
+#[derive(Debug)]
+pub(crate) enum Undecided {
+    /// Its rounds have lost to those of other nodes.
+    Contended,
+    /// The replicas have withheld values of a read. These are the versions of its keys at one moment. `None` stands for no value.
+    Withheld(Vec<Option<Ballot>>),
 }
 
 pub(crate) enum DecisionSender<T> {
     /// Lost rounds are retried until the deadline.
     Retrying(oneshot::Sender<Decision<T>>),
-    UnlessContended(oneshot::Sender<Result<Decision<T>, Contended>>, Option<Box<RoundOptions>>),
+    WithOptions(oneshot::Sender<Result<Decision<T>, Undecided>>, OnConflict, Option<Box<RoundOptions>>),
 }
 
 impl<T> fmt::Debug for DecisionSender<T> {
@@ -46,14 +55,16 @@ impl<T> DecisionSender<T> {
     pub(super) fn on_conflict(&self) -> OnConflict {
         match self {
             Self::Retrying(_) => OnConflict::Retry,
-            Self::UnlessContended(..) => OnConflict::ReturnToCaller,
+            Self::WithOptions(_, on_conflict, _) => *on_conflict,
         }
     }
 
-    pub(super) fn send(self, decision: Result<Decision<T>, Contended>) {
+    pub(super) fn send(self, decision: Result<Decision<T>, Undecided>) {
         match self {
-            Self::Retrying(sender) => drop(sender.send(decision.unwrap_or_else(|why| Decision::Reject(why.into())))),
-            Self::UnlessContended(sender, _) => drop(sender.send(decision)),
+            Self::Retrying(sender) => {
+                drop(sender.send(decision.unwrap_or_else(|_| Decision::Reject(Contended.into()))))
+            }
+            Self::WithOptions(sender, ..) => drop(sender.send(decision)),
         }
     }
 }

@@ -73,18 +73,11 @@ impl Reads<'_> {
     /// Adds the key's committed row.
     pub(crate) fn add_to(&mut self, rows: &mut BoundedRows, key: &Key) -> Result<(), Error> {
         let (shard, mut omitted) = (self.shard, None);
-        let (pending, file_version) = shard.state.overlay.lookup(Visibility::Committed, key);
-        let mut file_row = || {
-            shard.state.overlay.cached_row(file_version, key).or_read(|| {
-                let (row, omitted_bytes) = self.read_within(file_version, key, rows.value_bytes_max())?;
-                omitted = row.as_ref().map(|row| row.ballot).zip(omitted_bytes);
-                Ok::<_, Error>(row)
-            })
-        };
-        let row = match pending {
-            Some(pending) => shard.newest_of(&pending, file_row)?,
-            None => file_row()?,
-        };
+        let row = shard.look_up(Visibility::Committed, key, |file_version| {
+            let (row, omitted_bytes) = self.read_within(file_version, key, rows.value_bytes_max())?;
+            omitted = row.as_ref().map(|row| row.ballot).zip(omitted_bytes);
+            Ok(row)
+        })?;
         let omitted = omitted.filter(|(ballot, _)| row.as_ref().is_some_and(|row| row.ballot == *ballot));
         let stored = Stored { row, floor: shard.gc_floor() };
         match omitted {

@@ -121,10 +121,7 @@ impl Shard {
     /// [`Shard::stored`] for a reader of many large rows, which would evict each other and their headers from the cache.
     pub(crate) fn stored_without_caching(&self, key: &Key) -> Result<Option<StoredRow>, Error> {
         self.check_usable()?;
-        let (pending, file_version) = self.state.overlay.lookup(Visibility::Committed, key);
-        let read = || self.query("reading", |conn| queries::row_by_key(conn, key));
-        let file_row = || self.state.overlay.cached_row(file_version, key).or_read(read);
-        pending.map_or_else(file_row, |pending| self.newest_of(&pending, file_row))
+        self.look_up(Visibility::Committed, key, |_| self.query("reading", |conn| queries::row_by_key(conn, key)))
     }
 
     /// The committed row of `key`, and the GC floor, which gives meaning to a missing row.
@@ -185,9 +182,20 @@ impl Shard {
         Ok(rows)
     }
 
-    /// The row of `key`: the newer of its frame in the overlay and its row in the file, which is taken from the row cache if possible.
-    /// Otherwise `read_file` must get it from the file, at the given version or a later one, and the result is cached.
+    /// [`Self::look_up`], which caches what `read_file` returns.
     pub(super) fn row_with(
+        &self,
+        visibility: Visibility,
+        key: &Key,
+        read_file: impl FnOnce(FileVersion) -> Result<Option<StoredRow>, Error>,
+    ) -> Result<Option<StoredRow>, Error> {
+        let cache = |file_version, row: &_| self.state.overlay.cache_row(file_version, key, row);
+        self.look_up(visibility, key, |file_version| read_file(file_version).inspect(|row| cache(file_version, row)))
+    }
+
+    /// The row of `key`: the newer of its frame in the overlay and its row in the file, which is taken from the row cache if possible.
+    /// Otherwise `read_file` must get it from the file, at the given version or a later one.
+    pub(super) fn look_up(
         &self,
         visibility: Visibility,
         key: &Key,
@@ -195,8 +203,7 @@ impl Shard {
     ) -> Result<Option<StoredRow>, Error> {
         let overlay = &self.state.overlay;
         let (pending, file_version) = overlay.lookup(visibility, key);
-        let read_and_cache = || read_file(file_version).inspect(|row| overlay.cache_row(file_version, key, row));
-        let file_row = || overlay.cached_row(file_version, key).or_read(read_and_cache);
+        let file_row = || overlay.cached_row(file_version, key).or_read(|| read_file(file_version));
         match pending {
             Some(pending) => self.newest_of(&pending, file_row),
             None => file_row(),

@@ -69,6 +69,7 @@ pub(super) use self::members::Time;
 use self::requests::Requests;
 use self::rounds::Rounds;
 use super::handles::Handles;
+use super::reply::Undecided;
 use super::traced::TracedRounds;
 use super::{InstalledMembership, QuorumConfig, QuorumStatus};
 use crate::clock::{Clock, Now};
@@ -450,7 +451,7 @@ impl Core {
             Action::Decide(id, Decision::Reject(_)) | Action::Transacted(id, Decision::Reject(_))
                 if self.rounds.take_returned(id) =>
             {
-                self.requests.return_to_caller(id);
+                self.requests.return_to_caller(id, Undecided::Contended);
             }
             Action::Decide(id, Decision::Reject(why)) => {
                 self.reply_to_update(now, id, Decision::Reject(self.explain_rejection(now, id, why)), Ballot::ZERO);

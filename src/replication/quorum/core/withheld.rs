@@ -11,6 +11,7 @@ use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::Input;
 use crate::replication::quorum::peer_client::PeerClient;
+use crate::replication::quorum::reply::Undecided;
 use crate::replication::register::{BundleBody, WantedValues};
 use crate::replication::repair::split_into_requests;
 use crate::replication::wire::Answer;
@@ -40,12 +41,12 @@ impl Core {
         {
             let (has_copy, is_complete) = (!self.is_remote(&shard), self.has_complete_copy(&shard));
             let client = self.rounds.proposer().client_of(ballot);
-            let mut options = client.and_then(|id| self.requests.options_of(id));
-            if let Some(snapshot) = snapshot
-                && let Some(versions_tx) = options.as_mut().and_then(|options| options.versions_tx.take())
+            let options = client.and_then(|id| self.requests.options_of(id));
+            if options.as_ref().is_some_and(|options| options.leaves_withheld)
+                && let Some((id, snapshot)) = client.zip(snapshot)
             {
-                let _ = versions_tx.send(snapshot);
-                self.rounds.on_values(now, ballot, Err(Rejection::Refused("its values were not loaded".to_owned())));
+                self.rounds.drop_loading_read(now, ballot);
+                self.requests.return_to_caller(id, Undecided::Withheld(snapshot));
                 continue;
             }
             let bytes_max = match client {

@@ -29,7 +29,7 @@ impl BundleBody {
 }
 
 impl Proposer {
-    /// The rounds that have begun to wait for values. Each waits until [`Self::on_values`], [`Self::reject_round`] or its deadline.
+    /// The rounds that have begun to wait for values. Each waits until [`Self::on_values`], its deadline, or a call that ends it.
     pub fn take_wanted_values(&mut self) -> Vec<WantedValues> {
         std::mem::take(&mut self.transactions.wanted_values)
     }
@@ -56,6 +56,13 @@ impl Proposer {
         if let Some(round) = self.take_if_loading(ballot) {
             let decision = if round.tries.is_empty() { Decision::Reject(why) } else { Decision::Timeout };
             self.end_job(now, &round, Some(decision));
+        }
+    }
+
+    /// Ends a read without a decision, for a caller to whom its [`WantedValues::snapshot`] is enough.
+    pub fn drop_loading_read(&mut self, now: Now, ballot: Ballot) {
+        if let Some(round) = self.take_if_loading(ballot) {
+            self.end_job(now, &round, None);
         }
     }
 

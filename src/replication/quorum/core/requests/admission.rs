@@ -10,8 +10,8 @@ use super::ahead::forward_target;
 use super::clients::{CLIENTS_MAX, ReplyTo};
 use super::{Files, Members, Requests, Rounds};
 use crate::clock::Now;
-use crate::replication::quorum::reply::DecisionSender;
-use crate::replication::register::{Address, Contended, OnConflict, OpId, REFUSED_AS_AHEAD, check_transaction_size};
+use crate::replication::quorum::reply::{DecisionSender, Undecided};
+use crate::replication::register::{Address, OnConflict, OpId, REFUSED_AS_AHEAD, check_transaction_size};
 use crate::replication::{Decision, Proposal};
 use crate::store::Rejection;
 use crate::store::transaction::{Transaction, TransactionOutcome};
@@ -58,7 +58,7 @@ impl Requests {
         let (timeout, on_conflict) = (timeout.unwrap_or(self.propose_timeout), reply.on_conflict());
         // The peers would refuse this node's ballots. The caller can have the work done elsewhere, or key by key.
         if on_conflict == OnConflict::ReturnToCaller && rounds.proposer().excess_skew(now).is_some() {
-            return reply.send(Err(Contended));
+            return reply.send(Err(Undecided::Contended));
         }
         let (id, deadline) = self.admit(now, ReplyTo::LocalTransaction(reply), timeout, transaction.is_read());
         rounds.transact(now, shard, id, transaction, deadline, on_conflict);

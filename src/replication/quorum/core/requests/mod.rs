@@ -29,8 +29,8 @@ use crate::cluster::status::DecisionCounts;
 use crate::replication::Decision;
 use crate::replication::outbox::Outbox;
 use crate::replication::quorum::QuorumConfig;
-use crate::replication::quorum::reply::{DecisionSender, RoundOptions};
-use crate::replication::register::{Address, Contended, OpId};
+use crate::replication::quorum::reply::{DecisionSender, RoundOptions, Undecided};
+use crate::replication::register::{Address, OpId};
 use crate::store::transaction::TransactionOutcome;
 use crate::types::{Ballot, KeyMap};
 
@@ -162,7 +162,7 @@ impl Requests {
 
     pub(crate) fn options_of(&mut self, transaction: OpId) -> Option<&mut RoundOptions> {
         match &mut self.clients.get_mut(transaction)?.reply {
-            ReplyTo::LocalTransaction(DecisionSender::UnlessContended(_, options)) => options.as_deref_mut(),
+            ReplyTo::LocalTransaction(DecisionSender::WithOptions(.., options)) => options.as_deref_mut(),
             _ => None,
         }
     }
@@ -174,11 +174,11 @@ impl Requests {
         }
     }
 
-    /// Hands a request that has lost to other nodes back to its caller, undecided.
-    pub(crate) fn return_to_caller(&mut self, id: OpId) {
+    /// Hands a request back to its caller without a decision.
+    pub(crate) fn return_to_caller(&mut self, id: OpId, why: Undecided) {
         match self.clients.remove(id).map(|client| client.reply) {
-            Some(ReplyTo::Local(reply)) => reply.send(Err(Contended)),
-            Some(ReplyTo::LocalTransaction(reply)) => reply.send(Err(Contended)),
+            Some(ReplyTo::Local(reply)) => reply.send(Err(why)),
+            Some(ReplyTo::LocalTransaction(reply)) => reply.send(Err(why)),
             Some(ReplyTo::Peer { .. }) | None => {}
         }
     }

@@ -167,6 +167,10 @@ impl Rounds {
         }
     }
 
+    pub(crate) fn drop_loading_read(&mut self, now: Now, ballot: Ballot) {
+        self.proposer.drop_loading_read(now, ballot);
+    }
+
     pub(crate) fn allow_successors(&mut self, now: Now, ballot: Ballot) -> Option<Bundle> {
         self.proposer.allow_successors(now, ballot)
     }
