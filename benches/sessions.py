@@ -9,11 +9,14 @@ three nodes, and bytes are those written to one disk. Files are written in burst
 
 import os
 import socket
+import sqlite3
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 CONNECTIONS, PIPELINE, STEPS = 4, 250, 10
@@ -57,12 +60,46 @@ def measure(dev: int, path: Path, keys: int) -> None:
         cost = f"{processor / step * 1e6:.0f} us and {written / step:.0f} bytes a key"
         print(f"to {stored}: {step / seconds:.0f} a second, {cost}, {len(errors)} errors", *errors[:1], flush=True)
     # The first count finds many keys in memory, and the second finds all in the file.
-    for pause, command in [(0, "DBSIZE"), (12, "DBSIZE"), (0, "INFO keyspace"), (0, "FLUSHDB"), (0, "DBSIZE")]:
+    for pause, command in [(0, "DBSIZE"), (12, "DBSIZE"), (0, "INFO keyspace")]:
         time.sleep(pause)
-        before = used(dev)
-        reply = ask(path, command)
-        seconds, processor, _ = used(dev, before)
-        print(f"{command}: {reply} in {seconds:.3f} s, {processor:.1f} s of processor time", flush=True)
+        time_command(dev, path, command)
+    measure_flush(dev, path)
+
+
+def time_command(dev: int, path: Path, command: str) -> None:
+    before = used(dev)
+    reply = ask(path, command)
+    seconds, processor, _ = used(dev, before)
+    print(f"{command}: {reply} in {seconds:.3f} s, {processor:.1f} s of processor time", flush=True)
+
+
+def keep_writing(path: Path, stop: threading.Event) -> tuple[list[float], int]:
+    """Returns how long each SET took, and how many failed."""
+    waits, errors = [], 0
+    while not stop.wait(0.01):
+        began = time.perf_counter()
+        errors += ask(path, "SET login 1") != "+OK"
+        waits.append(time.perf_counter() - began)
+    return sorted(waits), errors
+
+
+def measure_flush(dev: int, path: Path) -> None:
+    """Flushes, and waits until the first node's file has no session. Meanwhile a client of another node keeps writing."""
+    home, stop, before = path.parent.parent, threading.Event(), used(dev)
+    file = next(path.parent.glob("**/_/default.db"))
+    with ThreadPoolExecutor(1) as threads, closing(sqlite3.connect(f"file:{file}?mode=ro", uri=True)) as rows:
+        writing = threads.submit(keep_writing, home / "b/outrigger.sock", stop)
+        try:
+            for command in ["FLUSHDB", "DBSIZE"]:
+                time_command(dev, path, command)
+            while rows.execute("SELECT 1 FROM kv WHERE key > 'session:' LIMIT 1").fetchall():
+                time.sleep(1)
+        finally:
+            stop.set()
+        free, pages = (rows.execute(f"PRAGMA {count}").fetchone()[0] for count in ["freelist_count", "page_count"])
+    (seconds, processor, _), (waits, errors) = used(dev, before), writing.result()
+    print(f"the rows are gone after {seconds:.0f} s and {processor:.0f} s of processor time; {free / pages:.0%} of the file is free")
+    print(f"another client's SET: p99 {waits[len(waits) * 99 // 100] * 1000:.0f} ms, longest {waits[-1]:.2f} s, {errors} errors")
 
 
 def main(program: str = "target/release/outrigger", keys: str = "1000000") -> None:

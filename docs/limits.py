@@ -307,6 +307,7 @@ A low limit of open files lowers the first two.
 | observers | {count membership::OBSERVERS_MAX} |
 | seeds | {count settings::SEEDS_MAX} |
 | pinned shards | {count quorums::PINS_MAX} |
+| shards whose [flushed](guide/promises.md#delete-a-whole-shard) rows are being removed, which ends only while all their replicas run | {count flushes::FLUSHED_SHARDS_MAX}. The keys of a further one are deleted one by one |
 | keys in the cluster's key file | {count identity::KEYS_MAX} |
 | configuration file | {size config::FILE_BYTES_MAX} |
 | access rules | {count rules::RULES_MAX}, each with {count rules::RULE_ITEMS_MAX} uids, gids, orgs or namespaces |

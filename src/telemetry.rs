@@ -99,6 +99,7 @@ metrics_table! {
     FAILING_COLLECTIONS, Gauge, "outrigger_failing_tombstone_collections", "Shards whose last three collections by this node have failed. The label shard names each, if admin.org_metrics_max allows names.";
     OLD_ROWS_REPAIRED, Counter, "outrigger_old_rows_repaired_total", "Rows below the GC floor in which this node's copy differed from a majority of the replicas, by action: removed, restored.";
     EXPIRED, Counter, "outrigger_expired_values_total", "Expired values whose deletion this node initiated.";
+    FLUSHED, Counter, "outrigger_flushed_values_total", "Values that a flush had left in the files, and whose deletion this node initiated.";
     EVICTED, Counter, "outrigger_evicted_keys_total", "Keys that this node evicted to free space in a cache.";
     SWEPT_PAGES, Counter, "outrigger_swept_pages_total", "Pages of deleted, replaced or trimmed collections whose deletion this node initiated.";
     THROTTLED_WRITES, Counter, "outrigger_throttled_writes_total", "Writes that waited for shard files to keep up, or for eviction or the deletion of expired or dropped data.";

@@ -226,6 +226,13 @@ pub(crate) const REGISTRAR_CALL_TIMEOUT: Duration = secs(1);
 pub(crate) const ASK_NEXT_VOTER_AFTER: Duration = millis(200);
 /// How long it may take to report its peers' versions. A client may be waiting meanwhile.
 pub(crate) const SURVEY_TIMEOUT: Duration = secs(1);
+/// How long a flush waits for the reports of all replicas, each of which may wait 250 ms for its leases. One that is later fails the
+/// writes of its open direct rounds.
+pub(crate) const FLUSH_AWAITS_ALL_FOR: Duration = millis(350);
+/// A flush that is pending for this long has lost its node, and the first voter finishes it.
+pub(crate) const FLUSH_OVERDUE_AFTER: Duration = millis(600);
+/// Each further voter waits this much longer.
+pub(crate) const FLUSH_STAGGER: Duration = millis(200);
 /// The pause after a new voter's comparison of rows has failed.
 pub(crate) const VOTER_CHANGE_RETRY: Duration = millis(500);
 /// The pause after an attempt to give the cluster its id has failed.

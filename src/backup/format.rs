@@ -37,6 +37,8 @@ pub(super) const FORMAT: u8 = 1;
 pub(super) const FORMAT_PAGES: u8 = 2;
 /// The same for streams.
 pub(super) const FORMAT_STREAMS: u8 = 3;
+/// The format of a segment with a flush. An older build would restore the flushed keys.
+pub(super) const FORMAT_FLUSHES: u8 = 4;
 
 /// The most rows of a chunk.
 pub(super) const CHUNK_ROWS_MAX: usize = 65_536;
@@ -405,11 +407,15 @@ pub(super) struct ChangeSlice {
     /// Shards whose changes have been held back for a while, as the node was catching up on them.
     #[serde(rename = "behind")]
     pub(super) lagging_shards: Vec<ShardId>,
+    /// The shards whose keys were all deleted, each with that position in the change feed. Their changes in this slice came afterwards.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) flushes: Vec<(ShardId, u64)>,
 }
 
 impl ChangeSlice {
     pub(super) fn format(&self) -> u8 {
-        self.shards.iter().flat_map(|(_, rows)| rows).map(|(_, row)| row.format()).fold(FORMAT, u8::max)
+        let lowest = if self.flushes.is_empty() { FORMAT } else { FORMAT_FLUSHES };
+        self.shards.iter().flat_map(|(_, rows)| rows).map(|(_, row)| row.format()).fold(lowest, u8::max)
     }
 }
 

@@ -18,7 +18,7 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::{digest, hmac};
 
 use super::error::BackupError;
-use super::format::{FORMAT, FORMAT_STREAMS};
+use super::format::{FORMAT, FORMAT_FLUSHES};
 use crate::token;
 
 const MAGIC: &[u8; 4] = b"OGBK";
@@ -83,7 +83,7 @@ impl Keyring {
         }
     }
 
-    /// Wraps `content` as the object `name`. `format` is the version that a reader must know, from `FORMAT` to `FORMAT_STREAMS`
+    /// Wraps `content` as the object `name`. `format` is the version that a reader must know, from `FORMAT` to `FORMAT_FLUSHES`
     /// (`format.rs`).
     pub(super) fn seal(&self, name: &str, content: &[u8], format: u8) -> Result<Bytes, BackupError> {
         let seal_error = |why: &str| BackupError::Failed(format!("cannot make {name}: {why}"));
@@ -111,22 +111,22 @@ impl Keyring {
         let damaged = |why: &str| BackupError::Damaged { object: format!("{location}/{name}"), why: why.to_owned() };
         let key_error = |why: &str| BackupError::Key(format!("{location}/{name} {why}"));
         let body = match object.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk().copied()) {
-            Some([FORMAT..=FORMAT_STREAMS, HASHED]) if !self.0.is_empty() => {
+            Some([FORMAT..=FORMAT_FLUSHES, HASHED]) if !self.0.is_empty() => {
                 return Err(key_error(
                     "is not encrypted, and a key was given: leave the key out, or use another prefix",
                 ));
             }
-            Some([FORMAT..=FORMAT_STREAMS, HASHED]) => {
+            Some([FORMAT..=FORMAT_FLUSHES, HASHED]) => {
                 let (before, hash) = object.split_last_chunk::<HASH_BYTES>().ok_or_else(|| damaged("it is cut off"))?;
                 let body = before.get(HEAD_BYTES..).filter(|_| checksum(name, before).as_ref() == hash);
                 body.ok_or_else(|| damaged("its hash does not match"))?
             }
-            Some([FORMAT..=FORMAT_STREAMS, ENCRYPTED]) if self.0.is_empty() => {
+            Some([FORMAT..=FORMAT_FLUSHES, ENCRYPTED]) if self.0.is_empty() => {
                 return Err(key_error(
                     "is encrypted, and no key was given: name its file (--key-file, backup.key_file)",
                 ));
             }
-            Some([FORMAT..=FORMAT_STREAMS, ENCRYPTED]) => {
+            Some([FORMAT..=FORMAT_FLUSHES, ENCRYPTED]) => {
                 let parts = object.split_at_mut_checked(HEAD_BYTES + ID_BYTES + SALT_BYTES);
                 let (head, body) = parts.ok_or_else(|| damaged("it is cut off"))?;
                 let (before, salt) = head.split_at(HEAD_BYTES + ID_BYTES);
@@ -137,9 +137,9 @@ impl Keyring {
                 let body = key.cipher(salt).and_then(|(key, nonce)| key.open_in_place(nonce, with, body).ok());
                 &*body.ok_or_else(|| damaged("it fails authentication"))?
             }
-            Some([format, _]) if format > FORMAT_STREAMS => {
+            Some([format, _]) if format > FORMAT_FLUSHES => {
                 let why = format!(
-                    "{location}/{name} has format {format}, and this version reads up to {FORMAT_STREAMS}: take a newer one"
+                    "{location}/{name} has format {format}, and this version reads up to {FORMAT_FLUSHES}: take a newer one"
                 );
                 return Err(BackupError::Format(why));
             }

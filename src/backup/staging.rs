@@ -104,6 +104,12 @@ impl StagingFile {
         Ok(())
     }
 
+    /// Deletes the shard's keys. Its pages stay, as they do in a node's file.
+    fn delete_keys(&self, shard: &ShardId) -> Result<(), BackupError> {
+        let sql = "DELETE FROM kv WHERE shard = ? AND key >= char(1)";
+        self.connection.execute(sql, [self.numbers.get(shard)]).map(drop).map_err(scratch_error)
+    }
+
     /// The number of keys in each shard that has any. Internal keys begin with a NUL, so `key >= char(1)` leaves them out.
     fn key_counts(&self) -> rusqlite::Result<Vec<(ShardId, u64)>> {
         let mut count = self.connection.prepare("SELECT count(*) FROM kv WHERE shard = ? AND key >= char(1)")?;
@@ -212,6 +218,10 @@ impl StagedRows {
         self.moment = point.manifest.start_date_ms(point.name);
         let saved_positions: BTreeMap<_, _> =
             point.manifest.shards.iter().map(|saved| (&saved.shard, saved.position)).collect();
+        // Changes are numbered in the order of the log. The backup already includes those up to the shard's saved position.
+        let is_new = |shard: &ShardId, position: u64| {
+            plan.reads_shard_from(shard, point) && position > saved_positions.get(shard).copied().unwrap_or_default()
+        };
         let (requested_date, history) = (point.requested_date.unwrap_or(i64::MAX), point.name.history);
         let read = |name: SegmentName| repository.read::<Vec<ChangeSlice>>(name.object_name(history));
         // Two at a time: one may be large.
@@ -238,11 +248,15 @@ impl StagedRows {
                 }
                 self.moment = self.moment.max(slice.until_ms);
                 lagging_shards = slice.lagging_shards;
+                for (shard, _) in slice.flushes.into_iter().filter(|(shard, position)| is_new(shard, *position)) {
+                    self.apply(std::mem::take(&mut changes)).await?;
+                    let file = Arc::clone(&self.file);
+                    run_blocking(move || file.lock().delete_keys(&shard)).await?;
+                }
                 for (shard, rows) in slice.shards.into_iter().filter(|(shard, _)| plan.reads_shard_from(shard, point)) {
-                    // Changes are numbered in the order of the log. The backup already includes those up to the shard's saved position.
-                    let saved_position = saved_positions.get(&shard).copied().unwrap_or_default();
-                    let newer = rows.into_iter().filter(|(position, _)| *position > saved_position);
-                    changes.push((shard, newer.map(|(_, row)| row).collect()));
+                    let newer = rows.into_iter().filter(|(position, _)| is_new(&shard, *position));
+                    let newer = newer.map(|(_, row)| row).collect();
+                    changes.push((shard, newer));
                 }
             }
             self.apply(changes).await?;

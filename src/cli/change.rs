@@ -95,13 +95,15 @@ async fn attempt(client: &Client, change: &VoterChange, wait: &Wait) -> Result<C
     wait_done(client, status, |status| is_in_force(change, status, status_before.epoch)).await
 }
 
-/// Whether the cluster is in the state that `change` asks for, whichever node started the change. Replacing a node's disk shows only in the
-/// epoch, which was `epoch_before`.
+/// Whether the cluster is in the state that `change` asks for, whichever node started the change. Replacing a node's disk also needs a
+/// later epoch than `epoch_before`, which alone proves nothing, since flushes raise it too.
 fn is_in_force(change: &VoterChange, status: &ClusterStatus, epoch_before: u64) -> bool {
     match change {
         VoterChange::Add(node) => is_voter(status, node),
         VoterChange::Remove(node) => !status.voters.contains(node),
-        VoterChange::Replace { .. } => status.epoch > epoch_before,
+        VoterChange::Replace { node, with } => {
+            status.epoch > epoch_before && is_voter(status, with.as_ref().unwrap_or(node))
+        }
         VoterChange::Factor(factor) => status.replication_factor == factor.map(|factor| factor as u64),
         VoterChange::Move { shard, to } => {
             let pin = status.pins.iter().find(|pin| pin.shard() == *shard);
@@ -243,6 +245,10 @@ mod tests {
         {
             assert!(!is_in_force(&change, &status, epoch_before), "{change:?} should not be in force");
         }
+
+        let replace_with =
+            |name| VoterChange::Replace { node: NodeId::parse("x").unwrap(), with: NodeId::parse(name).ok() };
+        assert_eq!(["c", "d"].map(|name| is_in_force(&replace_with(name), &status, epoch_before)), [true, false]);
 
         // A replication factor of `None` means all voters.
         for (requested, actual, expected) in [

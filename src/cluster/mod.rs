@@ -15,4 +15,4 @@ pub mod status;
 pub use outrigger_protocol::cluster::{
     change, founding, hello, horizon, identity, membership, memory, placement, protocol,
 };
-pub(crate) use outrigger_protocol::cluster::{observers, recovery, timekeeping, wanted};
+pub(crate) use outrigger_protocol::cluster::{flushes, observers, recovery, timekeeping, wanted};

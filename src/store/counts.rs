@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::is_flushed;
 use super::update::Op;
 use crate::types::{Ballot, Expiry, Key};
 
@@ -71,6 +72,16 @@ impl Counts {
         Self { expiring: other.expiring, expiry_sum: other.expiry_sum, ..self }
     }
 
+    pub(super) fn with_values_of(self, other: Self) -> Self {
+        Self { keys: other.keys, bytes: other.bytes, ..self.with_expiries_of(other) }
+    }
+
+    /// For the counts of one row: nothing if it is a value from before a flush of this version. That goes for pages too, since their
+    /// collections are gone.
+    pub(super) fn unless_flushed(self, flush_version: Ballot) -> Self {
+        if is_flushed(self.highest_version(), flush_version) { self.with_values_of(Self::default()) } else { self }
+    }
+
     pub(super) fn has_same_sums(self, other: Self) -> bool {
         Self { highest_version: other.highest_version, ..self } == other
     }
@@ -128,10 +139,28 @@ fn at_least_zero(count: i64) -> u64 {
     count.max(0).unsigned_abs()
 }
 
+/// The counts of a file's values that are newer than its shard's last flush. Its tombstones are not counted here.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UnflushedCounts {
+    /// The flush's version.
+    pub(super) above: Ballot,
+    pub(super) counts: Counts,
+    /// Otherwise these are only the changes since the writer has heard of the flush.
+    pub(super) is_complete: bool,
+}
+
+impl UnflushedCounts {
+    /// The counts after one row has replaced another.
+    pub(super) fn replacing(self, old: Counts, new: Counts) -> Self {
+        let changed = self.counts.minus(old.unless_flushed(self.above)).plus(new.unless_flushed(self.above));
+        Self { counts: self.counts.with_values_of(changed), ..self }
+    }
+}
+
 /// A shard's counts at one moment, as its clients see it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct VisibleCounts {
-    /// All rows but the `expired` ones.
+    /// All rows but the `expired` and the flushed ones.
     pub(crate) current: Counts,
     /// The values that have expired, and are not deleted yet.
     pub(crate) expired: Counts,

@@ -132,6 +132,28 @@ def test_a_cluster_goes_on_without_its_store_and_its_holder(site: Site) -> None:
     assert not any(KEY in node.log() or CREDENTIALS["AWS_SECRET_ACCESS_KEY"] in node.log() for node in nodes)
 
 
+def test_a_restore_to_just_before_and_after_a_flush(site: Site) -> None:
+    place = str(site.directory / "backups")
+    nodes = site.cluster(3, {}, to=place)
+    for node in nodes:
+        node.wait()
+    writer = next(node for node in nodes if node is not holder(nodes))
+    client(writer, "other").set("k", "stays")
+    client(writer).mset({f"k{n}": "old" for n in range(4_200)})
+    before = moment()
+    client(writer).flushdb()
+    client(writer).set("k1", "new")
+    after = moment()
+    client(writer).set("k2", "later")
+    writer.wait_for("shipped")
+
+    target = site.lone_node()
+    target.objects("restore", place, "--yes", f"--at={after}")
+    assert (rows(target), rows(target, "other")) == ({b"k1": b"new"}, {b"k": b"stays"})
+    target.objects("restore", place, "--yes", f"--at={before}")
+    assert rows(target) == {b"k%d" % n: b"old" for n in range(4_200)}
+
+
 def test_a_new_cluster_fills_itself_once_and_through_a_crash(site: Site) -> None:
     place = "s3://tests/fill"
     old = site.lone_node(to=place, restore_if_new="true")

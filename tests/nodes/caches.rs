@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
+use outrigger::client::Client;
 use rand::prelude::*;
 use rustix::process::Signal;
 use tokio::io::AsyncWriteExt;
@@ -314,5 +315,24 @@ async fn a_full_shard_takes_back_what_was_popped_for_nobody() {
             until("the job is back", async || pusher.number("LLEN jobs").await > 0).await;
         }
         assert_eq!(pusher.number("LLEN jobs").await, 1);
+    }
+}
+
+/// A flush is kept in the configuration, and a single node that has written one can no longer change its name.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_shard_is_flushed_in_one_step_except_on_a_single_node() {
+    for (nodes, epoch) in [(1, 1), (3, 3)] {
+        let cluster = Cluster::start(nodes).await;
+        let (node, pairs) = (&cluster.nodes[0], |set| (0..100).map(move |n| format!(" k{set}.{n} v")));
+        let mut redis = client(node, "acme/cache").await;
+        for set in 0..50 {
+            assert_eq!(redis.ask(&format!("MSET{}", pairs(set).collect::<String>())).await, ["OK"]);
+        }
+        // The second one finds nothing to flush.
+        for _ in 0..2 {
+            assert_eq!(redis.ask("FLUSHDB").await, ["OK"]);
+        }
+        assert_eq!(redis.ask("DBSIZE").await, ["0"]);
+        assert_eq!(Client::builder(node.socket()).build().cluster().await.unwrap().epoch, epoch);
     }
 }

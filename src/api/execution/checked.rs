@@ -358,7 +358,7 @@ impl Service {
                 Some(copy) => copy.committed_row(key).ok()?,
             };
             let bytes_before = set.bytes;
-            set.add(self, shard, key, stored)?;
+            set.add(self, shard, key, self.store().after_flush(shard, key, stored))?;
             slice.spend_and_yield(READ_STEPS + copy_steps(set.bytes - bytes_before)).await;
         }
         Some(set)

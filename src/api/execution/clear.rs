@@ -1,5 +1,9 @@
 //! Deleting all keys of a shard.
 //!
+//! A shard with many keys is *flushed*: the cluster agrees that they are gone, and removes their rows in the background (rule 31 of
+//! docs/protocol.md). That takes a third of a second and raises the protocol level, so a few keys are deleted as below. So are those of a
+//! shard that cannot be flushed just now, as beside a release before 0.5.0, and those of a node that has never had a peer.
+//!
 //! ```text
 //!   bring this node's copy up to date ─► a page of its keys ─► delete them, in groups ─► the next page ─► the end
 //! ```
@@ -13,6 +17,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use futures_util::stream::{self, StreamExt};
 use tokio::sync::oneshot;
 
@@ -20,12 +25,15 @@ use super::command::{Address, Batch, BatchOp, Consistency};
 use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::error::{ApiError, Written};
+use crate::replication::Decision;
 use crate::replication::register::OnConflict;
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Update, Verdict};
 use crate::store::{KeyPage, ROW_OVERHEAD_BYTES};
 use crate::types::{Key, ShardId};
 
+/// A shard with more keys than this is flushed. So many are deleted one by one in about half a second.
+const UNFLUSHED_KEYS_MAX: u64 = 4_096;
 /// How many keys are listed at once.
 const PAGE_KEYS: usize = 1_024;
 /// How many groups of keys are being deleted at once.
@@ -82,14 +90,25 @@ impl Caller {
         while let Err(why) = self.catch_up(shard, writes).await {
             retries.wait(why).await?;
         }
+        let first_page = self.next_page(shard, 0).await?;
+        // The first page also has all keys that are not in the file yet.
+        if writes == Consistency::Quorum
+            && (first_page.cursor != 0 || first_page.keys.len() > PAGE_KEYS)
+            && let Some(count) = self.flush_if_large(shard).await?
+        {
+            deleted.fetch_add(count, Ordering::Relaxed);
+            return Ok(());
+        }
         // After an error no group begins. Those in flight are awaited, so that they are counted.
         let failure = OnceLock::new();
         let failed = &failure;
-        let pages = stream::unfold(Some(0), |cursor| async move {
-            let page = self.next_page(shard, cursor?).await.map_err(|why| failed.set(why)).ok()?;
-            let groups: Vec<_> = page.keys.chunks(SMALL_KEYS_MAX).map(<[Key]>::to_vec).collect();
-            Some((stream::iter(groups), (page.cursor != 0).then_some(page.cursor)))
+        let later_pages = stream::unfold(first_page.cursor, |cursor| async move {
+            let next = OptionFuture::from((cursor != 0).then(|| self.next_page(shard, cursor))).await?;
+            let KeyPage { keys, cursor } = next.map_err(|why| failed.set(why)).ok()?;
+            Some((keys, cursor))
         });
+        let split = |keys: Vec<Key>| stream::iter(keys.chunks(SMALL_KEYS_MAX).map(<[Key]>::to_vec).collect::<Vec<_>>());
+        let pages = stream::iter([first_page.keys]).chain(later_pages).map(split);
         let delete = |group| async move {
             if let Err(why) = self.delete_group(shard, writes, group, deleted).await {
                 let _ = failed.set(why);
@@ -98,6 +117,29 @@ impl Caller {
         let groups = pages.flatten().take_while(|_| std::future::ready(failed.get().is_none())).boxed();
         groups.for_each_concurrent(GROUPS_IN_FLIGHT, delete).await;
         failure.into_inner().map_or(Ok(()), Err)
+    }
+
+    /// Flushes the shard, and returns how many keys it had. `None` if they are to be deleted one by one.
+    async fn flush_if_large(&self, shard: &ShardId) -> Result<Option<u64>, ApiError> {
+        let service = self.service();
+        let Some(peers) = service.peers.get() else { return Ok(None) };
+        let count = service.count(shard).await?;
+        // The rows of an earlier flush would have to be read to find a few new keys.
+        match (count, service.store().has_flush_in_force(shard)) {
+            (0, true) => return Ok(Some(0)),
+            (..=UNFLUSHED_KEYS_MAX, false) => return Ok(None),
+            _ => {}
+        }
+        self.admit_flush(shard)?;
+        let _in_flight = service.track_request_unless_draining()?;
+        match peers.driver().flush(shard).await {
+            Decision::Accept(()) => Ok(Some(count)),
+            Decision::Reject(why) => {
+                tracing::info!(%shard, count, %why, "the shard cannot be flushed at once, so its keys are deleted one by one");
+                Ok(None)
+            }
+            Decision::Timeout => Err(ApiError::Timeout(Written::Unknown)),
+        }
     }
 
     async fn next_page(&self, shard: &ShardId, cursor: u64) -> Result<KeyPage, ApiError> {

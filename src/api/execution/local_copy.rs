@@ -68,7 +68,8 @@ impl LocalCopy {
         let shard = caller.service().store().loaded_shard(&self.shard);
         let stored = shard.and_then(|shard| shard.committed_row_without_opening(key).ok().flatten());
         let remembered = caller.service().remote_row(&self.shard, key).unwrap_or_default();
-        Ok(stored.unwrap_or_default().last_write().max(remembered.last_write()))
+        let stored = caller.service().store().after_flush(&self.shard, key, stored.unwrap_or_default());
+        Ok(stored.last_write().max(remembered.last_write()))
     }
 
     /// A command on an async task must not wait for a slow file. It stops instead, and runs again on a thread for long work.

@@ -189,6 +189,7 @@ impl Service {
             Some(file) => file.committed_row_without_blocking(key).await.ok()?,
             None => Stored::default(),
         };
+        let in_file = self.store().after_flush(shard, key, in_file);
         Some(
             self.remote_row(shard, key)
                 .filter(|known| !self.replicator.has_copy(shard) && known.ballot() > in_file.ballot())
@@ -203,8 +204,13 @@ impl Service {
         if self.replicator.has_copy(shard) {
             return loaded.read_from_memory(key);
         }
-        let remembered =
-            || loaded.remote_row(key)?.row?.into_row().filter(|row| !row.value.has_expired(self.store().time()));
+        let remembered = || {
+            loaded
+                .remote_row_after_flush(key)?
+                .row?
+                .into_row()
+                .filter(|row| !row.value.has_expired(self.store().time()))
+        };
         loaded.read_local_write(key).unwrap_or_else(remembered)
     }
 

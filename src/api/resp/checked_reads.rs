@@ -88,7 +88,7 @@ impl Connection {
             (run.keys.last(), run.commands.last())
         {
             let stored = reader.as_mut().filter(|reader| !reader.would_wait(key)).and_then(|reader| {
-                let stored = reader.committed_row(key).ok();
+                let stored = reader.row_to_check(key).ok();
                 self.time_slice.spend(reader.take_file_reads() * READ_STEPS);
                 stored
             });

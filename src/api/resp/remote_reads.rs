@@ -160,7 +160,7 @@ impl Connection {
         let (remembered, draft_bytes_max) =
             (service.store().loaded_shard(&run.shard), service.pools.large_responses.allowance());
         for key in &keys {
-            let stored = remembered.as_ref().and_then(|shard| shard.remote_row(key));
+            let stored = remembered.as_ref().and_then(|shard| shard.remote_row_after_flush(key));
             let row = stored.as_ref().and_then(|stored| stored.row.as_ref());
             let value = row.and_then(|row| row.op.value());
             *value_bytes += match stored {

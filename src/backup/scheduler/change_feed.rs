@@ -18,7 +18,7 @@ use super::lease::FLUSH_KEY;
 use crate::backup::format::SavedRow;
 use crate::clock::ClockOffset;
 use crate::memory::MemoryBounds;
-use crate::store::{Frame, Store, Subscriber};
+use crate::store::{Frame, Store, Subscriber, is_flushed};
 use crate::types::{Ballot, Key, ShardId, Value};
 
 /// The approximate memory that a change takes in addition to its key and value.
@@ -48,11 +48,15 @@ pub(super) struct FlushRequests {
 }
 
 impl FlushRequests {
+    fn observe_change(&mut self, version: Ballot) {
+        self.last_change = self.last_change.max(Some(version));
+        self.first_after_last_change = None;
+    }
+
     fn observe(&mut self, frame: &Frame) {
         let version = Some(frame.upd);
         if !frame.shard.is_system() {
-            self.last_change = self.last_change.max(version);
-            self.first_after_last_change = None;
+            self.observe_change(frame.upd);
         } else if frame.key.as_str() == FLUSH_KEY {
             self.latest = self.latest.max(version);
             // Commits can arrive out of order. A request that is older than the last change may have been answered before that change.
@@ -66,6 +70,8 @@ impl FlushRequests {
 /// What [`BackupFeed::take`] has removed from the feed.
 pub(super) struct TakenChanges {
     pub(super) shards: Vec<ShardChanges>,
+    /// Those of them that were flushed before these changes, each with the position of that.
+    pub(super) flushes: Vec<(ShardId, u64)>,
     pub(super) bytes: usize,
     /// The shards whose changes stay in the feed, because they are not ready.
     pub(super) unready_shards: HashSet<ShardId>,
@@ -78,6 +84,10 @@ struct CollectedChanges {
     bytes: usize,
     /// Only the latest change of each key: its position, and the new value or `None` for a deletion.
     shards: HashMap<ShardId, HashMap<Key, (u64, Option<Value>)>>,
+    /// The position of each flush that has not been taken. Its shard has an entry in `shards`.
+    flushes: HashMap<ShardId, u64>,
+    /// The highest version of each shard's changes since the feed was opened.
+    highest_versions: HashMap<ShardId, Ballot>,
 }
 
 fn memory_bytes(key: &Key, value: Option<&Value>) -> usize {
@@ -96,13 +106,12 @@ impl BackupFeed {
         Self { store: Arc::downgrade(store), bytes_max: store.memory().backup_changes, ..Self::default() }
     }
 
-    /// Whether the store has a newer record of the key. A row that repair fetched from a peer may be committed after a newer write.
-    fn is_superseded(&self, frame: &Frame) -> bool {
-        let stored = self
-            .store
-            .upgrade()
-            .and_then(|store| store.committed_row_without_opening(&frame.shard, &frame.key).ok()?);
-        stored.is_some_and(|stored| stored.ballot() > frame.ballot)
+    /// Whether the store has a newer record of the key, or a later flush. A row that repair fetched from a peer may be committed after those.
+    fn is_superseded(&self, Frame { shard, key, upd, ballot, .. }: &Frame) -> bool {
+        let Some(store) = self.store.upgrade() else { return false };
+        let stored = store.committed_row_without_opening(shard, key).ok().flatten();
+        stored.is_some_and(|stored| stored.ballot() > *ballot)
+            || (!key.is_internal() && is_flushed(*upd, store.flush_version(shard)))
     }
 
     pub(super) fn open(&self) {
@@ -142,6 +151,7 @@ impl BackupFeed {
             return None;
         }
         let taken: Vec<_> = collected.shards.extract_if(|shard, _| is_ready(shard)).collect();
+        let flushes = taken.iter().filter_map(|(shard, _)| collected.flushes.remove_entry(shard)).collect();
         let unready_shards = collected.shards.keys().cloned().collect();
         // Unlock, so that the driver does not wait for the conversion below.
         drop(collected);
@@ -153,7 +163,7 @@ impl BackupFeed {
             shards.push((shard, rows.collect()));
         }
         self.collected.lock().bytes -= bytes;
-        Some(TakenChanges { shards, bytes, unready_shards })
+        Some(TakenChanges { shards, flushes, bytes, unready_shards })
     }
 }
 
@@ -170,8 +180,10 @@ impl Subscriber for BackupFeed {
             return;
         }
         let mut collected = self.collected.lock();
-        let CollectedChanges { position, bytes, shards } = &mut *collected;
+        let CollectedChanges { position, bytes, shards, highest_versions, .. } = &mut *collected;
         *position += 1;
+        let highest = highest_versions.entry(first.shard.clone()).or_default();
+        *highest = frames.iter().map(|frame| frame.upd).fold(*highest, Ballot::max);
         let changes = shards.entry(first.shard.clone()).or_default();
         for Frame { key, op, .. } in frames {
             *bytes += memory_bytes(key, op.value());
@@ -182,6 +194,24 @@ impl Subscriber for BackupFeed {
         if *bytes > self.bytes_max {
             self.is_open.store(false, Ordering::SeqCst);
         }
+    }
+
+    fn on_flush(&self, shard: &ShardId, version: Ballot) {
+        self.requests.lock().observe_change(version);
+        if !self.is_open() {
+            return;
+        }
+        let mut collected = self.collected.lock();
+        let CollectedChanges { position, bytes, shards, flushes, highest_versions } = &mut *collected;
+        // A later write has reached this node first. A restore would delete it, so a new backup has to make up for the flush.
+        if highest_versions.get(shard).is_some_and(|highest| *highest > version) {
+            return self.is_open.store(false, Ordering::SeqCst);
+        }
+        *position += 1;
+        flushes.insert(shard.clone(), *position);
+        let changes = shards.entry(shard.clone()).or_default();
+        let flushed = changes.extract_if(|key, _| !key.is_internal());
+        *bytes -= flushed.map(|(key, (_, value))| memory_bytes(&key, value.as_ref())).sum::<usize>();
     }
 }
 
@@ -240,6 +270,21 @@ mod tests {
         // Version 1 arrives after version 2, and yields no row.
         assert_eq!([2, 1, 3].map(rows_after), [1, 0, 1]);
         store.close().await.unwrap();
+    }
+
+    #[test]
+    fn a_flush_replaces_earlier_changes_and_closes_the_feed_if_a_later_one_came_first() {
+        let (change_feed, old) = (BackupFeed::default(), frame("a", "old", Op::Put("v".into())));
+        change_feed.open();
+        change_feed.on_commit(&old);
+        change_feed.on_flush(&old.shard, Ballot(2));
+        change_feed.on_commit(&Frame { upd: Ballot(6), ..frame("a", "new", Op::Put("v".into())) });
+        let taken = change_feed.take(|_| true, ClockOffset::NONE).unwrap();
+        let rows: Vec<_> = taken.shards[0].1.iter().map(|(position, row)| (*position, row.key().as_str())).collect();
+        assert_eq!((&taken.flushes[..], &rows[..]), (&[(old.shard.clone(), 2)][..], &[(3, "new")][..]));
+        assert_eq!(change_feed.collected.lock().bytes, 0);
+        change_feed.on_flush(&old.shard, Ballot(4));
+        assert!(!change_feed.is_open());
     }
 
     #[test]

@@ -207,7 +207,7 @@ impl<'a> Shipper<'a> {
             return;
         }
         let cut_at = self.date().max(queue.last_cut_at);
-        let Some(TakenChanges { shards, bytes, unready_shards }) = self.take_ready_changes() else { return };
+        let Some(TakenChanges { shards, flushes, bytes, unready_shards }) = self.take_ready_changes() else { return };
         let slice_start = queue.complete_until();
         queue.record_cut(cut_at, unready_shards);
         let is_empty_slice_due = reason == CutReason::Flush || cut_at - queue.last_slice_at >= IDLE_MILLIS;
@@ -217,7 +217,13 @@ impl<'a> Shipper<'a> {
         // The date is read after the changes were taken, and rounded up: a restore must never include changes from after its target time.
         let slice_end = (self.date() + 1).max(queue.last_slice_at + 1);
         let behind = queue.shards_behind(slice_end);
-        queue.slices.push(ChangeSlice { after_ms: slice_start, until_ms: slice_end, shards, lagging_shards: behind });
+        queue.slices.push(ChangeSlice {
+            after_ms: slice_start,
+            until_ms: slice_end,
+            shards,
+            lagging_shards: behind,
+            flushes,
+        });
         queue.last_slice_at = slice_end;
         queue.bytes += bytes;
     }

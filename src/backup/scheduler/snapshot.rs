@@ -27,7 +27,7 @@ use crate::clock::ClockOffset;
 use crate::replication::Replicator as _;
 use crate::store::Shard;
 use crate::store::digest::{Sum, Summary};
-use crate::types::ShardId;
+use crate::types::{Ballot, ShardId};
 
 /// How many shards are being fetched, read or uploaded at once. Only one is read at a time.
 pub(super) const SHARDS_AT_ONCE: usize = 4;
@@ -77,15 +77,17 @@ impl<'a> ShardSaver<'a> {
         })
     }
 
-    /// Mixes the encryption key and the clock offset into the sum of a shard's live rows, because either changes how the same rows are
-    /// saved.
-    fn backup_checksum(&self, sum: Sum, clock_offset: ClockOffset) -> u64 {
-        sum.live ^ self.key_id ^ clock_offset.seconds().cast_unsigned()
+    /// Mixes the encryption key, the clock offset and the shard's last flush into the sum of its live rows, because each changes how the
+    /// same rows are saved.
+    fn backup_checksum(&self, sum: Sum, clock_offset: ClockOffset, flush_version: Ballot) -> u64 {
+        sum.live ^ self.key_id ^ clock_offset.seconds().cast_unsigned() ^ flush_version.0.cast_unsigned()
     }
 
     /// Whether the previous backup has exactly what this node has.
     pub(super) fn is_unchanged(&self) -> bool {
-        let sum = |id| Some(self.backup_checksum(self.summaries.get(id)?.sum, self.context.store.clock_offset()));
+        let store = &self.context.store;
+        let sum =
+            |id| Some(self.backup_checksum(self.summaries.get(id)?.sum, store.clock_offset(), store.flush_version(id)));
         self.backup.parent_shard_count() == self.shards.len()
             && self.shards.iter().all(|id| sum(id).is_some_and(|sum| self.backup.unchanged(id, sum).is_some()))
     }
@@ -101,9 +103,13 @@ impl<'a> ShardSaver<'a> {
         if store.is_missing_rows(&id) {
             return Err(shard_error(&"its file failed on this node, which has not got all rows back yet"));
         }
-        let clock_offset = store.clock_offset();
+        let (clock_offset, flush_version) = (store.clock_offset(), store.flush_version(&id));
         if let Some(summary) = self.summaries.get(&id)
-            && run.reuse_if_unchanged(&id, self.backup_checksum(summary.sum, clock_offset), self.position)?
+            && run.reuse_if_unchanged(
+                &id,
+                self.backup_checksum(summary.sum, clock_offset, flush_version),
+                self.position,
+            )?
         {
             return Ok(());
         }
@@ -120,7 +126,7 @@ impl<'a> ShardSaver<'a> {
         let read = run_blocking(move || pack(&shard, packer, &change_feed, clock_offset, &cancel)).await;
         let PackedShard { packer, sum, position } = read.map_err(|why| shard_error(&why))?;
         drop(permit);
-        run.save_as_of(id, packer, Some(self.backup_checksum(sum, clock_offset)), position).await
+        run.save_as_of(id, packer, Some(self.backup_checksum(sum, clock_offset, flush_version)), position).await
     }
 }
 

@@ -134,8 +134,7 @@ impl TestRepository {
     async fn write_segment(&self, history: BackupId, id: SegmentId, change: LoggedChange) {
         let LoggedChange { shard, position, row, dates } = change;
         let shards = vec![(shard, vec![(position, row)])];
-        let slices =
-            vec![ChangeSlice { after_ms: dates.start, until_ms: dates.end, shards, lagging_shards: Vec::new() }];
+        let slices = vec![ChangeSlice { after_ms: dates.start, until_ms: dates.end, shards, ..ChangeSlice::default() }];
         let name = SegmentName { id, date_ms: dates.end }.object_name(history);
         self.repository.write(name, slices, super::format::FORMAT).await.unwrap();
     }
@@ -206,6 +205,29 @@ async fn changes_are_replayed_up_to_the_requested_time_and_gaps_are_reported() {
     let error = repo.restore(None).await.unwrap_err().to_string();
     assert!(error.contains("missing") && error.contains(&format!("--at {}", show_date(1_000))), "{error}");
     assert!(repo.restore(Some(1_000)).await.is_ok());
+}
+
+#[tokio::test]
+async fn a_flush_is_replayed_between_the_changes_before_and_after_it() {
+    let repo = TestRepository::new();
+    repo.back_up_scheduled(&content(&[("a", "saved")]), segment(0), AtMs(1_000)).await;
+    let slice = |LoggedChange { shard, position, row, dates }, flushed_at: Option<u64>| ChangeSlice {
+        after_ms: dates.start,
+        until_ms: dates.end,
+        flushes: flushed_at.map(|position| (shard.clone(), position)).into_iter().collect(),
+        shards: vec![(shard, vec![(position, row)])],
+        lagging_shards: Vec::new(),
+    };
+    // The backup already includes the first flush.
+    let slices = vec![
+        slice(change(BACKUP_POSITION + 1, AtMs(2_000), "b", Some("before")), Some(BACKUP_POSITION)),
+        slice(change(BACKUP_POSITION + 3, AtMs(2_100), "c", Some("after")), Some(BACKUP_POSITION + 2)),
+    ];
+    let (name, format) = (SegmentName { id: segment(0), date_ms: 2_100 }, slices[1].format());
+    assert!(format > super::format::FORMAT_STREAMS, "0.4.0 has to refuse it");
+    repo.repository.write(name.object_name(history(CLUSTER_A)), slices, format).await.unwrap();
+    assert_eq!(repo.restore(Some(2_099)).await.unwrap(), without_warnings(&[("a", "saved"), ("b", "before")]));
+    assert_eq!(repo.restore(Some(2_100)).await.unwrap(), without_warnings(&[("c", "after")]));
 }
 
 /// Retention keeps the newest backup that had ended by the cutoff, and everything that began after it. So an unfinished backup is protected

@@ -24,8 +24,8 @@ use super::placement::{PINS_MAX, Placement};
 use crate::types::{NodeId, ShardId, Slot, StorageId};
 
 /// How many epochs are skipped when one node forces a configuration on its own. A node that still uses the old configuration, or
-/// a successor of it, then has a lower epoch.
-const EPOCHS_FORCED: u64 = 1000;
+/// a successor of it, then has a lower epoch, even if its clients flush all the time.
+const EPOCHS_FORCED: u64 = 1_000_000;
 
 /// A change of the voters, or of the shards that they replicate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -243,7 +243,7 @@ impl Membership {
             VoterChange::Factor(factor) => target.replication_factor = *factor,
             VoterChange::Move { shard, to } => self.pin(&mut target, shard, to)?,
         }
-        Ok((target != self.current).then(|| Self { epoch: self.epoch + 1, next: Some(target), ..self.clone() }))
+        Ok((target != self.current).then(|| Self { next: Some(target), ..self.epochs_later(1) }))
     }
 
     /// The configuration after an observer's removal.
@@ -279,7 +279,7 @@ impl Membership {
     #[must_use]
     pub fn finish(&self) -> Option<Self> {
         let placement = self.next.clone()?;
-        let mut finished = Self { epoch: self.epoch + 1, current: placement, next: None, ..self.clone() };
+        let mut finished = Self { current: placement, next: None, ..self.epochs_later(1) };
         let is_newest_disk =
             |member: &Member| member.storage_id.is_none() || self.newest_disk(&member.node) == member.storage_id;
         finished.members.retain(|member| is_newest_disk(member) || self.will_vote(member.slot_index()));
@@ -297,10 +297,9 @@ impl Membership {
     /// majority is lost for good. Data that only those nodes had is lost with them.
     #[must_use]
     pub fn with_sole_voter(&self, node: &NodeId, disk: StorageId) -> Option<Self> {
-        let mut alone = self.register(node, disk).ok()?.unwrap_or_else(|| self.clone());
+        let mut alone = self.register(node, disk).ok()?.as_ref().unwrap_or(self).epochs_later(EPOCHS_FORCED);
         let slot =
             alone.members.iter().rev().find(|member| member.is_node_on_disk(node, disk)).map(Member::slot_index)?;
-        alone.epoch += EPOCHS_FORCED;
         alone.members.retain(|member| member.slot_index() == slot);
         alone.members.edit(|members| members.iter_mut().for_each(|member| member.storage_id = Some(disk)));
         let replication_factor = alone.current.replication_factor;
@@ -511,7 +510,7 @@ mod tests {
     fn a_surviving_node_can_be_forced_to_be_the_only_voter() {
         let back = three().register(&node("c"), StorageId(990)).unwrap().unwrap();
         let alone = back.with_sole_voter(&node("a"), StorageId(u64::from(b'a'))).unwrap();
-        assert_eq!((alone.epoch(), names_of(&alone)), (1001, vec!["a".to_owned()]));
+        assert_eq!((alone.epoch(), names_of(&alone)), (1 + EPOCHS_FORCED, vec!["a".to_owned()]));
         assert!(alone.quorums().is_met(|slot| slot == 0));
         let new = back.with_sole_voter(&node("c"), StorageId(990)).unwrap();
         assert!(new.quorums().is_met(|slot| slot == 3));

@@ -12,9 +12,11 @@
 //!   *new voters*. Both vote. At other times there is only `current`, and the old and the new voters are the same.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::flushes::Flushes;
 pub use super::member_list::Member;
 use super::member_list::MemberList;
 use super::protocol::ProtocolLevel;
@@ -84,6 +86,7 @@ pub struct Membership {
     /// Where the search for a free slot begins, so that slots are reused as late as possible.
     pub(super) next_slot: u16,
     pub(super) protocol_level: ProtocolLevel,
+    pub(super) flushes: Arc<Flushes>,
 }
 
 /// The serialized form of a [`Membership`], before validation.
@@ -99,12 +102,15 @@ struct Unchecked {
     next_slot: u16,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     protocol_level: Option<ProtocolLevel>,
+    /// Releases before 0.5.0 refuse this field, so it is left out until the first flush.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    flushes: Option<Flushes>,
 }
 
 impl TryFrom<Unchecked> for Membership {
     type Error = InvalidMembership;
     fn try_from(unchecked: Unchecked) -> Result<Self, Self::Error> {
-        let Unchecked { epoch, members, current, next, next_slot, protocol_level } = unchecked;
+        let Unchecked { epoch, members, current, next, next_slot, protocol_level, flushes } = unchecked;
         Self {
             epoch,
             members: members.into(),
@@ -112,6 +118,7 @@ impl TryFrom<Unchecked> for Membership {
             next,
             next_slot,
             protocol_level: protocol_level.unwrap_or_default(),
+            flushes: Arc::new(flushes.unwrap_or_default()),
         }
         .checked()
     }
@@ -119,8 +126,17 @@ impl TryFrom<Unchecked> for Membership {
 
 impl From<Membership> for Unchecked {
     fn from(membership: Membership) -> Self {
-        let Membership { epoch, members, current, next, next_slot, protocol_level } = membership;
-        Self { epoch, members: members.to_vec(), current, next, next_slot, protocol_level: protocol_level.if_raised() }
+        let Membership { epoch, members, current, next, next_slot, protocol_level, flushes } = membership;
+        let flushes = (flushes.epochs > 0).then(|| Arc::unwrap_or_clone(flushes));
+        Self {
+            epoch,
+            members: members.to_vec(),
+            current,
+            next,
+            next_slot,
+            protocol_level: protocol_level.if_raised(),
+            flushes,
+        }
     }
 }
 
@@ -135,6 +151,7 @@ impl Membership {
             next: None,
             next_slot: 0,
             protocol_level: ProtocolLevel::BASE,
+            flushes: Arc::default(),
         }
     }
 
@@ -253,7 +270,8 @@ impl Membership {
     #[must_use]
     pub fn is_same_or_next_step(&self, before: &Self) -> bool {
         let begins_or_ends_change = self.is_joint() != before.is_joint();
-        self.epoch == before.epoch || (self.epoch == before.epoch + 1 && begins_or_ends_change)
+        let [steps, steps_before] = [self, before].map(Self::placement_epoch);
+        steps == steps_before || (steps == steps_before + 1 && begins_or_ends_change)
     }
 
     /// All members, in the order of their slots.

@@ -7,6 +7,7 @@
 //!   change       the steps from one epoch to the next
 //!   observers    members without a vote, which come and go
 //!   recovery     a change of voters without disks that are lost for good
+//!   flushes      the epochs by which all keys of a shard are deleted
 //!   founding     whether the initial voters, all on new disks, found a new cluster
 //!   identity     whether two nodes belong to the same founding
 //!   wanted       the changes that make the voters match the pods of a StatefulSet
@@ -19,6 +20,7 @@
 //! ```
 
 pub mod change;
+pub mod flushes;
 pub mod founding;
 pub mod hello;
 pub mod horizon;

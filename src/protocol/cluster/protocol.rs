@@ -26,6 +26,8 @@ impl ProtocolLevel {
     pub const STREAMS: Self = Self(10);
     /// Transactions of more than 16,384 keys.
     pub const MANY_KEYS: Self = Self(14);
+    /// Flushes in the configuration.
+    pub const FLUSHES: Self = Self(14);
     /// The newest level that this build knows. A new level must be above every version that a release speaks, or older builds would seem to know it.
     pub const NEWEST: Self = Self::MANY_KEYS;
 

@@ -104,21 +104,21 @@ pub struct Placement {
 }
 
 /// Serializes a map whose keys are not strings as a list of pairs.
-mod pairs {
-    use std::collections::{BTreeMap, BTreeSet};
+pub(super) mod pairs {
+    use std::collections::BTreeMap;
 
-    use serde::{Deserialize, Deserializer, Serializer};
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
     use crate::types::ShardId;
 
-    type Pins = BTreeMap<ShardId, BTreeSet<usize>>;
-
-    pub(super) fn serialize<S: Serializer>(pins: &Pins, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(pins)
+    pub(crate) fn serialize<S: Serializer, T: Serialize>(map: &BTreeMap<ShardId, T>, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(map)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Pins, D::Error> {
-        Ok(Vec::<(ShardId, BTreeSet<usize>)>::deserialize(from)?.into_iter().collect())
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+        from: D,
+    ) -> Result<BTreeMap<ShardId, T>, D::Error> {
+        Ok(Vec::<(ShardId, T)>::deserialize(from)?.into_iter().collect())
     }
 }
 

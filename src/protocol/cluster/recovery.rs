@@ -34,7 +34,7 @@ impl Membership {
         if next == *self.next_placement() || next.voters.is_empty() {
             return None;
         }
-        Some(Self { epoch: self.epoch + 1, next: Some(next), ..self.clone() })
+        Some(Self { next: Some(next), ..self.epochs_later(1) })
     }
 
     /// The surviving old voters that some new voter has yet to compare its rows with. `has_compared` takes a new and an old voter's slot.

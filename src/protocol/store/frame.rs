@@ -36,6 +36,10 @@ pub trait Subscriber: Send + Sync + 'static {
     /// frames, and may repeat.
     fn on_commit_without_copy(&self, _frames: &[Frame]) {}
 
+    /// All clients' keys of the shard were deleted by a flush of this version. Frames up to that version that still come do not count.
+    /// Each key's deletion follows later, as a frame of its own.
+    fn on_flush(&self, _shard: &ShardId, _version: Ballot) {}
+
     /// A write of this node keeps losing rounds on this key to other nodes. It must not block.
     fn on_contended(&self, _shard: &ShardId, _key: &Key) {}
 }

@@ -54,6 +54,22 @@ impl Stored {
     pub fn last_write(&self) -> Ballot {
         self.row.as_ref().map_or(Ballot::ZERO, |row| version_if_written(row.upd))
     }
+
+    /// The key as readers and checks see it after a flush of this `version`: deleted by the flush, unless it has changed since (rule 31).
+    /// Votes and repair use the row as it is.
+    #[must_use]
+    pub fn after_flush(self, version: Ballot) -> Self {
+        if !is_flushed(self.row.as_ref().map_or(self.floor, |row| row.upd), version) {
+            return self;
+        }
+        Self { row: Some(StoredRow { op: Op::Del, upd: version, ballot: self.ballot().max(version) }), ..self }
+    }
+}
+
+/// Whether the version `upd` is from before a flush of this version. Zero stands for no flush.
+#[must_use]
+pub fn is_flushed(upd: Ballot, flush: Ballot) -> bool {
+    flush != Ballot::ZERO && upd <= flush
 }
 
 /// Zero for the versions that no write has made: a GC floor, and the one just above it with which a bundle votes on a key's absence.

@@ -186,6 +186,9 @@ pub(crate) enum PeerMessage {
     FetchAssignedShards(Value),
     /// From a new voter to the old voter in `slot`. Answered by `Answer::Ceiling`, once its votes from before the joint `epoch` are decided.
     AwaitOldVotes { epoch: u64, slot: usize },
+    /// From the node that flushes a shard to its replica in `slot` (rule 31). Answered by `Answer::Ceiling`, with the highest ballot that it
+    /// has promised or accepted, once it has this `epoch`. Not sent below level 14.
+    HighestBallot { shard: ShardId, epoch: u64, slot: usize },
     /// From the node that changes the voters: with which old voters has the peer compared rows? Answered by `Answer::Scanned`.
     CaughtUpWith,
     /// From the node that runs `cluster recover` to the voters: in this joint `epoch`, the old voters in these `slots` will never answer.

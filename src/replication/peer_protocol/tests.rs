@@ -108,8 +108,9 @@ fn calls() -> Vec<(PeerMessage, &'static str)> {
 }
 
 /// The messages that release 0.4.0 does not know.
-fn later_calls() -> [PeerMessage; 2] {
-    [PeerMessage::LongRequest, PeerMessage::ExpiryAwaited(shard())]
+fn later_calls() -> [PeerMessage; 3] {
+    let highest_ballot = PeerMessage::HighestBallot { shard: shard(), epoch: 2, slot: 1 };
+    [PeerMessage::LongRequest, PeerMessage::ExpiryAwaited(shard()), highest_ballot]
 }
 
 const LATER_IN_BATCHES: [PeerMessage; 4] = [

@@ -8,15 +8,17 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::QuorumReplicator;
 use super::calls::{AnswerParts, ApiHandlers};
 use super::handshake::NodeHandshake;
 use super::input::Input;
 use super::liveness::Liveness;
 use super::reply::{DecisionSender, RoundOptions, Undecided};
-use crate::replication::Decision;
+use super::{QuorumReplicator, flush};
+use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::register::{LeaseHolder, OnConflict};
+use crate::replication::{Decision, Replicator as _};
+use crate::store::Rejection;
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::transport::{CallError, Link};
 use crate::types::{NodeId, ShardId};
@@ -52,6 +54,9 @@ pub(crate) trait DriverAccess: Send + Sync {
         on_conflict: OnConflict,
         options: Option<Box<RoundOptions>>,
     ) -> Result<Decision<TransactionOutcome>, Undecided>;
+
+    /// Deletes all clients' keys of the shard at one moment (rule 31 of docs/protocol.md). After a rejection none is deleted.
+    async fn flush(&self, shard: &ShardId) -> Decision<()>;
 }
 
 #[async_trait]
@@ -98,5 +103,16 @@ impl DriverAccess for QuorumReplicator {
         let (reply, decision) = oneshot::channel();
         let reply = DecisionSender::WithOptions(reply, on_conflict, options);
         self.try_submit(Input::Transact { shard: shard.clone(), transaction, timeout, reply }, decision).await
+    }
+
+    async fn flush(&self, shard: &ShardId) -> Decision<()> {
+        if self.handshake.has_never_had_a_peer() {
+            let why = "writing a configuration would tie a single node to its name and disk";
+            return Decision::Reject(Rejection::Busy(why.to_owned()));
+        }
+        match self.raise_protocol(ProtocolLevel::FLUSHES).await {
+            Ok(()) => flush::request(&self.flush_tx, shard).await,
+            Err(why) => Decision::Reject(why),
+        }
     }
 }

@@ -326,7 +326,7 @@ impl Copies {
         *self.expected_membership.write() = Some(next);
     }
 
-    /// Drops the followed shards of nodes that are no longer members. On a new epoch it also drops the expected configuration:
+    /// Drops the followed shards of nodes that are no longer members. On a new placement epoch it also drops the expected configuration:
     /// that change, or another one, has begun.
     pub(super) fn on_membership(
         &self,
@@ -336,7 +336,7 @@ impl Copies {
     ) {
         // A connected non-member is about to become a member.
         self.followed.write().retain(|node, _| !current.members_named(node).is_empty() || is_connected(node));
-        if current.epoch() != before.epoch() {
+        if current.placement_epoch() != before.placement_epoch() {
             *self.expected_membership.write() = None;
         }
     }
@@ -407,6 +407,8 @@ impl ShardHolders<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::change::VoterChange;
+    use crate::cluster::membership::fixtures::cluster;
 
     fn shard(name: &str) -> ShardId {
         ShardId::parse("acme", name).unwrap()
@@ -436,6 +438,18 @@ mod tests {
         // A node that replicates every shard has a complete copy from the first use on.
         copies.replicates_all.store(true, Ordering::Relaxed);
         assert!(copies.mark_used_and_is_complete(&shard("b")) && copies.is_in_use(&shard("b")));
+    }
+
+    #[test]
+    fn the_shards_of_an_upcoming_change_are_expected_until_it_begins_whatever_is_flushed() {
+        let (copies, before) = (Copies::default(), cluster(3, None));
+        let flushing = before.begin_flush(&shard("a")).unwrap();
+        let joint = flushing.begin(&VoterChange::Factor(Some(1))).unwrap().unwrap();
+        copies.expect_membership(joint.clone());
+        for (before, current, is_expected) in [(&before, &flushing, true), (&flushing, &joint, false)] {
+            copies.on_membership(before, current, |_| true);
+            assert_eq!(copies.expected_membership.read().is_some(), is_expected);
+        }
     }
 
     #[test]

@@ -215,8 +215,8 @@ pub(super) enum HelperError {
     /// The peer's answer ended early, or was not of the kind that the request calls for.
     #[error("the answer broke off or was of another kind")]
     UnexpectedAnswer,
-    /// During a change of voters, this node was asked about an epoch that it is not in, or a slot that is not its own.
-    #[error("the node asked has not installed joint epoch {epoch}, or does not vote as slot {slot}")]
+    /// During a change of voters or a flush, this node was asked about an epoch that it is not in, or a slot that is not its own.
+    #[error("the node asked has not installed epoch {epoch}, or does not vote as slot {slot}")]
     OtherEpoch { epoch: u64, slot: usize },
     /// A change of the membership has failed, or is in the way.
     #[error("{0}")]

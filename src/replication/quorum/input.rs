@@ -80,6 +80,8 @@ pub(super) enum Input {
     AwaitOldEpochVotes { epoch: u64, slot: usize, done: oneshot::Sender<()> },
     /// Raises the promise floor: from now on only higher ballots are promised. Replies once that is durable.
     RaisePromiseFloor { ballot: Ballot, done: oneshot::Sender<()> },
+    /// Asks for a ballot at or above all that this node has promised or accepted. Dropped unless it votes in this slot.
+    GetHighestBallot { slot: usize, reply: oneshot::Sender<Ballot> },
     /// Raises the protocol level if this node has never had a peer, and replies whether it did.
     RaiseIfSingleNode(ProtocolLevel, oneshot::Sender<bool>),
     /// Asks for the slots of the connected members, this node included.

@@ -39,6 +39,7 @@ mod config;
 mod copies;
 mod core;
 mod driver;
+mod flush;
 mod free_space;
 mod fresh;
 mod garbage;
@@ -134,6 +135,7 @@ pub struct QuorumReplicator {
     api_handlers: Arc<ApiHandlers>,
     /// Requests to raise the protocol level.
     protocol_raise_tx: mpsc::Sender<protocol_level::RaiseRequest>,
+    flush_tx: mpsc::Sender<flush::FlushRequest>,
     /// Requests to deregister this observer.
     leave_tx: mpsc::Sender<oneshot::Sender<()>>,
     /// Which shards this node holds.

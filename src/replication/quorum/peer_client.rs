@@ -105,8 +105,17 @@ impl<'a> PeerClient<'a> {
     ///
     /// `slot` is the peer's own slot among the old voters. The request fails if the peer has another, as after it has lost its disk.
     pub(super) async fn await_old_votes(&self, epoch: u64, slot: usize) -> Result<Ballot, HelperError> {
-        match self.ask_once(&PeerMessage::AwaitOldVotes { epoch, slot }).await? {
-            Answer::Ceiling(ceiling) => Ok(ceiling),
+        self.ask_ballot(&PeerMessage::AwaitOldVotes { epoch, slot }).await
+    }
+
+    /// For a flush of the shard: the highest ballot that the replica in this `slot` has promised or accepted, once it has this `epoch`.
+    pub(super) async fn highest_ballot(&self, shard: &ShardId, epoch: u64, slot: usize) -> Result<Ballot, HelperError> {
+        self.ask_ballot(&PeerMessage::HighestBallot { shard: shard.clone(), epoch, slot }).await
+    }
+
+    async fn ask_ballot(&self, request: &PeerMessage) -> Result<Ballot, HelperError> {
+        match self.ask_once(request).await? {
+            Answer::Ceiling(ballot) => Ok(ballot),
             _ => Err(HelperError::UnexpectedAnswer),
         }
     }

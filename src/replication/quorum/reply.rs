@@ -62,7 +62,7 @@ impl<T> DecisionSender<T> {
     pub(super) fn send(self, decision: Result<Decision<T>, Undecided>) {
         match self {
             Self::Retrying(sender) => {
-                drop(sender.send(decision.unwrap_or_else(|_| Decision::Reject(Contended.into()))))
+                drop(sender.send(decision.unwrap_or_else(|_| Decision::Reject(Contended.into()))));
             }
             Self::WithOptions(sender, ..) => drop(sender.send(decision)),
         }

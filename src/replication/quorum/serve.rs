@@ -395,6 +395,10 @@ impl ServedCall {
         self.send_part(&Answer::Ceiling(self.handles.handshake.durable_ceiling())).await
     }
 
+    pub(super) async fn send_highest_ballot(&self, shard: ShardId, epoch: u64, slot: usize) -> Result<(), HelperError> {
+        self.send_part(&Answer::Ceiling(super::flush::highest_ballot(&self.handles, &shard, epoch, slot).await?)).await
+    }
+
     /// During a change of voters: reports with which old voters this node has compared its rows.
     pub(super) async fn send_comparison_progress(&self) -> Result<(), HelperError> {
         let CaughtUpWith { epoch, old_voters } = self.handles.caught_up_with.lock().clone();

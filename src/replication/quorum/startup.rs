@@ -11,14 +11,14 @@ use super::catch_up::{inconsistent, lost, on_demand, roots, used_shards};
 use super::copies::CopyLimit;
 use super::core::{Appender, Arrival, Core, Time, dispatch};
 use super::driver::Driver;
-use super::garbage::{collect, expire, expiry_backlog, sweeper};
+use super::garbage::{collect, expire, expiry_backlog, flushed, sweeper};
 use super::handles::Handles;
 use super::input::Input;
 use super::lag::{Lag, LagWatch};
 use super::voters::{changes, protocol_level, registrar, scan};
 use super::{
     INPUTS_MAX, InstalledMembership, NodeHandshake, QuorumConfig, QuorumReplicator, QuorumStatus, ScrubConfig,
-    StartError, clock_offset, free_space, scrub, serve,
+    StartError, clock_offset, flush, free_space, scrub, serve,
 };
 use crate::clock::{Clock, ClockOffset, HybridClock, SteadyClock};
 use crate::cluster::placement::ReplicaLookup;
@@ -57,6 +57,7 @@ struct HelperChannels {
     catch_up_rx: mpsc::Receiver<on_demand::CatchUpRequest>,
     voter_change_rx: mpsc::Receiver<changes::VoterRequest>,
     protocol_raise_rx: mpsc::Receiver<protocol_level::RaiseRequest>,
+    flush_rx: mpsc::Receiver<flush::FlushRequest>,
     leave_rx: mpsc::Receiver<oneshot::Sender<()>>,
     first_copy_rx: mpsc::Receiver<used_shards::CopyRequest>,
     scrub_rx: mpsc::Receiver<scrub::ScrubRequest>,
@@ -162,6 +163,7 @@ impl QuorumReplicator {
         let (catch_up_tx, catch_up_rx) = mpsc::channel(on_demand::QUEUED_MAX);
         let (voter_change_tx, voter_change_rx) = mpsc::channel(changes::QUEUED_MAX);
         let (protocol_raise_tx, protocol_raise_rx) = mpsc::channel(protocol_level::QUEUED_MAX);
+        let (flush_tx, flush_rx) = mpsc::channel(flush::QUEUED_MAX);
         let (leave_tx, leave_rx) = mpsc::channel(1);
         let (first_copy_tx, first_copy_rx) = mpsc::channel(used_shards::QUEUED_MAX);
         let (scrub_tx, scrub_rx) = mpsc::channel(scrub::QUEUED_MAX);
@@ -182,6 +184,7 @@ impl QuorumReplicator {
             liveness: handles.liveness.clone(),
             api_handlers: handles.api_handlers.clone(),
             protocol_raise_tx,
+            flush_tx,
             leave_tx,
             copies: handles.copies.clone(),
             first_copy_tx,
@@ -198,6 +201,7 @@ impl QuorumReplicator {
                 catch_up_rx,
                 voter_change_rx,
                 protocol_raise_rx,
+                flush_rx,
                 leave_rx,
                 first_copy_rx,
                 scrub_rx,
@@ -219,6 +223,7 @@ impl QuorumReplicator {
             catch_up_rx,
             voter_change_rx,
             protocol_raise_rx,
+            flush_rx,
             leave_rx,
             first_copy_rx,
             scrub_rx,
@@ -238,6 +243,8 @@ impl QuorumReplicator {
         helpers.spawn(changes::serve(voter_change_rx, handles.clone()).boxed());
         helpers.spawn(protocol_level::serve(protocol_raise_rx, handles.clone()).boxed());
         helpers.spawn(protocol_level::rise_to_baseline(self.protocol_raise_tx.clone(), handles.clone()).boxed());
+        helpers.spawn(flush::serve(flush_rx, handles.clone(), config.max_skew).boxed());
+        helpers.spawn(flush::finish_overdue(handles.clone(), config.max_skew).boxed());
         helpers.spawn(used_shards::serve(first_copy_rx, handles.clone()).boxed());
         helpers.spawn(
             used_shards::maintain_copies(handles.clone(), self.first_copy_tx.clone(), config.unused_drop_after).boxed(),
@@ -251,6 +258,7 @@ impl QuorumReplicator {
         );
         helpers.spawn(expire::delete_expired(handles.clone()).boxed());
         helpers.spawn(expiry_backlog::drain_backlogs(handles.clone()).boxed());
+        helpers.spawn(flushed::sweep_flushed(handles.clone()).boxed());
         helpers.spawn(sweeper::sweep_orphans(handles.clone()).boxed());
         helpers.spawn(lost::restore_lost_shards(handles.clone()).boxed());
         helpers.spawn(clock_offset::save(handles.store.clone(), clock_offsets).boxed());

@@ -72,6 +72,10 @@ impl Store {
 
     /// Whether a shard has a key with a value. Blocking.
     pub(crate) fn is_non_empty(&self, id: &ShardId) -> bool {
+        // Checksums include flushed values, and a list would read past all of them.
+        if self.has_flush_in_force(id) {
+            return self.exists(id) && !self.open(id).and_then(|open| open.stats()).is_ok_and(|stats| stats.keys == 0);
+        }
         let has_pending = self.loaded_shard(id).is_some_and(|shard| shard.has_pending());
         if let Some(summary) = self.context.summaries.get(id)
             && !has_pending
@@ -145,11 +149,12 @@ impl Store {
         // Whether the file alone holds all of the shard. Only then may its statistics be cached.
         let is_flushed = || self.loaded_shard(id).is_none_or(|shard| !shard.has_pending() && !shard.is_poisoned());
         let (was_open, was_flushed) = (self.context.open_files.has(id), is_flushed());
-        // Cached statistics are valid if the file is closed, holds everything, and has no value that may have expired since.
+        // Cached statistics are valid if the file is closed, holds everything, and has no value that may have expired or been flushed since.
         if let Some(cached) = summaries.figures(id)
             && !was_open
             && was_flushed
             && !self.context.may_hold_expired(id)
+            && !self.has_flush_in_force(id)
         {
             // The log of a closed file may have been checkpointed since.
             let bytes = files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id));

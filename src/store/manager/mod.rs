@@ -14,6 +14,7 @@ mod copy_sizes;
 mod digests;
 mod durability;
 mod eviction;
+mod flushes;
 mod free_space;
 mod health;
 pub(super) mod inconsistency;

@@ -154,6 +154,10 @@ impl Subscriber for Store {
             self.shard(&first.shard).commit(frames);
         }
     }
+
+    fn on_flush(&self, shard: &ShardId, version: Ballot) {
+        self.set_flush_version(shard, version);
+    }
 }
 
 /// See `Store::subscription`.
@@ -167,6 +171,12 @@ impl Subscriber for StoreSubscriber {
     fn on_commit_together(&self, frames: &[Frame]) {
         if let Some(store) = self.0.upgrade() {
             store.on_commit_together(frames);
+        }
+    }
+
+    fn on_flush(&self, shard: &ShardId, version: Ballot) {
+        if let Some(store) = self.0.upgrade() {
+            store.on_flush(shard, version);
         }
     }
 }

@@ -33,10 +33,12 @@ impl StoredUsage {
 }
 
 impl Store {
-    /// Blocking. A closed file is opened only if writes wait for it. Until a file has been counted, its size stands in.
+    /// Blocking. A closed file is opened only if writes wait for it, or after a flush. Until a file has been counted, its size stands in.
     pub(crate) fn usage(&self, id: &ShardId) -> StoredUsage {
         let is_being_written = self.loaded_shard(id).is_some_and(|shard| shard.has_unwritten());
-        let open = self.context.open_files.get(id).or_else(|| is_being_written.then(|| self.open(id).ok())?);
+        // The saved counts include flushed values.
+        let must_open = is_being_written || (self.has_flush_in_force(id) && self.has_file(id));
+        let open = self.context.open_files.get(id).or_else(|| must_open.then(|| self.open(id).ok())?);
         let saved = || self.context.summaries.counts(id);
         let file_bytes = || files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id));
         let open = open.filter(|_| saved().is_some() || file_bytes() <= AWAITED_FILE_BYTES_MAX);

@@ -2,7 +2,7 @@
 //!
 //! 1. Open a read transaction on the shard's file, and note the committed changes (*frames*) that are only in memory at that moment.
 //! 2. Copy the file's pages into a temporary file, with SQLite's backup API.
-//! 3. Write those frames into the copy, and convert it to a database without a write-ahead log (WAL).
+//! 3. Write those frames into the copy, remove what a flush has deleted, and convert it to a database without a write-ahead log (WAL).
 //! 4. Unlink the temporary file, and return an open handle to it. So its space is freed whatever happens to the reader.
 //!
 //! The copy is made on this node's disk first, so that a slow reader holds no transaction open, which would make the WAL grow. A file left
@@ -151,7 +151,7 @@ fn open_snapshot<'a>(shard: &'a Shard, from: &'a Connection) -> Result<(Snapshot
         all_keys.copy_overlay(Visibility::Committed, &shard.state.overlay, usize::MAX, read_flag)
     };
     let snapshot = Snapshot::open(from, shard.path(), BEFORE_ANY_EXPIRY, copy_overlay)?;
-    Ok((snapshot, was_inconsistent))
+    Ok((snapshot.after_flush(shard.flush_version()), was_inconsistent))
 }
 
 /// Turns SQLite's "disk full" into a rejection, and leaves other errors as they are.
@@ -204,6 +204,7 @@ fn write_snapshot(
     }
     drop(backup);
     apply_overlay(&mut conn, overlay, gc_floor).map_err(to_error())?;
+    queries::delete_flushed(&conn, from.flush_version()).map_err(to_error())?;
     convert_expiry_to_dates(&conn, clock_offset).map_err(to_error())?;
     let format = queries::required_backup_format(&conn).map_err(to_error())?;
     // The file may record that this node has caught up with the replicas. That is not true of a node that restores the backup.

@@ -31,7 +31,7 @@ use crate::store::memory::summaries::Summaries;
 use crate::store::sqlite::read_latency::ReadLatency;
 use crate::store::update::Op;
 use crate::telemetry;
-use crate::types::{Expiry, Key, Org, ShardId, Value};
+use crate::types::{Ballot, Expiry, Key, Org, ShardId, Value};
 
 /// Frames waiting for their shard files above which the store is overloaded.
 pub const APPLY_BACKLOG_FRAMES_MAX: u64 = 196_608;
@@ -70,6 +70,8 @@ pub(in crate::store) struct StoreContext {
     pub(in crate::store) change_log: ChangeLog,
     pub(in crate::store) expiries: Expiries,
     pub(in crate::store) expiry_clock: ExpiryClock,
+    /// The version of each flush that is in the cluster's configuration.
+    pub(in crate::store) flush_versions: Mutex<BTreeMap<ShardId, Ballot>>,
     /// The shards that may hold pages of a large collection whose key is gone.
     pub(in crate::store) shards_to_sweep: Mutex<BTreeMap<ShardId, SweepNeed>>,
     /// Measures how slow the reads of single rows are.
@@ -109,6 +111,7 @@ impl StoreContext {
             change_log: ChangeLog::new(memory.change_log()),
             expiries: Expiries::default(),
             expiry_clock: ExpiryClock::default(),
+            flush_versions: Mutex::default(),
             shards_to_sweep: Mutex::default(),
             attachment: Attachment::default(),
             is_journalled: AtomicBool::new(false),
@@ -212,6 +215,10 @@ impl StoreContext {
     /// How far the cluster's clock is ahead of the system's. It is zero unless system clocks have been set.
     pub(in crate::store) fn clock_offset(&self) -> ClockOffset {
         self.expiry_clock.cluster_clock.read().as_ref().map_or(ClockOffset::NONE, |steady| steady.clock_offset())
+    }
+
+    pub(in crate::store) fn flush_version(&self, shard: &ShardId) -> Ballot {
+        self.flush_versions.lock().get(shard).copied().unwrap_or_default()
     }
 
     pub(super) fn has_expired(&self, value: &Value) -> bool {

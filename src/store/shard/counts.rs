@@ -29,6 +29,7 @@ impl Shard {
         if self.lacks_expiry_index() && self.has_unsynced_snapshot() {
             return Ok(VisibleCounts { current: in_file, expired: Counts::default(), time: context.time() });
         }
+        self.count_unflushed()?;
         let (all_keys, cached_row) = (KeyRange::new("", None), self.state.overlay.cache_lookup_for_snapshot());
         self.snapshot(Visibility::Client, &all_keys, usize::MAX, &mut || (), |snapshot| snapshot.counts(cached_row))
     }

@@ -55,7 +55,7 @@ impl LiveKeyFilter {
 }
 
 impl Shard {
-    /// About `limit` keys from `cursor` on, which is zero at the beginning; fewer or none if values have expired. Blocking.
+    /// About `limit` keys from `cursor` on, which is zero at the beginning; fewer or none if values have expired or were flushed. Blocking.
     pub fn walk_keys(&self, cursor: u64, limit: usize) -> Result<KeyPage, Error> {
         self.walk_keys_of(None, cursor, limit)
     }
@@ -80,7 +80,8 @@ impl Shard {
         }
         let from = if cursor == 0 { i64::MAX } else { decode_cursor(cursor) };
         let version_before_query = self.state.overlay.file_version();
-        let (rows, next_rowid) = self.query("scanning", |conn| queries::keys_with_values(conn, from, limit))?;
+        let (rows, next_rowid) =
+            self.query("scanning", |conn| queries::keys_with_values(conn, from, limit, self.flush_version()))?;
         for (key, expires, value_type) in rows {
             let matches_in_file =
                 filter.allows_type(value_type) && expires.is_none_or(|expires| !expires.is_past(time));

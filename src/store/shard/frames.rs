@@ -20,7 +20,7 @@ use crate::store::feed::Previous;
 use crate::store::memory::key_filter::WrittenFile;
 use crate::store::memory::overlay::FrameBatch;
 use crate::store::sqlite::writer::{FileFault, Writer};
-use crate::store::{Error, Frame};
+use crate::store::{Error, Frame, is_flushed};
 use crate::types::{Ballot, Key, Value};
 
 /// The most frames that are written together.
@@ -68,7 +68,13 @@ impl Shard {
         let mut record_event = context.feed.recorder();
         let notify_watchers = move |index, frame: &Frame| {
             let is_same_file = self.file_id() == file_before;
-            record_event(frame, if is_same_file { previous_version_of(&previous, index) } else { Previous::Unknown });
+            // A record from before a flush may arrive after it, and changes nothing that clients see.
+            if !is_flushed(frame.upd, self.flush_version()) {
+                record_event(
+                    frame,
+                    if is_same_file { previous_version_of(&previous, index) } else { Previous::Unknown },
+                );
+            }
         };
         let has_inserted = self.log_changes(frames, || state.overlay.insert(frames, notify_watchers));
         if has_inserted {
@@ -100,7 +106,8 @@ impl Shard {
     /// The version that clients see of a key: the newer of its committed row and a local write that is not yet agreed on. A missing row
     /// counts as deleted at the GC floor. `Unknown` if neither is known without waiting.
     pub(in crate::store) fn visible_version(&self, key: &Key) -> Previous {
-        let committed = self.committed_row_without_opening(key).ok().flatten();
+        let committed =
+            self.committed_row_without_opening(key).ok().flatten().map(|stored| self.after_flush(key, stored));
         let local_version = self.state.overlay.local_write_version(key);
         let (ballot, upd, expires) = match committed {
             Some(Stored { row: Some(row), .. }) => (row.ballot, row.upd, row.op.value().and_then(Value::expires)),
@@ -186,6 +193,7 @@ impl Shard {
         };
         // SQLite would keep writing to a file that has been unlinked.
         let file_exists = self.context().expected_files.check_exists(self.id(), self.path());
+        writer.begin_unflushed(self.flush_version());
         let counts_before = writer.counts();
         let written = file_exists.and_then(|()| writer.with_busy_timeout(lock_timeout, apply));
         self.update_key_filter(&writer, batch, counts_before);

@@ -14,7 +14,7 @@
 //! | `open_files`, `closed_file` | open and close files within their bound; work on a file that stays closed |
 //! | `admission`, `frames`, `queue`, `applier` | a write: disk space for it, its frame in memory, its row in the file |
 //! | `reads`, `bounded_rows`, `value_size`, `scans`, `list`, `cursor`, `portable_scan` | read keys and ranges |
-//! | `compare`, `recent_changes`, `scrub`, `tombstones`, `expiry` | serve repair and garbage collection |
+//! | `compare`, `recent_changes`, `scrub`, `tombstones`, `expiry`, `flushed` | serve repair and garbage collection |
 //! | `pages`, `orphans` | serve collections that are stored in pages |
 //! | `remote_rows` | rows of a shard that is used without a copy |
 //! | `counts` | numbers of keys and bytes |
@@ -34,6 +34,7 @@ pub(super) mod cursor;
 pub mod expiry;
 mod file;
 mod flag;
+mod flushed;
 pub(super) mod frames;
 pub(super) mod list;
 pub(super) mod open_files;

@@ -1,6 +1,6 @@
 //! Reads of single keys. Each looks in the overlay (committed writes that are still in memory), then in the row cache, then in the file.
 //!
-//! Clients see *local writes*, which this node accepted without a quorum, but no deletions or expired values. Their reads fail for an
+//! Clients see *local writes*, which this node accepted without a quorum, but no deletions, and no expired or flushed values. Their reads fail for an
 //! *unsettled* key, such as one whose last write before a restart is undecided (`state.rs`).
 //!
 //! | a client's read | how it differs |
@@ -28,7 +28,7 @@ use crate::store::memory::overlay::{FileVersion, Visibility};
 use crate::store::sqlite::queries;
 use crate::store::sqlite::readers::PooledReader;
 use crate::store::update::Row;
-use crate::store::{Stored, StoredRow};
+use crate::store::{Stored, StoredRow, is_flushed};
 use crate::types::{Ballot, Key, Value};
 
 /// A visible row's value and version, if there is one.
@@ -204,10 +204,11 @@ impl Shard {
         let overlay = &self.state.overlay;
         let (pending, file_version) = overlay.lookup(visibility, key);
         let file_row = || overlay.cached_row(file_version, key).or_read(|| read_file(file_version));
-        match pending {
-            Some(pending) => self.newest_of(&pending, file_row),
-            None => file_row(),
-        }
+        let row = match pending {
+            Some(pending) => self.newest_of(&pending, file_row)?,
+            None => file_row()?,
+        };
+        Ok(row.filter(|row| visibility == Visibility::Committed || !is_flushed(row.upd, self.flush_version_for(key))))
     }
 
     /// Lends `work` a way to read many keys, as [`Shard::read`] would one by one, at the cost of little more than one.
@@ -239,10 +240,10 @@ impl<'a> Reads<'a> {
         Ok(visit(visible.filter(|(value, _)| !self.shard.context().has_expired(value))))
     }
 
-    /// What [`Shard::committed_row`] would return at this moment.
-    pub(crate) fn committed_row(&mut self, key: &Key) -> Result<Stored, Error> {
+    /// What [`Shard::committed_row`] would return at this moment, [after the shard's flush](Stored::after_flush).
+    pub(crate) fn row_to_check(&mut self, key: &Key) -> Result<Stored, Error> {
         let row = self.shard.row_with(Visibility::Committed, key, |file_version| self.read_file(file_version, key))?;
-        Ok(Stored { row, floor: self.shard.gc_floor() })
+        Ok(self.shard.after_flush(key, Stored { row, floor: self.shard.gc_floor() }))
     }
 
     /// The number of file reads since the last call.

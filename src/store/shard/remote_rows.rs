@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use super::Shard;
 use crate::store::update::Row;
-use crate::store::{Frame, Stored, StoredRow};
+use crate::store::{Frame, Stored, StoredRow, is_flushed};
 use crate::types::{Ballot, Key};
 
 impl Shard {
@@ -16,6 +16,11 @@ impl Shard {
         self.touch();
         let row = self.context().cache.get(self.state.remote_generation, key).or_read(|| Err(())).ok()?;
         Some(Stored { row, floor: Ballot(self.state.remote_gc_floor.load(Ordering::SeqCst)) })
+    }
+
+    /// The same as clients see it. The protocol needs the row as it was chosen.
+    pub(crate) fn remote_row_after_flush(&self, key: &Key) -> Option<Stored> {
+        Some(self.after_flush(key, self.remote_row(key)?))
     }
 
     /// Remembers a chosen row, and ends the local write that it supersedes. Returns whether its version was not known.
@@ -60,6 +65,6 @@ impl Shard {
     /// What clients see of the key's local write, if it has one. Opens no file.
     pub(crate) fn read_local_write(&self, key: &Key) -> Option<Option<Row>> {
         let row = self.state.overlay.local_write(key)?.into_row();
-        Some(row.filter(|row| !self.context().has_expired(&row.value)))
+        Some(row.filter(|row| !self.context().has_expired(&row.value) && !is_flushed(row.upd, self.flush_version())))
     }
 }

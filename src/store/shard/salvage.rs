@@ -87,7 +87,7 @@ impl Shard {
     }
 
     /// Builds a new file from the readable rows of the damaged files, and the frames in memory.
-    fn rebuild(&self, is_wanted: &dyn Fn() -> bool) -> Result<ShardCopy, Error> {
+    pub(in crate::store) fn rebuild(&self, is_wanted: &dyn Fn() -> bool) -> Result<ShardCopy, Error> {
         let (config, path) = (self.config(), self.path());
         let aside = files::aside_path(path);
         let open_close_lock = self.state.open_close_lock.lock();
@@ -111,6 +111,7 @@ impl Shard {
             }
             target.execute_batch("COMMIT")?;
             apply_overlay(&mut target, &overlay, Ballot::ZERO)?;
+            queries::delete_flushed(&target, self.flush_version())?;
             convert_expiry_to_dates(&target, self.context().clock_offset())?;
             let format = queries::required_backup_format(&target)?;
             target.close().map(|()| format).map_err(|(_, error)| error)

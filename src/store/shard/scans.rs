@@ -121,11 +121,14 @@ impl Shard {
         read: impl FnOnce(&Snapshot<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let context = self.check_usable()?;
-        // Clients see no expired rows. The protocol sees them until their deletion is chosen, so it reads as of the earliest possible time.
+        // Clients see no expired or flushed rows. The protocol sees them until their deletion is chosen, so it reads as of the earliest possible time.
         let time = if visibility == Visibility::Client { context.time() } else { i64::MIN };
         let reader = self.check_fatal(self.file()?.scanner())?;
         let copy_overlay = || range.copy_overlay(visibility, &self.state.overlay, frames_max, &mut *on_snapshot);
-        self.check_fatal(reader.run(|conn| read(&Snapshot::open(conn, self.path(), time, copy_overlay)?)))
+        self.check_fatal(reader.run(|conn| {
+            let snapshot = Snapshot::open(conn, self.path(), time, copy_overlay)?;
+            read(&if visibility == Visibility::Client { snapshot.after_flush(self.flush_version()) } else { snapshot })
+        }))
     }
 
     /// Passes the rows of `range` to `emit` in key order. At most `frames_max` frames of the overlay are copied for that. If it has more,

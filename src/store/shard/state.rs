@@ -57,6 +57,8 @@ pub(in crate::store) struct ShardState {
     /// The GC floor: a missing row counts as deleted at this ballot. It is raised before the rows that it covers leave the file.
     /// Zero if the file has never been opened.
     gc_floor: AtomicI64,
+    /// Clients' values up to this version count as deleted (`flushed.rs`). Zero without a flush.
+    pub(super) flush_version: AtomicI64,
     /// The cache generation of the rows that are remembered without a copy, and the highest GC floor that a replica has reported.
     pub(super) remote_generation: CacheGeneration,
     pub(super) remote_gc_floor: AtomicI64,
@@ -123,6 +125,7 @@ impl ShardState {
     pub(in crate::store) fn new(id: ShardId, context: Arc<StoreContext>, has_file: bool) -> Self {
         Self {
             path: context.shard_path(&id),
+            flush_version: AtomicI64::new(context.flush_version(&id).0),
             id,
             gc_floor: AtomicI64::default(),
             remote_generation: context.cache.new_generation(),

@@ -17,7 +17,7 @@ use super::Shard;
 use super::orphans::Anchor;
 use crate::collections::paged::ANCHORS_PREFIX;
 use crate::store::sqlite::queries;
-use crate::store::{COUNTED_BYTES_PER_ROW, Error};
+use crate::store::{COUNTED_BYTES_PER_ROW, Error, is_flushed};
 use crate::types::{Ballot, Key, Value};
 
 /// About how many rows a sample has.
@@ -61,6 +61,7 @@ struct CandidateReader {
     is_exempt: fn(&str, bool) -> bool,
     last_use: LastUse,
     time: i64,
+    flush_version: Ballot,
     page_bytes_by_key: BTreeMap<String, u64>,
 }
 
@@ -102,13 +103,14 @@ impl CandidateReader {
         Ok((at, found))
     }
 
-    /// `None` for an internal, exempt or expired row, and for what another program has put there.
+    /// `None` for an internal, exempt, expired or flushed row, and for what another program has put there.
     fn decode(&self, row: &rusqlite::Row<'_>) -> Option<Candidate> {
         let name = row.get_ref(0).ok()?.as_str().ok()?;
         let (version, value_bytes, expiry): (i64, u32, Option<i64>) =
             (row.get(1).ok()?, row.get(2).ok()?, row.get(3).ok()?);
         let key = Key::parse_stored(name).ok()?;
-        if key.is_internal() || (self.is_exempt)(name, expiry.is_some()) || expiry.is_some_and(|at| at <= self.time) {
+        let is_gone = expiry.is_some_and(|at| at <= self.time) || is_flushed(Ballot(version), self.flush_version);
+        if key.is_internal() || (self.is_exempt)(name, expiry.is_some()) || is_gone {
             return None;
         }
         let page_bytes = self.page_bytes_by_key.get(name).unwrap_or(&0);
@@ -173,7 +175,7 @@ impl Eviction {
 }
 
 impl Shard {
-    /// Plans an eviction down to `target_bytes`. `None` unless the file has more than `full_bytes`, not counting expired values and
+    /// Plans an eviction down to `target_bytes`. `None` unless the file has more than `full_bytes`, not counting expired or flushed values and
     /// orphaned pages. Blocking.
     pub(crate) fn plan_eviction(
         &self,
@@ -182,15 +184,15 @@ impl Shard {
         is_exempt: fn(&str, bool) -> bool,
         last_use: LastUse,
     ) -> Result<Option<Eviction>, Error> {
-        let time = self.check_usable()?.time();
+        let (time, flush_version) = (self.check_usable()?.time(), self.flush_version());
         self.read_for_eviction(|conn| {
-            let counts = queries::counts(conn)?.minus(queries::count_expired(conn, time)?);
-            let CollectionSizes { bytes_by_key, orphaned_bytes } = collection_sizes(conn, time)?;
+            let counts = queries::visible_counts(conn, time, flush_version)?.current;
+            let CollectionSizes { bytes_by_key, orphaned_bytes } = collection_sizes(conn, time, flush_version)?;
             let live_bytes = counts.bytes().saturating_sub(orphaned_bytes);
             if live_bytes <= full_bytes {
                 return Ok(None);
             }
-            let reader = CandidateReader { is_exempt, last_use, time, page_bytes_by_key: bytes_by_key };
+            let reader = CandidateReader { is_exempt, last_use, time, flush_version, page_bytes_by_key: bytes_by_key };
             let column = if queries::has_rowids(conn)? { "rowid" } else { "key" };
             // A sample could miss an oversized string, but only a small cache can have one.
             let is_small = target_bytes <= (self.config().key_bytes_max + self.config().value_bytes_max) as u64;
@@ -259,20 +261,22 @@ struct CollectionSizes {
 }
 
 /// Adds up the pages of each large collection. It finds them by their *anchors*, the rows that link a set of pages to its key.
-/// The pages of a collection that has expired at `time` count as orphaned.
-fn collection_sizes(conn: &Connection, time: i64) -> rusqlite::Result<CollectionSizes> {
+/// The pages of a collection that has expired at `time` count as orphaned. Those from before a flush do not count at all.
+fn collection_sizes(conn: &Connection, time: i64, flush_version: Ballot) -> rusqlite::Result<CollectionSizes> {
     /// 1114111 is U+10FFFF, the highest character.
     const WITH_PREFIX: &str = "FROM kv WHERE key >= ?1 AND key < ?1 || char(1114111)";
     let mut sizes = CollectionSizes::default();
     let mut anchors = conn.prepare(&format!("SELECT key, CAST(value AS BLOB) {WITH_PREFIX}"))?;
     let row_bytes = format!("{COUNTED_BYTES_PER_ROW} + octet_length(key) + octet_length(value)");
-    let mut size = conn.prepare(&format!("SELECT coalesce(sum({row_bytes}), 0) {WITH_PREFIX}"))?;
+    let mut size = conn.prepare(&format!("SELECT coalesce(sum({row_bytes}), 0) {WITH_PREFIX} AND upd > ?2"))?;
     let mut rows = anchors.query([ANCHORS_PREFIX])?;
     while let Some(row) = rows.next()? {
         let key = row.get_ref(0)?.as_str().ok().and_then(|key| Key::parse_stored(key).ok());
         let value = Value::from(row.get::<_, Vec<u8>>(1)?);
         let Some(anchor) = key.and_then(|key| Anchor::parse(&key, &value)) else { continue };
-        let bytes = size.query_row([anchor.generation.pages_prefix()], |row| row.get::<_, i64>(0))?.unsigned_abs();
+        let bytes = size
+            .query_row((anchor.generation.pages_prefix(), flush_version.0), |row| row.get::<_, i64>(0))?
+            .unsigned_abs();
         let owner = queries::row_by_key(conn, &anchor.owner)?;
         let owner = owner.filter(|row| row.op.value().is_some_and(|value| !value.has_expired(time)));
         if anchor.is_used_by(owner.as_ref()) {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::disk::Disk;
 use crate::messagepack;
-use crate::store::counts::Counts;
+use crate::store::counts::{Counts, UnflushedCounts};
 use crate::store::digest::{Digest, bucket_of};
 use crate::store::directory::files;
 use crate::store::error::Error;
@@ -71,6 +71,7 @@ pub(crate) struct FileMeta {
     pub(crate) digest: Option<Digest>,
     /// `None` if the rows have to be counted.
     pub(crate) counts: Option<Counts>,
+    pub(crate) unflushed: Option<UnflushedCounts>,
     /// The digest was read from the file.
     pub(crate) is_digest_saved: bool,
     /// The file was synced and closed with all that it holds, and nothing was written to it since.
@@ -88,6 +89,8 @@ struct SavedTotals<D> {
     #[serde(skip_serializing_if = "Option::is_none")]
     digest: Option<D>,
     counts: Option<Counts>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unflushed: Option<UnflushedCounts>,
 }
 
 /// A stored digest of any other format is ignored.
@@ -191,7 +194,17 @@ fn read_meta(conn: &Connection, fresh: bool) -> rusqlite::Result<FileMeta> {
         }
         saved => saved,
     };
-    Ok(FileMeta { gc_floor, last_batch_number: batch, digest, counts, is_digest_saved, is_synced: false, wal_bytes: 0 })
+    let unflushed = saved_unflushed(conn)?;
+    Ok(FileMeta {
+        gc_floor,
+        last_batch_number: batch,
+        digest,
+        counts,
+        unflushed,
+        is_digest_saved,
+        is_synced: false,
+        wal_bytes: 0,
+    })
 }
 
 fn saved_totals<D: DeserializeOwned>(conn: &Connection) -> rusqlite::Result<Option<SavedTotals<D>>> {
@@ -210,14 +223,24 @@ pub(crate) fn saved_counts(conn: &Connection) -> rusqlite::Result<Option<Counts>
     Ok(saved_totals::<IgnoredAny>(conn)?.and_then(|saved| saved.counts))
 }
 
+pub(crate) fn saved_unflushed(conn: &Connection) -> rusqlite::Result<Option<UnflushedCounts>> {
+    Ok(saved_totals::<IgnoredAny>(conn)?.and_then(|saved| saved.unflushed))
+}
+
 /// Removes the stored digest and counts, because the rows are changing.
 pub(crate) fn drop_digest(conn: &Connection) -> rusqlite::Result<()> {
     conn.execute("DELETE FROM outrigger_meta WHERE key = 'digest'", []).map(drop)
 }
 
 /// Replaces the stored digest and counts with those of the current rows, as far as they are given.
-pub(crate) fn save_totals(conn: &Connection, digest: Option<&Digest>, counts: Option<Counts>) -> rusqlite::Result<()> {
-    let saved = SavedTotals { format: DIGEST_FORMAT, digest, counts };
+pub(crate) fn save_totals(
+    conn: &Connection,
+    digest: Option<&Digest>,
+    counts: Option<Counts>,
+    unflushed: Option<UnflushedCounts>,
+) -> rusqlite::Result<()> {
+    let unflushed = unflushed.filter(|unflushed| unflushed.is_complete);
+    let saved = SavedTotals { format: DIGEST_FORMAT, digest, counts, unflushed };
     let bytes =
         rmp_serde::to_vec_named(&saved).map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))?;
     set_meta(conn, "digest", bytes)

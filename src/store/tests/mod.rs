@@ -13,6 +13,7 @@ mod discarding;
 mod expiry;
 mod external_programs;
 mod figures;
+mod flushes;
 mod large_files;
 mod lifecycle;
 mod local_writes;

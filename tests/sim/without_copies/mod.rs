@@ -7,6 +7,7 @@ mod busy_queues;
 mod copies;
 mod costs;
 mod events;
+mod flushes;
 mod garbage;
 mod large_values;
 mod long_commands;
@@ -33,7 +34,7 @@ const WRITE_TRIPS: u128 = 2;
 type Episode = (&'static str, fn(&mut Pods));
 
 /// These count, and nothing in them depends on the seed.
-const COSTS: [Episode; 36] = [
+const COSTS: [Episode; 38] = [
     ("every read takes two round trips", costs::every_read),
     ("many keys take two round trips", costs::many_keys),
     ("reads spread over the replicas", costs::reads_spread),
@@ -67,12 +68,14 @@ const COSTS: [Episode; 36] = [
     ("a tracked script misses no change", tracking::script_misses_no_change),
     ("a mass expiry is told in time", garbage::expiry_is_told_in_time),
     ("the expiry of large values is told in time", garbage::large_values_expire_in_time),
+    ("a flush hides all keys at once", flushes::hide_all_keys_at_once),
+    ("a flush of a few keys changes no epoch", flushes::of_a_few_keys_change_no_epoch),
     ("a scan stays on its replica", costs::scan),
     ("a forwarded transaction keeps its meaning", costs::transactions),
     ("an outage leaves leased keys readable", outage::leased_keys_are_answered),
 ];
 
-const COSTS_WITH_COPIES: [Episode; 9] = [
+const COSTS_WITH_COPIES: [Episode; 10] = [
     ("with copies, every write takes two round trips", writes::take_two_round_trips),
     ("with copies, every write takes two syncs", copies::writes_take_two_syncs),
     ("with copies, a voter's write of a hot key takes two round trips", copies::voters_learn_early),
@@ -81,16 +84,19 @@ const COSTS_WITH_COPIES: [Episode; 9] = [
     ("with copies, an acknowledged write outlives its pod", copies::writes_outlive_their_pod),
     ("with copies, large values stay where they are", large_values::stay_where_they_are),
     ("with copies, a mass expiry is told in time", garbage::expiry_is_told_in_time),
+    ("with copies, a flush hides all keys at once", flushes::hide_all_keys_at_once),
     ("with copies, a write that has failed holds nothing up", copies::failed_writes_are_dropped),
 ];
 
 const COSTS_WITH_FIVE_VOTERS: [Episode; 1] =
     [("with copies and five voters, a seldom job takes two plain writes", copies::jobs_beside_five_replicas)];
 
-const FAULTS_WITH_COPIES: [Episode; 1] =
-    [("with copies, a dead home is waited for once", outage::dead_home_is_waited_for_once)];
+const FAULTS_WITH_COPIES: [Episode; 2] = [
+    ("with copies, a dead home is waited for once", outage::dead_home_is_waited_for_once),
+    ("with copies, a flush reaches nodes that were away", flushes::reach_nodes_that_were_away),
+];
 
-const FAULTS: [Episode; 11] = [
+const FAULTS: [Episode; 13] = [
     ("a dead home is waited for once", outage::dead_home_is_waited_for_once),
     ("a busy queue outlives its home", busy_queues::lose_and_double_nothing),
     ("a busy queue outlasts a stall", busy_queues::outlast_a_stall),
@@ -99,6 +105,8 @@ const FAULTS: [Episode; 11] = [
     ("a pop of a group is woken by any change", queues::consumers_are_woken),
     ("a pop's client, pod or home goes", queues::nothing_is_lost_or_doubled),
     ("a pop is cut off from its home", queues::pod_is_cut_off),
+    ("a flush comes between two writes", flushes::come_between_two_writes),
+    ("a flush outlives its node", flushes::outlive_their_node),
     ("subscribers outlive a rolling restart", events::rolling_restart),
     ("subscribers outlive crashes", events::crashes),
     ("no event is older than its subscription", events::none_before_subscribing),

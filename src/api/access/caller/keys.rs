@@ -190,6 +190,11 @@ impl Caller {
         self.service.catch_up(shard, writes).await
     }
 
+    /// Checks the right to flush the shard, which counts as one request.
+    pub(crate) fn admit_flush(&self, shard: &ShardId) -> Result<(), ApiError> {
+        self.admit(Permission::Write(shard), &shard.org)
+    }
+
     pub(crate) async fn page_to_clear(&self, shard: &ShardId, cursor: u64, limit: usize) -> Result<KeyPage, ApiError> {
         self.check(Permission::Write(shard))?;
         self.service.scan_keys(shard, None, cursor, limit).await

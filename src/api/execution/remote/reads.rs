@@ -34,7 +34,7 @@ impl Service {
 
     /// What a round without a copy last found of the key. `None` if that is not known.
     pub(in crate::api) fn remote_row(&self, shard: &ShardId, key: &Key) -> Option<Stored> {
-        self.store().loaded_shard(shard)?.remote_row(key)
+        self.store().loaded_shard(shard)?.remote_row_after_flush(key)
     }
 
     /// A round remembers only records, so the keys that it has found absent are noted here.

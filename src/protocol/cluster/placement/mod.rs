@@ -15,6 +15,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::flushes::Flushes;
 use super::membership::{Membership, Quorums, names};
 use super::quorums::score;
 pub use super::quorums::{PINS_MAX, Placement};
@@ -195,6 +196,7 @@ pub struct ReplicaLookup {
     all_voters: Arc<ReplicaSet>,
     /// `None` if every voter replicates every shard, so that `all_voters` is always the answer.
     partial_replication: Option<Arc<Membership>>,
+    flushes: Arc<Flushes>,
 }
 
 impl ReplicaLookup {
@@ -202,7 +204,16 @@ impl ReplicaLookup {
     #[must_use]
     pub fn of(membership: &Membership) -> Self {
         let partial_replication = (!membership.is_fully_replicated()).then(|| Arc::new(membership.clone()));
-        Self { all_voters: Arc::new(membership.quorums().into()), partial_replication }
+        Self {
+            all_voters: Arc::new(membership.quorums().into()),
+            partial_replication,
+            flushes: Arc::clone(&membership.flushes),
+        }
+    }
+
+    /// The flushes of that configuration.
+    pub fn flushes(&self) -> &Flushes {
+        &self.flushes
     }
 
     /// The replicas of this shard.
@@ -232,7 +243,7 @@ impl ReplicaLookup {
 impl From<Quorums> for ReplicaLookup {
     /// These quorums on every shard.
     fn from(quorums: Quorums) -> Self {
-        Self { all_voters: Arc::new(quorums.into()), partial_replication: None }
+        Self { all_voters: Arc::new(quorums.into()), partial_replication: None, flushes: Arc::default() }
     }
 }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use super::message::Refusal;
 use super::record::{Lineage, Record, Vote};
 use crate::cluster::membership::Quorums;
+use crate::store::is_flushed;
 use crate::store::update::{Op, Row};
 use crate::types::Ballot;
 
@@ -25,6 +26,8 @@ pub(super) struct Base {
     pub(super) is_chosen: bool,
     /// This node need not announce it as chosen: a replica has said that it is, or there is no record to announce.
     pub(super) reported_chosen: bool,
+    /// Values up to this version count as deleted (rule 31). Zero until [`Self::after_flush`].
+    pub(super) flushed_up_to: Ballot,
 }
 
 /// The answers to one Prepare or Read, by voter.
@@ -64,6 +67,7 @@ impl VoteTally {
                 version_and_op: None,
                 is_chosen: true,
                 reported_chosen: true,
+                flushed_up_to: Ballot::ZERO,
             });
         };
 
@@ -86,7 +90,14 @@ impl VoteTally {
             Vote::Absent(_) => None,
         });
         let lineage = lineages.max_by_key(|lineage| lineage.len()).cloned().unwrap_or_default();
-        Some(Base { ballot, lineage, version_and_op: Some((*upd, op)), is_chosen, reported_chosen })
+        Some(Base {
+            ballot,
+            lineage,
+            version_and_op: Some((*upd, op)),
+            is_chosen,
+            reported_chosen,
+            flushed_up_to: Ballot::ZERO,
+        })
     }
 }
 
@@ -94,16 +105,29 @@ impl Base {
     /// A record that is known to be chosen.
     pub(super) fn chosen(record: &Record) -> Self {
         let Record { ballot, upd, op, lineage } = record.clone();
-        Self { ballot, lineage, version_and_op: Some((upd, op)), is_chosen: true, reported_chosen: true }
+        Self {
+            ballot,
+            lineage,
+            version_and_op: Some((upd, op)),
+            is_chosen: true,
+            reported_chosen: true,
+            flushed_up_to: Ballot::ZERO,
+        }
     }
 
-    /// The version of the key's last change: that of its record, or else the GC floor, up to which tombstones are gone.
+    /// The base as updates see it after a flush of this `version`. Its record stays as it is, so that tries are still found in it.
+    pub(super) fn after_flush(self, version: Ballot) -> Self {
+        Self { flushed_up_to: version, ..self }
+    }
+
+    /// The version of the key's last change: that of its record, or else the GC floor, up to which tombstones are gone. A flush is a change
+    /// of every key.
     pub(super) fn version(&self) -> Ballot {
-        self.version_and_op.as_ref().map_or(self.ballot, |(upd, _)| *upd)
+        self.version_and_op.as_ref().map_or(self.ballot, |(upd, _)| *upd).max(self.flushed_up_to)
     }
 
     pub(super) fn row(&self) -> Option<Row> {
-        let (upd, op) = self.version_and_op.as_ref()?;
+        let (upd, op) = self.version_and_op.as_ref().filter(|(upd, _)| !is_flushed(*upd, self.flushed_up_to))?;
         Some(Row { value: op.value()?.clone(), upd: *upd })
     }
 
@@ -121,7 +145,7 @@ impl Base {
     /// The base's record under a new ballot, with its version unchanged. Choosing it completes a write that may be unfinished.
     pub(super) fn reproposed_at(&self, ballot: Ballot) -> Option<Record> {
         let (upd, op) = self.version_and_op.clone()?;
-        Some(Record { ballot, upd, op, lineage: self.child_lineage() })
+        Some(Record { ballot, upd, op, lineage: self.child_lineage() }.after_flush(self.flushed_up_to))
     }
 
     /// Decides how to answer updates that write nothing, such as reads and failed conditions, in the round of `ballot`. Their answers
@@ -155,6 +179,15 @@ impl Base {
     pub(super) fn has_expired(&self, ballot: Ballot) -> bool {
         let value = self.version_and_op.as_ref().and_then(|(_, op)| op.value());
         value.is_some_and(|value| value.has_expired(ballot.nanos()))
+    }
+
+    /// The version at which a round of this ballot deletes its value, if that was flushed or has expired.
+    pub(super) fn due_deletion(&self, ballot: Ballot) -> Option<Ballot> {
+        let is_flushed_value = |(upd, op): &(Ballot, Op)| *op != Op::Del && is_flushed(*upd, self.flushed_up_to);
+        if self.version_and_op.as_ref().is_some_and(is_flushed_value) {
+            return Some(self.flushed_up_to);
+        }
+        self.has_expired(ballot).then_some(ballot)
     }
 }
 

@@ -82,6 +82,7 @@ impl Proposer {
     /// still the latest.
     pub(super) fn try_begin_direct(&mut self, now: Now, address: &Address, round: &mut Round, ballot: Ballot) -> bool {
         let Some(base) = round.local_record.as_ref().map(Base::chosen) else { return false };
+        let base = self.after_flush(address, base);
         // Ballots that are issued from now on must be above this one.
         let _ = self.clock.merge(ballot, now.wall);
         // `fold` applies the updates in order, and yields the row to write and the outcome of each update.
@@ -91,7 +92,8 @@ impl Proposer {
         round.updates.clear();
         round.ballot = ballot;
         let record = Record { ballot, upd, op, lineage: base.child_lineage() };
-        self.send_new_try(now, address, round, record, TryHistory::default(), folded.outcomes);
+        let history = TryHistory { began_directly: true, ..TryHistory::default() };
+        self.send_new_try(now, address, round, record, history, folded.outcomes);
         true
     }
 

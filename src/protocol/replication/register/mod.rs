@@ -36,6 +36,7 @@ mod bundles;
 mod checks;
 mod contention;
 mod direct;
+mod flush;
 mod gaps;
 mod leases;
 mod lost;

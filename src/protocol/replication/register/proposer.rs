@@ -181,6 +181,7 @@ impl Proposer {
             round.abandon_step();
             round.step_deadline = now.monotonic;
         }
+        self.end_direct_rounds_behind_flushes();
     }
 
     /// Submits a client's update. The decision is returned as an action, at the latest one tick after `deadline`.
@@ -352,7 +353,10 @@ impl Proposer {
     fn send_request(&mut self, now: Now, address: &Address, round: &mut Round, body: Body) {
         self.set_step_deadline(now, round, &body);
         round.can_answer = Arc::clone(&self.reachable);
-        self.actions.push(Action::Ask { ballot: round.ballot, message: Message { address: address.clone(), body } });
+        if matches!(body, Body::Read { .. }) || !self.awaits_flush(&address.shard) {
+            self.actions
+                .push(Action::Ask { ballot: round.ballot, message: Message { address: address.clone(), body } });
+        }
     }
 
     /// Counts an answer to a Read. With a majority, the reads are answered from the base (rule 6), or else fall back to a Prepare.
@@ -370,6 +374,7 @@ impl Proposer {
         let Some(base) = tally.base(&round.replica_set.quorums, required_replica, round.local_record.as_ref()) else {
             return RoundStatus::Running;
         };
+        let base = self.after_flush(address, base);
         // A read made by `Update::read_above` names the lowest ballot that the record must have.
         let is_too_old = round.updates.iter().any(|pending| base.ballot < pending.update.min_chosen_ballot());
         // A Read writes nothing, so it cannot complete a record, raise its ballot or delete an expired value.
@@ -392,6 +397,7 @@ impl Proposer {
         let Some(base) = tally.base(&round.replica_set.quorums, required_replica, round.local_record.as_ref()) else {
             return RoundStatus::Running;
         };
+        let base = self.after_flush(address, base);
         let history = round.earlier_tries.take().unwrap_or_default();
         // If the base includes an earlier try, that try stands. Evaluating again would apply the updates twice.
         let found = history.search(&base);

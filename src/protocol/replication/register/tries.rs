@@ -38,6 +38,8 @@ pub(super) struct TryHistory {
     pub(super) tries: Vec<Try>,
     /// The index of the try that a chosen record builds on, once that is known.
     pub(super) took_effect: Option<usize>,
+    /// The first try was a direct round (rule 5).
+    pub(super) began_directly: bool,
 }
 
 /// What a base shows about the earlier tries.
@@ -109,6 +111,11 @@ impl TryHistory {
         self.tries.iter().any(|attempt| !attempt.ballots.is_empty())
     }
 
+    /// The try of a direct round, unless it can no longer take effect.
+    pub(super) fn open_direct_try(&self) -> Option<&Try> {
+        self.tries.first().filter(|attempt| self.began_directly && !attempt.ballots.is_empty())
+    }
+
     /// The updates, with the outcomes of the last try. Every try has the same updates.
     pub(super) fn last_outcomes(&self) -> &[(PendingUpdate, Outcome)] {
         self.tries.last().map(|attempt| attempt.outcomes.as_slice()).unwrap_or_default()
@@ -147,12 +154,13 @@ mod tests {
     #[test]
     fn the_version_of_a_local_write_does_not_show_which_try_took_effect() {
         let one_try = |upd, ballot| Try { upd: Ballot(upd), ballots: vec![Ballot(ballot)], outcomes: Vec::new() };
-        let history = |upd, ballot| TryHistory { tries: vec![one_try(upd, ballot)], took_effect: None };
+        let history = |upd, ballot| TryHistory { tries: vec![one_try(upd, ballot)], ..TryHistory::default() };
         let base = |upd, lineage: &[i64]| Base {
             ballot: Ballot(40),
             lineage: Lineage(lineage.iter().copied().map(Ballot).collect()),
             version_and_op: Some((Ballot(upd), Op::Put(Value::from("v")))),
             is_chosen: true,
+            flushed_up_to: Ballot::ZERO,
             reported_chosen: true,
         };
         // The try wrote version 5, that of a local write, under ballot 30. Only a 30 in the base's lineage shows that it took effect. In
@@ -184,7 +192,7 @@ mod tests {
         // lineage no longer reaches back to it. Returns the result, and whether the try still has a ballot that was not bypassed.
         let search_later = |lineage: &[i64]| {
             let attempt = Try { upd: Ballot(30), ballots: ballots(&[30]), outcomes: Vec::new() };
-            let mut history = TryHistory { tries: vec![attempt], took_effect: None };
+            let mut history = TryHistory { tries: vec![attempt], ..TryHistory::default() };
             history.on_chosen(&chosen(40, lineage));
             (history.search(&chosen(900, &[800, 700])), history.has_open_try())
         };

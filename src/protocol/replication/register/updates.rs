@@ -37,9 +37,8 @@ pub(super) struct Folded {
 /// Evaluates `updates` in order on `base`, as the round of `ballot` would write them.
 ///
 /// A value that has expired by the time of `ballot` counts as absent, and its deletion is written if nothing else is. So no
-/// client sees it again, whatever its node's clock says (rule 15).
+/// client sees it again, whatever its node's clock says (rule 15). A flushed value goes in the same way.
 pub(super) fn fold(updates: Vec<PendingUpdate>, base: &Base, ballot: Ballot, value_bytes_max: usize) -> Folded {
-    let has_expired = base.has_expired(ballot);
     let (mut row, mut version) = (base.row(), base.version());
     let mut outcomes: Vec<(PendingUpdate, Outcome)> = Vec::with_capacity(updates.len());
     for pending in updates {
@@ -51,7 +50,7 @@ pub(super) fn fold(updates: Vec<PendingUpdate>, base: &Base, ballot: Ballot, val
         outcomes.push((pending, outcome));
     }
     let Some(last_write) = outcomes.iter().rposition(|(_, outcome)| outcome.verdict == Verdict::Written) else {
-        return Folded { outcomes, written: has_expired.then_some((ballot, Op::Del)) };
+        return Folded { outcomes, written: base.due_deletion(ballot).map(|version| (version, Op::Del)) };
     };
     mark_intermediate_versions(&mut outcomes, last_write, ballot);
     // A value that has already expired when it is written is deleted at once.

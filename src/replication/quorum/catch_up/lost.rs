@@ -54,7 +54,7 @@ async fn restore(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> 
         .ok_or(HelperError::Stopping)?;
     let voters = handles.ask(|reply| Input::GetVoters { reply }).await?;
     let AvailableVoters { me, peers, membership } = voters.ok_or(HelperError::Stopping)?;
-    let (quorums, epoch) = (membership.quorums_on(shard), membership.epoch());
+    let (quorums, epoch) = (membership.quorums_on(shard), membership.placement_epoch());
     let replicas = quorums.replicas();
     if replicas.iter().all(|slot| me == Some(*slot)) {
         // Keep the file as it is: there is no other replica.

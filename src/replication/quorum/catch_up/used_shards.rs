@@ -172,7 +172,7 @@ pub(in crate::replication::quorum) async fn maintain_copies(
                 }
                 // This node may have stopped replicating shards that it uses, and must follow them now. Following a shard twice, or one
                 // that it replicates, does no harm, so the whole list is simply added.
-                if membership.epoch() != before.epoch() && !handles.copies.has_all_shards_complete() {
+                if membership.placement_epoch() != before.placement_epoch() && !handles.copies.has_all_shards_complete() {
                     follow_on_all_peers(&handles, &handles.followed_shards()).await;
                 }
             }

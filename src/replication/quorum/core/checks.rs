@@ -145,7 +145,10 @@ impl Core {
         let Ok(rows) = self.files.all_stored(&check.shard, keys, LargeValues::IfFew) else {
             return Some(CheckAnswer::Abstains);
         };
-        let mut rows = rows?.stored.into_iter();
-        Some(acceptor.on_check(check, epoch, |_| rows.next()))
+        let (mut rows, flushes) = (rows?.stored.into_iter(), self.members.membership().flushes());
+        Some(
+            acceptor
+                .on_check(check, epoch, |key| Some(rows.next()?.after_flush(flushes.version_for(&check.shard, key)))),
+        )
     }
 }

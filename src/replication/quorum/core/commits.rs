@@ -11,6 +11,7 @@
 use super::effect::Group;
 use super::{Core, Effect};
 use crate::clock::Now;
+use crate::cluster::flushes::Flushes;
 use crate::cluster::membership::Membership;
 use crate::replication::Decision;
 use crate::replication::peer_protocol::PeerMessage;
@@ -133,6 +134,9 @@ impl Core {
             // Reports count only within their epoch.
             self.learner = Learner::default();
         }
+        // Before the epoch changes, so that no read of the new one finds a flushed value.
+        let known = self.members.membership().flushes().clone();
+        self.adopt_flushes(membership.flushes(), &known);
         let Self { files, rounds, members, requests, .. } = self;
         let former = members.begin_switch(now, membership, rounds);
         members.enforce_protocol_level(files);
@@ -147,5 +151,16 @@ impl Core {
             }
         }
         self.members.spread_configuration(now, &former);
+    }
+
+    /// Tells the acceptor and the subscribers of the flushes that are in force, and were not `known` (rule 31 of docs/protocol.md).
+    pub(super) fn adopt_flushes(&mut self, flushes: &Flushes, known: &Flushes) {
+        self.rounds.refuse_flushed_ballots(flushes);
+        for (shard, flush) in
+            flushes.in_force().iter().filter(|(shard, flush)| known.in_force().get(shard) != Some(flush))
+        {
+            self.handles.subscribers.read().iter().for_each(|subscriber| subscriber.on_flush(shard, flush.version));
+        }
+        self.handles.store.retain_flushes(|shard| flushes.in_force().contains_key(shard));
     }
 }

@@ -106,6 +106,9 @@ pub(in crate::replication::quorum) fn dispatch(message: PeerMessage, it: Arrival
         M::HellosSeen => it.call()?.serve(Others, |call| call.send_hellos_seen().boxed()),
         M::FetchAssignedShards(next) => it.call()?.serve(Unlimited, |call| call.fetch_assigned_shards(next).boxed()),
         M::AwaitOldVotes { epoch, slot } => it.call()?.serve(Others, move |call| call.send_ceiling(epoch, slot).boxed()),
+        M::HighestBallot { shard, epoch, slot } => {
+            it.call()?.serve(Unlimited, move |call| call.send_highest_ballot(shard, epoch, slot).boxed());
+        }
         M::CaughtUpWith => it.call()?.serve(Others, |call| call.send_comparison_progress().boxed()),
         M::VotersLost { epoch, slots } => it.call()?.serve(Others, move |call| call.note_lost_voters(epoch, slots).boxed()),
 

@@ -107,6 +107,11 @@ impl Core {
                     self.run_when_durable(now, sealed);
                 }
             }
+            Input::GetHighestBallot { slot, reply } => {
+                if members.active_slot() == Some(slot) {
+                    let _ = reply.send(rounds.acceptor().highest_ballot(now));
+                }
+            }
 
             // Garbage collection and lost files.
             Input::Gc(request) => self.on_gc_request(now, request),
@@ -237,9 +242,12 @@ impl Core {
         match request {
             // The caller waits until the journal has recorded which files are lost.
             RecoveryRequest::AwaitLossesDurable { done } => rounds.notify_when_durable(done),
-            // The replicas in `sources` have sent all their rows of a lost shard. That suffices if they still vote, in the same epoch.
+            // The replicas in `sources` have sent all their rows of a lost shard. That suffices if they still vote, in the same
+            // placement epoch.
             RecoveryRequest::ShardRestored { shard, epoch, sources, done } => {
-                if epoch == members.epoch() && sources.iter().all(|slot| members.peer_can_vote(*slot)) {
+                if epoch == members.membership().placement_epoch()
+                    && sources.iter().all(|slot| members.peer_can_vote(*slot))
+                {
                     rounds.resume_voting_on_shard(&shard, files);
                     rounds.notify_when_durable(done);
                 }

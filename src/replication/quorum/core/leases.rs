@@ -105,7 +105,8 @@ impl Core {
     /// The epoch in which this node asks for leases and grants them, if it does.
     fn lease_epoch(&self) -> Option<u64> {
         let is_active = self.members.active_slot().is_some() && !self.requests.is_leaving();
-        (is_active && !self.members.membership().is_joint()).then(|| self.members.epoch())
+        let membership = self.members.membership();
+        (is_active && !membership.is_joint() && membership.flushes().pending().is_empty()).then(|| membership.epoch())
     }
 
     /// Sends the requests that reads have made due.

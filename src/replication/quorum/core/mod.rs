@@ -73,6 +73,7 @@ use super::reply::Undecided;
 use super::traced::TracedRounds;
 use super::{InstalledMembership, QuorumConfig, QuorumStatus};
 use crate::clock::{Clock, Now};
+use crate::cluster::flushes::Flushes;
 use crate::replication::Decision;
 use crate::replication::journal::WriterEvent;
 use crate::replication::patch::Patcher;
@@ -160,6 +161,7 @@ impl Core {
 
     /// Applies the records that the journal knows to be chosen, and marks the keys with undecided votes.
     pub(super) fn recover(&mut self, chosen: Vec<(Address, Record)>, undecided: Vec<(Address, Ballot)>) {
+        self.adopt_flushes(&self.members.membership().flushes().clone(), &Flushes::default());
         for (address, record) in chosen {
             self.make_visible(&Commit { address, record });
         }

@@ -63,7 +63,8 @@ impl Core {
                 self.release_intent_waiters(now);
             }
             Task::LocalWrite { address, op, id } => {
-                match self.requests.journal_local_write(now, &address, op, id, stored, &mut self.rounds) {
+                let stored = self.handles.store.after_flush(&address.shard, &address.key, stored.clone());
+                match self.requests.journal_local_write(now, &address, op, id, &stored, &mut self.rounds) {
                     Ok(sealed) => self.run_when_durable(now, sealed),
                     Err(rejection) => self.reply_to_update(now, id, Decision::Reject(rejection), Ballot::ZERO),
                 }

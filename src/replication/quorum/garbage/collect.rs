@@ -173,7 +173,7 @@ impl Collector {
 }
 
 /// Collects one shard up to this GC floor if that is this node's job, and records the outcome in the metrics and the log.
-async fn collect_shard(handles: &Handles, shard: &ShardId, floor: Ballot) {
+pub(super) async fn collect_shard(handles: &Handles, shard: &ShardId, floor: Ballot) {
     let forget_failures = || handles.gc_failures.lock().retain(|other| other != shard);
     let collected = match floors::peers_if_coordinator(handles, shard).await {
         Ok(Some(Replicas { peers, epoch })) => {

@@ -2,8 +2,7 @@
 //!
 //! Each key is deleted by its home. Safety does not depend on that: if two nodes delete a key at once, the second finds nothing.
 //!
-//! Every Paxos round deletes its keys if they have expired. So a no-op transaction on a *group* of keys does the work, at half the cost
-//! of one round per key. A *turn* is one time slice of this work on one shard.
+//! Keys go in *groups* (`groups.rs`). A *turn* is one time slice of this work on one shard.
 //!
 //! ```text
 //!   shards that are due ──► first turn: no backlog? ── yes ──► deleted at once
@@ -28,15 +27,11 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use metrics::counter;
 
 use super::awaited_expiry::{is_awaited, notify_replicas};
+use super::groups::{BYTES_MAX, KEYS_MAX, delete_group, sleep_unless_disk_is_tight, split_into_groups};
 use super::homes::Homes;
 use super::round_robin::RoundRobin;
-use crate::clock::Clock as _;
-use crate::replication::Decision;
-use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
-use crate::replication::quorum::reply::DecisionSender;
-use crate::store::FreeSpace;
-use crate::store::expiry::{Expired, ExpiryOrder, no_op_write};
+use crate::store::expiry::ExpiryOrder;
 use crate::telemetry;
 use crate::types::{Key, ShardId};
 
@@ -57,13 +52,6 @@ const CACHED_SCANS_MAX: usize = 8;
 const UNCACHED_SCANNED_MAX: usize = 600;
 /// How many values any other scan returns. A shard with that many has a backlog.
 pub(super) const SCANNED_MAX: usize = 5_000;
-/// Maximum number of keys in one deletion. Each deletion briefly delays other requests, so at the same rate of keys, large groups
-/// disturb fewer of them: with 24 keys per group the p99 of reads rose by 80%, with 100 by 25%.
-const KEYS_MAX: usize = 100;
-/// How many bytes of keys and values are deleted at once. Votes carry them.
-const BYTES_MAX: usize = 256 << 10;
-/// How long one deletion may take. What was not deleted is found again.
-const DELETE_WITHIN: Duration = Duration::from_secs(5);
 /// After a deletion the task sleeps this many times as long as it took. A million values are then gone in about an
 /// hour.
 const PAUSE_FACTOR: f64 = 64.0;
@@ -264,7 +252,8 @@ pub(super) async fn scan_expired(
     }
     expired.retain(|value| homes.is_own(&value.key));
     let bytes = expired.iter().map(|value| value.bytes).sum();
-    Ok(ExpiredKeys { groups: split_into_groups(expired).into(), bytes, age, has_more, is_many })
+    let groups = split_into_groups(expired.into_iter().map(|value| (value.key, value.bytes))).into();
+    Ok(ExpiredKeys { groups, bytes, age, has_more, is_many })
 }
 
 /// Deletes the expired ones among these keys. Returns how long that took, or `None` if the transaction was not
@@ -274,25 +263,11 @@ pub(super) async fn delete(
     shard: &ShardId,
     keys: Vec<Key>,
 ) -> Result<Option<Duration>, HelperError> {
-    let (began, count) = (handles.clock.monotonic(), keys.len());
-    let (shard, transaction) = (shard.clone(), no_op_write(keys));
-    let deletion = |reply| Input::Transact {
-        shard,
-        transaction,
-        timeout: Some(DELETE_WITHIN),
-        reply: DecisionSender::Retrying(reply),
-    };
-    let Some(Decision::Accept(_)) = handles.ask(deletion).await? else { return Ok(None) };
+    let count = keys.len();
+    let Some(took) = delete_group(handles, shard, keys).await? else { return Ok(None) };
     counter!(telemetry::EXPIRED).increment(count as u64);
     handles.store.removed().expired.fetch_add(count as u64, Ordering::Relaxed);
-    Ok(Some(handles.clock.monotonic().saturating_sub(began)))
-}
-
-/// Sleeps, unless disk space is tight.
-async fn sleep_unless_disk_is_tight(handles: &Handles, duration: Duration) {
-    if handles.store.free_space() == FreeSpace::Plenty {
-        tokio::time::sleep(duration).await;
-    }
+    Ok(Some(took))
 }
 
 /// How long to sleep after a deletion, given its duration, its number of keys, and how long ago the first one expired.
@@ -303,29 +278,9 @@ fn pause_after_deletion(took: Duration, keys: usize, age: Duration) -> Duration 
     took.mul_f64(PAUSE_FACTOR * share_of_full_group * age_factor).min(PAUSE_MAX)
 }
 
-/// Splits expired values into groups that are deleted together.
-fn split_into_groups(expired: Vec<Expired>) -> Vec<Vec<Key>> {
-    let mut groups: Vec<Vec<Key>> = Vec::new();
-    let mut bytes_left = 0;
-    for Expired { key, bytes, .. } in expired {
-        match groups.last_mut() {
-            Some(group) if group.len() < KEYS_MAX && bytes <= bytes_left => {
-                group.push(key);
-                bytes_left -= bytes;
-            }
-            _ => {
-                groups.push(vec![key]);
-                bytes_left = BYTES_MAX.saturating_sub(bytes);
-            }
-        }
-    }
-    groups
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Expiry;
 
     #[test]
     fn pauses_are_shorter_the_longer_ago_values_expired() {
@@ -334,21 +289,5 @@ mod tests {
         assert_eq!(pause_after_deletion(10, KEYS_MAX / 2, NO_PAUSE_AGE / 2), Duration::from_millis(160));
         assert_eq!(pause_after_deletion(10, KEYS_MAX, NO_PAUSE_AGE * 2), Duration::ZERO);
         assert_eq!(pause_after_deletion(60_000, KEYS_MAX, Duration::ZERO), PAUSE_MAX);
-    }
-
-    #[test]
-    fn groups_have_few_keys_and_few_bytes() {
-        let sizes = |bytes: &[usize]| {
-            let expired = bytes.iter().enumerate();
-            let expired = expired.map(|(n, &bytes)| Expired {
-                key: Key::parse(&format!("k{n}")).unwrap(),
-                bytes,
-                expires: Expiry(0),
-            });
-            split_into_groups(expired.collect()).iter().map(Vec::len).collect::<Vec<_>>()
-        };
-        assert!(sizes(&[]).is_empty());
-        assert_eq!(sizes(&[10; 250]), [100, 100, 50]);
-        assert_eq!(sizes(&[BYTES_MAX, 1, BYTES_MAX * 4, BYTES_MAX - 1, 1, 1]), [1, 1, 1, 2, 1]);
     }
 }

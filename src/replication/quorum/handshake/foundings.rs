@@ -39,7 +39,7 @@ impl HandshakeState {
         theirs: &IdentifiedHello,
     ) -> Result<FoundingMatch, FoundingMismatch> {
         let checked = check_founding(&self.local.membership, ours, theirs);
-        if checked.is_err() && ours.has_split_from(theirs) {
+        if checked.is_err() && ours.has_split_from(self.local.membership.placement_epoch(), theirs) {
             let (us, voter) = (&ours.hello.node, &theirs.hello.node);
             self.reported_data_loss.get_or_insert_with(|| {
                 format!(

@@ -203,7 +203,7 @@ impl NodeHandshake {
             why_no_slot: None,
             reading: None,
         };
-        let was_caught_up = header.was_caught_up(membership.epoch());
+        let was_caught_up = header.was_caught_up(membership.placement_epoch());
         state.install_membership(membership);
         let protocol_level = AtomicU16::new(state.protocol_level().0);
         Self {

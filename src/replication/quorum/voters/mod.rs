@@ -19,6 +19,6 @@ mod progress;
 pub(super) mod protocol_level;
 pub(super) mod reconcile;
 pub(super) mod recovery;
-mod register;
+pub(super) mod register;
 pub(super) mod registrar;
 pub(super) mod scan;

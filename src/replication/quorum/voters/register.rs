@@ -70,7 +70,7 @@ pub(super) async fn read_membership(handles: &Handles) -> Result<VersionedMember
 ///
 /// A write that meets a rival can end at once with an unknown outcome, if the rival's record comes without its lineage, as it does from
 /// nodes before 0.4.0. The register is then read again, so `change` may get a configuration that it has already changed.
-pub(super) async fn update_membership(
+pub(in crate::replication::quorum) async fn update_membership(
     handles: &Handles,
     change: impl Fn(&Membership) -> Result<Option<Membership>, ChangeError> + Sync,
 ) -> Result<Membership, ChangeError> {

@@ -3,7 +3,7 @@
 use rusqlite::{Connection, Params};
 
 use super::{expires, version};
-use crate::store::counts::Counts;
+use crate::store::counts::{Counts, VisibleCounts};
 use crate::store::sqlite::schema;
 use crate::types::Ballot;
 
@@ -16,11 +16,11 @@ const EXPIRIES: &str = "SELECT key, upd, 0, expires FROM outrigger_expiry NOT IN
 const EXPIRED_VALUES: &str = "\
     SELECT * FROM (\
         SELECT key, upd, (SELECT ifnull(octet_length(value), 0) FROM kv WHERE kv.key = e.key AND kv.upd = e.upd) AS bytes, expires \
-        FROM outrigger_expiry AS e WHERE expires <= ?1 ORDER BY expires LIMIT -1) \
+        FROM outrigger_expiry AS e WHERE expires <= ?1 AND upd > ?2 ORDER BY expires LIMIT -1) \
     WHERE bytes NOT NULL";
 
 /// The counts of the file. It has none saved while it is new, or if the disk had no space for them.
-pub(crate) fn counts(conn: &Connection) -> rusqlite::Result<Counts> {
+fn counts(conn: &Connection) -> rusqlite::Result<Counts> {
     schema::saved_counts(conn)?.map_or_else(|| count_all(conn), Ok)
 }
 
@@ -40,9 +40,22 @@ fn count_all_tombstones(conn: &Connection) -> rusqlite::Result<Counts> {
     count_tombstones(conn, Ballot(schema::meta(conn, "gc_floor")?), Ballot(i64::MAX))
 }
 
-/// Counts the values that have expired at `time`, and reads no others.
-pub(crate) fn count_expired(conn: &Connection, time: i64) -> rusqlite::Result<Counts> {
-    count_values(conn, EXPIRED_VALUES, [time])
+/// The counts of the file as clients see it at `time`, and after a flush of this version. Of the values only the expired ones are read,
+/// provided that the file has its counts.
+pub(crate) fn visible_counts(conn: &Connection, time: i64, flush_version: Ballot) -> rusqlite::Result<VisibleCounts> {
+    let (mut all, mut above) = (counts(conn)?, i64::MIN);
+    if flush_version != Ballot::ZERO {
+        let saved = schema::saved_unflushed(conn)?.filter(|saved| saved.above == flush_version);
+        let unflushed = saved.map_or_else(|| count_unflushed(conn, flush_version), |saved| Ok(saved.counts))?;
+        (all, above) = (all.with_values_of(unflushed), flush_version.0);
+    }
+    let expired = count_values(conn, EXPIRED_VALUES, [time, above])?;
+    Ok(VisibleCounts { current: all.minus(expired), expired, time })
+}
+
+/// Counts the values above a flush's version. Reads all rows.
+pub(crate) fn count_unflushed(conn: &Connection, flush_version: Ballot) -> rusqlite::Result<Counts> {
+    count_values(conn, &format!("{ALL_VALUES} WHERE kv.upd > ?1"), [flush_version.0])
 }
 
 fn count_values(conn: &Connection, sql: &str, parameters: impl Params) -> rusqlite::Result<Counts> {

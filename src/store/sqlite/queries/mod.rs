@@ -6,7 +6,7 @@
 //! | `snapshot`, `key_range` | ranges of keys, merged with the committed writes that are still in memory |
 //! | `digests` | checksums and versions, for comparisons with peers |
 //! | `counts` | numbers of keys and bytes |
-//! | `expiry` | values that have expired |
+//! | `expiry`, `flushed` | values that have expired, or were flushed |
 //! | `integrity` | the structure of pages and indexes |
 //!
 //! This file has the queries about the file as a whole, and the functions that decode columns.
@@ -17,6 +17,7 @@
 mod counts;
 mod digests;
 mod expiry;
+mod flushed;
 mod integrity;
 mod key_range;
 mod rows;
@@ -25,12 +26,13 @@ mod snapshot;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, params_from_iter};
 
-pub(crate) use self::counts::{count_all, count_expired, count_tombstones, counts, verified_counts};
+pub(crate) use self::counts::{count_all, count_tombstones, count_unflushed, verified_counts, visible_counts};
 pub use self::digests::Table;
 pub(super) use self::digests::add_rows;
 pub(crate) use self::digests::{digest, digest_of_live, keys_with_raised_ballot, pairs_by_rowid, tombstone};
 pub use self::expiry::Expired;
 pub(crate) use self::expiry::{ExpiryOrder, expired, expired_size, first_expiry_from};
+pub(crate) use self::flushed::{FlushedValues, delete_flushed, flushed_values};
 pub(crate) use self::integrity::{IntegrityCheck, integrity_check};
 pub(crate) use self::key_range::KeyRange;
 pub(crate) use self::rows::{
@@ -39,6 +41,7 @@ pub(crate) use self::rows::{
 };
 pub(crate) use self::snapshot::{ScanEnd, ScanFor, Snapshot};
 use crate::collections::paged::ANCHORS_PREFIX;
+use crate::store::is_flushed;
 use crate::types::{Ballot, Expiry, Key, Value, ValueType};
 
 /// The most rows without a client's key that one step of a cursor walk skips.
@@ -75,15 +78,16 @@ pub(crate) fn has_rowids(conn: &Connection) -> rusqlite::Result<bool> {
 type LiveKeys = Vec<(Key, Option<Expiry>, ValueType)>;
 
 /// Up to `limit` clients' keys that have a value, in file order from rowid `from` downwards, and the rowid to continue at (`None` at the
-/// end).
+/// end). Values up to `flush_version` are left out.
 pub(crate) fn keys_with_values(
     conn: &Connection,
     from: i64,
     limit: usize,
+    flush_version: Ballot,
 ) -> rusqlite::Result<(LiveKeys, Option<i64>)> {
     let mut statement = conn.prepare_cached(
         "SELECT rowid, key, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd), \
-         (SELECT type FROM outrigger_type AS t WHERE t.key = kv.key AND t.upd = kv.upd) \
+         (SELECT type FROM outrigger_type AS t WHERE t.key = kv.key AND t.upd = kv.upd), upd \
          FROM kv WHERE rowid <= ?1 ORDER BY rowid DESC",
     )?;
     let mut rows = statement.query([from])?;
@@ -93,6 +97,7 @@ pub(crate) fn keys_with_values(
         last = row.get(0)?;
         if let Ok(key) = row.get_ref(1)?.as_str()
             && let Ok(key) = Key::parse_bytes(key.as_bytes(), crate::types::KEY_BYTES_LIMIT)
+            && !is_flushed(version(row.get_ref(4)?), flush_version)
         {
             keys.push((key, expires(row.get_ref(2)?), decode_value_type(row.get_ref(3)?)));
         } else {
@@ -157,7 +162,7 @@ mod tests {
         // Interrupts a statement after this many instructions.
         conn.progress_handler(100_000, Some(|| true)).unwrap();
         assert_eq!(count_all(&conn).unwrap().keys(), 1_001);
-        assert_eq!(count_expired(&conn, 900).unwrap().keys(), 899);
+        assert_eq!(visible_counts(&conn, 900, Ballot::ZERO).unwrap().expired.keys(), 899);
         conn.progress_handler(1_000, Some(|| true)).unwrap();
         assert_eq!(first_expiry_from(&conn, 1_000).unwrap(), Some(Expiry(1_000)));
         assert_eq!(first_expiry_from(&conn, 0).unwrap(), Some(Expiry(2)));

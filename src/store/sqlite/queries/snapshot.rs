@@ -14,7 +14,7 @@ use std::path::Path;
 use rusqlite::types::Value as SqlValue;
 use rusqlite::{Connection, params_from_iter};
 
-use super::counts::{count_expired, counts};
+use super::counts::visible_counts;
 use super::key_range::KeyRange;
 use super::rows::row_by_key;
 use super::{decode_value_type, expires, value, version};
@@ -24,7 +24,8 @@ use crate::store::error::Error;
 use crate::store::memory::cache::CacheLookup;
 use crate::store::memory::overlay::{OverlayCopy, PendingFrame, Visibility};
 use crate::store::sqlite::schema;
-use crate::store::{Item, Rejection};
+use crate::store::update::Op;
+use crate::store::{Item, Rejection, is_flushed};
 use crate::types::{Ballot, Expiry, Key, Value};
 
 /// How many times a snapshot starts over before the shard counts as too busy.
@@ -101,6 +102,8 @@ pub(crate) struct Snapshot<'a> {
     path: &'a Path,
     /// What has expired by then is not shown, in Unix nanoseconds.
     time: i64,
+    /// Nor are clients' values up to this version. Zero shows all.
+    flush_version: Ballot,
 }
 
 impl<'a> Snapshot<'a> {
@@ -121,10 +124,20 @@ impl<'a> Snapshot<'a> {
             };
             let (tx, batch, gc_floor) = begin().map_err(Error::sqlite("reading", path))?;
             if batch <= overlay_copy.last_batch_number {
-                return Ok(Self { conn: tx, overlay_copy, gc_floor, path, time });
+                return Ok(Self { conn: tx, overlay_copy, gc_floor, path, time, flush_version: Ballot::ZERO });
             }
         }
         Err(Rejection::Busy(format!("{}: no steady snapshot in {SNAPSHOT_TRIES_MAX} tries", path.display())).into())
+    }
+
+    /// Leaves out what a flush of this version has deleted. Read that version after the snapshot is open: a flush that came before the
+    /// snapshot's moment then counts.
+    pub(crate) fn after_flush(self, flush_version: Ballot) -> Self {
+        Self { flush_version, ..self }
+    }
+
+    pub(crate) fn flush_version(&self) -> Ballot {
+        self.flush_version
     }
 
     /// The file's connection, the copy of the overlay, and the GC floor.
@@ -181,6 +194,7 @@ impl<'a> Snapshot<'a> {
             };
             if let Some(FoundRow { item, expires }) = found
                 && expires.is_none_or(|expires| !expires.is_past(self.time))
+                && (item.key.is_internal() || !is_flushed(item.upd, self.flush_version))
                 && emit(item).is_break()
             {
                 return Ok(ScanEnd::Complete);
@@ -224,8 +238,10 @@ impl<'a> Snapshot<'a> {
     /// The file's counts, changed by the overlay's frames. A hit in `cached_row` saves reading the row that a frame replaces.
     pub(crate) fn counts(&self, cached_row: impl Fn(&Key) -> CacheLookup) -> Result<VisibleCounts, Error> {
         let count = || {
-            let expired = count_expired(&self.conn, self.time)?;
-            let mut all = VisibleCounts { current: counts(&self.conn)?.minus(expired), expired, time: self.time };
+            let mut all = visible_counts(&self.conn, self.time, self.flush_version)?;
+            let counts_of = |key: &Key, op: &Op, upd| {
+                Counts::of_row(key, op, upd, self.gc_floor).unless_flushed(self.flush_version)
+            };
             for (key, pending) in &self.overlay_copy.frames {
                 let stored = cached_row(key).or_read(|| row_by_key(&self.conn, key))?;
                 if !pending.is_newer_than_file() && !pending.supersedes(stored.as_ref(), self.gc_floor) {
@@ -233,10 +249,10 @@ impl<'a> Snapshot<'a> {
                 }
                 if let Some(row) = &stored {
                     let part = all.part_for(&row.op);
-                    *part = part.minus(Counts::of_row(key, &row.op, row.upd, self.gc_floor));
+                    *part = part.minus(counts_of(key, &row.op, row.upd));
                 }
                 let part = all.part_for(&pending.op);
-                *part = part.plus(Counts::of_row(key, &pending.op, pending.upd, self.gc_floor));
+                *part = part.plus(counts_of(key, &pending.op, pending.upd));
             }
             Ok(all)
         };

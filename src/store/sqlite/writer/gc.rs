@@ -35,10 +35,13 @@ impl Writer {
         let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let mut removed = Digest::new(self.gc_floor);
         let mut counts = self.counts.minus(queries::count_tombstones(&tx, self.gc_floor, floor)?);
+        let mut unflushed = self.unflushed;
         for key in missed_deletions {
             let stored = queries::row_by_key(&tx, key)?.filter(|row| row.op != Op::Del && row.ballot <= floor);
             if let Some(row) = stored {
-                counts = counts.minus(Counts::of_row(key, &row.op, row.upd, floor));
+                let deleted = Counts::of_row(key, &row.op, row.upd, floor);
+                counts = counts.minus(deleted);
+                unflushed = unflushed.map(|unflushed| unflushed.replacing(deleted, Counts::default()));
                 removed.add(bucket_of(key.as_str()), Sum::of(key.as_str(), row.upd, true));
                 tx.prepare_cached("DELETE FROM kv WHERE key = ?1")?.execute([key.as_str()])?;
                 tx.prepare_cached("DELETE FROM outrigger_ballot WHERE key = ?1")?.execute([key.as_str()])?;
@@ -47,11 +50,11 @@ impl Writer {
             }
         }
         deletions::add_tombstones_to_digest(&tx, self.gc_floor, floor, &mut removed)?;
-        schema::save_totals(&tx, None, self.is_counted.then_some(counts))?;
+        schema::save_totals(&tx, None, self.is_counted.then_some(counts), unflushed)?;
         schema::set_meta(&tx, "gc_floor", floor.0)?;
         let dropped = deletions::drop_tombstone_chunk(&tx, floor, "")?;
         tx.commit()?;
-        self.counts = counts;
+        (self.counts, self.unflushed) = (counts, unflushed);
         Ok((removed, dropped))
     }
 

@@ -10,6 +10,7 @@
 //! | `repair` | repairs rows after a scrub |
 //! | `low_space` | writes in small steps on a nearly full disk, and shrinks the file |
 //! | `bulk` | writes a peer's snapshot |
+//! | `unflushed` | counts the values that are newer than a flush |
 //! | `fault` | classifies errors |
 
 mod bulk;
@@ -17,6 +18,7 @@ mod fault;
 mod gc;
 mod low_space;
 mod repair;
+mod unflushed;
 mod wal;
 
 use std::path::PathBuf;
@@ -33,7 +35,7 @@ use super::queries;
 use super::schema::{self, FileMeta};
 use super::upserts::{self, FrameWithRowid, apply_one};
 use crate::disk::Disk;
-use crate::store::counts::Counts;
+use crate::store::counts::{Counts, UnflushedCounts};
 use crate::store::digest::{Digest, Sum, Summary, bucket_of};
 use crate::store::error::Error;
 use crate::store::memory::cache::CacheLookup;
@@ -79,6 +81,7 @@ pub(crate) struct Writer {
     /// Unless `is_counted`, these are only the changes since the file was opened.
     counts: Counts,
     is_counted: bool,
+    unflushed: Option<UnflushedCounts>,
     /// Whether the file's tables have rowids. Looked up on first use.
     has_rowids: Option<bool>,
 }
@@ -101,6 +104,7 @@ impl Writer {
             is_digest_saved: meta.is_digest_saved,
             counts: meta.counts.unwrap_or_default(),
             is_counted: meta.counts.is_some(),
+            unflushed: meta.unflushed,
             digest: meta.digest.map_or(DigestState::Unknown, DigestState::Known),
             has_rowids: None,
         }
@@ -163,7 +167,7 @@ impl Writer {
     fn forget_digest_if_fatal<T>(&mut self, result: rusqlite::Result<T>) -> Result<T, Error> {
         result.map_err(Error::sqlite("writing", &self.path)).inspect_err(|error| {
             if FileFault::of(&*self.disk, error) == FileFault::Fatal {
-                (self.digest, self.is_counted) = (DigestState::Unknown, false);
+                (self.digest, self.is_counted, self.unflushed) = (DigestState::Unknown, false, None);
             }
         })
     }
@@ -190,7 +194,7 @@ impl Writer {
         }
         self.is_unsynced = true;
         let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let (mut changes, mut counts) = (Vec::with_capacity(frames.len()), self.counts);
+        let (mut changes, mut counts, mut unflushed) = (Vec::with_capacity(frames.len()), self.counts, self.unflushed);
         for &frame in frames {
             let FrameWithRowid { key, rowid, pending } = frame;
             // The key's current row: from the cache, else by its rowid, else by its key.
@@ -201,7 +205,9 @@ impl Writer {
             let replaced = Counts::of_stored(key, stored.as_ref(), self.gc_floor);
             let change = apply_one(&tx, frame, stored, self.gc_floor)?;
             if change.is_some() {
-                counts = counts.minus(replaced).plus(Counts::of_row(key, &pending.op, pending.upd, self.gc_floor));
+                let new = Counts::of_row(key, &pending.op, pending.upd, self.gc_floor);
+                counts = counts.minus(replaced).plus(new);
+                unflushed = unflushed.map(|unflushed| unflushed.replacing(replaced, new));
             }
             // Record whether the frame has won against the file's row. If so, reads return it without a query while it is still in the
             // overlay, and it goes into the row cache when the batch is finished.
@@ -214,10 +220,10 @@ impl Writer {
         if let Some(digest) = &mut digest {
             changes.iter().for_each(|(bucket, change)| digest.add(*bucket, *change));
         }
-        schema::save_totals(&tx, digest.as_ref(), self.is_counted.then_some(counts))?;
+        schema::save_totals(&tx, digest.as_ref(), self.is_counted.then_some(counts), unflushed)?;
         schema::set_meta(&tx, "batch", i64::try_from(batch_number).unwrap_or(i64::MAX))?;
         tx.commit()?;
-        (self.counts, self.is_digest_saved) = (counts, digest.is_some());
+        (self.counts, self.unflushed, self.is_digest_saved) = (counts, unflushed, digest.is_some());
         Ok(changes)
     }
 
@@ -309,7 +315,7 @@ impl Writer {
 
     fn save_totals(&mut self) -> Result<(), Error> {
         let digest = self.digest.known();
-        let saved = schema::save_totals(&self.conn, digest, self.known_counts());
+        let saved = schema::save_totals(&self.conn, digest, self.known_counts(), self.unflushed);
         // If the disk is full, they are rebuilt when they are needed.
         self.is_digest_saved = self.ignore_transient_error("writing", saved)?.is_some() && digest.is_some();
         Ok(())
@@ -330,6 +336,8 @@ impl Writer {
         if self.is_counted && counts == self.counts {
             return Ok(());
         }
+        // Another program has changed rows, so these are counted again too.
+        self.unflushed = None;
         (self.counts, self.is_counted, self.is_unsynced) = (counts, true, true);
         self.save_totals()
     }

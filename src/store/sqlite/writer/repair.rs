@@ -105,11 +105,12 @@ impl Writer {
         }
         let [old, new] = [&stored, to].map(|row| Counts::of_stored(key, row.as_ref(), *floor));
         let counts = self.counts.minus(old).plus(new);
-        schema::save_totals(&tx, None, self.is_counted.then_some(counts))?;
+        let unflushed = self.unflushed.map(|unflushed| unflushed.replacing(old, new));
+        schema::save_totals(&tx, None, self.is_counted.then_some(counts), unflushed)?;
         let sum = |row: Option<&StoredRow>| Sum::of_stored(*floor, key.as_str(), row);
         let change = sum(to.as_ref()).minus(sum(stored.as_ref()));
         tx.commit()?;
-        self.counts = counts;
+        (self.counts, self.unflushed) = (counts, unflushed);
         Ok(Some(change))
     }
 

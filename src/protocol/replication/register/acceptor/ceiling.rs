@@ -30,6 +30,12 @@ impl Acceptor {
         self.ceilings_appended.back().map_or(self.ceiling, |(ceiling, _)| *ceiling)
     }
 
+    /// At least every ballot that this node has ever promised or accepted, and its time. Unlike the ceiling, it has no lead.
+    #[must_use]
+    pub fn highest_ballot(&self, now: Now) -> Ballot {
+        self.highest_ballot.max(self.promise_floor).max(Ballot(self.cluster_time(now)))
+    }
+
     /// Raises the ceiling for a Prepare that has yet to come, unless that would be refused as too far ahead.
     pub fn expect_prepare(&mut self, ballot: Ballot, now: Now) {
         if !self.is_too_far_ahead(ballot, now) {
@@ -56,6 +62,7 @@ impl Acceptor {
 
     /// Raises the ceiling to at least `ballot`. Returns the journal position from which that ceiling is on disk.
     pub(in crate::replication::register) fn ensure_ceiling(&mut self, ballot: Ballot, now: Now) -> Lsn {
+        self.highest_ballot = self.highest_ballot.max(ballot);
         if ballot <= self.ceiling {
             return Lsn(0);
         }

@@ -168,6 +168,8 @@ pub struct Acceptor {
     is_time_in_doubt: bool,
     /// The highest ceiling that is on disk.
     pub(super) ceiling: Ballot,
+    /// The highest ballot that was issued, promised or accepted since the start.
+    highest_ballot: Ballot,
     /// Ceilings that are appended but not yet durable, with their journal positions. Both ascend.
     pub(super) ceilings_appended: VecDeque<(Ballot, Lsn)>,
     pub(super) keys: KeyMap<Address, KeyState>,
@@ -207,6 +209,7 @@ impl Acceptor {
             horizon: Ballot::ZERO,
             is_time_in_doubt: false,
             ceiling: restored.ceiling,
+            highest_ballot: Ballot::ZERO,
             ceilings_appended: VecDeque::new(),
             keys: KeyMap::default(),
             refused_upto_by_shard: restored.refused,

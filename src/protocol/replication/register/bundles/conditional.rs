@@ -102,7 +102,7 @@ impl Proposer {
     fn try_on_own_promise(&self, ballot: Ballot, round: &mut BundleRound, own: &Promise) -> Option<Bundle> {
         let me = self.config.me;
         let bases = find_bases(&round.keys, &std::iter::once((me, own.votes.as_slice())), &Quorums::majority_of([me]))?;
-        let bases = round.build_on_predecessors(bases, own)?;
+        let bases = self.all_after_flush(&round.job.shard, round.build_on_predecessors(bases, own)?);
         if !bases.values().all(|base| base.reported_chosen) {
             return None;
         }

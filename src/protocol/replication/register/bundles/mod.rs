@@ -56,6 +56,7 @@ use serde::{Deserialize, Serialize};
 use super::base::Base;
 use super::message::{Address, Refusal};
 use super::record::{Lineage, Record, Vote};
+use crate::cluster::flushes::Flushes;
 use crate::messagepack::at_most;
 use crate::store::transaction::{KEY_COST_BYTES, TRANSACTION_KEYS_MAX};
 use crate::types::{Ballot, Key, RoundKind, ShardId};
@@ -87,14 +88,13 @@ pub struct Bundle {
 
 impl Bundle {
     /// This bundle in a new round.
-    fn reproposed_at(&self, ballot: Ballot) -> Self {
-        let repropose = |record: &Record| Record {
-            ballot,
-            upd: record.upd,
-            op: record.op.clone(),
-            lineage: Lineage::built_on(record.ballot, &record.lineage),
+    fn reproposed_at(&self, ballot: Ballot, flushes: &Flushes) -> Self {
+        let repropose = |(key, record): &(Key, Record)| {
+            let lineage = Lineage::built_on(record.ballot, &record.lineage);
+            let record = Record { ballot, upd: record.upd, op: record.op.clone(), lineage };
+            (key.clone(), record.after_flush(flushes.version_for(&self.shard, key)))
         };
-        let records = self.records.iter().map(|(key, record)| (key.clone(), repropose(record))).collect();
+        let records = self.records.iter().map(repropose).collect();
         Self { shard: self.shard.clone(), id: self.id, ballot, records }
     }
 

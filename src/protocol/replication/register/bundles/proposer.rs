@@ -95,7 +95,9 @@ impl Proposer {
         (round.rival_refusal, round.value_load) = (None, ValueLoad::NotAsked);
         let message = BundleMessage { shard: round.job.shard.clone(), body };
         self.start_step_timer(now, &mut round, message.transfer_cost());
-        self.actions.push(Action::AskAll { ballot, message });
+        if matches!(message.body, BundleBody::Read { .. }) || !self.awaits_flush(&message.shard) {
+            self.actions.push(Action::AskAll { ballot, message });
+        }
         self.transactions.running.insert(ballot, round);
     }
 
@@ -170,6 +172,7 @@ impl Proposer {
         let Some(mut round) = self.unless_loading(ballot, round) else { return };
         let BundlePhase::Reading(replies) = &round.phase else { return };
         if let Some(bases) = snapshot(&round.keys, replies, &round.replica_set.quorums) {
+            let bases = self.all_after_flush(&round.job.shard, bases);
             if bases.values().any(|base| base.has_expired(ballot)) {
                 // The deletion of an expired value has to be written (rule 15 of docs/protocol.md).
                 return self.begin_bundle_prepare(now, round);
@@ -248,7 +251,8 @@ impl Proposer {
         if let Some(attempt) = own_try.and_then(|index| round.tries.get_mut(index)) {
             attempt.ballots.push(ballot);
         }
-        self.send_bundle_accept(now, ballot, round, found.reproposed_at(ballot), own_try);
+        let bundle = found.reproposed_at(ballot, self.config.electorate.flushes());
+        self.send_bundle_accept(now, ballot, round, bundle, own_try);
     }
 
     /// Returns the bases of the transaction's own keys. Also announces the settled bundles that some replicas still report as unsettled.
@@ -258,7 +262,7 @@ impl Proposer {
         self.actions.extend(settled_bundles.into_iter().map(announce));
         // Leave out the other keys. If every round wrote them again, their lineages would soon be too short to show any try's outcome.
         bases.retain(|key, _| round.job.has_key(key));
-        bases
+        self.all_after_flush(&round.job.shard, bases)
     }
 
     /// No bundle is in the way. Evaluates the transaction on what its keys hold, and asks for votes on the result if need be.
@@ -399,6 +403,6 @@ fn needs_vote_without_writes(
     {
         return true;
     }
-    // The deletion of an expired value has to be written.
-    bases.values().any(|base| base.has_expired(ballot))
+    // The deletion of an expired or flushed value has to be written.
+    bases.values().any(|base| base.due_deletion(ballot).is_some())
 }

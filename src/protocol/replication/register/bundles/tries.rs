@@ -120,9 +120,10 @@ pub(super) fn new_records(
     mut writes: BTreeMap<Key, Op>,
 ) -> Vec<(Key, Record)> {
     let record = |(key, base): (Key, Base)| {
-        let written = writes.remove(&key).or_else(|| base.has_expired(ballot).then_some(Op::Del));
+        let deletion = || base.due_deletion(ballot).map(|version| (version, Op::Del));
+        let written = writes.remove(&key).map(|op| (ballot, op)).or_else(deletion);
         let (upd, op) = match (written, &base.version_and_op) {
-            (Some(op), _) => (ballot, op),
+            (Some(written), _) => written,
             (None, Some((upd, op))) => (*upd, op.clone()),
             // The transaction relied on the key being absent, which is voted on as a deletion. Its version is the next above the GC floor,
             // so that it is collected like any other, and overtakes no local write (rule 9).

@@ -9,11 +9,12 @@ use super::heavy::HEAVY_BYTES;
 use super::resolve::agreeing_majority;
 use super::round::{BundlePhase, BundleRound, ValueLoad, WantedValues};
 use crate::clock::Now;
+use crate::cluster::flushes::Flushes;
 use crate::replication::Decision;
 use crate::replication::register::proposer::Proposer;
 use crate::replication::register::record::Vote;
-use crate::store::Rejection;
 use crate::store::update::{Op, Row};
+use crate::store::{Rejection, is_flushed};
 use crate::types::{Ballot, Key};
 
 impl BundleBody {
@@ -40,7 +41,7 @@ impl Proposer {
         round.loaded.extend(rows);
         round.value_load = ValueLoad::Done;
         self.start_step_timer(now, &mut round, 0);
-        if round.fill_in_values() && round.wanted_values(ballot).is_some() {
+        if round.fill_in_values() && round.wanted_values(ballot, self.config.electorate.flushes()).is_some() {
             // A busy key would be overwritten during each load, so the next Prepare claims the keys.
             round.has_missed_a_value = true;
             self.back_off_bundle(now, ballot, round);
@@ -79,7 +80,7 @@ impl Proposer {
     pub(super) fn unless_loading(&mut self, ballot: Ballot, mut round: Box<BundleRound>) -> Option<Box<BundleRound>> {
         if round.fill_in_values()
             && round.value_load == ValueLoad::NotAsked
-            && let Some(wanted) = round.wanted_values(ballot)
+            && let Some(wanted) = round.wanted_values(ballot, self.config.electorate.flushes())
         {
             self.transactions.wanted_values.push(wanted);
             (round.value_load, round.step_deadline) = (ValueLoad::Pending, Duration::MAX);
@@ -114,7 +115,7 @@ impl BundleRound {
     }
 
     /// What the round lacks of the records that it will build on. `None` if nothing, or if it does not know those yet.
-    fn wanted_values(&self, ballot: Ballot) -> Option<WantedValues> {
+    fn wanted_values(&self, ballot: Ballot, flushes: &Flushes) -> Option<WantedValues> {
         let answers: Vec<(usize, &[Vote])> = match &self.phase {
             BundlePhase::Reading(replies) => agreeing_majority(replies, &self.replica_set.quorums)?,
             BundlePhase::Preparing(promises) => promises.iter().map(|(voter, own)| (*voter, &*own.votes)).collect(),
@@ -132,7 +133,9 @@ impl BundleRound {
             }
             snapshot.push(match highest {
                 Vote::Absent(_) | Vote::Record { op: Some(Op::Del), .. } => None,
-                Vote::Record { upd, .. } => Some(*upd),
+                Vote::Record { upd, .. } => {
+                    Some(*upd).filter(|upd| !is_flushed(*upd, flushes.version_for(&self.job.shard, key)))
+                }
             });
         }
         (!versions.is_empty()).then(|| WantedValues {

@@ -14,7 +14,7 @@ use super::*;
 use crate::cluster::membership::Quorums;
 use crate::replication::register::model::fingerprint::Fingerprint;
 use crate::replication::register::{AcceptorConfig, LocalWrite, Record, Restored};
-use crate::store::StoredRow;
+use crate::store::{StoredRow, is_flushed};
 use crate::types::Ballot;
 
 /// More states than any world has.
@@ -33,6 +33,8 @@ pub(in crate::replication::register) enum Shortcut {
     FloorIsAVersion,
     VouchesWithoutFile,
     VouchesForAnotherEpoch,
+    /// Rule 31: a replica compares its row as it is, although a flush has deleted it.
+    VouchesForFlushedRow,
     /// In the joint epoch, the majority of this epoch is enough.
     JointEpochCountsAs(u8),
 }
@@ -44,6 +46,8 @@ pub(in crate::replication::register) struct KeyOnNode<'a> {
     pub(crate) local_write: Option<LocalWrite>,
     pub(crate) epoch: u8,
     pub(crate) time: i64,
+    /// The version of the flush that is in force on this node, or zero.
+    pub(crate) flush_version: Ballot,
 }
 
 /// One state of a model of writers.
@@ -54,14 +58,19 @@ pub(in crate::replication::register) trait Writers: Sized {
     /// The key's highest record that is seen to be chosen in this state, whether or not a node knows that.
     fn chosen(&self, address: &Address) -> Option<Record>;
     fn quorums(&self, epoch: u8) -> Quorums;
+    /// The version of the flush that has taken effect, or zero.
+    fn flush_version(&self) -> Ballot {
+        Ballot::ZERO
+    }
 }
 
 #[derive(Clone, Default, Hash)]
 struct UnluckyReaders {
     /// The ballot of the key's latest chosen record, and its version if it has a value.
     truth: (Ballot, Option<Ballot>),
-    /// What readers may have read, each with the version of the value that they would answer.
-    held: BTreeSet<(ReadVersion, Option<Ballot>)>,
+    /// What readers may have read, each with the version of the value that they would answer, and that of the flush that their
+    /// node had in force.
+    held: BTreeSet<(ReadVersion, Option<Ballot>, Ballot)>,
     /// The reads that have been wrong, each with the epochs and replicas that have vouched for it since.
     wrong: BTreeMap<ReadVersion, BTreeSet<(u8, usize)>>,
 }
@@ -72,7 +81,7 @@ impl KeyOnNode<'_> {
         &self,
         address: &Address,
         shortcut: Option<Shortcut>,
-    ) -> impl Iterator<Item = (ReadVersion, Option<Ballot>)> {
+    ) -> impl Iterator<Item = (ReadVersion, Option<Ballot>, Ballot)> {
         let row = |upd, op| StoredRow { op, upd, ballot: upd };
         let shown = match shortcut {
             Some(Shortcut::OpenVoteShown) => {
@@ -86,12 +95,12 @@ impl KeyOnNode<'_> {
             _ => None,
         };
         [shown.or(self.stored.row.clone()), None].into_iter().filter_map(move |row| {
-            let stored = Stored { row, floor: self.stored.floor };
+            let stored = Stored { row, floor: self.stored.floor }.after_flush(self.flush_version);
             let mut read = ReadVersion::of(&address.key, &stored, self.time)?;
             if shortcut == Some(Shortcut::FloorIsAVersion) {
                 read.upd = read.upd.max(read.absent_as_of);
             }
-            Some((read, stored.row.and_then(StoredRow::into_row).map(|row| row.upd)))
+            Some((read, stored.row.and_then(StoredRow::into_row).map(|row| row.upd), self.flush_version))
         })
     }
 
@@ -106,6 +115,9 @@ impl KeyOnNode<'_> {
             Some(Shortcut::NoRowIsNothingNewer) => stored.floor = Ballot::ZERO,
             Some(Shortcut::VouchesForAnotherEpoch) => own_epoch = epoch,
             _ => {}
+        }
+        if shortcut != Some(Shortcut::VouchesForFlushedRow) {
+            stored = stored.after_flush(self.flush_version);
         }
         let answer =
             tampered.as_ref().unwrap_or(self.acceptor).on_check(&check, own_epoch.into(), |_| Some(stored.clone()));
@@ -137,7 +149,10 @@ impl UnluckyReaders {
         }
         let views = world.views(address);
         self.held.extend(views.iter().flat_map(|view| view.reads(address, shortcut)));
-        for (read, _) in self.held.iter().filter(|(_, answer)| *answer != self.truth.1) {
+        // A node may have a flush in force before a majority has. Its checks are of that epoch, and so succeed only after the flush.
+        let truth_after =
+            |flush: Ballot| self.truth.1.filter(|upd| !is_flushed(*upd, flush.max(world.flush_version())));
+        for (read, ..) in self.held.iter().filter(|(_, answer, flush)| *answer != truth_after(*flush)) {
             self.wrong.entry(read.clone()).or_default();
         }
         for (read, vouchers) in &mut self.wrong {
@@ -165,7 +180,7 @@ impl UnluckyReaders {
     fn can_read(&self, world: &impl Writers, address: &Address) -> bool {
         let views = world.views(address);
         let epoch = views[0].epoch;
-        self.held.iter().filter(|(read, _)| read.upd > Ballot::ZERO).any(|(read, _)| {
+        self.held.iter().filter(|(read, ..)| read.upd > Ballot::ZERO).any(|(read, ..)| {
             let vouchers = (0..views.len()).filter(|n| views[*n].vouches(address, read, epoch, None));
             is_confirmed(address, read, world.quorums(epoch), vouchers)
         })

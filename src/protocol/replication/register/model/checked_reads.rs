@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use super::flush_scenarios::value_flushed;
 use super::networks::{cut_0_1, node_3_reaches_only_1};
 use super::node::address;
 use super::safe_scenarios::{self, two_increments, with_one_gc};
@@ -11,6 +12,7 @@ use super::world::World;
 use crate::cluster::membership::Quorums;
 use crate::replication::register::checks::model::{KeyOnNode, Shortcut, Writers, search};
 use crate::replication::register::{Address, Record};
+use crate::types::Ballot;
 
 impl Writers for World {
     fn successors(&self) -> Vec<Self> {
@@ -28,12 +30,17 @@ impl Writers for World {
             local_write: node.outbox.get(address).cloned(),
             epoch: node.installed.epoch,
             time: node.wall,
+            flush_version: node.flush_version(),
         });
         views.collect()
     }
 
     fn chosen(&self, _: &Address) -> Option<Record> {
         self.oracle.chosen_records().last().cloned()
+    }
+
+    fn flush_version(&self) -> Ballot {
+        self.oracle.flush_version
     }
 
     fn quorums(&self, epoch: u8) -> Quorums {
@@ -84,6 +91,12 @@ fn checked_reads_are_right_and_every_shortcut_is_caught() {
             .network(node_3_reaches_only_1),
         &[VouchesForAnotherEpoch, JointEpochCountsAs(OLD_EPOCH), JointEpochCountsAs(NEW_EPOCH)],
     );
+}
+
+#[test]
+fn checked_reads_are_right_beside_a_flush() {
+    let scenario = value_flushed("a flush, an increment", &[1, 2]).client(0, [increment()]).network(cut_0_1);
+    holds_but_for(scenario, &[Shortcut::VouchesForFlushedRow]);
 }
 
 #[test]

@@ -45,6 +45,10 @@ impl World {
             let round = self.nodes[*from].proposer.keys.values().next().and_then(|queue| queue.round.as_ref());
             round.is_some_and(|round| round.ballot == ballot)
         };
+        // `deliver` would drop it. Only flushes need the saving.
+        if self.scenario.flush.is_some() && message.body.asks_acceptor() && packet.epoch < node.installed.epoch {
+            return true;
+        }
         match &message.body {
             Body::Prepare { ballot, .. } => !is_current_round(*ballot) && refuses(*ballot),
             Body::Accept { record, .. } => !is_current_round(record.ballot) && refuses(record.ballot),

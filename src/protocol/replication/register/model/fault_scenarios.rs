@@ -16,6 +16,10 @@
 //! A *direct round* is one that skips the Prepare. The *outbox* is where local writes wait until they are proposed.
 
 use super::faults::Fault;
+use super::flush_scenarios::{
+    direct_round_on_lagging_node, increment_ahead_of_flush, open_put_beside_forgetting, put_by_slow_clock,
+    value_flushed, value_swept,
+};
 use super::networks::{
     cut_0_1, cut_0_2, cut_1_2, node_0_misses_votes_of_2, only_links_0_2_and_1_3, only_links_0_3_and_1_2,
 };
@@ -165,6 +169,22 @@ pub(super) fn exposing(fault: Fault, name: &'static str) -> Scenario {
         Fault::ExpiryNotWritten => reads_of_an_expiring_value(name),
         // Node 1 deletes the expired value after node 0 has replaced it.
         Fault::UnconditionalExpiryDelete => expiry_beside_a_put(name),
+        // Node 1 increments the old value at a ballot above the flush's version, so the counter survives.
+        Fault::WritesWhileFlushIsPending
+        | Fault::FlushVersionFromClock
+        | Fault::FlushVersionFromOneReplica
+        | Fault::ReportBeforeInstalling => increment_ahead_of_flush(name),
+        // A put that begins after the flush's answer gets a flushed version.
+        Fault::FlushedBallotsAccepted => put_by_slow_clock(name),
+        Fault::FlushedBallotsAcceptedAfterRestart => {
+            put_by_slow_clock(name).may_crash(&[0, 2]).budget(|budget| budget.crashes = 2)
+        }
+        // Two nodes still read the old value.
+        Fault::FlushAnsweredByOneReplica => value_flushed(name, &[0, 1]).client_after_flush(0, [read()]),
+        Fault::DirectRoundOutlastsMissedFlush => direct_round_on_lagging_node(name),
+        Fault::FlushForgottenWithValuesLeft => value_swept(name),
+        // Node 2 has missed a put from before the flush, and so finds no flushed value.
+        Fault::FlushForgottenAboveGcFloor => open_put_beside_forgetting(name),
     };
     scenario.fault(Some(fault))
 }

@@ -1,6 +1,6 @@
 //! The *faults*: deliberate bugs, one for each way to break a rule of docs/protocol.md. A model check that cannot catch them proves
 //! nothing. The register's own code stays unchanged. The model injects the faults of epochs in `voter_change.rs`, those of rule 10 in
-//! `gc.rs`, of rule 13 in `lost_file.rs`, of rule 9 in `local.rs`, and most others in `tampering.rs`.
+//! `gc.rs`, of rule 13 in `lost_file.rs`, of rule 9 in `local.rs`, of rule 31 in `flush.rs`, and most others in `tampering.rs`.
 //!
 //! - A *try* is one evaluation of a client's update that was sent out for votes, under one ballot or several.
 //! - The *base* is the highest record that a majority reported. Its *lineage* lists the ballots that it was built on.
@@ -83,11 +83,31 @@ pub(super) enum Fault {
     /// Rule 10: a tombstone's version is compared with the GC floor, instead of its ballot. So it is dropped although a round above the GC
     /// floor has chosen it again.
     GcByVersion,
+    /// Rule 31: rounds go on writing while a flush is pending.
+    WritesWhileFlushIsPending,
+    /// Rule 31: the flush's version is the time on the flusher's clock.
+    FlushVersionFromClock,
+    /// Rule 31: the flush's version comes from fewer than a majority.
+    FlushVersionFromOneReplica,
+    /// Rule 31: a replica reports its highest ballot before it has the epoch in which the flush is pending.
+    ReportBeforeInstalling,
+    /// Rule 31: acceptors do not refuse the ballots up to a flush's version.
+    FlushedBallotsAccepted,
+    /// Rule 31: they refuse them only until they restart.
+    FlushedBallotsAcceptedAfterRestart,
+    /// Rule 31: the flush is answered before a majority has it in force.
+    FlushAnsweredByOneReplica,
+    /// Rule 31: the flush is forgotten although a flushed value is left.
+    FlushForgottenWithValuesLeft,
+    /// Rule 31: the flush is forgotten before the GC floor has passed it.
+    FlushForgottenAboveGcFloor,
+    /// Rule 31: a replica that has not reported for a flush goes on with its direct round.
+    DirectRoundOutlastsMissedFlush,
 }
 
 impl Fault {
     /// Each fault, with the rule that it breaks and a title for the printed table.
-    pub(super) const ALL: [(Self, &str, &str); 36] = [
+    pub(super) const ALL: [(Self, &str, &str); 46] = [
         (Self::OldValueWhileUnflushed, "1", "answering the old value while an accept is unflushed"),
         (Self::CeilingAfterTheReply, "2", "the ceiling made durable after the reply"),
         (Self::NoFloorAfterRestart, "2", "no floor after a restart"),
@@ -124,6 +144,16 @@ impl Fault {
         (Self::VotesBeforeRestoreIsSynced, "13", "voting again before the restored rows are on the disk"),
         (Self::ExpiryNotWritten, "15", "answering that a value has expired without writing its deletion"),
         (Self::UnconditionalExpiryDelete, "15", "deleting an expired value whatever is there by now"),
+        (Self::WritesWhileFlushIsPending, "31", "writing while a flush is pending"),
+        (Self::FlushVersionFromClock, "31", "a flush's version from one clock"),
+        (Self::FlushVersionFromOneReplica, "31", "a flush's version from one replica"),
+        (Self::ReportBeforeInstalling, "31", "reporting for a flush before installing it"),
+        (Self::FlushedBallotsAccepted, "31", "accepting ballots below a flush"),
+        (Self::FlushedBallotsAcceptedAfterRestart, "31", "accepting ballots below a flush after a restart"),
+        (Self::FlushAnsweredByOneReplica, "31", "answering a flush before a majority has it"),
+        (Self::FlushForgottenWithValuesLeft, "31", "forgetting a flush whose values are left"),
+        (Self::FlushForgottenAboveGcFloor, "31", "forgetting a flush above the GC floor"),
+        (Self::DirectRoundOutlastsMissedFlush, "31", "completing a direct round after a missed flush"),
     ];
 
     /// Whether, with this fault, an acceptor may later accept what it refuses now. If so, `dead_messages.rs`, which drops messages that

@@ -166,6 +166,7 @@ pub(super) fn of_node(node: &Node) -> u128 {
     }
     (&node.row_requests, node.wall, node.installed, node.gc_floor).hash(&mut into);
     hash_refused_ballot(&node.disk.refused, &mut into);
+    (node.flush_version(), node.may_report.then(|| node.acceptor.highest_ballot(node.now()))).hash(&mut into);
     into.finish_u128()
 }
 

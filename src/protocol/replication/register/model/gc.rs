@@ -89,9 +89,13 @@ fn is_settled(world: &World, n: usize, floor: Ballot) -> bool {
 }
 
 /// The floors for which a collection may begin now: just above any node's row or, if no node has one, just above any node's promise.
+/// A scenario with a flush collects only for the sake of that.
 fn candidate_floors(world: &World) -> Vec<Ballot> {
     if world.budget.gc_runs == 0 || world.gc != GcPhase::Idle {
         return Vec::new();
+    }
+    if world.scenario.flush.is_some() {
+        return world.flush.is_answered.then(|| floor_above(world.oracle.flush_version)).into_iter().collect();
     }
     let mut floors: Vec<_> = world.nodes.iter().filter_map(|node| node.row()).map(|row| floor_above(row.upd)).collect();
     if floors.is_empty() {

@@ -13,12 +13,17 @@ use crate::types::{Ballot, Value};
 /// A set of updates. Bit n stands for the scenario's update number n.
 type Updates = u32;
 
+/// The number of the flush, which is above those of all updates.
+const FLUSH_NUMBER: usize = 16;
+
 /// What a client knows of its update.
 #[derive(Debug, Clone)]
 enum Status {
     /// Not answered, or answered "unknown", or its node died: it may take effect at any time, or never.
     Open,
     Done(Outcome),
+    /// It has taken effect, and its answer says no more. That is so for a flush.
+    Applied,
     /// It never takes effect.
     Rejected,
 }
@@ -60,6 +65,7 @@ impl History {
                 Status::Open => 0_u8.hash(into),
                 Status::Done(outcome) => hash_outcome(outcome, into),
                 Status::Rejected => 1_u8.hash(into),
+                Status::Applied => 2_u8.hash(into),
             }
         }
     }
@@ -68,6 +74,15 @@ impl History {
         let predecessors = self.answered();
         self.calls.push(Call { number, update, status: Status::Open, predecessors, min_version });
         self.calls.sort_by_key(|call| call.number);
+    }
+
+    /// To the key, a flush is a deletion.
+    pub(super) fn add_flush_call(&mut self) {
+        self.add_call(FLUSH_NUMBER, Rc::new(Update::del()), Ballot::ZERO);
+    }
+
+    pub(super) fn add_flush_answer(&mut self) {
+        self.calls.iter_mut().find(|call| call.number == FLUSH_NUMBER).unwrap().status = Status::Applied;
     }
 
     /// Records the answer to an update. Returns the invariant that it violates, if any.
@@ -94,11 +109,11 @@ impl History {
     }
 
     pub(super) fn is_all_done(&self) -> bool {
-        self.calls.iter().all(|call| matches!(call.status, Status::Done(_)))
+        self.calls.iter().all(|call| matches!(call.status, Status::Done(_) | Status::Applied))
     }
 
     fn answered(&self) -> Updates {
-        let done = self.calls.iter().filter(|call| matches!(call.status, Status::Done(_)));
+        let done = self.calls.iter().filter(|call| matches!(call.status, Status::Done(_) | Status::Applied));
         done.fold(0, |set, call| set | 1 << call.number)
     }
 
@@ -145,6 +160,7 @@ impl History {
                 Status::Done(outcome) => {
                     format!("{:?}, {} -> {}", outcome.verdict, value(&outcome.before), value(&outcome.after))
                 }
+                Status::Applied => "flushed".to_owned(),
                 Status::Rejected => "rejected".to_owned(),
             };
             format!("#{} {:?}: {answer} (after {:b})", call.number, call.update.change, call.predecessors)

@@ -12,6 +12,7 @@
 //!   voter_change     a change of voters                restart              what survives a crash
 //!   local            local writes                      lost_file            a disk that loses a shard file
 //!   gc               collection of tombstones          node_set             sets of nodes
+//!   flush            the steps of a flush              flush_scenarios      those with a flush that must hold
 //!   checked_reads    readers that ask in every state
 //! ```
 //!
@@ -28,6 +29,8 @@ mod driver;
 mod fault_scenarios;
 mod faults;
 pub(super) mod fingerprint;
+mod flush;
+mod flush_scenarios;
 mod gc;
 mod history;
 mod leased_reads;

@@ -7,6 +7,7 @@
 //! - An *LSN* (log sequence number) is a position in the journal.
 //! - A node's index is also its slot.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use super::faults::Fault;
@@ -15,7 +16,7 @@ use super::scenario::{Scenario, VALUE_BYTES_MAX};
 use super::voter_change::{self, InstalledEpoch, OLD_EPOCH};
 use crate::clock::{HybridClock, Now};
 use crate::cluster::horizon::{Horizon, VoterCeiling};
-use crate::cluster::membership::Quorums;
+use crate::cluster::membership::{Membership, Quorums};
 use crate::replication::Decision;
 use crate::replication::journal::Replay;
 use crate::replication::outbox::Outbox;
@@ -34,7 +35,7 @@ pub(super) const START_NANOS: i64 = 1 << 30;
 pub(super) const EXPIRY: Expiry = Expiry(START_NANOS + 500_000);
 pub(super) const FOREVER: Duration = Duration::from_secs(1_000_000_000);
 /// How far a ballot may be ahead of a node's clock.
-const MAX_SKEW: Duration = Duration::from_secs(10);
+pub(super) const MAX_SKEW: Duration = Duration::from_secs(10);
 /// The seed of the proposers' random back-offs.
 const BACK_OFF_SEED: u64 = 1;
 
@@ -80,6 +81,10 @@ pub(super) struct Node {
     pub(super) row_requests: Vec<(usize, Ballot)>,
     /// Which epoch it is in.
     pub(super) installed: InstalledEpoch,
+    /// The configuration that it has installed, once that is one of a flush. It is durable.
+    pub(super) configuration: Option<Rc<Membership>>,
+    /// Whether a flush may yet ask for its highest ballot. Nothing else depends on that ballot.
+    pub(super) may_report: bool,
     /// Its wall clock, in nanoseconds.
     pub(super) wall: i64,
     pub(super) monotonic: Duration,
@@ -106,6 +111,8 @@ impl Node {
             waiting: Vec::new(),
             row_requests: Vec::new(),
             installed: InstalledEpoch::FIRST,
+            configuration: None,
+            may_report: scenario.flush.is_some_and(|plan| plan.reporters.contains(slot)),
             wall: START_NANOS + if slot == 1 { scenario.node_1_ahead.as_nanos() as i64 } else { 0 },
             monotonic: Duration::ZERO,
             fingerprint: 0,

@@ -7,7 +7,7 @@
 //! * **Local writes**: the last writer by clock wins, and an acknowledged one is never lost to a crash.
 //! * **Linearizability** of the clients' answers, whatever became of the unanswered updates: no acknowledged write is
 //!   lost, no increment counts twice, reads never go back, a Reject never took effect. Each newly chosen value counts as
-//!   one more read at that moment, so that a wrong value is detected before a client reads it.
+//!   one more read at that moment, so that a wrong value is detected before a client reads it. A flush counts as a deletion.
 //!
 //! All of this is about one key. The model reports each event to an `on_*` method, in which `n` is a node's index. The first broken
 //! invariant is kept in `violation`. A record's *base* is the record that it was built on.
@@ -23,8 +23,8 @@ use crate::cluster::membership::Quorums;
 use crate::replication::Decision;
 use crate::replication::journal::Replay;
 use crate::replication::register::{Body, LocalWrite, Record, Vote};
-use crate::store::StoredRow;
 use crate::store::update::{Row, Update};
+use crate::store::{StoredRow, is_flushed};
 use crate::types::{Ballot, Value};
 
 /// A local write on node `n`.
@@ -57,6 +57,10 @@ pub(super) struct Oracle {
     /// The new voters, once the change to them is over. What a majority of them holds by then counts as chosen, in
     /// whichever epoch it was proposed, because every later quorum includes one of them.
     new_quorums: Option<Quorums>,
+    /// The version of the flush once it is answered, and zero before.
+    pub(super) flush_version: Ballot,
+    /// The configuration has forgotten the flush, which so hides no value any more.
+    is_flush_forgotten: bool,
     pub(super) violation: Option<String>,
 }
 
@@ -75,6 +79,7 @@ impl Oracle {
     /// Adds the oracle's state to the fingerprint by which the search recognizes states that it has visited.
     pub(super) fn hash(&self, into: &mut Fingerprint) {
         self.history.hash(into);
+        self.flush_version.hash(into);
         for local in &self.local_writes {
             (local.write.upd, local.is_acknowledged).hash(into);
         }
@@ -109,6 +114,31 @@ impl Oracle {
         }
     }
 
+    pub(super) fn on_flush_call(&mut self) {
+        self.history.add_flush_call();
+    }
+
+    pub(super) fn on_flush_answer(&mut self, version: Ballot) {
+        self.flush_version = version;
+        self.history.add_flush_answer();
+        self.check_current_value();
+    }
+
+    pub(super) fn on_flush_forgotten(&mut self) {
+        self.is_flush_forgotten = true;
+        self.check_current_value();
+    }
+
+    /// Checks that the history explains what a read would find now.
+    fn check_current_value(&mut self) {
+        let is_visible = |record: &&Record| self.is_flush_forgotten || !is_flushed(record.upd, self.flush_version);
+        let value = self.chosen_records().last().filter(is_visible).and_then(|record| record.op.value().cloned());
+        if !self.history.is_linearizable(FinalValue::Is(value.as_ref())) {
+            let history = self.history.describe();
+            self.violated(|| format!("the value chosen now, {value:?}, does not follow: {history}"));
+        }
+    }
+
     /// Whether every request so far was carried out and answered.
     pub(super) fn is_all_done(&self) -> bool {
         self.history.is_all_done()
@@ -134,7 +164,8 @@ impl Oracle {
     /// Checks that node `n` has lost no acknowledged local write. `outbox_version` is the version of the one in its outbox, if any.
     pub(super) fn on_outbox(&mut self, n: usize, outbox_version: Option<Ballot>) {
         let chosen_version = self.chosen_records().map(|record| record.upd).max();
-        let kept_version = outbox_version.max(chosen_version).unwrap_or_default();
+        // A flush is a later writer too.
+        let kept_version = outbox_version.max(chosen_version).unwrap_or_default().max(self.flush_version);
         if let Some(lost) = self.latest_acknowledged_local_write(n).filter(|version| *version > kept_version) {
             self.violated(|| format!("local writes: the acknowledged one of version {lost} is lost"));
         }
@@ -204,17 +235,15 @@ impl Oracle {
 
     /// Checks a record that has just become chosen: later records build on it, and its version and value fit the history.
     fn on_chosen(&mut self, record: &Record) {
-        let (ballot, value) = (record.ballot, record.op.value().cloned());
+        let ballot = record.ballot;
         let proposed = self.proposals.iter().map(|proposal| proposal.record.ballot);
         let later_ballots: Vec<Ballot> = proposed.filter(|later| *later > ballot).collect();
         for later in later_ballots {
             self.check_builds_on(later, ballot);
         }
         self.check_last_writer(record);
-        let is_highest = self.chosen_ballots().last() == Some(&ballot);
-        if is_highest && !self.history.is_linearizable(FinalValue::Is(value.as_ref())) {
-            let history = self.history.describe();
-            self.violated(|| format!("the value chosen now, {value:?}, does not follow: {history}"));
+        if self.chosen_ballots().last() == Some(&ballot) {
+            self.check_current_value();
         }
     }
 

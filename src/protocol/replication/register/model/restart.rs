@@ -31,6 +31,7 @@ impl World {
         // An undecided vote may be from an earlier epoch. So a change of voters waits for it before it compares this node's rows.
         node.installed.inherited_vote = node.disk.pending.values().map(|record| record.ballot).max();
         node.proposer.set_electorate(node.now(), voter_change::quorums(&scenario, node.installed.epoch));
+        node.adopt_flushes(scenario.fault, true);
         node.stored = recovered.chosen.into_iter().map(|(address, record)| (address, row_of(record))).collect();
         // Tombstones up to the GC floor were collected, and a replay does not bring them back.
         let floor = node.gc_floor;

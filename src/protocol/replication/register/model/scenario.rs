@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::faults::Fault;
+use super::flush::FlushPlan;
 use super::networks::{self, Network};
 use super::node::START_NANOS;
 use super::node_set::NodeSet;
@@ -45,6 +46,8 @@ pub(super) struct Budget {
 pub(super) struct Client {
     pub(super) node: usize,
     pub(super) script: Vec<Rc<Update>>,
+    /// Whether it begins only once the flush is answered.
+    pub(super) waits_for_flush: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -91,6 +94,7 @@ pub(super) struct Scenario {
     pub(super) initial_value_expires: bool,
     /// Whether a node may adopt another's higher GC floor.
     pub(super) adopts_gc_floors: bool,
+    pub(super) flush: Option<FlushPlan>,
     pub(super) budget: Budget,
     /// A rule of the protocol that is broken on purpose, to show that the checker notices.
     pub(super) fault: Option<Fault>,
@@ -122,6 +126,7 @@ impl Scenario {
             initial_holders: NodeSet::NONE,
             initial_value_expires: false,
             adopts_gc_floors: false,
+            flush: None,
             budget: Budget::default(),
             fault: None,
         }
@@ -140,7 +145,30 @@ impl Scenario {
 
     /// Adds a client on `node`.
     pub(super) fn client(mut self, node: usize, script: impl IntoIterator<Item = Update>) -> Self {
-        self.clients.push(Client { node, script: script.into_iter().map(Rc::new).collect() });
+        self.clients.push(Client { node, script: script.into_iter().map(Rc::new).collect(), waits_for_flush: false });
+        self
+    }
+
+    pub(super) fn client_after_flush(self, node: usize, script: impl IntoIterator<Item = Update>) -> Self {
+        let mut scenario = self.client(node, script);
+        scenario.clients.last_mut().unwrap().waits_for_flush = true;
+        scenario
+    }
+
+    /// Adds a flush, whose version comes from a majority among these nodes.
+    pub(super) fn flush_reported_by(mut self, nodes: &[usize]) -> Self {
+        self.flush.get_or_insert_default().reporters = NodeSet::of(nodes);
+        self
+    }
+
+    pub(super) fn flush_forgotten_by(mut self, nodes: &[usize]) -> Self {
+        self.flush.get_or_insert_default().sweepers = NodeSet::of(nodes);
+        self
+    }
+
+    /// These nodes' clocks pass the flush's version only with a timeout.
+    pub(super) fn clocks_behind_flush(mut self, nodes: &[usize]) -> Self {
+        self.flush.get_or_insert_default().slow_clocks = NodeSet::of(nodes);
         self
     }
 

@@ -50,6 +50,8 @@ pub(super) struct Report {
     pub(super) all_clients_done: bool,
     /// The highest epoch that any path reached. It shows whether a change of voters can complete.
     pub(super) epoch: u8,
+    /// Some path takes the scenario's flush through all its steps.
+    pub(super) has_flush_ended: bool,
 }
 
 /// The order in which states are visited.
@@ -91,7 +93,9 @@ pub(super) fn explore_until(scenario: Scenario, order: Order, is_enough: impl Fn
             predecessors.push((at, depth, step));
             report.depth = report.depth.max(usize::from(depth));
             report.epoch = report.epoch.max(after.latest_epoch);
-            report.all_clients_done |= after.has_requested_all() && after.oracle.is_all_done();
+            report.has_flush_ended |= after.has_flush_ended();
+            report.all_clients_done |=
+                after.has_requested_all() && after.oracle.is_all_done() && after.has_flush_ended();
             let index = u32::try_from(predecessors.len() - 1).unwrap();
             if let Some(what) = violated {
                 report.violation = Some(Violation { what, steps: describe_path(&scenario, &predecessors, index) });

@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::faults::Fault;
 use super::gc::{GcPhase, pairs};
 use super::node::{address, chosen_message};
+use super::scenario::Client;
 use super::voter_change::{self, NEW_EPOCH};
 use super::world::{CLIENT_TIMEOUT, SETTLING_OP, World};
 use super::{fingerprint, tampering};
@@ -18,7 +19,7 @@ use crate::store::update::Update;
 use crate::types::Ballot;
 
 /// How far the wall clock advances with every timeout.
-const WALL_NANOS_PER_TIMEOUT: i64 = 1_000_000_000;
+pub(super) const WALL_NANOS_PER_TIMEOUT: i64 = 1_000_000_000;
 /// Longer than every back-off and every timeout of a round, but shorter than a client's timeout.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -66,6 +67,12 @@ pub(super) enum Step {
     RestoreRow(usize, usize),
     /// A node whose file is restored votes again.
     ResumeVoting(usize),
+    /// A node installs the latest configuration of a flush, which begins if it has not yet.
+    InstallFlush(usize),
+    /// A replica reports its highest ballot for the pending flush.
+    ReportBallot(usize),
+    /// A replica has the configuration forget the flush.
+    ForgetFlush(usize),
 }
 
 impl World {
@@ -82,6 +89,7 @@ impl World {
         self.add_gc_steps(&mut steps);
         self.add_file_loss_steps(&mut steps);
         self.add_voter_change_steps(&mut steps);
+        self.add_flush_steps(&mut steps);
         self.add_delivery_steps(&mut steps);
         steps.extend((0..self.nodes.len()).filter(|n| !self.nodes[*n].unsynced.is_empty()).map(Step::Sync));
         steps.extend((0..self.clients.len()).filter(|client| self.can_call(*client)).map(Step::Call));
@@ -156,7 +164,8 @@ impl World {
 
     fn can_call(&self, client: usize) -> bool {
         let progress = self.clients[client];
-        !progress.is_waiting && progress.requested < self.scenario.clients[client].script.len()
+        let Client { script, waits_for_flush, .. } = &self.scenario.clients[client];
+        !progress.is_waiting && progress.requested < script.len() && (!waits_for_flush || self.flush.is_answered)
     }
 
     /// The world after a step, and after all that its node can then do without waiting.
@@ -193,6 +202,9 @@ impl World {
             | Step::DropTombstone(n)
             | Step::LoseFile(n)
             | Step::RestoreRow(_, n)
+            | Step::InstallFlush(n)
+            | Step::ReportBallot(n)
+            | Step::ForgetFlush(n)
             | Step::ResumeVoting(n) => n,
             Step::AdvanceGc => self.gc.next_replica(),
             Step::PublishEpoch | Step::BeginGc(_) => 0,
@@ -260,6 +272,9 @@ impl World {
             Step::LoseFile(n) => self.lose_file(n),
             Step::RestoreRow(from, to) => self.restore_row(from, to),
             Step::ResumeVoting(n) => self.vote_again(n),
+            Step::InstallFlush(n) => self.install_flush(n),
+            Step::ReportBallot(n) => self.report_ballot(n),
+            Step::ForgetFlush(_) => self.forget_flush(),
         }
     }
 

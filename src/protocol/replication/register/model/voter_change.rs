@@ -78,7 +78,8 @@ fn swap_quorums(proposer: &mut Proposer, electors: Arc<ReplicaSet>) -> Option<Ar
 
 /// The old and the new voters of an epoch. They differ only in the joint one.
 fn voters(scenario: &Scenario, epoch: u8) -> Voters {
-    let (before, after) = (NodeSet::first(scenario.voters), scenario.voters_after.unwrap_or_default());
+    let before = NodeSet::first(scenario.voters);
+    let after = scenario.voters_after.unwrap_or(before);
     let (old, new) = match epoch {
         OLD_EPOCH => (before, before),
         JOINT_EPOCH => (before, after),

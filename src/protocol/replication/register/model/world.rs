@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::fingerprint::Fingerprint;
+use super::flush::{self, FlushProgress};
 use super::gc::GcPhase;
 use super::lost_file::LostFile;
 use super::messages::Packet;
@@ -50,6 +51,7 @@ pub(super) struct World {
     pub(super) compared: Vec<NodeSet>,
     /// The progress of the garbage collection of tombstones.
     pub(super) gc: GcPhase,
+    pub(super) flush: FlushProgress,
     /// For each node, `Some` while it has lost its shard's file.
     pub(super) lost_files: Vec<Option<LostFile>>,
 }
@@ -76,6 +78,7 @@ impl World {
             latest_epoch: OLD_EPOCH,
             compared: vec![NodeSet::NONE; scenario.nodes()],
             gc: GcPhase::Idle,
+            flush: FlushProgress::default(),
             lost_files: vec![None; scenario.nodes()],
             scenario: scenario.clone(),
         }
@@ -91,6 +94,7 @@ impl World {
         let network = self.network.iter().fold(0_u128, |sum, packet| sum.wrapping_add(packet.fingerprint));
         (network, &self.clients, self.budget, self.latest_epoch).hash(&mut hasher);
         (&self.compared, &self.gc, &self.lost_files).hash(&mut hasher);
+        (&self.flush.reports, flush::version_in(self.flush.latest.as_deref())).hash(&mut hasher);
         self.oracle.hash(&mut hasher);
         hasher.finish_u128()
     }

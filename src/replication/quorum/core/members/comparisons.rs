@@ -146,7 +146,7 @@ impl Members {
     /// Records in the node header that this node is caught up, if it is and the header may not say so yet. A restart relies
     /// on that.
     fn record_caught_up(&mut self, files: &mut Files) {
-        let epoch = self.membership().epoch();
+        let epoch = self.membership().placement_epoch();
         let is_voter = self.me.is_some_and(|me| self.membership().is_voter(me));
         if is_voter
             && !self.handles.copies.has_incomplete_shards()

@@ -219,8 +219,9 @@ impl Members {
             self.membership().voters().find(|voter| voter.node == self.config.node && voter.slot_index() != me)
         else {
             // The other voters can finish the change without this one.
-            let is_new_voter =
-                self.caught_up_epoch == Some(NO_EPOCH) && self.epoch() > FIRST_EPOCH && self.membership().is_voter(me);
+            let is_new_voter = self.caught_up_epoch == Some(NO_EPOCH)
+                && self.membership().placement_epoch() > FIRST_EPOCH
+                && self.membership().is_voter(me);
             return (is_new_voter && self.has_to_compare()).then(|| {
                 "this node's disk is new, and still copies the shards; `outrigger status` shows how far it is"
                     .to_owned()

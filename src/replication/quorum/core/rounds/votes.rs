@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 
 use super::Rounds;
 use crate::clock::Now;
+use crate::cluster::flushes::Flushes;
 use crate::replication::quorum::core::effect::{Effect, JournalledWrite};
 use crate::replication::quorum::core::files::Files;
 use crate::replication::register::{
@@ -199,6 +200,10 @@ impl Rounds {
         let lead_nanos = i64::try_from(ceiling_lead.as_nanos()).unwrap_or(i64::MAX);
         let is_from_wrong_clock = self.acceptor.is_too_far_ahead(Ballot(ceiling.0.saturating_sub(lead_nanos)), now);
         (!is_from_wrong_clock).then(|| self.acceptor.raise_floor(ceiling, now, Effect::Notify(done)))
+    }
+
+    pub(crate) fn refuse_flushed_ballots(&mut self, flushes: &Flushes) {
+        self.acceptor.refuse_flushed_ballots(flushes);
     }
 
     /// Refuses all ballots of the shard up to `floor`. Returns false if it cannot.

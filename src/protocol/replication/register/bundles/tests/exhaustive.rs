@@ -658,6 +658,7 @@ impl Writers for (&Scenario, State) {
             local_write: node.outbox.get(address).cloned(),
             epoch: 1,
             time: self.1.world.now.wall,
+            flush_version: crate::types::Ballot::ZERO,
         });
         views.collect()
     }

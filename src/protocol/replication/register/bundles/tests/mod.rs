@@ -10,6 +10,7 @@
 //!                 scripted                  particular orders             contention   progress of competing writers
 //!                 yielding                  rounds that would need too many keys
 //!                 withheld                  values that are gone before they are loaded
+//!                 flush                     transactions in flight at a flush
 //! ```
 
 mod bank;
@@ -17,6 +18,7 @@ mod changes;
 mod contention;
 mod driver;
 mod exhaustive;
+mod flush;
 mod gc;
 mod learners;
 mod messages;

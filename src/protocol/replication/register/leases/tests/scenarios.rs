@@ -17,6 +17,7 @@ const ONE: LeaseScenario = LeaseScenario {
     reached: (0b111, 0b111),
     reads: &[(0, 0), (0, 0)],
     writes: &[&[0]],
+    flushed_on: 0,
     times: &[HALF, HALF, HALF],
     mishaps: &[],
     running_clocks: (true, true),
@@ -140,6 +141,30 @@ fn voters_may_change() {
             ..THREE
         },
         &[HandoverWhileTermRuns, LeasesKeptAcrossEpochs],
+    );
+}
+
+#[test]
+fn no_lease_outlasts_a_flush() {
+    holds_but_for(
+        LeaseScenario {
+            name: "a flush, a restart",
+            flushed_on: 0b1,
+            mishaps: &[ReplicaRestarts],
+            times: &[HALF, HALF],
+            ..ONE
+        },
+        &[
+            ReportWhileTermRuns,
+            GrantWhileFlushIsPending,
+            RenewalForOlderEpoch,
+            LeasesKeptAcrossEpochs,
+            NoWaitAfterRestart,
+        ],
+    );
+    holds_but_for(
+        LeaseScenario { name: "a flush that one of three misses", flushed_on: 0b101, ..THREE },
+        &[ReportWhileTermRuns],
     );
 }
 

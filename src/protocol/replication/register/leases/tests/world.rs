@@ -17,6 +17,8 @@ use crate::replication::register::tests::{Voters, nodes};
 use crate::replication::register::{Acceptor, AcceptorConfig, Address, Bundle, Restored};
 
 const KEYS: usize = 2;
+/// The epoch in which a flush is pending. In the next it is in force.
+const PENDING_EPOCH: u8 = 2;
 /// More states than any scenario has.
 const STATES_MAX: usize = 1_000_000;
 
@@ -47,6 +49,10 @@ pub(super) enum LeaseFault {
     LeasesKeptAcrossEpochs,
     FrozenClock,
     TooMuchDrift,
+    /// Rule 31: a replica reports for a flush before its terms have ended.
+    ReportWhileTermRuns,
+    /// Rule 31: leases are granted in the epoch in which a flush is pending.
+    GrantWhileFlushIsPending,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,6 +77,9 @@ pub(super) struct LeaseScenario {
     pub(super) reads: &'static [(usize, usize)],
     /// In order, each with its keys.
     pub(super) writes: &'static [&'static [usize]],
+    /// Unless this is zero, the only write is a flush (rule 31), which recalls nothing. These replicas install its epochs, and the others
+    /// never hear of it.
+    pub(super) flushed_on: u8,
     /// The steps in which time passes, by the replicas' clocks.
     pub(super) times: &'static [Duration],
     /// Each may happen once.
@@ -94,6 +103,10 @@ enum LeaseStep {
     },
     /// A replica stores what is chosen.
     Repair {
+        replica: usize,
+    },
+    /// A replica reports for the pending flush.
+    Report {
         replica: usize,
     },
     TimePasses,
@@ -143,7 +156,7 @@ impl Hash for HoldingNode {
 struct ScenarioProgress {
     reads: usize,
     chosen_writes: usize,
-    /// The replicas that have voted for the next write in this epoch.
+    /// The replicas that have voted for the next write in this epoch, or reported for the flush.
     voted: u8,
     times: usize,
     /// A bit for each that has happened.
@@ -219,7 +232,36 @@ impl<'a> LeaseWorld<'a> {
         self.scenario.mishaps.contains(&mishap) && self.done.mishaps & (1 << mishap as u8) == 0
     }
 
+    fn is_flush_pending(&self) -> bool {
+        self.scenario.flushed_on != 0 && self.voters.epoch == PENDING_EPOCH
+    }
+
+    /// The latest epoch, if it has leases.
+    fn latest_lease_epoch(&self) -> Option<(u64, ReplicaLookup)> {
+        lease_epoch(self.voters).filter(|_| !self.is_flush_pending() || self.has(LeaseFault::GrantWhileFlushIsPending))
+    }
+
+    fn may_report(&self, replica: usize) -> bool {
+        let have_terms_ended = self.now() >= self.replicas[replica].grantor.terms_end(None);
+        self.is_flush_pending()
+            && self.is_running(replica)
+            && (have_terms_ended || self.has(LeaseFault::ReportWhileTermRuns))
+    }
+
+    /// The flush takes effect as its epoch begins. Replicas then see its version in their rows.
+    fn advance_flush(&mut self) {
+        if self.is_flush_pending() {
+            (self.done.chosen_writes, self.done.voted) = (1, 0);
+            nodes(self.scenario.flushed_on).for_each(|replica| self.repair(replica));
+        }
+        self.voters.epoch += 1;
+    }
+
     fn may_change_epoch(&self) -> bool {
+        if self.scenario.flushed_on != 0 {
+            return self.voters.epoch < PENDING_EPOCH
+                || self.voters.quorums().is_met(|n| self.done.voted & (1 << n) != 0);
+        }
         let has_handed_over = |n: &usize| {
             self.is_running(*n)
                 && (self.has(LeaseFault::HandoverWhileTermRuns)
@@ -239,8 +281,10 @@ impl<'a> LeaseWorld<'a> {
         if let Some((_, key)) = scenario.reads.get(done.reads) {
             steps.extend(self.versions(*key).map(|version| LeaseStep::Read { version }));
         }
+        let reporters = nodes(scenario.flushed_on & !done.voted).filter(|n| self.may_report(*n));
+        steps.extend(reporters.map(|replica| LeaseStep::Report { replica }));
         // After the last write, a row would only repeat what the votes say.
-        if done.chosen_writes < scenario.writes.len() {
+        if done.chosen_writes < scenario.writes.len() && scenario.flushed_on == 0 {
             for replica in
                 nodes(scenario.reached.1 & !done.voted).filter(|n| self.voters.has(*n) && self.is_running(*n))
             {
@@ -285,6 +329,8 @@ impl<'a> LeaseWorld<'a> {
                 self.replicas.iter_mut().for_each(|node| Rc::make_mut(node).grantor.on_slow_tick(now));
             }
             LeaseStep::Suffer(mishap) => self.suffer(mishap),
+            LeaseStep::Report { replica } => self.done.voted |= 1 << replica,
+            LeaseStep::NextEpoch if self.scenario.flushed_on != 0 => self.advance_flush(),
             LeaseStep::NextEpoch => {
                 self.voters =
                     Voters { epoch: self.voters.epoch + 1, old: self.voters.new, new: self.scenario.voters.1 };
@@ -294,13 +340,14 @@ impl<'a> LeaseWorld<'a> {
                 }
             }
             LeaseStep::HolderLearnsEpoch => {
+                let epoch = self.latest_lease_epoch();
                 let (keeps_leases, node) =
                     (self.has(LeaseFault::LeasesKeptAcrossEpochs), Rc::make_mut(&mut self.holders[0]));
                 node.epoch = self.voters.epoch;
                 if keeps_leases {
-                    node.holder.epoch = lease_epoch(self.voters);
+                    node.holder.epoch = epoch;
                 } else {
-                    node.holder.set_epoch(lease_epoch(self.voters), AMPLE_BYTES);
+                    node.holder.set_epoch(epoch, AMPLE_BYTES);
                 }
             }
         }
@@ -351,8 +398,11 @@ impl<'a> LeaseWorld<'a> {
 
     fn on_request(&mut self, replica: usize, from: (usize, HolderId), request: LeaseRequest) -> Option<LeaseMessage> {
         let (now, fault) = (self.now(), self.scenario.fault);
+        let misses_flush = self.scenario.flushed_on != 0 && self.scenario.flushed_on & (1 << replica) == 0;
+        let own_epoch = if misses_flush { 1 } else { self.voters.epoch.into() };
+        let has_leases = misses_flush || self.latest_lease_epoch().is_some();
         let GrantingNode { grantor, acceptor, rows, .. } = Rc::make_mut(&mut self.replicas[replica]);
-        let (mut epoch, mut hidden) = ((!self.voters.is_joint()).then_some(self.voters.epoch.into()), BTreeMap::new());
+        let (mut epoch, mut hidden) = (has_leases.then_some(own_epoch), BTreeMap::new());
         match fault {
             Some(LeaseFault::RenewalForOlderEpoch) => epoch = Some(request.epoch),
             Some(LeaseFault::GrantDuringRecall) => hidden = std::mem::take(&mut grantor.recalled),
@@ -362,7 +412,7 @@ impl<'a> LeaseWorld<'a> {
         let row_of = |key: &Key| Some(stored(rows[key.as_str().parse::<usize>().unwrap()]));
         let vouch = |check: &Check| match fault {
             Some(LeaseFault::GrantWithoutVouching) => CheckAnswer::VouchesExcept(Vec::new()),
-            _ => acceptor.on_check(check, self.voters.epoch.into(), row_of),
+            _ => acceptor.on_check(check, own_epoch, row_of),
         };
         let answer = grantor.on_request(now, from, request, epoch, vouch);
         grantor.recalled.append(&mut hidden);
@@ -437,7 +487,7 @@ impl<'a> LeaseWorld<'a> {
     /// Replica 0 and holder 0 are the ones that suffer.
     fn suffer(&mut self, mishap: Mishap) {
         self.done.mishaps |= 1 << mishap as u8;
-        let (now, epoch, has) = (self.now(), lease_epoch(self.voters), |fault| self.scenario.fault == Some(fault));
+        let (now, epoch, has) = (self.now(), self.latest_lease_epoch(), |fault| self.scenario.fault == Some(fault));
         let (replica, node) = (Rc::make_mut(&mut self.replicas[0]), Rc::make_mut(&mut self.holders[0]));
         match mishap {
             Mishap::ReplicaRestarts => {
