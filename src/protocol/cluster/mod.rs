@@ -7,7 +7,8 @@
 //!   change       the steps from one epoch to the next
 //!   observers    members without a vote, which come and go
 //!   recovery     a change of voters without disks that are lost for good
-//!   flushes      the epochs by which all keys of a shard are deleted
+//!   flushes      the shards whose keys are all deleted, and up to which version
+//!   flush_steps  the epochs that a flush takes
 //!   founding     whether the initial voters, all on new disks, found a new cluster
 //!   identity     whether two nodes belong to the same founding
 //!   wanted       the changes that make the voters match the pods of a StatefulSet
@@ -20,6 +21,7 @@
 //! ```
 
 pub mod change;
+mod flush_steps;
 pub mod flushes;
 pub mod founding;
 pub mod hello;

@@ -1,4 +1,4 @@
-//! What a proposer and an acceptor do for a flush (rule 31 of docs/protocol.md). `cluster/flushes.rs` has its steps.
+//! What a proposer and an acceptor do for a flush (rule 31 of docs/protocol.md). `cluster/flush_steps.rs` has its steps.
 
 use std::collections::BTreeMap;
 

@@ -12,7 +12,7 @@ use futures_util::stream::{self, StreamExt as _};
 use super::collect::collect_shard;
 use super::groups::{delete_group, sleep_unless_disk_is_tight, split_into_groups};
 use super::homes::Homes;
-use crate::cluster::flushes::Flush;
+use crate::cluster::flushes::FlushInForce;
 use crate::cluster::membership::Membership;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::voters::register::update_membership;
@@ -33,7 +33,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Sweeps the shards that this node replicates, until the driver ends.
 pub(in crate::replication::quorum) async fn sweep_flushed(handles: Handles) {
     let (handles, mut changes) = (&handles, handles.membership.subscribe());
-    let own_flushes = |membership: &Membership| -> Vec<(ShardId, Flush)> {
+    let own_flushes = |membership: &Membership| -> Vec<(ShardId, FlushInForce)> {
         let is_own = |shard| handles.own_slot().is_some_and(|me| membership.is_replica(shard, me));
         let own = membership.flushes().in_force().iter().filter(|(shard, _)| is_own(shard));
         own.map(|(shard, flush)| (shard.clone(), flush.clone())).collect()
@@ -43,7 +43,7 @@ pub(in crate::replication::quorum) async fn sweep_flushed(handles: Handles) {
         else {
             return;
         };
-        let sweep = |(shard, flush): (ShardId, Flush)| async move {
+        let sweep = |(shard, flush): (ShardId, FlushInForce)| async move {
             if let Err(error) = sweep_shard(handles, &shard, &flush).await {
                 tracing::debug!(%shard, %error, "flushed values are deleted later");
             }
@@ -53,7 +53,7 @@ pub(in crate::replication::quorum) async fn sweep_flushed(handles: Handles) {
     }
 }
 
-async fn sweep_shard(handles: &Handles, shard: &ShardId, flush: &Flush) -> Result<(), HelperError> {
+async fn sweep_shard(handles: &Handles, shard: &ShardId, flush: &FlushInForce) -> Result<(), HelperError> {
     let copy = handles.store.get(shard).await?;
     // Under such a floor this copy has every flushed value that is left, and none is proposed above it.
     let has_floor = copy.gc_floor() > flush.version;
