@@ -10,8 +10,8 @@ use super::output;
 
 /// Delete all keys of a shard; prints how many there were
 ///
-/// Each key is deleted like any other, through the quorum. All keys that existed at the start are gone at the end; keys written meanwhile
-/// may stay. The node goes on if this command is interrupted. After an error, run it again to delete the rest.
+/// A large shard of a cluster is flushed in one step. Otherwise each key is deleted like any other, and keys written meanwhile may stay.
+/// All keys that existed at the start are gone at the end. The node goes on if this command is interrupted. After an error, run it again to delete the rest.
 /// The shard is then no longer listed, and its file shrinks once the
 /// tombstones are garbage-collected (store.tombstone_grace).
 #[derive(Debug, Args)]

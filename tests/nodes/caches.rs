@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use outrigger::client::Client;
+use outrigger::client::{Client, Mirror};
 use rand::prelude::*;
 use rustix::process::Signal;
 use tokio::io::AsyncWriteExt;
@@ -328,11 +328,20 @@ async fn a_large_shard_is_flushed_in_one_step_except_on_a_single_node() {
         for set in 0..50 {
             assert_eq!(redis.ask(&format!("MSET{}", pairs(set).collect::<String>())).await, ["OK"]);
         }
+        let http = Client::builder(node.socket()).shard("acme", "cache").unwrap().build();
+        let (mut watch, mut mirror) = (http.watch("k7.", None).await.unwrap(), Mirror::default());
+        let mut follow_until = async |rows| {
+            while mirror.rows().len() != rows {
+                mirror.apply(watch.next().await.unwrap());
+            }
+        };
+        follow_until(100).await;
         // The second one finds nothing to flush.
         for _ in 0..2 {
             assert_eq!(redis.ask("FLUSHDB").await, ["OK"]);
         }
         assert_eq!(redis.ask("DBSIZE").await, ["0"]);
-        assert_eq!(Client::builder(node.socket()).build().cluster().await.unwrap().epoch, epoch);
+        follow_until(0).await;
+        assert_eq!(http.cluster().await.unwrap().epoch, epoch);
     }
 }

@@ -25,7 +25,7 @@ pub const WATCH_SILENCE_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// Discard all earlier events: all current rows follow, up to [`Change::SnapshotEnd`]. This is the first event, unless
-    /// the watch resumes an earlier one. It also comes after a reconnection that took too long to resume.
+    /// the watch resumes an earlier one. It also comes after a flush, and after a reconnection that took too long to resume.
     Snapshot,
     /// The snapshot is complete. What comes after it has happened since.
     SnapshotEnd,

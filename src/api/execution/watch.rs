@@ -82,6 +82,8 @@ enum WatchStage {
         began: Arc<Mutex<EventId>>,
     },
     Live,
+    /// Ended by [`WatchEnd::Lost`].
+    Lost,
     Over,
 }
 
@@ -136,15 +138,21 @@ impl Watching {
 
     /// Waits for the next events, at least one. An error ends the watch, and `None` follows it.
     pub async fn next(&mut self) -> Option<Result<Vec<WatchEvent>, ApiError>> {
-        let result = match &mut self.stage {
-            WatchStage::Over => return None,
-            WatchStage::Live => self.live().await,
-            WatchStage::Snapshot { .. } => self.next_snapshot_chunk().await,
-        };
-        if result.is_err() {
-            self.stage = WatchStage::Over;
-        }
-        Some(result)
+        Some(match self.stage {
+            WatchStage::Lost | WatchStage::Over => return None,
+            WatchStage::Live => self.live().await.map_err(|end| {
+                self.stage = if end == WatchEnd::Lost { WatchStage::Lost } else { WatchStage::Over };
+                end.into()
+            }),
+            WatchStage::Snapshot { .. } => {
+                self.next_snapshot_chunk().await.inspect_err(|_| self.stage = WatchStage::Over)
+            }
+        })
+    }
+
+    /// Whether the watch has ended only because rows have changed without events, as by a flush. A new snapshot makes up for that.
+    pub(crate) fn needs_new_snapshot(&self) -> bool {
+        matches!(self.stage, WatchStage::Lost)
     }
 
     /// The next chunk of the snapshot. After its end, the watch goes on to live changes.
@@ -170,7 +178,7 @@ impl Watching {
     }
 
     /// Waits for the next changes, or returns a heartbeat.
-    async fn live(&self) -> Result<Vec<WatchEvent>, ApiError> {
+    async fn live(&self) -> Result<Vec<WatchEvent>, WatchEnd> {
         loop {
             let is_idle = tokio::time::timeout(HEARTBEAT, self.watch.changed()).await.is_err();
             let taken = self.watch.take(PORTION_EVENTS_MAX, PORTION_BYTES_SOFT_MAX)?;

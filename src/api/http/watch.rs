@@ -89,7 +89,7 @@ pub(super) async fn handle(caller: Caller, request: Request) -> Result<Response,
         }
         None => starting.await?,
     };
-    let state = EventStream { watching, caller, shard };
+    let state = EventStream { watching, caller, shard, prefix: options.prefix };
     let batches = futures_util::stream::unfold(Some(state), |state| async { state?.next_chunks().await });
     let chunks = batches.flat_map(futures_util::stream::iter).then(WatchChunk::encoded);
     let headers = [(CONTENT_TYPE, EVENT_STREAM), (CACHE_CONTROL, "no-store")];
@@ -101,15 +101,15 @@ struct EventStream {
     watching: Watching,
     caller: Caller,
     shard: ShardId,
+    prefix: String,
 }
 
 impl EventStream {
     /// Waits for the next events. Returns their chunks, and the state after them unless they end the stream with an error. `None` if the
     /// client has disconnected, or the watch has ended.
     async fn next_chunks(mut self) -> Option<(Vec<WatchChunk>, Option<Self>)> {
-        let Ok(Some(events)) = self.caller.client_probe().unless_disconnected(self.watching.next()).await else {
-            return None;
-        };
+        let client = self.caller.clone();
+        let Ok(Some(events)) = client.client_probe().unless_disconnected(self.next_events()).await else { return None };
         let events = match events {
             Ok(events) => authorize_and_convert(events, &self.caller, &self.shard).await,
             Err(error) => Err(error),
@@ -118,6 +118,19 @@ impl EventStream {
             Ok(events) => (encode_events(events, self.caller.clock_offset()), Some(self)),
             Err(error) => (vec![WatchChunk::Text(error_event(&error))], None),
         })
+    }
+
+    /// [`Watching::next`], but the stream goes on with a new snapshot where that is all that the client needs.
+    async fn next_events(&mut self) -> Option<Result<Vec<WatchEvent>, ApiError>> {
+        let events = self.watching.next().await;
+        if !self.watching.needs_new_snapshot() {
+            return events;
+        }
+        match Box::pin(self.caller.watch(&self.shard, &self.prefix, None)).await {
+            Ok(watching) => self.watching = watching,
+            Err(error) => return Some(Err(error)),
+        }
+        self.watching.next().await
     }
 }
 
