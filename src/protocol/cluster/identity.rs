@@ -90,9 +90,9 @@ impl IdentifiedHello {
 
     /// Whether the sender is a single first voter, while a voter that [`check_founding`] has refused counts it among its own. It has then
     /// lost its disk, and founded a second cluster beside the one that it had grown into.
-    pub fn has_split_from(&self, placement_epoch: u64, refused: &Self) -> bool {
-        let Hello { node, voters, .. } = &self.hello;
-        let is_single_first_voter = self.is_running_voter() && placement_epoch == FIRST_EPOCH && voters.len() == 1;
+    pub fn has_split_from(&self, refused: &Self) -> bool {
+        let Hello { node, epoch, voters, .. } = &self.hello;
+        let is_single_first_voter = self.is_running_voter() && *epoch == FIRST_EPOCH && voters.len() == 1;
         is_single_first_voter && refused.is_running_voter() && refused.hello.voters.contains(node)
     }
 
@@ -314,12 +314,7 @@ mod tests {
         for (own, other) in [(1, 1), (1, 3), (3, 1), (3, 3), (3, 5)] {
             for_each_pair(&contacts(1, own, true), &contacts(2, other, true), |one, peer| {
                 let both_vote = one.membership.has_vote(&one.name) && peer.membership.has_vote(&peer.name);
-                let ours = one.hello(peer);
-                assert_eq!(
-                    ours.has_split_from(ours.hello.epoch, &peer.hello(one)),
-                    own == 1 && both_vote,
-                    "{one:?} {peer:?}"
-                );
+                assert_eq!(one.hello(peer).has_split_from(&peer.hello(one)), own == 1 && both_vote, "{one:?} {peer:?}");
             });
         }
     }

@@ -39,7 +39,13 @@ impl HandshakeState {
         theirs: &IdentifiedHello,
     ) -> Result<FoundingMatch, FoundingMismatch> {
         let checked = check_founding(&self.local.membership, ours, theirs);
-        if checked.is_err() && ours.has_split_from(self.local.membership.placement_epoch(), theirs) {
+        let has_split = || {
+            // Flushes raise the epoch of a cluster that has never had another voter.
+            let mut ours = ours.clone();
+            ours.hello.epoch = self.local.membership.placement_epoch();
+            ours.has_split_from(theirs)
+        };
+        if checked.is_err() && has_split() {
             let (us, voter) = (&ours.hello.node, &theirs.hello.node);
             self.reported_data_loss.get_or_insert_with(|| {
                 format!(
