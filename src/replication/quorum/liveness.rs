@@ -7,11 +7,13 @@
 //! - A peer is *unfit* for a fixed time after it has said that it cannot serve, or has broken a call off.
 
 use std::collections::BTreeSet;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::time::Sleep;
 
 use super::calls::{AnswerParts, PeerCaller};
 use crate::cluster::membership::{Member, Membership};
@@ -68,14 +70,17 @@ impl Liveness {
         payload: &[u8],
     ) -> Result<WatchedCall, NoAnswer> {
         let opened = self.caller.call(node, message, payload);
-        let parts = self.unless_silent(node, patience, opened).await?.map_err(|_| NoAnswer::Ended)?;
-        Ok(WatchedCall { liveness: Arc::clone(self), node: node.clone(), patience, parts })
+        let mut silence = Silence::new(patience);
+        let parts = self.unless_silent(node, &mut silence, opened).await?.map_err(|_| NoAnswer::Ended)?;
+        Ok(WatchedCall { liveness: Arc::clone(self), node: node.clone(), silence, parts })
     }
 
     /// Whether the peer answers a ping within the `patience`, or without one, before its connection ends.
     pub(crate) async fn answers_ping(self: &Arc<Self>, node: &NodeId, patience: Option<Patience>) -> bool {
         match patience {
-            Some(patience) => self.unless_silent(node, patience, self.caller.ping(node)).await == Ok(true),
+            Some(patience) => {
+                self.unless_silent(node, &mut Silence::new(patience), self.caller.ping(node)).await == Ok(true)
+            }
             None => self.caller.ping(node).await,
         }
     }
@@ -131,27 +136,23 @@ impl Liveness {
     }
 
     /// Waits for as long as the node may say nothing, and judges nothing.
-    pub(crate) async fn outwait(&self, node: &NodeId, Patience { heartbeat, missed_max }: Patience) {
-        // Heartbeats are counted, not time, so that a pause of this node is not blamed on the other.
-        for _ in 1..missed_max {
-            tokio::time::sleep(heartbeat).await;
-        }
-        tokio::time::sleep(heartbeat + 2 * self.round_trip(node).unwrap_or_default()).await;
+    pub(crate) async fn outwait(&self, node: &NodeId, patience: Patience) {
+        Silence::new(patience).outlast_patience(|| self.round_trip(node)).await;
     }
 
     async fn unless_silent<T>(
         self: &Arc<Self>,
         node: &NodeId,
-        patience: Patience,
+        silence: &mut Silence,
         awaited: impl Future<Output = T>,
     ) -> Result<T, NoAnswer> {
-        tokio::select! {
+        let output = tokio::select! {
             biased;
-            output = awaited => return Ok(output),
-            () = self.outwait(node, patience) => {}
-        }
-        self.on_silent(node);
-        Err(NoAnswer::Silent)
+            output = awaited => Ok(output),
+            () = silence.outlast_patience(|| self.round_trip(node)) => Err(NoAnswer::Silent),
+        };
+        *silence = Silence::new(silence.patience);
+        output.inspect_err(|_| self.on_silent(node))
     }
 
     fn avoid_until(self: &Arc<Self>, node: &NodeId, fault: PeerFault, end: impl Future + Send + 'static) {
@@ -165,23 +166,47 @@ impl Liveness {
     }
 }
 
+/// The time for which a peer has said nothing. Heartbeats are counted, not time, so that a pause of this node is not blamed on the other.
+struct Silence {
+    patience: Patience,
+    missed: u32,
+    next_heartbeat: Option<Pin<Box<Sleep>>>,
+}
+
+impl Silence {
+    fn new(patience: Patience) -> Self {
+        Self { patience, missed: 0, next_heartbeat: None }
+    }
+
+    /// Returns once the patience is used up. If it is cancelled, the next wait goes on where this one was.
+    async fn outlast_patience(&mut self, round_trip: impl Fn() -> Option<Duration>) {
+        let Patience { heartbeat, missed_max } = self.patience;
+        while self.missed < missed_max {
+            let transit =
+                if self.missed + 1 == missed_max { 2 * round_trip().unwrap_or_default() } else { Duration::ZERO };
+            self.next_heartbeat.get_or_insert_with(|| Box::pin(tokio::time::sleep(heartbeat + transit))).await;
+            (self.missed, self.next_heartbeat) = (self.missed + 1, None);
+        }
+    }
+}
+
 /// A call whose peer is judged by how promptly it answers. Dropping it ends the call.
 pub(crate) struct WatchedCall {
     liveness: Arc<Liveness>,
     node: NodeId,
-    patience: Patience,
+    silence: Silence,
     parts: AnswerParts,
 }
 
 impl WatchedCall {
-    /// The next part of the answer. Cancel-safe.
+    /// The next part of the answer. Cancel-safe, and a wait that was cancelled still counts against the peer.
     pub(crate) async fn next(&mut self) -> Result<Bytes, NoAnswer> {
-        let part = self.liveness.unless_silent(&self.node, self.patience, self.parts.recv()).await?;
+        let part = self.liveness.unless_silent(&self.node, &mut self.silence, self.parts.recv()).await?;
         part.and_then(Result::ok).ok_or(NoAnswer::Ended)
     }
 
     pub(crate) fn set_patience(&mut self, patience: Patience) {
-        self.patience = patience;
+        self.silence = Silence::new(patience);
     }
 
     pub(crate) fn node(&self) -> &NodeId {

@@ -75,7 +75,7 @@ const COSTS: [Episode; 38] = [
     ("an outage leaves leased keys readable", outage::leased_keys_are_answered),
 ];
 
-const COSTS_WITH_COPIES: [Episode; 10] = [
+const COSTS_WITH_COPIES: [Episode; 11] = [
     ("with copies, every write takes two round trips", writes::take_two_round_trips),
     ("with copies, every write takes two syncs", copies::writes_take_two_syncs),
     ("with copies, a voter's write of a hot key takes two round trips", copies::voters_learn_early),
@@ -86,6 +86,7 @@ const COSTS_WITH_COPIES: [Episode; 10] = [
     ("with copies, a mass expiry is told in time", garbage::expiry_is_told_in_time),
     ("with copies, a flush hides all keys at once", flushes::hide_all_keys_at_once),
     ("with copies, a write that has failed holds nothing up", copies::failed_writes_are_dropped),
+    ("with copies, an old receipt prolongs no wait", outage::old_receipt_prolongs_no_wait),
 ];
 
 const COSTS_WITH_FIVE_VOTERS: [Episode; 1] =

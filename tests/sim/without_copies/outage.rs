@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::{OTHER_POD, POD, VOTERS, check, expect, set_links};
+use super::{OTHER_POD, POD, VOTERS, ask, check, expect, set_links};
 use crate::counters::{self, BY_FALLBACK, REFUSED};
 use crate::network::IDLE_LIMIT;
 use crate::pods::Pods;
 use crate::redis::Said;
 use crate::story;
+
+const PATIENCE: Duration = Duration::from_millis(200);
+const COUNT: &str = "INCR rate\r\nEXPIRE rate 60";
 
 pub(super) fn leased_keys_are_answered(world: &mut Pods) {
     let (mut voter, mut pod) = (world.connect(0), world.connect(POD));
@@ -38,13 +41,12 @@ pub(super) fn leased_keys_are_answered(world: &mut Pods) {
 
 /// The next home has not noticed the death yet, and may lack the last write. It must not wait for the dead one's lease.
 pub(super) fn dead_home_is_waited_for_once(world: &mut Pods) {
-    const PATIENCE: Duration = Duration::from_millis(200);
     for voter in (0..VOTERS).cycle().take(2 * VOTERS) {
         set_links(world, Duration::from_millis(2));
         let mut clients = [POD, OTHER_POD].map(|pod| world.connect(pod));
         for is_fatal in [false, false, false, true] {
             let began = story::now();
-            clients.iter().for_each(|client| client.send("INCR rate\r\nEXPIRE rate 60"));
+            clients.iter().for_each(|client| client.send(COUNT));
             if is_fatal {
                 let moment = Duration::from_millis(world.random.random_range(0..20));
                 world.pass(moment);
@@ -59,5 +61,36 @@ pub(super) fn dead_home_is_waited_for_once(world: &mut Pods) {
         world.until_ready(world.pods.len());
         // The pods give up their old connections, and dial anew.
         world.pass(2 * IDLE_LIMIT);
+    }
+}
+
+/// The home dies when a pod's write is chosen, but not settled. The next home settles it, and so the pod's copy gets the old receipt while
+/// the pod's next command is still waiting for the dead one. That is no sign of life.
+pub(super) fn old_receipt_prolongs_no_wait(world: &mut Pods) {
+    for voter in 0..VOTERS {
+        for moment in (2..=16).step_by(2).map(Duration::from_millis) {
+            set_links(world, Duration::from_millis(2));
+            let [mut pod, mut other] = [POD, OTHER_POD].map(|pod| world.connect(pod));
+            for _ in 0..4 {
+                [&pod, &other].iter().for_each(|client| client.send(COUNT));
+                [&mut pod, &mut other].into_iter().for_each(|client| drop(world.hear(client, 2, "the counter")));
+            }
+            pod.send(COUNT);
+            world.pass(moment);
+            world.kill(voter);
+            other.send(COUNT);
+            world.pass(PATIENCE / 2);
+            let is_home = other.heard().is_empty();
+            if pod.heard().len() == 2 {
+                let took = ask(world, &mut pod, COUNT).0;
+                check(took < PATIENCE * 5 / 4, || format!("the counter took {took:?}"));
+            }
+            world.boot(voter);
+            world.until_ready(world.pods.len());
+            world.pass(2 * IDLE_LIMIT);
+            if !is_home {
+                break;
+            }
+        }
     }
 }

@@ -10,6 +10,7 @@
 //!
 //! The *origin* is the node that forwards, so here it is this node. An *outage* is a time in which it reaches no majority.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -336,6 +337,7 @@ impl Forwarder {
         let deadline = self.service.deadline(3 * self.service.config().timeout_max);
         // Set once the home has reported that the request is over, and only its receipt is still awaited.
         let mut is_receipt_due = false;
+        let mut receipt_overdue = pin!(peers.liveness().outwait(home, HOME_PATIENCE));
         while !deadline.left().is_zero() {
             tokio::select! {
                 biased;
@@ -355,7 +357,7 @@ impl Forwarder {
                     Some(BatchAnswer::Home(HomeAnswer::SeeReceipt)) => is_receipt_due = true,
                     Some(last) => return Ok(last),
                 },
-                () = peers.liveness().outwait(home, HOME_PATIENCE), if is_receipt_due => break,
+                () = &mut receipt_overdue, if is_receipt_due => break,
             }
         }
         if is_receipt_due { Ok(HomeAnswer::SeeReceipt.into()) } else { Err(NoAnswer::Ended) }
