@@ -57,7 +57,7 @@ pub use outrigger_protocol::store::{
     Item, PAGE_BYTES_MAX, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats, Stored, StoredRow, Tombstones, should_fetch,
     was_collected_by_peer,
 };
-pub(crate) use outrigger_protocol::store::{ShardFigures, is_flushed, recent};
+pub(crate) use outrigger_protocol::store::{ShardFigures, flushed_up_to, is_flushed, recent};
 pub use shard::applier::APPLIERS;
 pub use shard::backup::{COPY_FREE_BYTES_MIN, ShardCopy};
 pub(crate) use shard::bounded_rows::{BoundedRows, LargeValues};

@@ -108,8 +108,9 @@ impl EventStream {
     /// Waits for the next events. Returns their chunks, and the state after them unless they end the stream with an error. `None` if the
     /// client has disconnected, or the watch has ended.
     async fn next_chunks(mut self) -> Option<(Vec<WatchChunk>, Option<Self>)> {
-        let client = self.caller.clone();
-        let Ok(Some(events)) = client.client_probe().unless_disconnected(self.next_events()).await else { return None };
+        let Self { watching, caller, shard, prefix } = &mut self;
+        let next = next_events(watching, caller, shard, prefix);
+        let Ok(Some(events)) = caller.client_probe().unless_disconnected(next).await else { return None };
         let events = match events {
             Ok(events) => authorize_and_convert(events, &self.caller, &self.shard).await,
             Err(error) => Err(error),
@@ -119,19 +120,24 @@ impl EventStream {
             Err(error) => (vec![WatchChunk::Text(error_event(&error))], None),
         })
     }
+}
 
-    /// [`Watching::next`], but the stream goes on with a new snapshot where that is all that the client needs.
-    async fn next_events(&mut self) -> Option<Result<Vec<WatchEvent>, ApiError>> {
-        let events = self.watching.next().await;
-        if !self.watching.needs_new_snapshot() {
-            return events;
-        }
-        match Box::pin(self.caller.watch(&self.shard, &self.prefix, None)).await {
-            Ok(watching) => self.watching = watching,
-            Err(error) => return Some(Err(error)),
-        }
-        self.watching.next().await
+/// [`Watching::next`], but the stream goes on with a new snapshot where that is all that the client needs.
+async fn next_events(
+    watching: &mut Watching,
+    caller: &Caller,
+    shard: &ShardId,
+    prefix: &str,
+) -> Option<Result<Vec<WatchEvent>, ApiError>> {
+    let events = watching.next().await;
+    if !watching.needs_new_snapshot() {
+        return events;
     }
+    match Box::pin(caller.watch(shard, prefix, None)).await {
+        Ok(anew) => *watching = anew,
+        Err(error) => return Some(Err(error)),
+    }
+    watching.next().await
 }
 
 /// Checks that the client may still read the shard, as its token may have been revoked. Then converts the events' collections to JSON.

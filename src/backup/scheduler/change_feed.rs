@@ -18,7 +18,7 @@ use super::lease::FLUSH_KEY;
 use crate::backup::format::SavedRow;
 use crate::clock::ClockOffset;
 use crate::memory::MemoryBounds;
-use crate::store::{Frame, Store, Subscriber, is_flushed};
+use crate::store::{Frame, Store, Subscriber, flushed_up_to, is_flushed};
 use crate::types::{Ballot, Key, ShardId, Value};
 
 /// The approximate memory that a change takes in addition to its key and value.
@@ -111,7 +111,7 @@ impl BackupFeed {
         let Some(store) = self.store.upgrade() else { return false };
         let stored = store.committed_row_without_opening(shard, key).ok().flatten();
         stored.is_some_and(|stored| stored.ballot() > *ballot)
-            || (!key.is_internal() && is_flushed(*upd, store.flush_version(shard)))
+            || is_flushed(*upd, flushed_up_to(key, store.flush_version(shard)))
     }
 
     pub(super) fn open(&self) {

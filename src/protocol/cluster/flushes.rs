@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::quorums::{Quorums, pairs};
 use crate::clock::nanos;
+use crate::store::flushed_up_to;
 use crate::types::{Ballot, Key, ShardId};
 
 /// The most shards that have a flush in the configuration at once.
@@ -49,10 +50,9 @@ impl Flushes {
         &self.in_force
     }
 
-    /// The version up to which the key's values count as deleted. Zero without a flush, and for an internal key: a page goes once its
-    /// collection has, and a receipt has to outlast the flush.
+    /// The version up to which the key's values count as deleted. Zero without a flush.
     pub fn version_for(&self, shard: &ShardId, key: &Key) -> Ballot {
-        self.in_force.get(shard).filter(|_| !key.is_internal()).map_or(Ballot::ZERO, |flush| flush.version)
+        self.in_force.get(shard).map_or(Ballot::ZERO, |flush| flushed_up_to(key, flush.version))
     }
 }
 

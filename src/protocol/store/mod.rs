@@ -16,7 +16,7 @@ pub use rejection::Rejection;
 #[doc(hidden)]
 pub use rows::ShardFigures;
 pub use rows::{
-    Item, PAGE_BYTES_MAX, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats, Stored, StoredRow, Tombstones, is_flushed,
-    should_fetch, was_collected_by_peer,
+    Item, PAGE_BYTES_MAX, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats, Stored, StoredRow, Tombstones, flushed_up_to,
+    is_flushed, should_fetch, was_collected_by_peer,
 };
 pub use seen::RowState;

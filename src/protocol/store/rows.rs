@@ -66,6 +66,13 @@ impl Stored {
     }
 }
 
+/// The version up to which a flush of this `version` deletes the key's values. Zero for an internal key: a page goes once its collection
+/// has, and a receipt has to outlast the flush.
+#[must_use]
+pub fn flushed_up_to(key: &Key, version: Ballot) -> Ballot {
+    if key.is_internal() { Ballot::ZERO } else { version }
+}
+
 /// Whether the version `upd` is from before a flush of this version. Zero stands for no flush.
 #[must_use]
 pub fn is_flushed(upd: Ballot, flush: Ballot) -> bool {

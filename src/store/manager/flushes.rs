@@ -1,7 +1,7 @@
 //! Tells the shards of their flushes (`shard/flushed.rs`).
 
 use super::Store;
-use crate::store::Stored;
+use crate::store::{Stored, flushed_up_to};
 use crate::types::{Ballot, Key, ShardId};
 
 impl Store {
@@ -32,6 +32,6 @@ impl Store {
 
     /// [`Stored::after_flush`] for a row of that shard.
     pub(crate) fn after_flush(&self, id: &ShardId, key: &Key, stored: Stored) -> Stored {
-        if key.is_internal() { stored } else { stored.after_flush(self.flush_version(id)) }
+        stored.after_flush(flushed_up_to(key, self.flush_version(id)))
     }
 }

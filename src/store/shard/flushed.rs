@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use super::Shard;
 use crate::store::sqlite::queries::{self, FlushedValues};
 use crate::store::sqlite::schema;
-use crate::store::{Error, Stored};
+use crate::store::{Error, Stored, flushed_up_to};
 use crate::types::{Ballot, Key};
 
 impl Shard {
@@ -17,18 +17,13 @@ impl Shard {
         Ballot(self.state.flush_version.load(Ordering::SeqCst))
     }
 
-    /// The same for one key. A flush deletes no internal key.
-    pub(crate) fn flush_version_for(&self, key: &Key) -> Ballot {
-        if key.is_internal() { Ballot::ZERO } else { self.flush_version() }
-    }
-
     pub(in crate::store) fn set_flush_version(&self, version: Ballot) {
         self.state.flush_version.fetch_max(version.0, Ordering::SeqCst);
     }
 
     /// [`Stored::after_flush`] for a row of this shard.
     pub(crate) fn after_flush(&self, key: &Key, stored: Stored) -> Stored {
-        stored.after_flush(self.flush_version_for(key))
+        stored.after_flush(flushed_up_to(key, self.flush_version()))
     }
 
     /// Whether the file has flushed values, by its counts. Blocking.

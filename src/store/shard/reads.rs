@@ -28,7 +28,7 @@ use crate::store::memory::overlay::{FileVersion, Visibility};
 use crate::store::sqlite::queries;
 use crate::store::sqlite::readers::PooledReader;
 use crate::store::update::Row;
-use crate::store::{Stored, StoredRow, is_flushed};
+use crate::store::{Stored, StoredRow, flushed_up_to, is_flushed};
 use crate::types::{Ballot, Key, Value};
 
 /// A visible row's value and version, if there is one.
@@ -208,7 +208,9 @@ impl Shard {
             Some(pending) => self.newest_of(&pending, file_row)?,
             None => file_row()?,
         };
-        Ok(row.filter(|row| visibility == Visibility::Committed || !is_flushed(row.upd, self.flush_version_for(key))))
+        Ok(row.filter(|row| {
+            visibility == Visibility::Committed || !is_flushed(row.upd, flushed_up_to(key, self.flush_version()))
+        }))
     }
 
     /// Lends `work` a way to read many keys, as [`Shard::read`] would one by one, at the cost of little more than one.

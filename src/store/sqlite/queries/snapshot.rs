@@ -25,7 +25,7 @@ use crate::store::memory::cache::CacheLookup;
 use crate::store::memory::overlay::{OverlayCopy, PendingFrame, Visibility};
 use crate::store::sqlite::schema;
 use crate::store::update::Op;
-use crate::store::{Item, Rejection, is_flushed};
+use crate::store::{Item, Rejection, flushed_up_to, is_flushed};
 use crate::types::{Ballot, Expiry, Key, Value};
 
 /// How many times a snapshot starts over before the shard counts as too busy.
@@ -194,7 +194,7 @@ impl<'a> Snapshot<'a> {
             };
             if let Some(FoundRow { item, expires }) = found
                 && expires.is_none_or(|expires| !expires.is_past(self.time))
-                && (item.key.is_internal() || !is_flushed(item.upd, self.flush_version))
+                && !is_flushed(item.upd, flushed_up_to(&item.key, self.flush_version))
                 && emit(item).is_break()
             {
                 return Ok(ScanEnd::Complete);
