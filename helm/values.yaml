@@ -179,7 +179,7 @@ access:
 limits:
   # Such as [{org: "*", bytes_max: 5GiB, requests_per_second_max: 2000}].
   orgs: []
-  # Such as [{shard: "acme/cache*", bytes_max: 1GiB, evict: true}].
+  # Such as [{shard: "acme/cache*", bytes_max: 1GiB, evict: true}]. `evict: expiring` spares keys without a time to live.
   shards: []
 
 # Backups that the cluster makes of itself (README.md, Backups).

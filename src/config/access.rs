@@ -75,8 +75,7 @@ struct LimitTable {
 struct ShardLimitTable {
     shard: String,
     bytes_max: String,
-    #[serde(default)]
-    evict: bool,
+    evict: Option<toml::Value>,
 }
 
 /// The smallest cache. Even an empty file takes up part of the limit, and a cache needs some space to work in.
@@ -211,11 +210,19 @@ fn limit(table: LimitTable) -> Result<OrgLimit, String> {
 fn shard_limit(ShardLimitTable { shard, bytes_max: size, evict }: ShardLimitTable) -> Result<ShardLimit, String> {
     let pattern = ShardPattern::parse(&shard).filter(|_| !shard.starts_with('/') && !shard.ends_with('/'));
     let shard = pattern.ok_or_else(|| format!("shard = {shard:?}: want org/namespace, as in \"acme/cache*\""))?;
+    let (evict, evicts_only_expiring) = match evict {
+        None => (false, false),
+        Some(toml::Value::Boolean(evict)) => (evict, false),
+        Some(toml::Value::String(word)) if word == "expiring" => (true, true),
+        Some(_) => {
+            return Err("evict: want true, false, or \"expiring\" to evict only keys with a time to live".to_owned());
+        }
+    };
     match bytes_max(&size)? {
         bytes_max if evict && bytes_max < CACHE_BYTES_MIN => {
             Err(format!("bytes_max = {size:?}: want 256KiB or more for a cache"))
         }
-        bytes_max => Ok(ShardLimit { shard, bytes_max, evict }),
+        bytes_max => Ok(ShardLimit { shard, bytes_max, evict, evicts_only_expiring }),
     }
 }
 

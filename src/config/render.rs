@@ -211,7 +211,8 @@ pub(super) fn show_limit(limit: &OrgLimit) -> String {
     parts.join(", ")
 }
 
-fn show_shard_limit(ShardLimit { shard, bytes_max, evict }: &ShardLimit) -> String {
+fn show_shard_limit(ShardLimit { shard, bytes_max, evict, evicts_only_expiring }: &ShardLimit) -> String {
+    let evict = if *evicts_only_expiring { text("expiring") } else { evict.to_string() };
     format!("shard = {}, bytes_max = {}, evict = {evict}", text(shard), large_size(*bytes_max))
 }
 

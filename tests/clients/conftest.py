@@ -19,6 +19,12 @@ from relay import Relay
 PATIENCE = 60
 # A build for tests on a busy machine may need more than the default for a key that all nodes write.
 PATIENT = {"OUTRIGGER__TIMEOUTS__PROPOSE": "30s"}
+EXPIRING_CACHES = """\
+[store]
+copy_size_max = "0B"
+[limits]
+shards = [{ shard = "acme/app*", bytes_max = "1MiB", evict = "expiring" }]
+"""
 TARGET = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", "target")).resolve()
 
 
@@ -117,6 +123,17 @@ def observers(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureR
 @pytest.fixture(scope="module")
 def without_copies(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with remote(tmp_path_factory, PATIENT) as (cluster, _):
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def beside_caches(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Observers without copies. The namespaces that begin with `app` hold 1 MiB, and evict only keys with a time to live."""
+    cluster = Cluster(tmp_path_factory.mktemp("o"))
+    configure(cluster.home, [*"abc"])
+    for settings in cluster.home.glob("*/node.toml"):
+        settings.write_text(settings.read_text() + EXPIRING_CACHES)
+    with running(cluster, [*"abc", *VOTERS], PATIENT):
         yield cluster
 
 

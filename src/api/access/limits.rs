@@ -44,6 +44,8 @@ pub struct ShardLimit {
     pub bytes_max: u64,
     /// The shard is a cache: at its limit, keys are evicted instead of writes being refused.
     pub evict: bool,
+    /// The cache evicts only keys that have a time to live. It refuses writes if the others fill it.
+    pub evicts_only_expiring: bool,
 }
 
 pub(in crate::api) fn shard_limit_of<'a>(limits: &'a [ShardLimit], shard: &ShardId) -> Option<&'a ShardLimit> {
@@ -62,7 +64,7 @@ pub(crate) fn limit_warnings(orgs: &[OrgLimit], shards: &[ShardLimit]) -> Vec<St
         let earlier = orgs.iter().take(index).find(|earlier| earlier.org.covers(org));
         warnings.extend(earlier.map(|earlier| hidden("orgs", org.to_string(), earlier.org.to_string())));
     }
-    for (index, ShardLimit { shard, bytes_max, evict }) in shards.iter().enumerate() {
+    for (index, ShardLimit { shard, bytes_max, evict, .. }) in shards.iter().enumerate() {
         let earlier = shards.iter().take(index).find(|earlier| earlier.shard.covers(shard));
         warnings.extend(earlier.map(|earlier| hidden("shards", shard.to_string(), earlier.shard.to_string())));
         let applies_at = if *evict { cache_full_bytes(*bytes_max) } else { *bytes_max };
@@ -215,7 +217,7 @@ mod tests {
                 requests_per_second_max: None,
             };
             let shard =
-                |name: &&str| ShardLimit { shard: ShardPattern::parse(name).unwrap(), bytes_max: 100, evict: true };
+                |name: &&str| ShardLimit { shard: ShardPattern::parse(name).unwrap(), bytes_max: 100, evict: true, evicts_only_expiring: false };
             let warnings =
                 limit_warnings(&Vec::from_iter(orgs.iter().map(org)), &Vec::from_iter(shards.iter().map(shard)));
             warnings.iter().map(|warning| warning.split('"').nth(1).unwrap()).collect::<Vec<_>>().join(" ")

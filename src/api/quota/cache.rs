@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 use super::pressure::{EvictionPlan, Footprint, Pressure};
-use super::state::ShardBound;
+use super::state::{Evictable, ShardBound};
 use crate::api::access::limits::cache_full_bytes;
 use crate::api::error::ApiError;
 use crate::api::execution::service::Service;
@@ -28,6 +28,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// The pause after an eviction that has deleted nothing, or a measurement that has failed. Writers are not throttled meanwhile.
 const BACK_OFF: Duration = Duration::from_secs(2);
+/// A cache counts as exhausted once it has been over its limit for this long, and evictions free nothing. That outlasts a `BACK_OFF`, and
+/// leaves a busy home time to show a node without a copy that it is evicting.
+const EXHAUSTED_AFTER: Duration = Duration::from_secs(3);
 /// While no shard has a limit, how often to check whether one has been configured.
 const NO_LIMITS_POLL_EVERY: Duration = Duration::from_secs(2);
 /// How long a cache's tombstones are kept. Collecting them raises the shard's GC floor. So a write whose Paxos round takes longer than this
@@ -50,7 +53,7 @@ pub(crate) async fn watch_caches(service: Arc<Service>) {
         }
         tokio::time::sleep(MEASURE_EVERY).await;
         for shard in service.store().shards_being_written() {
-            if matches!(service.quotas.bound_of(&shard), Some(ShardBound::Evicts(_))) {
+            if matches!(service.quotas.bound_of(&shard), Some(ShardBound::Evicts(..))) {
                 service.ensure_cache_task(&shard);
             }
         }
@@ -94,6 +97,7 @@ struct CacheState {
     eviction: JoinSet<bool>,
     /// After an eviction that has freed nothing: the time of the next try.
     back_off_until: Option<Duration>,
+    over_limit_since: Option<Duration>,
 }
 
 impl CacheTask {
@@ -110,7 +114,7 @@ impl CacheTask {
     async fn maintain(&self) -> Result<(), ApiError> {
         let Self { service, shard, throttle } = self;
         let mut state = CacheState { last_active: service.monotonic(), ..CacheState::default() };
-        while let Some(ShardBound::Evicts(limit)) = service.quotas.bound_of(shard)
+        while let Some(ShardBound::Evicts(limit, evictable)) = service.quotas.bound_of(shard)
             && !service.is_draining()
             && service.monotonic() < state.last_active + IDLE_AFTER
         {
@@ -123,7 +127,8 @@ impl CacheTask {
             }
             let is_gc_expected = self.update_gc(&mut state, footprint, limit, now);
             let plan = state.pressure.plan(limit, footprint, is_gc_expected, self.is_home(), now);
-            self.apply_plan(&plan, &mut state, limit, now);
+            self.apply_plan(&plan, &mut state, limit, evictable, now);
+            self.update_exhaustion(&mut state, footprint.value_bytes > limit, now);
             let is_evicting_usefully = !state.eviction.is_empty() && state.back_off_until.is_none();
             // Without a copy, other nodes' writes are no reason to go on asking a replica.
             if (footprint != state.last_footprint && !service.replicator.is_remote(shard)) || is_evicting_usefully {
@@ -158,7 +163,7 @@ impl CacheTask {
     }
 
     /// Sets the writers' credit, and starts an eviction if the plan has one, none is running, and any back-off is over.
-    fn apply_plan(&self, plan: &EvictionPlan, state: &mut CacheState, limit: u64, now: Duration) {
+    fn apply_plan(&self, plan: &EvictionPlan, state: &mut CacheState, limit: u64, evictable: Evictable, now: Duration) {
         if plan.evict_to.is_none() {
             state.back_off_until = None;
         }
@@ -170,9 +175,20 @@ impl CacheTask {
         {
             state.eviction.spawn(Arc::clone(&self.service).evict(
                 self.shard.clone(),
+                evictable,
                 cache_full_bytes(limit),
                 target_bytes,
             ));
+        }
+    }
+
+    /// Tells writers whether waiting for an eviction is of any use. Refused writes keep this task running, so that they do not wait again.
+    fn update_exhaustion(&self, state: &mut CacheState, is_over_limit: bool, now: Duration) {
+        state.over_limit_since = is_over_limit.then(|| state.over_limit_since.unwrap_or(now));
+        let is_exhausted = state.back_off_until.is_some()
+            && state.over_limit_since.is_some_and(|since| now >= since + EXHAUSTED_AFTER);
+        if self.service.quotas.set_exhausted(&self.shard, is_exhausted) {
+            state.last_active = now;
         }
     }
 
@@ -210,6 +226,7 @@ impl CacheTask {
 
 impl Drop for CacheTask {
     fn drop(&mut self) {
+        self.service.quotas.set_exhausted(&self.shard, false);
         self.service.quotas.caches.lock().remove(&self.shard);
     }
 }

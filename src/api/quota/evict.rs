@@ -1,6 +1,7 @@
 //! One eviction pass over a cache: deletes the expired values, and then the chosen keys (the *victims*), except those that were written meanwhile.
 //!
-//! A cache is a shard that evicts keys at its size limit instead of refusing writes. Locks are never evicted.
+//! A cache is a shard that evicts keys at its size limit instead of refusing writes. Locks are never evicted, and a cache may spare
+//! the keys without a time to live too.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
+use super::state::Evictable;
 use crate::api::error::ApiError;
 use crate::api::execution::locks;
 use crate::api::execution::service::Service;
@@ -28,12 +30,12 @@ const SWEEP_WAIT: Duration = Duration::from_millis(200);
 
 impl Service {
     /// Evicts down to about `target_bytes`, if more than `full_bytes` have not expired. Returns false if no space can be freed.
-    pub(super) async fn evict(self: Arc<Self>, shard: ShardId, full_bytes: u64, target_bytes: u64) -> bool {
-        let evicted = self.try_to_evict(&shard, full_bytes, target_bytes).await;
+    pub(super) async fn evict(self: Arc<Self>, shard: ShardId, evictable: Evictable, full_bytes: u64, target_bytes: u64) -> bool {
+        let evicted = self.try_to_evict(&shard, evictable, full_bytes, target_bytes).await;
         evicted.inspect_err(|error| tracing::debug!(%shard, %error, "keys are evicted later")).unwrap_or(false)
     }
 
-    async fn try_to_evict(&self, shard: &ShardId, full_bytes: u64, target_bytes: u64) -> Result<bool, ApiError> {
+    async fn try_to_evict(&self, shard: &ShardId, evictable: Evictable, full_bytes: u64, target_bytes: u64) -> Result<bool, ApiError> {
         let Some(open) = self.find_here(shard).await? else { return Ok(false) };
         let mut has_freed = self.delete_expired(&open).await?;
         let Some(times) = self.access_times(shard) else { return Ok(has_freed) };
@@ -45,10 +47,13 @@ impl Service {
             self.gather_access_times(shard, counts.keys() as usize, &times).await;
         }
         let last_use = Box::new(move |key: &str| times.last_use(key));
-        let is_lock = |key: &str, expires: bool| expires && key.starts_with(locks::PREFIX);
+        let is_exempt: fn(&str, bool) -> bool = match evictable {
+            Evictable::All => |key, expires| expires && key.starts_with(locks::PREFIX),
+            Evictable::Expiring => |key, expires| !expires || key.starts_with(locks::PREFIX),
+        };
         let copy = Arc::clone(&open);
         let Some(mut eviction) =
-            self.blocking(None, move |_| copy.plan_eviction(full_bytes, target_bytes, is_lock, last_use)).await?
+            self.blocking(None, move |_| copy.plan_eviction(full_bytes, target_bytes, is_exempt, last_use)).await?
         else {
             if !has_freed {
                 tokio::time::sleep(SWEEP_WAIT).await;

@@ -59,7 +59,7 @@ fn uses_of(
     let (mut all, mut by_org) = (Vec::new(), BTreeMap::<Org, (StoredUsage, (ShardId, u64))>::new());
     for (usage, shard) in sizes {
         let bytes = usage.value_bytes;
-        if let Some(ShardLimit { shard: pattern, bytes_max, evict }) = shard_limit_of(shards, &shard) {
+        if let Some(ShardLimit { shard: pattern, bytes_max, evict, .. }) = shard_limit_of(shards, &shard) {
             let bytes = if *evict { bytes } else { usage.charged(*bytes_max) };
             let (kind, largest) = (if *evict { "cache" } else { "shard" }, (shard.clone(), bytes));
             all.push(LimitUsage { kind, pattern: pattern.to_string(), bytes, bytes_max: *bytes_max, largest });
@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn each_limit_reports_its_fullest_org_or_shard() {
         let orgs = [OrgLimit { org: Pattern::Any, bytes_max: Some(100 << 20), requests_per_second_max: None }];
-        let shards = [ShardLimit { shard: ShardPattern::parse("*/cache*").unwrap(), bytes_max: 10 << 20, evict: true }];
+        let shards = [ShardLimit { shard: ShardPattern::parse("*/cache*").unwrap(), bytes_max: 10 << 20, evict: true, evicts_only_expiring: false }];
         let sizes = [("a", "cache", 8), ("a", "jobs", 1), ("b", "cache.1", 2), ("b", "jobs", 90)];
         let sizes = sizes.map(|(org, name, mebibytes)| {
             (StoredUsage { value_bytes: mebibytes << 20, tombstone_bytes: 9 }, ShardId::parse(org, name).unwrap())

@@ -1,6 +1,6 @@
 //! The shard size limits in force, and the latest measurements against them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -26,6 +26,8 @@ pub(crate) struct ShardQuotas {
     pub(super) accounts: Accounts,
     /// The *caches* (shards that evict keys at their limit) that currently have a task to keep them within that limit.
     pub(super) caches: Mutex<BTreeSet<ShardId>>,
+    /// The caches that eviction does not bring within their limit, each with whether it has refused a write since it was last measured.
+    exhausted_caches: Mutex<BTreeMap<ShardId, bool>>,
     /// How much of each limit is used, as `report.rs` last measured it.
     pub(super) uses: Mutex<Vec<LimitUsage>>,
 }
@@ -34,7 +36,15 @@ pub(crate) struct ShardQuotas {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::api) enum ShardBound {
     Refuses(u64),
-    Evicts(u64),
+    Evicts(u64, Evictable),
+}
+
+/// The keys that a cache may evict.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::api) enum Evictable {
+    All,
+    /// Those with a time to live. Writes are refused while the others fill the cache.
+    Expiring,
 }
 
 impl ShardQuotas {
@@ -57,9 +67,21 @@ impl ShardQuotas {
     /// The shard's limit in bytes, if it is a cache.
     pub(in crate::api) fn cache_limit(&self, shard: &ShardId) -> Option<u64> {
         match self.has_caches().then(|| self.bound_of(shard))?? {
-            ShardBound::Evicts(limit) => Some(limit),
+            ShardBound::Evicts(limit, _) => Some(limit),
             ShardBound::Refuses(_) => None,
         }
+    }
+
+    /// Whether a write to a cache that is over its limit is refused at once, because there is nothing left to evict.
+    pub(in crate::api) fn refuses_as_exhausted(&self, shard: &ShardId) -> bool {
+        self.exhausted_caches.lock().get_mut(shard).map(|has_refused| *has_refused = true).is_some()
+    }
+
+    /// Returns whether the cache has refused a write since the last call.
+    pub(super) fn set_exhausted(&self, shard: &ShardId, is_exhausted: bool) -> bool {
+        let mut exhausted = self.exhausted_caches.lock();
+        let has_refused = if is_exhausted { exhausted.insert(shard.clone(), false) } else { exhausted.remove(shard) };
+        has_refused == Some(true)
     }
 
     pub(in crate::api) fn bound_of(&self, shard: &ShardId) -> Option<ShardBound> {
@@ -67,8 +89,9 @@ impl ShardQuotas {
             return None;
         }
         let limits = self.limits.read();
-        let ShardLimit { bytes_max, evict, .. } = *shard_limit_of(&limits, shard)?;
-        Some(if evict { ShardBound::Evicts(bytes_max) } else { ShardBound::Refuses(bytes_max) })
+        let ShardLimit { bytes_max, evict, evicts_only_expiring, .. } = *shard_limit_of(&limits, shard)?;
+        let evictable = if evicts_only_expiring { Evictable::Expiring } else { Evictable::All };
+        Some(if evict { ShardBound::Evicts(bytes_max, evictable) } else { ShardBound::Refuses(bytes_max) })
     }
 }
 

@@ -205,11 +205,13 @@ impl Shard {
                 }
             })?;
             let bytes_to_free = live_bytes.saturating_sub(target_bytes);
+            // Exempt keys are not in the sample, so the others have to free their share too.
+            let candidate_bytes = sample.iter().map(|(_, bytes)| bytes).sum::<u64>().min(live_bytes).max(1);
             Ok(Some(Eviction {
                 reader,
                 column,
                 position: oversized.is_none().then(|| first_position(column)),
-                cutoff: cutoff(sample, bytes_to_free as f64 / live_bytes as f64),
+                cutoff: cutoff(sample, bytes_to_free as f64 / candidate_bytes as f64),
                 bytes_to_free,
                 oversized,
             }))

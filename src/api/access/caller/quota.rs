@@ -1,16 +1,25 @@
 //! Checks a caller's writes against two storage quotas: that of the shard, and that of its org.
 //!
-//! `quota/usage.rs` tracks their usage. A shard that is a *cache* refuses no write at its limit, but evicts keys.
+//! `quota/usage.rs` tracks their usage. A shard that is a *cache* refuses no write at its limit, but evicts keys. One that
+//! spares the keys without a time to live refuses writes once it has no others left.
+
+use std::time::Duration;
+
+use bytesize::ByteSize;
 
 use super::Caller;
 use crate::api::error::ApiError;
 use crate::api::quota::account::{HeldBytes, Quota};
-use crate::api::quota::state::ShardBound;
+use crate::api::quota::state::{Evictable, ShardBound};
 use crate::store::COUNTED_BYTES_PER_ROW;
 use crate::types::{Key, ShardId};
 
 /// The least margin of `QuotaLimit::WithMargin`. Writes in flight alone can exceed a small quota by far more than a quarter.
 const MOVES_MARGIN_BYTES_MIN: u64 = 16 * 1024 * 1024;
+
+/// How long a write waits for the eviction of a cache that is over its limit and may refuse it, and how often it looks.
+const EVICTION_WAIT_MAX: Duration = Duration::from_secs(5);
+const EVICTION_POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// How strictly a quota applies to a write.
 #[derive(Clone, Copy)]
@@ -69,6 +78,14 @@ impl Caller {
         self.service.quotas.cache_limit(shard).is_some()
     }
 
+    /// The keys that the shard evicts. `None` unless it is a cache.
+    pub(in crate::api) fn evictable(&self, shard: &ShardId) -> Option<Evictable> {
+        match self.service.quotas.bound_of(shard)? {
+            ShardBound::Evicts(_, evictable) => Some(evictable),
+            ShardBound::Refuses(_) => None,
+        }
+    }
+
     /// Notes the use of these keys, if the shard is a cache that the caller may read.
     pub(crate) fn touch<'a>(&self, shard: &ShardId, keys: impl IntoIterator<Item = &'a Key>) {
         if self.is_cache(shard) && self.can_read(shard) {
@@ -99,6 +116,11 @@ impl Caller {
         // A cache evicts as much as it adds, so its writes hold nothing of the org's quota.
         let bytes = if self.is_cache(shard) {
             self.service.ensure_cache_task(shard);
+            if let Some(ShardBound::Evicts(bytes, Evictable::Expiring)) = self.service.quotas.bound_of(shard)
+                && !self.is_undoing
+            {
+                Box::pin(self.wait_for_room_in_cache(shard, bytes, limit)).await?;
+            }
             0
         } else {
             added_bytes.saturating_add(COUNTED_BYTES_PER_ROW)
@@ -111,6 +133,25 @@ impl Caller {
         }
         self.service.store().throttles().spend(shard, added_bytes);
         Ok(charge)
+    }
+
+    /// Waits until a cache that evicts only expiring keys is within its limit of `bytes`. Fails if eviction does not get it there.
+    ///
+    /// The write's own size does not count. Otherwise a large one could be refused by a cache that is not full enough to evict.
+    async fn wait_for_room_in_cache(&self, shard: &ShardId, bytes: u64, limit: QuotaLimit) -> Result<(), ApiError> {
+        let (quota, gives_up_at) = (Quota { is_of_org: false, bytes }, self.monotonic() + EVICTION_WAIT_MAX);
+        while let Err(used) = self.service.hold_bytes(shard, quota, limit.bytes_max(bytes), 0, None).await? {
+            if self.service.quotas.refuses_as_exhausted(shard) || self.monotonic() >= gives_up_at {
+                return Err(ApiError::QuotaExceeded(format!(
+                    "shard {shard} has about {} and may have {}, and eviction makes no room: with evict = \"expiring\" it spares \
+                     locks and the keys without a time to live. Delete some, give them a time to live, or raise bytes_max in limits.shards",
+                    ByteSize(used),
+                    ByteSize(bytes)
+                )));
+            }
+            tokio::time::sleep(EVICTION_POLL_EVERY).await;
+        }
+        Ok(())
     }
 
     fn quota_error(&self, shard: &ShardId, Quota { is_of_org, bytes: max }: Quota, used: u64) -> ApiError {

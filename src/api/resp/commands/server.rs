@@ -10,6 +10,7 @@ use super::spec::{NO_KEY, O_1, O_NAMES, Spec, look_up_steps};
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::Budget;
 use crate::api::glob::Glob;
+use crate::api::quota::state::Evictable;
 use crate::api::resp::args::{Args, DATABASES, Limits, Refusal, excerpt, queried_names, syntax};
 use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::Reply;
@@ -143,7 +144,11 @@ fn clients(shared: &Shared) -> Vec<String> {
 
 /// The name of the Redis eviction policy that is closest to what the selected database does.
 fn policy(caller: &Caller, keyspace: &Keyspace) -> &'static str {
-    if caller.is_cache(&keyspace.shard) { "allkeys-lru" } else { "noeviction" }
+    match caller.evictable(&keyspace.shard) {
+        Some(Evictable::All) => "allkeys-lru",
+        Some(Evictable::Expiring) => "volatile-lru",
+        None => "noeviction",
+    }
 }
 
 /// 0 means that there is no limit.
