@@ -93,7 +93,7 @@ def test_keyspace_events_begin_with_the_subscription(without_copies):
     heard = events.get_message(timeout=PATIENCE)
     assert (heard["channel"], heard["data"]) == (b"__keyspace@0__:s:1", b"hset")
     a.set("s:2", 1, px=2000)
-    assert [events.get_message(timeout=PATIENCE)["data"] for _ in "12"] == [b"set", b"expired"]
+    assert [events.get_message(timeout=PATIENCE)["data"] for _ in "123"] == [b"set", b"expire", b"expired"]
 
 
 def test_a_voter_runs_a_script_under_the_rights_of_its_pod(tmp_path_factory):

@@ -270,18 +270,16 @@ async fn a_pipeline_neither_overruns_a_quota_nor_fills_it_with_one_key() {
     assert!((7..=13).contains(&keys), "{keys}");
 }
 
-/// Both were accepted in silence.
+/// It was accepted in silence.
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_without_effect_are_pointed_out() {
     let mut cluster = Cluster::prepare_voters(1, 1);
     let reads = "quorum_reads = [\"acme/c*\"]\nlocal_reads = [\"acme/cache\", \"acme/*\"]";
     cluster.nodes[0].reconfigure("[socket]", &format!("{CACHE}[socket]\n{reads}"));
     start_all(&mut cluster.nodes).await;
-    let (node, set) = (&cluster.nodes[0], "CONFIG SET notify-keyspace-events Ee");
+    let node = &cluster.nodes[0];
     until("it warns", async || node.log().contains("the entry \"acme/cache\" never applies")).await;
     assert_eq!(node.log().matches("never applies").count(), 1);
-    assert!(client(node, "acme/cache").await.ask(set).await[0].starts_with("-ERR"), "no `evicted` event ever comes");
-    assert_eq!(client(node, "acme/jobs").await.ask(set).await, ["OK"]);
 }
 
 /// The pod stands still while the job arrives, so the home pops it for a worker that has left. It is put back by the pod, or by the home if

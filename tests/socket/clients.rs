@@ -170,7 +170,7 @@ async fn only_settings_that_hold_are_accepted() {
         assert_eq!(node.typed(&format!("CONFIG SET {holds}")).await, "+OK", "{holds}");
     }
     for (other, why) in [
-        ("notify-keyspace-events Em", "it is 'g$lshzxtKE'"),
+        ("notify-keyspace-events Em", "it is 'g$lshzxetKE'"),
         ("notify-keyspace-events ''", "from a file"),
         ("timeout 0 maxmemory-policy allkeys-lru", "'maxmemory-policy': it is 'noeviction'"),
         ("proto-max-bulk-len 64k", "it is '65536'"),

@@ -128,8 +128,8 @@ async fn an_expiry_is_announced_before_the_write_that_follows_it() {
     let mut listener = node.sent(b"SUBSCRIBE __keyspace@0__:k\r\n").await;
     listener.read_to(":1\r\n").await;
     for (write, events) in [
-        ("SET k v EX 3", "expired set"),
-        ("SET k v EX 1", "set"),
+        ("SET k v EX 3", "expired set expire"),
+        ("SET k v PX 1500", "set expire"),
         ("MULTI; HSET k f v; SET other v; EXEC", "expired hset"),
     ] {
         clock.advance(Duration::from_secs(2));

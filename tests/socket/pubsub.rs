@@ -49,7 +49,11 @@ async fn no_change_of_a_collection_is_announced_as_set() {
             "lpop restore",
         ),
         ("SET l string", "set"),
-        ("EXPIRE l 99", "set"),
+        ("EXPIRE l 99", "expire"),
+        ("APPEND l s", "set"),
+        ("MULTI; SET l v; EXPIRE l 99; EXEC", "set expire"),
+        ("RENAME l away", "rename_from"),
+        ("RENAME away l", "rename_to"),
     ] {
         node.typed(commands).await;
         hears(events).await;

@@ -57,16 +57,24 @@ impl Expiry {
     }
 }
 
+/// What a value that never expires has in place of an expiry. An expiry at this very time, in the year 1677, is moved by a nanosecond.
+const NEVER: i64 = i64::MIN;
+
 /// A value: bytes of some [type](Kind), never looked into except by the read-modify-write commands. It may expire.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Value {
     bytes: Bytes,
-    /// Together with `does_expire`, an `Option<Expiry>`. It is split so that the other fields fit into its padding.
+    /// An `Option<Expiry>`, with `NEVER` for none, so that the other fields fit into the space of its tag.
     expires_at: i64,
-    does_expire: bool,
     kind: ValueType,
-    /// The Redis keyspace events that led to this version of a collection. Equality ignores them.
+    /// The Redis keyspace events that led to this version. Equality ignores them.
     keyspace_events: KeyspaceEvents,
+}
+
+impl Default for Value {
+    fn default() -> Self {
+        Bytes::new().into()
+    }
 }
 
 impl PartialEq for Value {
@@ -107,13 +115,13 @@ impl Value {
     /// When it expires. `None` if it never does.
     #[must_use]
     pub fn expires(&self) -> Option<Expiry> {
-        self.does_expire.then_some(Expiry(self.expires_at))
+        (self.expires_at != NEVER).then_some(Expiry(self.expires_at))
     }
 
     /// The same value with this expiry.
     #[must_use]
     pub fn expiring(self, expires: Option<Expiry>) -> Self {
-        Self { expires_at: expires.map_or(0, |Expiry(nanos)| nanos), does_expire: expires.is_some(), ..self }
+        Self { expires_at: expires.map_or(NEVER, |Expiry(nanos)| nanos.max(NEVER + 1)), ..self }
     }
 
     /// Its type.
@@ -165,11 +173,11 @@ impl Value {
         self.keyspace_events
     }
 
-    /// The same value with these causes. Only a collection keeps them.
+    /// The same value with these causes. A string that was simply set needs none.
     #[must_use]
     #[doc(hidden)]
     pub fn with_keyspace_events(self, causes: KeyspaceEvents) -> Self {
-        if self.is_collection() { Self { keyspace_events: causes, ..self } } else { self }
+        Self { keyspace_events: causes, ..self }
     }
 
     /// Whether it has expired at `time`, in Unix nanoseconds.
@@ -181,13 +189,7 @@ impl Value {
 
 impl From<Bytes> for Value {
     fn from(bytes: Bytes) -> Self {
-        Self {
-            bytes,
-            expires_at: 0,
-            does_expire: false,
-            kind: ValueType::String,
-            keyspace_events: KeyspaceEvents::default(),
-        }
+        Self { bytes, expires_at: NEVER, kind: ValueType::String, keyspace_events: KeyspaceEvents::default() }
     }
 }
 
@@ -219,10 +221,11 @@ impl fmt::Debug for Value {
 
 /// A string that never expires is serialized as its bytes alone, as in builds without expiry. Any other string is a pair. A collection is a
 /// map from its type to the rest. Builds without collections cannot decode that, and so never mistake it for a string.
+/// A string with keyspace events is such a map too. Releases up to 0.4.0 read it, and drop the events.
 impl Serialize for Value {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.expires() {
-            expires if self.is_collection() => {
+            expires if self.is_collection() || !self.keyspace_events.is_empty() => {
                 serializer.collect_map([(self.kind, (&self.bytes, expires, self.keyspace_events))])
             }
             None => self.bytes.serialize(serializer),

@@ -216,8 +216,12 @@ mod tests {
                 bytes_max: Some(max),
                 requests_per_second_max: None,
             };
-            let shard =
-                |name: &&str| ShardLimit { shard: ShardPattern::parse(name).unwrap(), bytes_max: 100, evict: true, evicts_only_expiring: false };
+            let shard = |name: &&str| ShardLimit {
+                shard: ShardPattern::parse(name).unwrap(),
+                bytes_max: 100,
+                evict: true,
+                evicts_only_expiring: false,
+            };
             let warnings =
                 limit_warnings(&Vec::from_iter(orgs.iter().map(org)), &Vec::from_iter(shards.iter().map(shard)));
             warnings.iter().map(|warning| warning.split('"').nth(1).unwrap()).collect::<Vec<_>>().join(" ")

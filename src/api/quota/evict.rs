@@ -14,6 +14,7 @@ use crate::api::error::ApiError;
 use crate::api::execution::locks;
 use crate::api::execution::service::Service;
 use crate::store::expiry::no_op_write;
+use crate::store::feed::eviction_marker;
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Condition};
 use crate::store::{Shard, Victim};
@@ -30,12 +31,24 @@ const SWEEP_WAIT: Duration = Duration::from_millis(200);
 
 impl Service {
     /// Evicts down to about `target_bytes`, if more than `full_bytes` have not expired. Returns false if no space can be freed.
-    pub(super) async fn evict(self: Arc<Self>, shard: ShardId, evictable: Evictable, full_bytes: u64, target_bytes: u64) -> bool {
+    pub(super) async fn evict(
+        self: Arc<Self>,
+        shard: ShardId,
+        evictable: Evictable,
+        full_bytes: u64,
+        target_bytes: u64,
+    ) -> bool {
         let evicted = self.try_to_evict(&shard, evictable, full_bytes, target_bytes).await;
         evicted.inspect_err(|error| tracing::debug!(%shard, %error, "keys are evicted later")).unwrap_or(false)
     }
 
-    async fn try_to_evict(&self, shard: &ShardId, evictable: Evictable, full_bytes: u64, target_bytes: u64) -> Result<bool, ApiError> {
+    async fn try_to_evict(
+        &self,
+        shard: &ShardId,
+        evictable: Evictable,
+        full_bytes: u64,
+        target_bytes: u64,
+    ) -> Result<bool, ApiError> {
         let Some(open) = self.find_here(shard).await? else { return Ok(false) };
         let mut has_freed = self.delete_expired(&open).await?;
         let Some(times) = self.access_times(shard) else { return Ok(has_freed) };
@@ -69,7 +82,8 @@ impl Service {
             let Some(victims) = victims else { return Ok(has_freed || eviction.has_candidates()) };
             has_freed |= !victims.is_empty();
             let groups = groups(victims, |victim| victim.bytes);
-            let deletions = stream::iter(groups).map(|group| self.delete_unchanged(shard, group));
+            let deletions =
+                stream::iter(groups).enumerate().map(|(number, group)| self.delete_unchanged(shard, number, group));
             deletions.buffer_unordered(GROUPS_AT_ONCE_MAX).try_collect::<()>().await?;
         }
     }
@@ -93,15 +107,17 @@ impl Service {
         Ok(has_deleted)
     }
 
-    /// Deletes the victims that still have the version at which they were chosen, in one transaction.
-    async fn delete_unchanged(&self, shard: &ShardId, mut group: Vec<Victim>) -> Result<(), ApiError> {
+    /// Deletes the victims that still have the version at which they were chosen, in one transaction. `number` counts such transactions.
+    async fn delete_unchanged(&self, shard: &ShardId, number: usize, mut group: Vec<Victim>) -> Result<(), ApiError> {
         // If any version has changed, the transaction deletes nothing and reads the keys instead. The second try deletes those that are
         // unchanged. If that fails too, they are left to the next eviction pass.
         for _ in 0..2 {
             let each = |change: Change| {
                 group.iter().map(|victim| (victim.key.clone(), change.clone())).collect::<Vec<(Key, _)>>()
             };
-            let when = group.iter().map(|victim| (victim.key.clone(), Condition::UpdIs(victim.version))).collect();
+            let unchanged = group.iter().map(|victim| (victim.key.clone(), Condition::UpdIs(victim.version)));
+            // The marker tells every node why these keys go.
+            let when = unchanged.chain([(eviction_marker(number), Condition::Absent)]).collect();
             let transaction = Transaction { when, then: each(Change::Del), otherwise: each(Change::Read) };
             let transacted = match self.transact(shard, transaction, None).await {
                 // Clients are using these keys right now.
@@ -123,13 +139,13 @@ impl Service {
     }
 }
 
-/// Splits the victims into groups that each fit into a small transaction.
+/// Splits the victims into groups that each fit into a small transaction, with its marker.
 fn groups<T>(victims: Vec<T>, bytes_of: fn(&T) -> u64) -> Vec<Vec<T>> {
     let (mut groups, mut bytes) = (Vec::<Vec<T>>::new(), 0);
     for victim in victims {
         bytes += bytes_of(&victim);
         match groups.last_mut() {
-            Some(group) if group.len() < SMALL_KEYS_MAX && bytes <= GROUP_BYTES_SOFT_MAX => group.push(victim),
+            Some(group) if group.len() + 1 < SMALL_KEYS_MAX && bytes <= GROUP_BYTES_SOFT_MAX => group.push(victim),
             _ => {
                 bytes = bytes_of(&victim);
                 groups.push(vec![victim]);

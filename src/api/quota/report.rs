@@ -97,7 +97,12 @@ mod tests {
     #[test]
     fn each_limit_reports_its_fullest_org_or_shard() {
         let orgs = [OrgLimit { org: Pattern::Any, bytes_max: Some(100 << 20), requests_per_second_max: None }];
-        let shards = [ShardLimit { shard: ShardPattern::parse("*/cache*").unwrap(), bytes_max: 10 << 20, evict: true, evicts_only_expiring: false }];
+        let shards = [ShardLimit {
+            shard: ShardPattern::parse("*/cache*").unwrap(),
+            bytes_max: 10 << 20,
+            evict: true,
+            evicts_only_expiring: false,
+        }];
         let sizes = [("a", "cache", 8), ("a", "jobs", 1), ("b", "cache.1", 2), ("b", "jobs", 90)];
         let sizes = sizes.map(|(org, name, mebibytes)| {
             (StoredUsage { value_bytes: mebibytes << 20, tombstone_bytes: 9 }, ShardId::parse(org, name).unwrap())

@@ -2,11 +2,12 @@
 //!
 //! | channel | message | when |
 //! | --- | --- | --- |
-//! | `__keyspace@0__:<key>` | `set`, `del` or `expired` | this key was written, deleted, or has expired |
-//! | `__keyevent@0__:set`, `…:del`, `…:expired` | the key | that happened to any key of the connection's shard |
+//! | `__keyspace@0__:<key>` | an event, such as `set`, `del` or `expired` | that happened to this key |
+//! | `__keyevent@0__:<event>` | the key | that happened to any key of the connection's shard |
 //!
-//! A change of a collection is reported under Redis' event name, such as `hset` or `lpop`, if its record carries the name, and as
-//! `restore` otherwise. For commands that were committed as one record, each name is reported once.
+//! A value is reported under Redis' event names, such as `hset` or `expire`, if its record carries them. Otherwise a string is a `set`, and
+//! a collection a `restore`. For commands that were committed as one record, each name is reported once. A deletion is a `del`, unless the
+//! feed knows another cause.
 //!
 //! The 0 is the database. A pattern that does not name a database reports on the selected one.
 //!
@@ -35,7 +36,7 @@ use crate::api::error::{ApiError, Written};
 use crate::api::execution::watch::PORTION_BYTES_SOFT_MAX;
 use crate::api::glob::{self, Glob};
 use crate::api::messages::TopicKind;
-use crate::store::feed::{Event, EventBatch, Watch, WatchEnd};
+use crate::store::feed::{DeletionCause, Event, EventBatch, EventDetails, Watch, WatchEnd};
 use crate::store::update::Op;
 use crate::types::{KeyspaceEvents, ShardId};
 
@@ -55,7 +56,8 @@ pub(super) const GAP_CHANNEL: &[u8] = b"__outrigger__:gap";
 
 const KEYSPACE: &str = "__keyspace@";
 const KEYEVENT: &str = "__keyevent@";
-const STRING_EVENTS: [&str; 3] = ["set", "del", "expired"];
+/// The events that are not among [`KeyspaceEvents::NAMES`].
+const DELETION_EVENTS: [&str; 3] = ["del", "expired", "evicted"];
 
 /// A shard, and the database number that appears in its channel names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -243,15 +245,18 @@ impl Notifications {
                 caller.service().on_event_gap(&location.shard);
                 self.gaps.push(location.database);
             }
-            let EventBatch { events, more, .. } = match watch.take(events_max, PORTION_BYTES_SOFT_MAX) {
-                // The gap has opened just now, and the next call skips it.
-                Err(WatchEnd::Lost) => return Ok(true),
-                taken => taken?,
-            };
+            let (EventBatch { events, more, .. }, details) =
+                match watch.take_with_details(events_max, PORTION_BYTES_SOFT_MAX) {
+                    // The gap has opened just now, and the next call skips it.
+                    Err(WatchEnd::Lost) => return Ok(true),
+                    taken => taken?,
+                };
             has_more |= more;
-            for event in &events {
+            for (event, details) in events.iter().zip(details) {
                 self.pending.extend(
-                    event_names(event).into_iter().flat_map(|event_name| notifications_of(location, event, event_name)),
+                    event_names(event, details)
+                        .into_iter()
+                        .flat_map(|event_name| notifications_of(location, event, event_name)),
                 );
             }
         }
@@ -309,17 +314,22 @@ pub(super) fn reported_shards<'a>(
 }
 
 /// The Redis event names under which a change is reported.
-fn event_names(event: &Event) -> Vec<&'static str> {
+fn event_names(event: &Event, details: EventDetails) -> Vec<&'static str> {
     // A value's `keyspace_events` are the event names that its commands recorded. `NO_EVENT` stands for a change without a Redis event.
     match &event.op {
-        Op::Put(value) if value.keyspace_events().names().next().is_some() => {
-            value.keyspace_events().names().filter(|name| *name != KeyspaceEvents::NO_EVENT).collect()
+        Op::Put(value) if !value.keyspace_events().is_empty() => {
+            let unreported = [KeyspaceEvents::NO_EVENT, KeyspaceEvents::DELETIONS_ARE_RENAMES];
+            value.keyspace_events().names().filter(|name| !unreported.contains(name)).collect()
         }
         // Not `set`, because listeners react to that with `GET`.
         Op::Put(value) if value.is_collection() => vec!["restore"],
         Op::Put(_) => vec!["set"],
         Op::Del if event.has_expired => vec!["expired"],
-        Op::Del => vec!["del"],
+        Op::Del => vec![match details.deletion_cause {
+            Some(DeletionCause::Renamed) => "rename_from",
+            Some(DeletionCause::Evicted) => "evicted",
+            None => "del",
+        }],
     }
 }
 
@@ -382,7 +392,7 @@ fn parse_subscription(kind: TopicKind, name: &[u8], keyspace: &Keyspace) -> Resu
         }
     };
     let is_event =
-        STRING_EVENTS.iter().chain(KeyspaceEvents::NAMES).any(|event| can_match(&format!("{by_event}{event}")));
+        DELETION_EVENTS.iter().chain(KeyspaceEvents::NAMES).any(|event| can_match(&format!("{by_event}{event}")));
     let may_be_keyspace = kind == TopicKind::Pattern && by_key.as_bytes().starts_with(&literal);
     Ok((is_event || may_be_keyspace).then(|| new_subscription(keyspace.shard.clone(), "")))
 }

@@ -349,7 +349,8 @@ impl Update {
                 Some(row) if *to != expires => {
                     // The value carries the name of the Redis keyspace event that this change causes.
                     let event = if to.is_some() { "expire" } else { "persist" };
-                    Ok(row.value.clone().expiring(*to).with_keyspace_events(KeyspaceEvents::default().with(event)))
+                    let events = events_of_version(row, new_version).with(event);
+                    Ok(row.value.clone().expiring(*to).with_keyspace_events(events))
                 }
                 _ => return unwritten(Verdict::Unchanged, before),
             },
@@ -365,6 +366,15 @@ impl Update {
             Ok(value) => Outcome { verdict: Verdict::Written, before, after: Some(Row { value, upd: new_version }) },
             Err(why) => unwritten(Verdict::Invalid(why), before),
         }
+    }
+}
+
+/// The keyspace events of the updates that have written this row earlier in the round of `version`. They get no version of their own.
+fn events_of_version(row: &Row, version: Ballot) -> KeyspaceEvents {
+    match row.value.keyspace_events() {
+        _ if row.upd != version => KeyspaceEvents::default(),
+        events if events.is_empty() => events.with(if row.value.is_collection() { "restore" } else { "set" }),
+        events => events,
     }
 }
 
@@ -541,6 +551,14 @@ mod tests {
             let update = Update { condition: Condition::Expires(expiry), change: Change::Expire(later) };
             let row = Row { value: Value::from("v").expiring(expires), upd: Ballot(1) };
             assert_eq!(run(&update, Some(row)).verdict == Verdict::Written, holds, "{expiry:?} of {expires:?}");
+        }
+    }
+
+    #[test]
+    fn an_expire_keeps_the_event_of_a_write_in_the_same_round() {
+        for (written_at, events) in [(1, &["expire"][..]), (9, &["set", "expire"])] {
+            let outcome = run(&Update::always(Change::Expire(Some(Expiry(50)))), Some(row("x", written_at)));
+            assert_eq!(outcome.after.unwrap().value.keyspace_events().names().collect::<Vec<_>>(), events);
         }
     }
 

@@ -1,5 +1,8 @@
 //! The values that go into and come out of the change feed.
 
+use serde::{Deserialize, Serialize};
+
+use super::causes::DeletionCause;
 use crate::store::update::Op;
 use crate::types::{Ballot, Expiry, Key};
 
@@ -32,6 +35,12 @@ impl Event {
     pub(super) fn cost(&self) -> usize {
         EVENT_OVERHEAD_BYTES + self.bytes()
     }
+}
+
+/// What else is known of an [`Event`], whose own fields are released.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EventDetails {
+    pub(crate) deletion_cause: Option<DeletionCause>,
 }
 
 /// The version of a key that clients saw before a frame.

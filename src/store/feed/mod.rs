@@ -17,6 +17,7 @@
 //! Changes from before a restart are deliberately not kept. Event numbers start at a random value, so that an [`EventId`] of
 //! an earlier process is never taken for a current one.
 
+mod causes;
 mod event;
 mod key_watches;
 mod prefix_index;
@@ -32,9 +33,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, counter, gauge};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
+use self::causes::NamedCauses;
+pub(crate) use self::causes::{DeletionCause, eviction_marker};
+pub(crate) use self::event::EventDetails;
 pub(in crate::store) use self::event::Previous;
 pub use self::event::{Event, EventBatch, WatchEnd};
 use self::key_watches::KeyWatchId;
@@ -200,14 +204,20 @@ impl Feed {
         self.is_recording.load(Ordering::Acquire) && self.ring.lock().needs_previous(frame)
     }
 
-    /// Returns a function that records frames that were committed together. Call it under the lock of their shard's overlay.
+    /// Returns a function that records these `frames`, which were committed together. Call it under the lock of their shard's overlay.
     /// No watcher gets any of them until the function is dropped.
-    pub(super) fn recorder(&self) -> impl FnMut(&Frame, Previous) {
-        let mut ring = None;
+    pub(super) fn recorder(&self, frames: &[Frame]) -> impl FnMut(&Frame, Previous) {
+        let has_causes = frames.len() > 1 && self.is_recording.load(Ordering::Acquire);
+        let causes = if has_causes { NamedCauses::of(frames) } else { NamedCauses::default() };
+        let (mut recording, mut causes) = (None, Some(causes));
         move |frame, before| {
             if self.is_recording.load(Ordering::Acquire) && !frame.key.is_internal() {
-                let notifiers = ring.get_or_insert_with(|| self.ring.lock()).push(frame, before);
-                notifiers.iter().for_each(|notifier| notifier.notify_one());
+                let begin = || Recording {
+                    ring: self.ring.lock(),
+                    causes: causes.take().unwrap_or_default(),
+                    after_renames: Vec::new(),
+                };
+                recording.get_or_insert_with(begin).record(frame, before);
             }
         }
     }
@@ -292,6 +302,39 @@ impl Feed {
     }
 }
 
+/// Holds the ring while the frames of one commit enter it.
+struct Recording<'a> {
+    ring: MutexGuard<'a, Ring<Arc<Notify>>>,
+    causes: NamedCauses,
+    /// These enter last, because subscribers expect `rename_from` before `rename_to`.
+    after_renames: Vec<(Frame, Previous)>,
+}
+
+impl Recording<'_> {
+    fn record(&mut self, frame: &Frame, before: Previous) {
+        if self.causes.follows_rename(frame) {
+            self.after_renames.push((frame.clone(), before));
+        } else {
+            self.push(frame, before);
+        }
+    }
+
+    fn push(&mut self, frame: &Frame, before: Previous) {
+        self.ring.push(frame, before).iter().for_each(|notifier| notifier.notify_one());
+        if let Some(cause) = self.causes.of_deletion(frame) {
+            self.ring.explain_deletion(frame, cause);
+        }
+    }
+}
+
+impl Drop for Recording<'_> {
+    fn drop(&mut self) {
+        for (frame, before) in std::mem::take(&mut self.after_renames) {
+            self.push(&frame, before);
+        }
+    }
+}
+
 fn busy(full: ExceededLimit) -> Error {
     let ExceededLimit { what, max } = full;
     Rejection::Busy(format!("this node has all of the {max} {what} that it may have; try again later")).into()
@@ -363,6 +406,22 @@ impl Watch {
     /// there are no more.
     pub fn take(&self, events_max: usize, bytes_max: usize) -> Result<EventBatch, WatchEnd> {
         let taken = self.feed.ring.lock().take(self.id, events_max, bytes_max);
+        self.count(taken)
+    }
+
+    /// [`Self::take`], and the details of each event.
+    pub(crate) fn take_with_details(
+        &self,
+        events_max: usize,
+        bytes_max: usize,
+    ) -> Result<(EventBatch, Vec<EventDetails>), WatchEnd> {
+        let mut ring = self.feed.ring.lock();
+        let taken = self.count(ring.take(self.id, events_max, bytes_max))?;
+        let details = ring.details_of(self.id, &taken.events);
+        Ok((taken, details))
+    }
+
+    fn count(&self, taken: Result<EventBatch, WatchEnd>) -> Result<EventBatch, WatchEnd> {
         match &taken {
             Ok(taken) => self.feed.events.increment(taken.events.len() as u64),
             Err(cut) => counter!(telemetry::WATCHES_CUT, "reason" => reason(*cut)).increment(1),

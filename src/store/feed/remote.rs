@@ -1,6 +1,6 @@
 //! What `ring/remote.rs` offers, under the feed's lock.
 
-use super::event::Event;
+use super::event::{Event, EventDetails};
 use super::{EventId, Feed, Watch};
 use crate::types::{Key, ShardId};
 
@@ -35,11 +35,16 @@ impl Feed {
     }
 
     /// Records events of a replica's feed, which watchers then get all at once. `on_recorded` gets each one's number there and here.
-    pub(crate) fn push_remote(&self, shard: &ShardId, events: Vec<Event>, mut on_recorded: impl FnMut(u64, u64)) {
+    pub(crate) fn push_remote(
+        &self,
+        shard: &ShardId,
+        events: Vec<(Event, EventDetails)>,
+        mut on_recorded: impl FnMut(u64, u64),
+    ) {
         let mut ring = self.ring.lock();
-        for event in events {
+        for (event, details) in events {
             let number_there = event.number;
-            ring.push_remote(shard, event).iter().for_each(|notifier| notifier.notify_one());
+            ring.push_remote(shard, event, details).iter().for_each(|notifier| notifier.notify_one());
             on_recorded(number_there, ring.last_number());
         }
     }

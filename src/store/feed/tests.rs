@@ -497,5 +497,6 @@ fn a_local_write_without_a_copy_reaches_watchers_through_the_replica() {
     ring.watch(&shard, vec![String::new()], None, 1).unwrap();
     ring.add_key_watch(&shard, &key, 2).unwrap();
     assert_eq!(ring.push_local_write(&shard, &key, &op, upd), [2]);
-    assert_eq!(ring.push_remote(&shard, super::Event { number: 0, key, op, upd, has_expired: false }), [2, 1]);
+    let event = super::Event { number: 0, key, op, upd, has_expired: false };
+    assert_eq!(ring.push_remote(&shard, event, super::EventDetails::default()), [2, 1]);
 }

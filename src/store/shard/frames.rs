@@ -65,7 +65,7 @@ impl Shard {
         self.count_deletions(frames);
         self.save_pages_for_long_reads(frames);
         // The overlay calls `notify_watchers` under its lock, so that reads and watchers see the frames in the same order.
-        let mut record_event = context.feed.recorder();
+        let mut record_event = context.feed.recorder(frames);
         let notify_watchers = move |index, frame: &Frame| {
             let is_same_file = self.file_id() == file_before;
             // A record from before a flush may arrive after it, and changes nothing that clients see.

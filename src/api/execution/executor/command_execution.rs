@@ -57,6 +57,7 @@ impl BatchEvaluator<'_, '_> {
             // An HTTP transaction reports the version of each row that it writes, so its rows are *frozen*: no later command of the same
             // write may change them.
             Ok(_) if self.execution.buffer.wrote_frozen_key() => CommandRun::Deferred,
+            Ok(_) if !is_first && self.execution.buffer.has_mixed_deletions() => CommandRun::Deferred,
             Ok(_) if !is_first && self.has_outgrown_small_transaction(rows_before) => CommandRun::Deferred,
             Ok(_) if !self.latch_used_keys(command, run_for) => CommandRun::Deferred,
             Ok(response) => {

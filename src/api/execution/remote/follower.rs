@@ -386,7 +386,8 @@ impl Poller {
 
     fn record(&self, changes: Vec<PolledChange>) {
         let (feed, shard, mut events) = (self.service.feed(), &self.shard, Vec::new());
-        for PolledChange { number, key, upd, op, has_expired } in changes {
+        for PolledChange { number, key, upd, op, has_expired, details } in changes {
+            let details = details.unwrap_or_default();
             let mut interest = self.follower.interest.lock();
             let is_news = interest.on_change(&key, upd) == Some(true);
             // Tracking tells of one change only.
@@ -394,7 +395,7 @@ impl Poller {
                 interest.remove(&key);
             }
             match op {
-                Some(op) => events.push(Event { number, key, op, upd, has_expired }),
+                Some(op) => events.push((Event { number, key, op, upd, has_expired }, details)),
                 None if is_news => feed.note_changed_key(shard, &key),
                 None => {}
             }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::error::ApiError;
 use crate::api::execution::executor::{ForwardedKeyspace, OwnedArgs};
 use crate::store::Item;
+use crate::store::feed::EventDetails;
 use crate::store::update::{Op, Row};
 use crate::types::{Ballot, Key, ShardId, Value, ValueType};
 
@@ -125,6 +126,9 @@ pub(super) struct PolledChange {
     /// Only for a key under one of the prefixes.
     pub(super) op: Option<Op>,
     pub(super) has_expired: bool,
+    /// `None` in the answer to `Poll`, which leaves it out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) details: Option<EventDetails>,
 }
 
 /// Reads of one connection, in its order. Their origin has checked its client's rights and limits.

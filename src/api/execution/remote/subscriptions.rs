@@ -51,7 +51,7 @@ impl Service {
             has_caught_up = self.catch_up_for_events(shard).await;
         }
         let share = self.memory_bounds().tracking / KEYS_MEMORY_DIVISOR / self.remote.subscriptions.lock().len().max(1);
-        let answer = take_changes(&subscription).and_then(|(changes, upto, has_more)| {
+        let answer = take_changes(&subscription, kind.is_some()).and_then(|(changes, upto, has_more)| {
             let keys_bytes_max = apply(&subscription, poll)?.min(share);
             let end = kind.map(|_| PollEnd { has_caught_up, has_more, is_leaving: self.is_draining() });
             Ok(PolledChanges { subscription: id, changes, keys_bytes_max, upto, end })
@@ -119,14 +119,17 @@ impl Service {
 }
 
 /// Also returns the number of the last event that they cover, and whether more wait.
-fn take_changes(subscription: &PeerSubscription) -> Result<(Vec<PolledChange>, u64, bool), ApiError> {
+fn take_changes(
+    subscription: &PeerSubscription,
+    sends_details: bool,
+) -> Result<(Vec<PolledChange>, u64, bool), ApiError> {
     let (prefixes, mut changes, mut bytes) = (subscription.prefixes.lock(), Vec::new(), 0);
     loop {
-        let taken = subscription.watch.take(CHANGES_SOFT_MAX, CHANGES_BYTES_SOFT_MAX)?;
-        for Event { number, key, op, upd, has_expired } in taken.events {
+        let (taken, details) = subscription.watch.take_with_details(CHANGES_SOFT_MAX, CHANGES_BYTES_SOFT_MAX)?;
+        for (Event { number, key, op, upd, has_expired }, details) in taken.events.into_iter().zip(details) {
             let op = is_covered(&prefixes, key.as_str()).then_some(op);
             bytes += key.as_str().len() + op.as_ref().map_or(0, |op| op.value_bytes());
-            changes.push(PolledChange { number, key, upd, op, has_expired });
+            changes.push(PolledChange { number, key, upd, op, has_expired, details: sends_details.then_some(details) });
         }
         if !taken.more || changes.len() >= CHANGES_SOFT_MAX || bytes >= CHANGES_BYTES_SOFT_MAX {
             return Ok((changes, taken.upto, taken.more));

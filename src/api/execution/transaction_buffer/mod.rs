@@ -2,7 +2,7 @@
 //!
 //! Commands run on a [`TransactionBuffer`] in order, and each sees the writes of those before it. The buffer records which rows were read,
 //! so that its [`Transaction`] takes effect only if those are unchanged. It also collects the commands' pub/sub messages.
-//! `last_command.rs` undoes a single command, and measures it for quotas.
+//! `last_command.rs` undoes a single command, and measures it for quotas. `causes.rs` says what a write has done, for keyspace events.
 //!
 //! A large collection is stored as several rows:
 //!
@@ -10,6 +10,7 @@
 //! - Its *generation* is the id that all its pages share.
 //! - Its *anchor* is a row that names the key to which a generation belongs.
 
+mod causes;
 mod last_command;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
+use self::causes::WriteCause;
 pub(in crate::api) use self::last_command::CommandEffect;
 use self::last_command::{CommandUsage, UndoLog};
 use super::pages::WrittenPages;
@@ -77,6 +79,7 @@ struct BufferedKey {
     is_blind_put: bool,
     /// The keyspace events to report for this write, such as `expire`.
     keyspace_events: KeyspaceEvents,
+    cause: WriteCause,
     /// The number of the last command that used the key. Commands are numbered from 1.
     used_by: u32,
     /// The number of the last command that wrote it.
@@ -108,12 +111,12 @@ impl BufferedKey {
         self.is_read.then(|| unchanged_since(self.loaded_version())).into_iter().chain(unwritten)
     }
 
-    fn change(&self) -> Option<Change> {
+    fn change(&self, deletions_are_renames: bool) -> Option<Change> {
         if !self.is_written {
             return None;
         }
         let Some(row) = &self.current else { return Some(Change::Del) };
-        let value = row.value.clone().with_keyspace_events(self.keyspace_events);
+        let value = row.value.clone().with_keyspace_events(self.events_of(&row.value, deletions_are_renames));
         Some(if self.keeps_expiry { Change::PutKeepingExpiry(value.expiring(None)) } else { Change::Put(value) })
     }
 }
@@ -144,6 +147,8 @@ pub(in crate::api) struct TransactionBuffer {
     undo: UndoLog,
     /// How the last command counts against a quota.
     usage: CommandUsage,
+    /// A command has renamed a key, even if it was undone.
+    may_have_renamed: bool,
 }
 
 impl TransactionBuffer {
@@ -178,6 +183,7 @@ impl TransactionBuffer {
             message_bytes: 0,
             undo: UndoLog::default(),
             usage: CommandUsage::default(),
+            may_have_renamed: false,
         }
     }
 
@@ -361,6 +367,7 @@ impl TransactionBuffer {
         let entry = self.entry_to_use(key);
         entry.is_written = true;
         entry.keeps_expiry = false;
+        entry.cause = WriteCause::Command;
         entry.written_by = entry.used_by;
         let is_frozen = entry.is_frozen;
         let replaced_bytes = bytes_of(entry.current.as_ref());
@@ -378,11 +385,11 @@ impl TransactionBuffer {
         let before = entry.current.clone();
         let outcome = update.evaluate(before, NO_TOMBSTONE_VERSION, Ballot(time), max);
         if is_blind || outcome.verdict == Verdict::Written {
-            self.put(key, outcome.after.as_ref().map(|row| row.value.clone()));
+            let value = outcome.after.as_ref().map(|row| row.value.clone());
             match update.change {
-                Change::Expire(to) => self.add_keyspace_event(key, if to.is_some() { "expire" } else { "persist" }),
-                _ if update.change.carries_collection() => self.add_keyspace_event(key, "restore"),
-                _ => {}
+                Change::Expire(to) => self.put_as(key, value, if to.is_some() { "expire" } else { "persist" }),
+                _ if update.change.carries_collection() => self.put_as(key, value, "restore"),
+                _ => self.put(key, value),
             }
         }
         outcome
@@ -395,6 +402,7 @@ impl TransactionBuffer {
         let entry = self.entry_to_read(key);
         // If this is the key's first write, the replicas keep the stored expiry. Otherwise the earlier write has decided that.
         entry.keeps_expiry |= !entry.is_written;
+        entry.cause = WriteCause::Command;
         entry.is_written = true;
         entry.written_by = entry.used_by;
         let is_frozen = entry.is_frozen;
@@ -439,10 +447,10 @@ impl TransactionBuffer {
 
     /// The transaction that applies all buffered writes if the rows that were read are unchanged.
     pub(in crate::api) fn transaction(&self) -> Transaction {
-        let mut transaction = Transaction::default();
+        let (mut transaction, deletions_are_renames) = (Transaction::default(), self.are_all_deletions_renames());
         for (key, entry) in &self.entries {
             transaction.when.extend(entry.conditions().map(|condition| (key.clone(), condition)));
-            transaction.then.extend(entry.change().map(|change| (key.clone(), change)));
+            transaction.then.extend(entry.change(deletions_are_renames).map(|change| (key.clone(), change)));
         }
         transaction
     }

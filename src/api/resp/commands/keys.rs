@@ -90,11 +90,9 @@ fn rename(args: Args<'_>, limits: Limits<'_>, replaces: bool) -> Result<Request,
         };
         let is_free = from != to && workspace.buffer.get(&to).is_none();
         if from != to && (replaces || is_free) {
-            // A rename only moves data, so a full quota allows it. `add_keyspace_event` names the event for keyspace notifications.
+            // A rename only moves data, so a full quota allows it.
             workspace.buffer.set_removing_or_moving(true);
-            workspace.buffer.put(&from, None);
-            workspace.buffer.put(&to, Some(value));
-            workspace.buffer.add_keyspace_event(&to, "rename_to");
+            workspace.buffer.rename(&from, &to, value);
         }
         if replaces {
             reply.ok();
@@ -137,12 +135,11 @@ fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
                     head.value_type(),
                     true,
                 )?;
-                workspace.buffer.put(&to, Some(copy.expiring(head.expires())));
+                workspace.buffer.put_as(&to, Some(copy.expiring(head.expires())), "copy_to");
             }
-            Some(value) => workspace.buffer.put(&to, Some(value)),
-            None => return Ok(()),
+            Some(value) => workspace.buffer.put_as(&to, Some(value), "copy_to"),
+            None => {}
         }
-        workspace.buffer.add_keyspace_event(&to, "copy_to");
         Ok(())
     }))
 }

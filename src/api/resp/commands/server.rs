@@ -243,10 +243,9 @@ fn config_set(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let wanted: Vec<_> = args.pairs_from(2).map(|(name, value)| (name.to_ascii_lowercase(), value.to_vec())).collect();
     Ok(Request::server_query(move |handler_context, reply| {
         let settings = settings(handler_context);
-        let is_cache = handler_context.caller.is_cache(&handler_context.session.keyspace.shard);
         for (name, wanted) in &wanted {
             let state = match settings.iter().find(|(known, _)| known.as_bytes() == name) {
-                Some((name, value)) if holds(name, value, &String::from_utf8_lossy(wanted), is_cache) => continue,
+                Some((name, value)) if holds(name, value, &String::from_utf8_lossy(wanted)) => continue,
                 Some((_, value)) => format!("it is '{value}'"),
                 None => "there is no such setting".to_owned(),
             };
@@ -260,12 +259,11 @@ fn config_set(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 /// Whether a setting with this value gives a client what it asks for with `wanted`.
-fn holds(name: &str, value: &str, wanted: &str, is_cache: bool) -> bool {
+fn holds(name: &str, value: &str, wanted: &str) -> bool {
     match name {
-        // Events cannot be turned off. `A` names all usual classes, `d` those of modules, and `e` evictions, which a cache reports as deletions.
+        // Events cannot be turned off. `A` names all usual classes, and `d` those of modules.
         "notify-keyspace-events" => {
-            let implied = if is_cache { "Ad" } else { "Ade" };
-            !wanted.is_empty() && wanted.chars().all(|class| value.contains(class) || implied.contains(class))
+            !wanted.is_empty() && wanted.chars().all(|class| value.contains(class) || "Ad".contains(class))
         }
         "maxmemory" | "proto-max-bulk-len" => parse_size(wanted) == value.parse().ok(),
         "unixsocket" => wanted == value,
@@ -308,7 +306,7 @@ fn settings(HandlerContext { session, caller, shared, .. }: &HandlerContext<'_>)
         ("maxclients", connections_max.as_str()),
         ("maxmemory", memory_max.as_str()),
         ("maxmemory-policy", policy(caller, &session.keyspace)),
-        ("notify-keyspace-events", "g$lshzxtKE"),
+        ("notify-keyspace-events", "g$lshzxetKE"),
         ("outrigger-key-size-max", key_bytes_max.as_str()),
         ("port", port.as_str()),
         ("proto-max-bulk-len", bulk_bytes_max.as_str()),

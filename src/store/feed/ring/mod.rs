@@ -12,12 +12,14 @@
 //! version for every key that it has an event for. For other keys the caller supplies it ([`Previous`]). If the caller does not know it
 //! either, the channel's history is incomplete, and its watchers start over with a snapshot.
 
+mod details;
 mod remote;
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
-use super::event::{Event, EventBatch, Previous, WatchEnd};
+use self::details::with_derived_events;
+use super::event::{Event, EventBatch, EventDetails, Previous, WatchEnd};
 use super::key_watches::{KeyWatchId, KeyWatches};
 use super::prefix_index::{PrefixIndex, WatcherId};
 use crate::store::Frame;
@@ -71,6 +73,8 @@ impl LatestEvent {
 #[derive(Debug, Default)]
 struct Channel {
     events: VecDeque<Event>,
+    /// Those of each event, in the same order.
+    details: VecDeque<EventDetails>,
     latest: HashMap<Key, LatestEvent>,
     /// Every change after this event number is in `events`, so a watcher can resume from here or later. This is not the GC floor.
     floor: u64,
@@ -247,11 +251,13 @@ impl<Notifier: Clone> Ring<Notifier> {
         // Rounds judge expiry by their ballots, and take a fresh one for a value that has expired (rules 5 and 15).
         let has_expired =
             *op == Op::Del && previous_expiry.is_some_and(|previous_expiry| previous_expiry.is_past(upd.nanos()));
-        self.append(shard, Event { number: 0, key: key.clone(), op: op.clone(), upd, has_expired }, ballot)
+        let event =
+            Event { number: 0, key: key.clone(), op: with_derived_events(op, previous_expiry), upd, has_expired };
+        self.append(shard, event, EventDetails::default(), ballot)
     }
 
     /// Gives the event the next number, and adds it.
-    fn append(&mut self, shard: &ShardId, mut event: Event, ballot: Ballot) -> Vec<Notifier> {
+    fn append(&mut self, shard: &ShardId, mut event: Event, details: EventDetails, ballot: Ballot) -> Vec<Notifier> {
         let Some(channel) = self.channels.get_mut(shard) else { return Vec::new() };
         self.last_number += 1;
         event.number = self.last_number;
@@ -260,6 +266,7 @@ impl<Notifier: Clone> Ring<Notifier> {
         channel.latest.insert(key.clone(), LatestEvent { number, ballot, upd, expires });
         self.bytes += event.cost();
         channel.events.push_back(event);
+        channel.details.push_back(details);
         self.eviction_order.push_back(shard.clone());
         // Notify the key watches, and the watchers that had read everything. The others will reach this event as they read on.
         let mut notifiers: Vec<_> = self.key_watches.of_key(shard, key).collect();
@@ -299,6 +306,7 @@ impl<Notifier: Clone> Ring<Notifier> {
             return;
         };
         let Some(event) = channel.events.pop_front() else { return };
+        channel.details.pop_front();
         self.bytes -= event.cost();
         channel.floor = event.number;
         if channel.latest.get(&event.key).is_some_and(|latest| latest.number == event.number) {
@@ -352,6 +360,7 @@ impl<Notifier: Clone> Ring<Notifier> {
     fn drop_events(&mut self, shard: &ShardId) {
         let Some(channel) = self.channels.get_mut(shard) else { return };
         channel.latest.clear();
+        channel.details.clear();
         // Skip the pass over all shards' events: it is long, and this may run for every frame.
         if channel.events.is_empty() {
             return;

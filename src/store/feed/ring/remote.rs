@@ -2,7 +2,7 @@
 //! node adds the events under the prefixes to its own ring, and only notes of a single key that it has changed.
 
 use super::Ring;
-use crate::store::feed::event::Event;
+use crate::store::feed::event::{Event, EventDetails};
 use crate::store::feed::prefix_index::WatcherId;
 use crate::types::{Key, ShardId};
 
@@ -78,12 +78,17 @@ impl<Notifier: Clone> Ring<Notifier> {
     }
 
     /// Adds a replica's event, unless an earlier one has shown that version or a later one.
-    pub(in crate::store::feed) fn push_remote(&mut self, shard: &ShardId, event: Event) -> Vec<Notifier> {
+    pub(in crate::store::feed) fn push_remote(
+        &mut self,
+        shard: &ShardId,
+        event: Event,
+        details: EventDetails,
+    ) -> Vec<Notifier> {
         let (latest, upd) = (self.channels.get(shard).and_then(|channel| channel.latest.get(&event.key)), event.upd);
         if latest.is_some_and(|latest| latest.upd >= upd) || !self.remote_shards.contains(shard) {
             Vec::new()
         } else {
-            self.append(shard, event, upd)
+            self.append(shard, event, details, upd)
         }
     }
 
