@@ -224,6 +224,7 @@ Outside `MULTI`, an `MSET` or `DEL` of more than {count transaction::BASELINE_KE
 
 `SLOWLOG` keeps the last {count slow_log::ENTRIES_MAX} commands that took {time slow_log::SLOW_LOG_THRESHOLD} or more.
 A tracking client is told to drop its whole cache once {size invalidations::BYTES_MAX} of invalidations wait for it, or after one read of more than {count tracking::KEYS_MAX} keys.
+With `NOLOOP`, a connection's last {count own_writes::REMEMBERED_WRITES_MAX} writes of keys are recognised, and none of a command that names more than {count own_writes::COMMAND_KEYS_MAX} keys.
 
 The node closes a connection that exceeds one of these:
 

@@ -99,3 +99,51 @@ def test_no_old_value_stays_in_a_cache(cluster: Cluster, reads: str) -> None:
         tracked.told.clear()
         until(lambda: tracked.client.ping() and bool(tracked.told))
     writer.join()
+
+
+OWN_WRITES = [
+    "SET k 1",
+    "INCR k",
+    "EXPIRE k 100",
+    "DEL k",
+    "HSET k f v",
+    "MSET k 1 j 1",
+    "RENAME k j",
+    "EVAL redis.call('SET',KEYS[1],2);return(redis.call('GET',KEYS[1])) 1 k",
+    "DEL k j",
+]
+
+
+@pytest.mark.parametrize("nodes", ["cluster", "observers"])
+@pytest.mark.parametrize("mode", ["", "BCAST"])
+def test_noloop_skips_only_the_connections_own_writes(request: pytest.FixtureRequest, nodes: str, mode: str) -> None:
+    cluster: Cluster = request.getfixturevalue(nodes)
+    namespace = f"noloop-{nodes}{mode}"
+    tracked = Tracked(cluster, namespace, f"NOLOOP {mode}")
+    tracked.ask("MGET k j last", *OWN_WRITES, "MULTI", "INCR k", "INCR k", "EXEC")
+    # A pipeline on this very connection.
+    connection = tracked.client.connection
+    connection.send_packed_command(connection.pack_commands([("INCR", "k")] * 5))
+    assert [connection.read_response() for _ in range(5)] == [3, 4, 5, 6, 7]
+    tracked.writer.incr("last")
+    until(lambda: tracked.client.ping() and b"last" in tracked.told)
+    assert tracked.told == [b"last"]
+    assert b"noloop" in tracked.client.execute_command("CLIENT", "TRACKINGINFO")[b"flags"]
+    # The keys are still tracked, for writers on other nodes and on this one.
+    assert set(tracked.told_after_writes(b"k")) == {b"k"}
+    tracked.writer = cluster.client(namespace)
+    assert b"j" in tracked.told_after_writes(b"j")
+
+
+@pytest.mark.parametrize("node", ["a", "b"])
+def test_noloop_misses_no_write_that_races_with_its_own(cluster: Cluster, node: str) -> None:
+    tracked = Tracked(cluster, f"noloop-race-{node}", "NOLOOP")
+    rival = cluster.client(f"noloop-race-{node}", node)
+    for turn in range(40):
+        key = f"hash{turn}".encode()
+        tracked.client.hgetall(key)
+        racing = threading.Thread(target=rival.hset, args=(key, "theirs", 1))
+        racing.start()
+        tracked.client.hset(key, "mine", 1)
+        racing.join()
+        until(lambda key=key: tracked.client.ping() and key in tracked.told)

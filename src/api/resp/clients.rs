@@ -283,7 +283,7 @@ impl Client {
     }
 
     pub(super) fn stop_tracking(&self, session: &mut Session) {
-        (*self.tracking.lock(), session.is_tracking) = (None, false);
+        (*self.tracking.lock(), session.is_tracking, session.own_writes) = (None, false, None);
     }
 
     /// Cancelled once another connection has killed this one.

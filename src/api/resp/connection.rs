@@ -352,6 +352,7 @@ impl Connection {
             span: self.span.as_ref().map(|span| span.as_parent().clone()),
             raw_args: self.raw_args.clone(),
             unfollowed_keys: None,
+            own_writes: self.session.own_writes.clone(),
         }
     }
 

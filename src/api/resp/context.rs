@@ -8,6 +8,7 @@ use super::Shared;
 use super::inline::OwnedArgs;
 use super::keyspace::Keyspace;
 use super::reply::{Reply, Version};
+use super::tracking::OwnWrites;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, Deadline, Stop};
 use crate::api::error::ApiError;
@@ -38,6 +39,8 @@ pub(super) struct Context {
     pub(super) raw_args: Option<Arc<OwnedArgs>>,
     /// The tracked keys of a script or transaction that has not waited for a replica to follow them.
     pub(super) unfollowed_keys: Option<Arc<[Key]>>,
+    /// Set if the connection tracks keys with `NOLOOP`.
+    pub(super) own_writes: Option<Arc<OwnWrites>>,
 }
 
 impl CommandResponse {
@@ -78,6 +81,7 @@ impl Context {
             span: None,
             raw_args: None,
             unfollowed_keys: None,
+            own_writes: None,
         }
     }
 

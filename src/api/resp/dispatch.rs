@@ -107,7 +107,8 @@ impl Connection {
 
     /// Has a replica follow the keys that the request tracks in a remote shard.
     ///
-    /// A script or transaction does not wait for that, because it takes two round trips at the home.
+    /// A script or transaction does not wait for that, because it takes two round trips at the home. With `NOLOOP` it does, since
+    /// the check afterwards would invalidate what it has written.
     pub(super) fn follow_tracked_keys(&mut self, request: &Request) -> TrackedStart {
         let command = self.session.command_count;
         if self.change_waits.is_empty()
@@ -124,6 +125,7 @@ impl Connection {
                 Request::Exclusive(Exclusive::Script(_) | Exclusive::Exec(_) | Exclusive::Keys(MultiKeyOp::Atomic(..)))
             );
             if is_group
+                && self.session.own_writes.is_none()
                 && !waits.is_empty()
                 && tracking.records(command)
                 && let Ok(shard) = keyspace.common_shard(&keys.iter().collect::<Vec<_>>())

@@ -14,6 +14,7 @@ use super::inline::OwnedArgs;
 use super::keyspace::{Keyspace, several_shards_error};
 use super::operation::SingleKeyOp;
 use super::reply::Version;
+use super::tracking::OwnWrite;
 use super::views::ReplyNeeds;
 use super::wait::{Awaited, BlockingPop};
 use super::watched::{Watched, WatchedRow};
@@ -114,12 +115,19 @@ impl Context {
         };
         let queued = allowed.map(|()| {
             let executor = Arc::clone(&self.shared.executor);
+            let own_writes = self.own_writes.clone();
             let mut command = self.command_on_key(address, single_key_op);
             command.stored_bytes = stored_bytes;
-            executor.submit(command, sequence)
+            let own_write = OwnWrite::begin(own_writes, &mut command);
+            (executor.submit(command, sequence), own_write)
         });
-        // Only a pop can end without a reply.
-        async move { Ok(queued?.await?.unwrap_or_default()) }
+        async move {
+            let (result, own_write) = queued?;
+            // Only a pop can end without a reply.
+            let response = result.await?.unwrap_or_default();
+            own_write.inspect(|own_write| own_write.record(&response));
+            Ok(response)
+        }
     }
 
     /// Runs commands atomically, unless a `watched` key has changed.
@@ -153,13 +161,16 @@ impl Context {
             let executor = Arc::clone(&self.shared.executor);
             let unfollowed =
                 self.unfollowed_keys.clone().map(|keys| (Arc::clone(self.caller.service()), shard.clone(), keys));
+            let own_writes = self.own_writes.clone();
             let mut command = self.command(shard, keys, kind, RedisWork::Group(group, watched));
             command.wants_versions = unfollowed.is_some();
-            Ok((executor.submit(command, sequence), unfollowed))
+            let own_write = OwnWrite::begin(own_writes, &mut command);
+            Ok((executor.submit(command, sequence), unfollowed, own_write))
         });
         async move {
-            let (result, unfollowed) = queued?;
+            let (result, unfollowed, own_write) = queued?;
             let mut response = result.await?.unwrap_or_default();
+            own_write.inspect(|own_write| own_write.record(&response));
             if let Some((service, shard, keys)) = unfollowed {
                 tokio::spawn(service.report_missed_changes(shard, keys, std::mem::take(&mut response.read_versions)));
             }
@@ -261,7 +272,10 @@ impl DialectCommand for RedisCommand {
         }
     }
 
-    fn pack(&self, QueuedCommand { caller, shard, keys, .. }: &QueuedCommand) -> Option<ForwardedCommand> {
+    fn pack(
+        &self,
+        QueuedCommand { caller, shard, keys, wants_sole_writes, .. }: &QueuedCommand,
+    ) -> Option<ForwardedCommand> {
         let mut may_write = true;
         let work = match &self.work {
             RedisWork::OnKey(_) if caller.is_undoing() => ForwardedWork::Undo(self.raw_args.clone()?),
@@ -287,7 +301,14 @@ impl DialectCommand for RedisCommand {
             }
         };
         let is_resp3 = self.version == Version::Resp3;
-        Some(ForwardedCommand { keyspace: self.keyspace.pack(), is_resp3, may_write, keys: keys.clone(), work })
+        Some(ForwardedCommand {
+            keyspace: self.keyspace.pack(),
+            is_resp3,
+            may_write,
+            keys: keys.clone(),
+            work,
+            wants_sole_writes: *wants_sole_writes,
+        })
     }
 
     fn try_if_ready(&self, command: &QueuedCommand, values: ValueLookup<'_>) -> Option<QueuedCommand> {

@@ -1,9 +1,12 @@
 //! A connection's settings, such as its keyspace, consistency and protocol version.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::keyspace::Keyspace;
 use super::reply::Version;
+use super::tracking::OwnWrites;
 use crate::api::execution::command::{Consistency, ReadConsistency};
 
 /// The state that a connection's own commands change.
@@ -29,6 +32,8 @@ pub(super) struct Session {
     pub(super) command_count: u64,
     /// `CLIENT TRACKING` is on.
     pub(super) is_tracking: bool,
+    /// Set if that has `NOLOOP`.
+    pub(super) own_writes: Option<Arc<OwnWrites>>,
     /// True after `QUIT`: any input after it is ignored.
     pub(super) is_closing: bool,
 }
@@ -48,6 +53,7 @@ impl Session {
             last_command: "NULL",
             command_count: 0,
             is_tracking: false,
+            own_writes: None,
             is_closing: false,
         }
     }

@@ -108,6 +108,10 @@ impl Connection {
         if !self.has_quorum_writes() {
             return true;
         }
+        // Only a batch says whether a write was its key's only one, which `NOLOOP` has to know.
+        if self.session.own_writes.is_some() {
+            return false;
+        }
         let is_lone = self.order.is_idle() && self.input.is_empty();
         (is_lone || (self.is_ordered_by_key() && !self.order.has_sequence()))
             && !self.shared.executor.must_queue(address)

@@ -41,13 +41,37 @@ impl Event {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EventDetails {
     pub(crate) deletion_cause: Option<DeletionCause>,
+    /// The version of the value that clients saw before, or zero if there was none. `None` if that is not known.
+    pub(crate) replaced: Option<Ballot>,
+}
+
+/// What is known of a change of a tracked key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct KeyChange {
+    pub(crate) version: Ballot,
+    /// As in [`EventDetails`].
+    pub(crate) replaced: Option<Ballot>,
+    pub(crate) source: ChangeSource,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ChangeSource {
+    Event {
+        is_deletion: bool,
+    },
+    /// This node has written a key of a remote shard. The replica reports that too, later.
+    ThisNode,
+    /// A replica has reported it.
+    Replica,
+    /// A replica has reported a change that is no news: this version, or a later one, was told or read before.
+    ReplicaAgain,
 }
 
 /// The version of a key that clients saw before a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum Previous {
-    /// The key's ballot and version (zero if it had none), and its value's expiry.
-    Known { ballot: Ballot, upd: Ballot, expires: Option<Expiry> },
+    /// The key's ballot and version (zero if it had none), whether that was a value, and its expiry.
+    Known { ballot: Ballot, upd: Ballot, has_value: bool, expires: Option<Expiry> },
     /// The previous version could not be determined.
     Unknown,
 }

@@ -38,8 +38,8 @@ use tokio::sync::Notify;
 
 use self::causes::NamedCauses;
 pub(crate) use self::causes::{DeletionCause, eviction_marker};
-pub(crate) use self::event::EventDetails;
 pub(in crate::store) use self::event::Previous;
+pub(crate) use self::event::{ChangeSource, EventDetails, KeyChange};
 pub use self::event::{Event, EventBatch, WatchEnd};
 use self::key_watches::KeyWatchId;
 use self::prefix_index::WatcherId;
@@ -239,11 +239,12 @@ impl Feed {
         }
         let Some(latest) = self.ring.lock().latest(shard, key) else { return };
         let (previous, deleted) = (if latest == Previous::Unknown { stored() } else { latest }, upd.overwritten());
-        if let Previous::Known { ballot, upd: seen, expires: Some(expires) } = previous
+        if let Previous::Known { ballot, upd: seen, expires: Some(expires), .. } = previous
             && seen < deleted
             && successor_of(ballot).is_some_and(|next| expires.is_past(next.min(deleted).nanos()))
         {
-            let notifiers = self.ring.lock().add_event(shard, key, &Op::Del, (ballot, deleted), Some(expires));
+            let notifiers =
+                self.ring.lock().add_event(shard, key, &Op::Del, (ballot, deleted), Some(expires), Some(seen));
             notifiers.iter().for_each(|notifier| notifier.notify_one());
         }
     }

@@ -1,6 +1,6 @@
 //! What `ring/remote.rs` offers, under the feed's lock.
 
-use super::event::{Event, EventDetails};
+use super::event::{Event, EventDetails, KeyChange};
 use super::{EventId, Feed, Watch};
 use crate::types::{Key, ShardId};
 
@@ -34,6 +34,11 @@ impl Feed {
         self.ring.lock().has_key_watch(shard, key)
     }
 
+    /// See [`Watch::set_keeps_keys`].
+    pub(crate) fn keeps_keys(&self, shard: &ShardId) -> bool {
+        self.ring.lock().keeps_keys(shard)
+    }
+
     /// Records events of a replica's feed, which watchers then get all at once. `on_recorded` gets each one's number there and here.
     pub(crate) fn push_remote(
         &self,
@@ -50,8 +55,8 @@ impl Feed {
     }
 
     /// Tells those that wait for a key of a remote shard, or track it, that it may have changed.
-    pub(crate) fn note_changed_key(&self, shard: &ShardId, key: &Key) {
-        let notifiers = self.ring.lock().note_changed_key(shard, key);
+    pub(crate) fn note_changed_key(&self, shard: &ShardId, key: &Key, change: Option<KeyChange>) {
+        let notifiers = self.ring.lock().note_changed_key(shard, key, change);
         notifiers.iter().for_each(|notifier| notifier.notify_one());
     }
 
@@ -78,7 +83,12 @@ impl Watch {
         self.feed.ring.lock().set_needed_prefixes(self.id, prefixes);
     }
 
-    pub(crate) fn take_changed_keys(&self) -> Vec<Key> {
+    /// Says whether this watch may go on tracking a key after a change. It then needs every change that the replica reports.
+    pub(crate) fn set_keeps_keys(&self, keeps_keys: bool) {
+        self.feed.ring.lock().set_keeps_keys(self.id, keeps_keys);
+    }
+
+    pub(crate) fn take_changed_keys(&self) -> Vec<(Key, Option<KeyChange>)> {
         self.feed.ring.lock().take_changed_keys(self.id)
     }
 }

@@ -58,11 +58,12 @@ fn put(at: ShardKey, upd: i64) -> Frame {
 
 /// The previous state of a key, as `Ring::push` takes it with a frame.
 fn previous(upd: i64, ballot: i64) -> Previous {
-    Previous::Known { ballot: Ballot(ballot), upd: Ballot(upd), expires: None }
+    Previous::Known { ballot: Ballot(ballot), upd: Ballot(upd), has_value: upd > 0, expires: None }
 }
 
 /// The previous version of a key that has never been written.
-const NEVER_WRITTEN: Previous = Previous::Known { ballot: Ballot::ZERO, upd: Ballot::ZERO, expires: None };
+const NEVER_WRITTEN: Previous =
+    Previous::Known { ballot: Ballot::ZERO, upd: Ballot::ZERO, has_value: false, expires: None };
 
 fn bounds() -> Bounds {
     Bounds {

@@ -109,13 +109,16 @@ impl Shard {
         let committed =
             self.committed_row_without_opening(key).ok().flatten().map(|stored| self.after_flush(key, stored));
         let local_version = self.state.overlay.local_write_version(key);
+        let has_value = committed.iter().flat_map(|stored| &stored.row).any(|row| row.op.value().is_some());
         let (ballot, upd, expires) = match committed {
             Some(Stored { row: Some(row), .. }) => (row.ballot, row.upd, row.op.value().and_then(Value::expires)),
             Some(Stored { row: None, floor }) => (floor, Ballot::ZERO, None),
             None if local_version.is_some() => (Ballot::ZERO, Ballot::ZERO, None),
             None => return Previous::Unknown,
         };
-        Previous::Known { ballot, upd: upd.max(local_version.unwrap_or_default()), expires }
+        // A local write may be either. It is taken for a value, whose version no other write can have built on.
+        let has_value = has_value || local_version.is_some();
+        Previous::Known { ballot, upd: upd.max(local_version.unwrap_or_default()), has_value, expires }
     }
 
     /// Takes the next batch of frames from the overlay, and calls `write` to put it into the shard's file.

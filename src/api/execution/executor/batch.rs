@@ -265,8 +265,9 @@ fn reply_to_entries(batch: &mut RunningBatch, entry_results: Vec<EntryResult>, v
         match (batch.take_first().map(|entry| entry.source), entry_result) {
             (Some(EntrySource::Client(_, result_tx)), EntryResult::Client(mut result)) => {
                 // An HTTP transaction reports the version that it wrote, which is known only now.
-                if let Ok(Some(CommandResponse { transaction: Some(evaluated), .. })) = &mut result {
-                    evaluated.set_version(version);
+                if let Ok(Some(response)) = &mut result {
+                    response.version = version;
+                    response.transaction.iter_mut().for_each(|evaluated| evaluated.set_version(version));
                 }
                 drop(result_tx.send(result));
             }

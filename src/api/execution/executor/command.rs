@@ -67,6 +67,8 @@ pub(in crate::api) struct QueuedCommand {
     pub(in crate::api) stored_bytes: Option<usize>,
     /// If a home runs it without writing, its response is to have the versions that it has read.
     pub(in crate::api) wants_versions: bool,
+    /// No later command of its batch may write what it writes, and its response is to name those keys.
+    pub(in crate::api) wants_sole_writes: bool,
 }
 
 pub(in crate::api) enum CommandWork {
@@ -173,6 +175,7 @@ impl QueuedCommand {
             is_forwarded: false,
             stored_bytes: None,
             wants_versions: false,
+            wants_sole_writes: false,
         };
         // A blocked pop was charged for its first try, and a transaction before it was queued.
         if command.is_blocked_pop_retry() || command.kind().is_none() { command.prepaid() } else { command }
@@ -184,7 +187,7 @@ impl QueuedCommand {
     }
 
     /// `None` for a transaction or a lease.
-    pub(super) fn kind(&self) -> Option<CommandKind> {
+    pub(in crate::api) fn kind(&self) -> Option<CommandKind> {
         if let CommandWork::Dialect(kind, _) = self.work { Some(kind) } else { None }
     }
 
@@ -396,6 +399,7 @@ impl QueuedCommand {
                 may_write: true,
                 keys: self.keys.clone(),
                 work: ForwardedWork::Transaction(transaction.clone()),
+                wants_sole_writes: false,
             }),
             CommandWork::Lease { .. } => None,
         }

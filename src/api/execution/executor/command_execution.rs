@@ -60,12 +60,15 @@ impl BatchEvaluator<'_, '_> {
             Ok(_) if !is_first && self.execution.buffer.has_mixed_deletions() => CommandRun::Deferred,
             Ok(_) if !is_first && self.has_outgrown_small_transaction(rows_before) => CommandRun::Deferred,
             Ok(_) if !self.latch_used_keys(command, run_for) => CommandRun::Deferred,
-            Ok(response) => {
+            Ok(mut response) => {
                 // Check what the command has actually read and written against its client's rights and its org's quota.
                 let effect = self.execution.buffer.effect();
                 match command.admit_effect(effect).await {
                     Ok(()) => {
                         self.has_written |= effect.writes;
+                        if let Some(response) = response.as_mut().filter(|_| command.wants_sole_writes) {
+                            response.sole_writes = self.execution.buffer.claim_sole_writes(&command.keys);
+                        }
                         return CommandRun::Done(response, effect);
                     }
                     Err(ApiError::QuotaExceeded(_)) if !is_first => CommandRun::Deferred,

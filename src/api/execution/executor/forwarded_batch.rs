@@ -172,6 +172,9 @@ pub(in crate::api) struct ForwardedCommand {
     /// The keys that the command names.
     pub(in crate::api) keys: Vec<Key>,
     pub(in crate::api) work: ForwardedWork,
+    /// See `QueuedCommand::wants_sole_writes`. Nodes before 0.5.0 read only commands without it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(in crate::api) wants_sole_writes: bool,
 }
 
 /// How the keys of a command's connection map to shards.

@@ -13,7 +13,7 @@ use super::batch_execution::{BatchEvaluator, CommandRun, EntryResult};
 use super::command::QueuedCommand;
 use super::forwarded_batch::{ReceiptNumber, UnwrittenReplies};
 use super::queue_entry::{EntrySource, ForwardError, ForwardOutcome};
-use super::receipt::RecordedReply;
+use super::receipt::{RecordedReply, ReplyNote};
 use super::response::CommandResponse;
 use super::state::RunningBatch;
 use crate::api::admission::budget::Stop;
@@ -75,10 +75,8 @@ impl BatchEvaluator<'_, '_> {
                 self.execution.buffer.undo_command();
                 continue;
             }
-            let reply = RecordedReply {
-                waiting_pop,
-                ..to_recorded_reply(command, response, effect, self.execution.buffer.take_messages())
-            };
+            let mut reply = to_recorded_reply(command, response, effect, self.execution.buffer.take_messages());
+            reply.note = waiting_pop.map(ReplyNote::WaitingPop).or(reply.note);
             let growth = reply.growth.unwrap_or(0);
             let exceeds_quota = quota_left.is_some_and(|left| growth > left);
             let is_forbidden = !command.may_write && (effect.writes || !reply.messages.is_empty());
@@ -175,17 +173,20 @@ fn to_recorded_reply(
     messages: Vec<Publication>,
 ) -> RecordedReply {
     let transaction = response.as_mut().and_then(|response| response.transaction.take());
+    let sole_writes = response.as_mut().map(|response| std::mem::take(&mut response.sole_writes));
+    let note = sole_writes.filter(|writes| !writes.is_empty()).map(ReplyNote::SoleWrites);
     let (error, out) =
         response.map(|response| (response.error.map(str::to_owned), response.encoded_reply.freeze())).unzip();
     // What the origin still has to count against the org's limits: the keys used beyond those named, the messages, and the added bytes.
     let operations = effect.keys.saturating_sub(command.keys.len()) + messages.len();
     let growth = command.actual_growth(effect);
-    RecordedReply { out, error: error.flatten(), messages, operations, growth, transaction, waiting_pop: None }
+    RecordedReply { out, error: error.flatten(), messages, operations, growth, transaction, note }
 }
 
 /// The approximate size of a reply in a receipt, in bytes.
 pub(super) fn recorded_bytes(reply: &RecordedReply) -> usize {
     reply.out.as_ref().map_or(0, bytes::Bytes::len)
         + reply.transaction.as_ref().map_or(0, |evaluated| evaluated.size_bytes())
+        + size_of_val(reply.sole_writes())
         + reply.messages.iter().map(Publication::weight).sum::<usize>()
 }

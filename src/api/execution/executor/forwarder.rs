@@ -434,7 +434,10 @@ impl Forwarder {
         let mut results = Vec::with_capacity(replies.len());
         for (command, mut reply) in commands.iter().zip(replies) {
             reply.set_version(version);
-            results.push(self.result_of_reply(command, reply, is_visible).await);
+            let sole_writes = reply.sole_writes().to_vec();
+            let result = self.result_of_reply(command, reply, is_visible).await;
+            results
+                .push(result.map(|found| found.map(|response| CommandResponse { sole_writes, version, ..response })));
         }
         ForwardResult::of(results)
     }

@@ -55,6 +55,7 @@ pub(super) fn request(request: &BatchRequest) -> Option<PeerRequest> {
             ForwardedWork::PopFromAny(_) | ForwardedWork::MultiAfterAbsence { .. } | ForwardedWork::Undo(_)
         )
     };
+    let as_known = |command: &ForwardedCommand| ForwardedCommand { wants_sole_writes: false, ..command.clone() };
     let batch = OlderBatch {
         shard: request.shard.clone(),
         receipt,
@@ -62,7 +63,7 @@ pub(super) fn request(request: &BatchRequest) -> Option<PeerRequest> {
         hot: request.hot_keys.clone(),
         bytes_left: request.quota_bytes_left,
         scripts: request.scripts.clone(),
-        commands: request.commands.iter().take_while(is_known).cloned().collect(),
+        commands: request.commands.iter().take_while(is_known).map(as_known).collect(),
     };
     let run = if request.has_copy { PeerRequest::Run } else { PeerRequest::RunWithoutCopy };
     (!batch.commands.is_empty()).then(|| run(batch))

@@ -323,7 +323,7 @@ async fn wait_for_element(
 /// Undoes the pops of a receipt's batch by its next batch, unless the origin cancels that first. The replies of moves and of stream reads,
 /// whose elements are not gone, stay in the receipt. Returns false if elements are still popped.
 async fn put_back(context: &HomeContext, parked: &ParkedRequest, mut replies: Vec<RecordedReply>) -> bool {
-    let undo_of = |reply: &RecordedReply| parked.pops.get(reply.waiting_pop?)?.0.undo(reply.out.as_ref()?);
+    let undo_of = |reply: &RecordedReply| parked.pops.get(reply.waiting_pop()?)?.0.undo(reply.out.as_ref()?);
     let mut undos = Vec::new();
     replies.retain(|reply| undo_of(reply).map(|undo| undos.push(undo)).is_none());
     undos.reverse();

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::batched_transaction::EvaluatedTransaction;
+use crate::api::execution::transaction_buffer::SoleWrite;
 use crate::api::messages::Publication;
 use crate::memory::MemoryBounds;
 use crate::store::transaction::TRANSACTION_BYTES_MAX;
@@ -33,12 +34,27 @@ pub(super) struct RecordedReply {
     pub(super) growth: Option<u64>,
     /// The result of a transaction. The rows that it reports as written by this batch have no version in it: theirs is the receipt's.
     pub(super) transaction: Option<Box<EvaluatedTransaction>>,
-    /// In a standing request: the position of the pop whose reply this is. Nodes before 0.5.0 read only replies without it.
+    /// Nodes before 0.5.0 read only replies without it, and ask for none that has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) waiting_pop: Option<usize>,
+    pub(super) note: Option<ReplyNote>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum ReplyNote {
+    /// In a standing request: the position of the pop whose reply this is.
+    WaitingPop(usize),
+    SoleWrites(Vec<SoleWrite>),
 }
 
 impl RecordedReply {
+    pub(super) fn waiting_pop(&self) -> Option<usize> {
+        if let Some(ReplyNote::WaitingPop(position)) = self.note { Some(position) } else { None }
+    }
+
+    pub(super) fn sole_writes(&self) -> &[SoleWrite] {
+        if let Some(ReplyNote::SoleWrites(writes)) = &self.note { writes } else { &[] }
+    }
+
     /// Fills in the version of the batch's write.
     pub(super) fn set_version(&mut self, version: Ballot) {
         self.transaction.iter_mut().for_each(|evaluated| evaluated.set_version(version));

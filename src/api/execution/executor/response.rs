@@ -6,8 +6,8 @@ use bytes::BytesMut;
 
 use super::batched_transaction::EvaluatedTransaction;
 use crate::api::admission::pool::Reservation;
-use crate::api::execution::transaction_buffer::RowVersion;
-use crate::types::Key;
+use crate::api::execution::transaction_buffer::{RowVersion, SoleWrite};
+use crate::types::{Ballot, Key};
 
 /// A finished reply.
 #[derive(Default)]
@@ -21,6 +21,10 @@ pub(in crate::api) struct CommandResponse {
     pub(in crate::api) lookups: Vec<bool>,
     /// For a script or transaction that a home has run without writing: the versions of the keys that it names.
     pub(in crate::api) read_versions: BTreeMap<Key, RowVersion>,
+    /// If the command wants them: the keys that only it has written.
+    pub(in crate::api) sole_writes: Vec<SoleWrite>,
+    /// The version of its batch's write. Zero if that is not known, as when it has only deleted keys.
+    pub(in crate::api) version: Ballot,
     /// The database that the connection has selected after a transaction.
     pub(in crate::api) selected_database: Option<u8>,
     /// The command has waited for an element, so its duration says nothing about this node's speed.

@@ -369,7 +369,7 @@ impl Forwarder {
 
     /// Gives each reply to the client of its group that has waited longest, and puts back what no client takes.
     async fn deliver(&self, offer: &OfferedPops, PoppedReplies { replies, written, version }: PoppedReplies) {
-        let with_group = |reply: RecordedReply| Some((offer.get(reply.waiting_pop?)?, reply));
+        let with_group = |reply: RecordedReply| Some((offer.get(reply.waiting_pop()?)?, reply));
         let replies: Vec<_> = replies.into_iter().filter_map(with_group).collect();
         let is_visible = replies.is_empty() || self.make_visible(written, version).await;
         let (mut unwanted, mut guards) = (Vec::new(), Vec::new());

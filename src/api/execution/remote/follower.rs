@@ -22,7 +22,7 @@ use crate::api::error::ApiError;
 use crate::api::execution::checked::{IfWithheld, SnapshotRead};
 use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::RowVersion;
-use crate::store::feed::{Event, EventId, WatchEnd};
+use crate::store::feed::{ChangeSource, Event, EventId, KeyChange, WatchEnd};
 use crate::store::{Frame, ListQuery, Subscriber};
 use crate::timers::{EVENTS_CATCH_UP_TIMEOUT, POLL_EVERY, POLL_RETRY, WATCH_LINGER};
 use crate::types::{Ballot, Key, NodeId, ShardId};
@@ -145,7 +145,7 @@ impl Service {
         let mut versions = versions.into_iter();
         for key in &*keys {
             if versions.next().is_none_or(|now| read.get(key) != Some(&now)) {
-                self.feed().note_changed_key(&shard, key);
+                self.feed().note_changed_key(&shard, key, None);
             }
         }
     }
@@ -154,6 +154,16 @@ impl Service {
     pub(in crate::api) fn hears_of(&self, shard: &ShardId, key: &Key) -> bool {
         !self.needs_follower(shard)
             || self.follower(shard).is_some_and(|follower| follower.interest.lock().is_wanted(key))
+    }
+
+    /// Stops following a key that nobody tracks any more.
+    pub(in crate::api) fn unfollow_key(&self, shard: &ShardId, key: &Key) {
+        if let Some(follower) = self.follower(shard) {
+            let mut interest = follower.interest.lock();
+            if interest.is_followed(key) && !self.feed().has_key_watch(shard, key) {
+                interest.remove(key);
+            }
+        }
     }
 
     pub(in crate::api) fn follow_own_remote_writes(&self) {
@@ -165,7 +175,8 @@ impl Service {
         if let Some(follower) = self.follower(shard).filter(|_| !key.is_internal())
             && follower.interest.lock().on_change(key, upd) != Some(false)
         {
-            self.feed().note_changed_key(shard, key);
+            let change = KeyChange { version: upd, replaced: None, source: ChangeSource::ThisNode };
+            self.feed().note_changed_key(shard, key, Some(change));
         }
     }
 
@@ -338,7 +349,7 @@ impl Poller {
         }
         let bytes_max = keys_bytes_max.min(service.memory_bounds().tracking / KEYS_MEMORY_DIVISOR);
         let evicted = follower.interest.lock().evict(bytes_max, |key| service.feed().has_key_watch(shard, key));
-        evicted.iter().for_each(|key| service.feed().note_changed_key(shard, key));
+        evicted.iter().for_each(|key| service.feed().note_changed_key(shard, key, None));
         if has_more {
             follower.poll_due.notify_one();
         }
@@ -386,17 +397,25 @@ impl Poller {
 
     fn record(&self, changes: Vec<PolledChange>) {
         let (feed, shard, mut events) = (self.service.feed(), &self.shard, Vec::new());
+        let keeps_keys = feed.keeps_keys(shard);
         for PolledChange { number, key, upd, op, has_expired, details } in changes {
             let details = details.unwrap_or_default();
             let mut interest = self.follower.interest.lock();
             let is_news = interest.on_change(&key, upd) == Some(true);
-            // Tracking tells of one change only.
-            if is_news && interest.is_followed(&key) && !feed.has_key_watch(shard, &key) {
+            // Tracking tells of one change only, unless it skips a connection's own.
+            if is_news && !keeps_keys && interest.is_followed(&key) && !feed.has_key_watch(shard, &key) {
                 interest.remove(&key);
             }
             match op {
                 Some(op) => events.push((Event { number, key, op, upd, has_expired }, details)),
-                None if is_news => feed.note_changed_key(shard, &key),
+                None if is_news || keeps_keys => {
+                    let source = if is_news { ChangeSource::Replica } else { ChangeSource::ReplicaAgain };
+                    feed.note_changed_key(
+                        shard,
+                        &key,
+                        Some(KeyChange { version: upd, replaced: details.replaced, source }),
+                    );
+                }
                 None => {}
             }
         }

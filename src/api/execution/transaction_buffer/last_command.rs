@@ -5,9 +5,11 @@
 //! A quota treats two kinds of commands differently. One that *adds data*, such as `SET`, is charged for every row that it stores. One that
 //! only removes or moves data, such as `LPOP` or `RENAME`, is charged only for new keys, and may exceed the quota by a margin.
 
+use serde::{Deserialize, Serialize};
+
 use super::{BufferedKey, TransactionBuffer, bytes_of};
 use crate::api::execution::pages::WrittenPages;
-use crate::types::Key;
+use crate::types::{Ballot, Key};
 
 /// What one command has done, as far as it counts against its org's limits.
 #[derive(Debug, Clone, Copy)]
@@ -20,6 +22,15 @@ pub(in crate::api) struct CommandEffect {
     /// The command has added no data. If it has any `growth`, that is a new key to which it moved data, or
     /// [overhead](TransactionBuffer::add_overhead).
     pub(in crate::api) adds_no_data: bool,
+}
+
+/// A write of a key that no other command of its batch writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::api) struct SoleWrite {
+    /// The key's position among those that the command names.
+    pub(in crate::api) position: usize,
+    /// The version of the value that it builds on, or zero if there was none. `None` if it replaces whatever there is.
+    pub(in crate::api) base: Option<Ballot>,
 }
 
 /// The state needed to undo the last command.
@@ -94,6 +105,18 @@ impl TransactionBuffer {
         let entry = self.entry_to_use(key);
         entry.is_frozen = true;
         entry.is_blind_put |= is_blind_put;
+    }
+
+    /// Those of the last command's sorted `keys` that it is the first to write. They are frozen, so that it stays the only one.
+    pub(in crate::api) fn claim_sole_writes(&mut self, keys: &[Key]) -> Vec<SoleWrite> {
+        let unwritten_before = self.undo.entries.iter().filter(|(_, before)| !before.is_written);
+        let claim = |(key, _): &(Key, BufferedKey)| {
+            let position = keys.binary_search(key).ok()?;
+            let entry = self.entries.get_mut(key).filter(|entry| entry.is_written)?;
+            entry.is_frozen = true;
+            Some(SoleWrite { position, base: entry.is_read.then(|| entry.loaded_version().unwrap_or_default()) })
+        };
+        unwritten_before.filter_map(claim).collect()
     }
 
     pub(in crate::api) fn is_frozen_by_blind_put(&self, key: &Key) -> bool {

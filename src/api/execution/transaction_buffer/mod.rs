@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use self::causes::WriteCause;
-pub(in crate::api) use self::last_command::CommandEffect;
+pub(in crate::api) use self::last_command::{CommandEffect, SoleWrite};
 use self::last_command::{CommandUsage, UndoLog};
 use super::pages::WrittenPages;
 use crate::api::error::ApiError;
@@ -73,9 +73,9 @@ struct BufferedKey {
     is_written: bool,
     /// Only the value's bytes were written, not its expiry.
     keeps_expiry: bool,
-    /// No later command may write the key, because an HTTP transaction has written it, and its response names that row's version.
+    /// No later command may write the key, because a response names that row's version, as that of an HTTP transaction does.
     is_frozen: bool,
-    /// That transaction was a put and nothing else.
+    /// It was frozen by an HTTP transaction that was a put and nothing else.
     is_blind_put: bool,
     /// The keyspace events to report for this write, such as `expire`.
     keyspace_events: KeyspaceEvents,

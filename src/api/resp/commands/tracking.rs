@@ -38,15 +38,14 @@ fn action_replying_ok(act: impl FnOnce(&mut HandlerContext<'_>) -> Result<(), Re
 
 /// Parses `CLIENT TRACKING ON` or `OFF`, with its options.
 fn tracking(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let (mut is_broadcast, mut opts_in, mut opts_out) = (false, false, false);
+    let (mut is_broadcast, mut opts_in, mut opts_out, mut skips_own) = (false, false, false, false);
     let (mut redirect, mut prefixes, mut rest) = (None, BTreeSet::new(), args.from(3));
     while let Some(option) = rest.next() {
         match &*option.to_ascii_lowercase() {
             b"bcast" => is_broadcast = true,
             b"optin" => opts_in = true,
             b"optout" => opts_out = true,
-            // Accepted but ignored, because a change does not record which connection made it.
-            b"noloop" => {}
+            b"noloop" => skips_own = true,
             b"redirect" if redirect.is_some() => {
                 return Err(Refusal::new("ERR A client can only redirect to a single other client"));
             }
@@ -76,7 +75,7 @@ fn tracking(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if is_broadcast && prefixes.is_empty() {
         prefixes.insert(Bytes::new());
     }
-    Ok(action_replying_ok(move |handler_context| enable(handler_context, mode, prefixes, redirect)))
+    Ok(action_replying_ok(move |handler_context| enable(handler_context, mode, prefixes, redirect, skips_own)))
 }
 
 /// Turns tracking on, or changes its options. New prefixes are added to those that the connection already has.
@@ -85,6 +84,7 @@ fn enable(
     mode: TrackingMode,
     mut prefixes: BTreeSet<Bytes>,
     redirect: Option<i64>,
+    skips_own: bool,
 ) -> Result<(), Refusal> {
     let HandlerContext { session, caller, shared, client } = handler_context;
     let find = |id| match shared.clients.visible(id, client, caller) {
@@ -100,10 +100,15 @@ fn enable(
     check_prefixes(&prefixes)?;
     let tracking =
         state.get_or_insert_with(|| Tracking::new(session.id, caller.clone(), Arc::clone(&client.invalidations)));
-    let options = TrackingOptions { mode, prefixes, redirect };
+    let own_writes = skips_own.then(|| session.own_writes.clone().unwrap_or_default());
+    let options = TrackingOptions { mode, prefixes, redirect, own_writes: own_writes.clone() };
     let result = tracking.change_options(options, &shared.trackers, caller, &session.keyspace);
     if result.is_ok() {
-        session.is_tracking = true;
+        // A replica may yet have to report a change that one of the skipped writes has hidden.
+        if session.own_writes.is_some() && !skips_own {
+            tracking.invalidate_all();
+        }
+        (session.is_tracking, session.own_writes) = (true, own_writes);
     } else if !session.is_tracking {
         // Tracking was off, and stays off.
         *state = None;
@@ -178,6 +183,7 @@ fn info(handler_context: &HandlerContext<'_>, reply: &mut Reply<'_>) {
         } else {
             1
         }));
+        flags.extend(handler_context.session.own_writes.is_some().then_some("noloop"));
         // `false` means that the connection that should get the invalidations no longer exists.
         flags.extend(matches!(tracking.redirect(), Some((_, false))).then_some("broken_redirect"));
     }

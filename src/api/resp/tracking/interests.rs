@@ -62,13 +62,19 @@ impl Interests {
         self.prefixes.retain(|(_, owner)| *owner != id);
     }
 
-    /// The connections to notify that the key has changed.
-    pub(super) fn changed(&mut self, key: &Key) -> Vec<i64> {
-        let readers = self.reads.extract_if((key.clone(), i64::MIN)..=(key.clone(), i64::MAX), |_| true);
+    pub(super) fn has_readers(&self, key: &Key) -> bool {
+        self.reads.range((key.clone(), i64::MIN)..=(key.clone(), i64::MAX)).next().is_some()
+    }
+
+    /// The connections to notify that the key has changed. Those that `skips` the change stay interested.
+    pub(super) fn changed(&mut self, key: &Key, skips: impl Fn(i64) -> bool) -> Vec<i64> {
+        let readers = self.reads.extract_if((key.clone(), i64::MIN)..=(key.clone(), i64::MAX), |(_, id)| !skips(*id));
         let mut ids: Vec<_> = readers.map(|(_, id)| id).collect();
         self.bytes -= ids.len() * weight(key);
         let name = decode_key(key);
-        ids.extend(self.prefixes.iter().filter(|(prefix, _)| name.starts_with(prefix)).map(|(_, id)| id));
+        ids.extend(
+            self.prefixes.iter().filter(|(prefix, id)| name.starts_with(prefix) && !skips(*id)).map(|(_, id)| id),
+        );
         ids
     }
 
@@ -95,9 +101,10 @@ mod tests {
         let mut interests = Interests::default();
         [1, 2, 1].into_iter().for_each(|id| interests.add_read(&key("ab"), id));
         interests.add_prefix("a".into(), 3);
-        assert!(interests.changed(&key("b")).is_empty());
-        assert_eq!(interests.changed(&key("ab")), [1, 2, 3]);
-        assert_eq!((interests.changed(&key("ab")), interests.bytes()), (vec![3], 0));
+        assert!(interests.changed(&key("b"), |_| false).is_empty());
+        assert!(interests.changed(&key("ab"), |_| true).is_empty());
+        assert_eq!(interests.changed(&key("ab"), |_| false), [1, 2, 3]);
+        assert_eq!((interests.changed(&key("ab"), |_| false), interests.bytes()), (vec![3], 0));
     }
 
     #[test]

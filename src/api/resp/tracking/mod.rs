@@ -10,10 +10,11 @@
 //!
 //! A key is recorded before it is read, and invalidations are queued after all replies that are in flight. So a reply that has
 //! become stale is always followed by an invalidation. A key that cannot be recorded is invalidated at once, since extra invalidations
-//! do no harm.
+//! do no harm. `own_writes.rs` leaves out those of a connection's own writes.
 
 mod interests;
 mod invalidations;
+mod own_writes;
 mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 
 pub(super) use self::invalidations::{CHANNEL, Invalidations};
+pub(super) use self::own_writes::{OwnWrite, OwnWrites};
 pub(super) use self::tracker::Trackers;
 use self::tracker::{Follower, Tracker};
 use super::keyspace::Keyspace;
@@ -55,6 +57,8 @@ pub(super) struct TrackingOptions {
     pub(super) prefixes: BTreeSet<Bytes>,
     /// The client id and the queue of the connection that gets the invalidations instead.
     pub(super) redirect: Option<(i64, Weak<Invalidations>)>,
+    /// Set with `NOLOOP`.
+    pub(super) own_writes: Option<Arc<OwnWrites>>,
 }
 
 /// The tracker of each shard that a connection follows, and the connection's prefixes there.
@@ -88,7 +92,7 @@ impl Tracking {
             mode,
             prefixes,
             caching_command_number: 0,
-            follower: Follower { caller, own_queue: own, redirect: None },
+            follower: Follower { caller, own_queue: own, redirect: None, own_writes: None },
             shards,
         }
     }
@@ -122,6 +126,7 @@ impl Tracking {
             mode: std::mem::replace(&mut self.mode, options.mode),
             prefixes: std::mem::replace(&mut self.prefixes, options.prefixes),
             redirect: std::mem::replace(&mut self.follower.redirect, options.redirect),
+            own_writes: std::mem::replace(&mut self.follower.own_writes, options.own_writes),
         }
     }
 

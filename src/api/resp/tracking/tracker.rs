@@ -10,12 +10,14 @@ use tokio::sync::Notify;
 
 use super::interests::Interests;
 use super::invalidations::Invalidations;
+use super::own_writes::OwnWrites;
 use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
+use crate::api::execution::command::Address;
 use crate::api::execution::service::Service;
-use crate::store::feed::{Watch, WatchEnd};
+use crate::store::feed::{ChangeSource, KeyChange, Watch, WatchEnd};
 use crate::types::{Key, ShardId};
 
 /// The most prefixes of all connections to a shard. Each prefix is compared with each change.
@@ -31,6 +33,8 @@ pub(super) struct Follower {
     pub(super) own_queue: Arc<Invalidations>,
     /// The client id and the queue of the connection that gets the invalidations instead (`CLIENT TRACKING ... REDIRECT`).
     pub(super) redirect: Option<(i64, Weak<Invalidations>)>,
+    /// Set if it wants no invalidations for its own writes (`NOLOOP`).
+    pub(super) own_writes: Option<Arc<OwnWrites>>,
 }
 
 impl Follower {
@@ -41,6 +45,22 @@ impl Follower {
             None => self.own_queue.put(key),
             Some(Ok(other)) => other.put(key),
             Some(Err(id)) => self.own_queue.put_broken_redirect(id),
+        }
+    }
+
+    /// The token may have been revoked in the meantime. Its holder must not learn any more key names.
+    fn invalidate_in(&self, shard: &ShardId, key: &Key) {
+        self.invalidate(self.caller.may(Permission::Read(shard)).then_some(key));
+    }
+
+    /// Whether it is not to be told of this change now.
+    fn skips(&self, shard: &ShardId, key: &Key, change: KeyChange) -> bool {
+        match &self.own_writes {
+            Some(own_writes) => own_writes.skips(shard, key, change, || {
+                let follower = self.clone();
+                Box::new(move |address: &Address| follower.invalidate_in(&address.shard, &address.key))
+            }),
+            None => change.source == ChangeSource::ReplicaAgain,
         }
     }
 }
@@ -74,6 +94,7 @@ impl Trackers {
             shard: shard.clone(),
             interests,
             followers,
+            skipping_followers: 0,
             reservation: caller.service().pools.tracking.reservation_for(&shard.org),
         };
         let tracker = Arc::new(Tracker {
@@ -113,6 +134,8 @@ struct TrackerState {
     interests: Interests,
     /// By client id.
     followers: BTreeMap<i64, Follower>,
+    /// How many of them skip their own writes.
+    skipping_followers: usize,
     /// The memory that is reserved for `interests`.
     reservation: Reservation,
 }
@@ -120,8 +143,7 @@ struct TrackerState {
 impl TrackerState {
     fn invalidate(&self, id: i64, key: &Key) {
         if let Some(follower) = self.followers.get(&id) {
-            // The token may have been revoked in the meantime. Its holder must not learn any more key names.
-            follower.invalidate(follower.caller.may(Permission::Read(&self.shard)).then_some(key));
+            follower.invalidate_in(&self.shard, key);
         }
     }
 }
@@ -141,7 +163,7 @@ impl Tracker {
         if has_prefixes {
             self.service.follow_prefixes(&state.shard);
         }
-        state.followers.insert(id, follower);
+        self.replace_follower(&mut state, id, Some(follower));
         Ok(())
     }
 
@@ -149,7 +171,16 @@ impl Tracker {
         let mut state = self.state.lock();
         state.interests.remove_prefixes(id);
         self.watch.set_needed_prefixes(state.interests.key_prefixes());
-        state.followers.remove(&id);
+        self.replace_follower(&mut state, id, None);
+    }
+
+    fn replace_follower(&self, state: &mut TrackerState, id: i64, new: Option<Follower>) {
+        let count =
+            |follower: Option<&Follower>| usize::from(follower.is_some_and(|follower| follower.own_writes.is_some()));
+        state.skipping_followers += count(new.as_ref());
+        state.skipping_followers -= count(state.followers.remove(&id).as_ref());
+        state.followers.extend(new.map(|follower| (id, follower)));
+        self.watch.set_keeps_keys(state.skipping_followers > 0);
     }
 
     /// Records that this connection reads the key. If memory is short, recorded reads are evicted and invalidated.
@@ -178,7 +209,7 @@ impl Tracker {
     fn send_changes(&self) -> bool {
         let state = &mut *self.state.lock();
         // If the watch was cut off, changes were missed, so every follower has to drop its whole cache.
-        let taken = self.watch.take(CHUNK_EVENTS, usize::MAX).inspect_err(|cut| {
+        let taken = self.watch.take_with_details(CHUNK_EVENTS, usize::MAX).inspect_err(|cut| {
             if *cut != WatchEnd::Stopping {
                 self.watch.skip_to_latest();
                 // The shard may have become remote.
@@ -186,13 +217,34 @@ impl Tracker {
             }
             state.followers.values().for_each(|follower| follower.invalidate(None));
         });
-        let Ok(taken) = taken else { return taken != Err(WatchEnd::Stopping) };
-        for key in taken.events.iter().map(|event| &event.key).chain(&self.watch.take_changed_keys()) {
-            state.interests.changed(key).into_iter().for_each(|id| state.invalidate(id, key));
+        let Ok((taken, details)) = taken else { return taken != Err(WatchEnd::Stopping) };
+        for (event, details) in taken.events.iter().zip(details) {
+            let source = ChangeSource::Event { is_deletion: event.op.value().is_none() };
+            self.on_change(
+                state,
+                &event.key,
+                Some(KeyChange { version: event.upd, replaced: details.replaced, source }),
+            );
+        }
+        for (key, change) in self.watch.take_changed_keys() {
+            self.on_change(state, &key, change);
         }
         // The reservation only shrinks, so this cannot fail.
         let _ = state.reservation.resize(state.interests.bytes());
         taken.more
+    }
+
+    /// `change` is `None` if nothing is known but that the key may have changed.
+    fn on_change(&self, state: &mut TrackerState, key: &Key, change: Option<KeyChange>) {
+        let TrackerState { shard, interests, followers, .. } = &mut *state;
+        let skips =
+            |id| change.zip(followers.get(&id)).is_some_and(|(change, follower)| follower.skips(shard, key, change));
+        interests.changed(key, skips).into_iter().for_each(|id| state.invalidate(id, key));
+        let is_news_of_replica =
+            change.is_some_and(|change| matches!(change.source, ChangeSource::Event { .. } | ChangeSource::Replica));
+        if state.skipping_followers > 0 && is_news_of_replica && !state.interests.has_readers(key) {
+            self.service.unfollow_key(&state.shard, key);
+        }
     }
 }
 

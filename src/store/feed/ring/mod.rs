@@ -60,12 +60,13 @@ struct LatestEvent {
     number: u64,
     ballot: Ballot,
     upd: Ballot,
+    has_value: bool,
     expires: Option<Expiry>,
 }
 
 impl LatestEvent {
     fn as_previous(&self) -> Previous {
-        Previous::Known { ballot: self.ballot, upd: self.upd, expires: self.expires }
+        Previous::Known { ballot: self.ballot, upd: self.upd, has_value: self.has_value, expires: self.expires }
     }
 }
 
@@ -200,7 +201,7 @@ impl<Notifier: Clone> Ring<Notifier> {
         let Some(channel) = self.channels.get_mut(&frame.shard) else { return Vec::new() };
         let latest = channel.latest.get_mut(&frame.key);
         let seen_by_clients = latest.as_deref().map_or(previous, LatestEvent::as_previous);
-        let Previous::Known { ballot, upd, expires } = seen_by_clients else {
+        let Previous::Known { ballot, upd, has_value, expires } = seen_by_clients else {
             return self.invalidate_key(&frame.shard, &frame.key);
         };
         if frame.ballot <= ballot || frame.upd <= upd {
@@ -212,7 +213,8 @@ impl<Notifier: Clone> Ring<Notifier> {
             }
             return Vec::new();
         }
-        self.add_event(&frame.shard, &frame.key, &frame.op, (frame.ballot, frame.upd), expires)
+        let replaced = if has_value { upd } else { Ballot::ZERO };
+        self.add_event(&frame.shard, &frame.key, &frame.op, (frame.ballot, frame.upd), expires, Some(replaced))
     }
 
     /// What the key's latest event says of it. `None` if the shard's changes are not kept.
@@ -232,11 +234,11 @@ impl<Notifier: Clone> Ring<Notifier> {
     pub(super) fn push_local_write(&mut self, shard: &ShardId, key: &Key, op: &Op, upd: Ballot) -> Vec<Notifier> {
         // Without a copy the previous version is not known. The replica tells of the write if it wins.
         if self.is_remote(shard) {
-            return self.note_changed_key(shard, key);
+            return self.note_changed_key(shard, key, None);
         }
         let latest = self.channels.get(shard).and_then(|channel| channel.latest.get(key));
         let (ballot, expires) = latest.map_or((Ballot::ZERO, None), |latest| (latest.ballot, latest.expires));
-        self.add_event(shard, key, op, (ballot, upd), expires)
+        self.add_event(shard, key, op, (ballot, upd), expires, None)
     }
 
     /// Adds the event of a key that now has version `upd`, as of `ballot`. Returns the notifiers to wake.
@@ -247,13 +249,14 @@ impl<Notifier: Clone> Ring<Notifier> {
         op: &Op,
         (ballot, upd): (Ballot, Ballot),
         previous_expiry: Option<Expiry>,
+        replaced: Option<Ballot>,
     ) -> Vec<Notifier> {
         // Rounds judge expiry by their ballots, and take a fresh one for a value that has expired (rules 5 and 15).
         let has_expired =
             *op == Op::Del && previous_expiry.is_some_and(|previous_expiry| previous_expiry.is_past(upd.nanos()));
         let event =
             Event { number: 0, key: key.clone(), op: with_derived_events(op, previous_expiry), upd, has_expired };
-        self.append(shard, event, EventDetails::default(), ballot)
+        self.append(shard, event, EventDetails { deletion_cause: None, replaced }, ballot)
     }
 
     /// Gives the event the next number, and adds it.
@@ -262,8 +265,8 @@ impl<Notifier: Clone> Ring<Notifier> {
         self.last_number += 1;
         event.number = self.last_number;
         let (number, key, upd) = (event.number, &event.key.clone(), event.upd);
-        let expires = event.op.value().and_then(Value::expires);
-        channel.latest.insert(key.clone(), LatestEvent { number, ballot, upd, expires });
+        let (has_value, expires) = (event.op.value().is_some(), event.op.value().and_then(Value::expires));
+        channel.latest.insert(key.clone(), LatestEvent { number, ballot, upd, has_value, expires });
         self.bytes += event.cost();
         channel.events.push_back(event);
         channel.details.push_back(details);

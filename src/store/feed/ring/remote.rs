@@ -2,7 +2,7 @@
 //! node adds the events under the prefixes to its own ring, and only notes of a single key that it has changed.
 
 use super::Ring;
-use crate::store::feed::event::{Event, EventDetails};
+use crate::store::feed::event::{ChangeSource, Event, EventDetails, KeyChange};
 use crate::store::feed::prefix_index::WatcherId;
 use crate::types::{Key, ShardId};
 
@@ -13,7 +13,9 @@ const CHANGED_KEYS_MAX: usize = 16_384;
 #[derive(Debug, Default)]
 pub(super) struct TrackingWatcher {
     needed_prefixes: Vec<String>,
-    changed_keys: Vec<Key>,
+    changed_keys: Vec<(Key, Option<KeyChange>)>,
+    /// It may go on tracking a key after a change, and so says itself when a key need not be followed any more.
+    keeps_keys: bool,
 }
 
 impl<Notifier: Clone> Ring<Notifier> {
@@ -59,6 +61,22 @@ impl<Notifier: Clone> Ring<Notifier> {
         }
     }
 
+    pub(in crate::store::feed) fn set_keeps_keys(&mut self, id: WatcherId, keeps_keys: bool) {
+        if let Some(watcher) = self.watchers.get_mut(&id) {
+            watcher.tracking.get_or_insert_default().keeps_keys = keeps_keys;
+        }
+    }
+
+    pub(in crate::store::feed) fn keeps_keys(&self, shard: &ShardId) -> bool {
+        let mut ids = self.channels.get(shard).into_iter().flat_map(|channel| channel.index.watchers_of(""));
+        ids.any(|id| {
+            self.watchers
+                .get(&id)
+                .and_then(|watcher| watcher.tracking.as_ref())
+                .is_some_and(|tracking| tracking.keeps_keys)
+        })
+    }
+
     /// Sorted, and without those that another covers.
     pub(in crate::store::feed) fn needed_prefixes(&self, shard: &ShardId) -> Vec<String> {
         let watchers = self.watchers.values().filter(|watcher| watcher.shard == *shard);
@@ -93,13 +111,19 @@ impl<Notifier: Clone> Ring<Notifier> {
     }
 
     /// Tells the key watches and tracking watchers.
-    pub(in crate::store::feed) fn note_changed_key(&mut self, shard: &ShardId, key: &Key) -> Vec<Notifier> {
-        let mut notifiers: Vec<_> = self.key_watches.of_key(shard, key).collect();
+    pub(in crate::store::feed) fn note_changed_key(
+        &mut self,
+        shard: &ShardId,
+        key: &Key,
+        change: Option<KeyChange>,
+    ) -> Vec<Notifier> {
+        let is_news = change.is_none_or(|change| change.source != ChangeSource::ReplicaAgain);
+        let mut notifiers: Vec<_> = self.key_watches.of_key(shard, key).filter(|_| is_news).collect();
         for id in self.channels.get(shard).into_iter().flat_map(|channel| channel.index.watchers_of("")) {
             let Some(watcher) = self.watchers.get_mut(&id) else { continue };
             let Some(tracking) = &mut watcher.tracking else { continue };
             if tracking.changed_keys.len() < CHANGED_KEYS_MAX {
-                tracking.changed_keys.push(key.clone());
+                tracking.changed_keys.push((key.clone(), change));
             } else {
                 watcher.has_missed_change = true;
             }
@@ -108,7 +132,7 @@ impl<Notifier: Clone> Ring<Notifier> {
         notifiers
     }
 
-    pub(in crate::store::feed) fn take_changed_keys(&mut self, id: WatcherId) -> Vec<Key> {
+    pub(in crate::store::feed) fn take_changed_keys(&mut self, id: WatcherId) -> Vec<(Key, Option<KeyChange>)> {
         let tracking = self.watchers.get_mut(&id).and_then(|watcher| watcher.tracking.as_mut());
         tracking.map(|tracking| std::mem::take(&mut tracking.changed_keys)).unwrap_or_default()
     }
