@@ -18,6 +18,7 @@ EVENTS = [
     ("COPY a b", "b copy_to"),
     ("HSET h f v", "h hset"),
     ("RENAME h b", "h rename_from, b rename_to"),
+    # The absent key was reported as deleted.
     ("EVAL redis.call('GET',KEYS[1]);redis.call('DEL',KEYS[2]) 2 absent a", "a del"),
     ("EVAL redis.call('HLEN',KEYS[1]);redis.call('SET',KEYS[2],1) 2 b a", "a set"),
     ("EVAL redis.call('HLEN',KEYS[1]);redis.call('DEL',KEYS[2]) 2 b a", "a del"),

@@ -325,11 +325,12 @@ fn event_names(event: &Event, details: EventDetails) -> Vec<&'static str> {
         Op::Put(value) if value.is_collection() => vec!["restore"],
         Op::Put(_) => vec!["set"],
         Op::Del if event.has_expired => vec!["expired"],
-        Op::Del => vec![match details.deletion_cause {
-            Some(DeletionCause::Renamed) => "rename_from",
-            Some(DeletionCause::Evicted) => "evicted",
-            None => "del",
-        }],
+        Op::Del => match details.deletion_cause {
+            Some(DeletionCause::Renamed) => vec!["rename_from"],
+            Some(DeletionCause::Evicted) => vec!["evicted"],
+            Some(DeletionCause::OnlyRead) => Vec::new(),
+            None => vec!["del"],
+        },
     }
 }
 

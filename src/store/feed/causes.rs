@@ -25,6 +25,8 @@ pub(crate) fn eviction_marker(number: usize) -> Key {
 pub(crate) enum DeletionCause {
     Renamed,
     Evicted,
+    /// Nothing was deleted: a transaction has relied on the key's absence, which is voted on as a deletion with an old version.
+    OnlyRead,
 }
 
 /// The causes that some frames name.

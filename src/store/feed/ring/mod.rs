@@ -19,6 +19,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use self::details::with_derived_events;
+use super::causes::DeletionCause;
 use super::event::{Event, EventBatch, EventDetails, Previous, WatchEnd};
 use super::key_watches::{KeyWatchId, KeyWatches};
 use super::prefix_index::{PrefixIndex, WatcherId};
@@ -256,7 +257,9 @@ impl<Notifier: Clone> Ring<Notifier> {
             *op == Op::Del && previous_expiry.is_some_and(|previous_expiry| previous_expiry.is_past(upd.nanos()));
         let event =
             Event { number: 0, key: key.clone(), op: with_derived_events(op, previous_expiry), upd, has_expired };
-        self.append(shard, event, EventDetails { deletion_cause: None, replaced }, ballot)
+        let is_only_read = *op == Op::Del && replaced == Some(Ballot::ZERO) && upd < ballot;
+        let deletion_cause = is_only_read.then_some(DeletionCause::OnlyRead);
+        self.append(shard, event, EventDetails { deletion_cause, replaced }, ballot)
     }
 
     /// Gives the event the next number, and adds it.
