@@ -195,6 +195,16 @@ def test_the_program_knows_every_variable_of_the_chart(program):
     assert "has no effect" not in subprocess.run(command, env=environment, capture_output=True, text=True).stderr
 
 
+def test_a_cache_may_evict_only_expiring_keys():
+    limit = {"shard": "acme/app", "bytes_max": "1GiB", "evict": "expiring"}
+    assert tomllib.loads(render({"limits": {"shards": [limit]}}).toml())["limits"]["shards"] == [limit]
+    schema = json.loads((CHART / "values.schema.json").read_text())
+    values = yaml.safe_load((CHART / "values.yaml").read_text())
+    jsonschema.validate(merged(values, {"limits": {"shards": [limit]}}), schema)
+    with pytest.raises(jsonschema.ValidationError, match="volatile"):
+        jsonschema.validate(merged(values, {"limits": {"shards": [limit | {"evict": "volatile"}]}}), schema)
+
+
 def test_voters_are_of_the_founders_whatever_replicas_says():
     three = render({"replicas": 3})
     five = render({"replicas": 5, "cluster": {"initialReplicas": 3}}, upgrade=True)
