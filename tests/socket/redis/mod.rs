@@ -1,6 +1,7 @@
-//! The same commands to a node and to a real `redis-server` 7.2: are the answers the same, byte for byte?
+//! The same commands to a node and to a real `redis-server`: are the answers the same, byte for byte?
 //!
 //! `tests/clients/compare` runs these. `SEED` and `COUNT` say which commands are drawn from the files in `redis/`, and how many.
+//! A family of commands that came after Redis 7.2 needs a file there, and a test that calls [`compare_with_redis_8`].
 
 mod collections;
 mod grammar;
@@ -14,7 +15,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
 use self::grammar::{Grammar, bytes};
-use self::servers::{Answer, Servers, shown};
+use self::servers::{Answer, REDIS_7_2, REDIS_8_8, Release, Servers, shown};
 use crate::socket::support::VALUE_BYTES_MAX;
 
 type Words = Vec<Vec<u8>>;
@@ -44,6 +45,12 @@ fn is(word: &[u8], names: &str) -> bool {
     names.split(' ').any(|name| word.eq_ignore_ascii_case(name.as_bytes()))
 }
 
+/// Redis 8 takes some such commands, depending on the order of the conditions: see the guide.
+fn has_several_conditions(words: &Words) -> bool {
+    let count = |names| words.iter().filter(|word| is(word, names)).count();
+    is(&words[0], "set") && count("ifeq ifne ifdeq ifdne") > 0 && count("ifeq ifne ifdeq ifdne nx xx") > 1
+}
+
 struct Draw {
     grammar: Grammar,
     random: StdRng,
@@ -64,7 +71,7 @@ impl Draw {
         while self.random.random_bool(0.33) {
             self.spoil(&mut words);
         }
-        if collections::is_open(&words) || streams::is_open(rule, &words) {
+        if has_several_conditions(&words) || collections::is_open(&words) || streams::is_open(rule, &words) {
             return self.command(rule);
         }
         // Redis checks a name only as far as its first NUL.
@@ -205,7 +212,7 @@ fn assert_none(differences: BTreeMap<String, String>) {
 #[tokio::test]
 #[ignore = "needs redis-server 7.2"]
 async fn random_commands_are_answered_as_redis_answers_them() {
-    compare_rounds(Draw::new("commands.txt"), 0..6).await;
+    compare_rounds(REDIS_7_2, Draw::new("commands.txt"), 0..6).await;
 }
 
 #[tokio::test]
@@ -213,7 +220,7 @@ async fn random_commands_are_answered_as_redis_answers_them() {
 async fn random_commands_on_collections_are_answered_as_redis_answers_them() {
     let mut draw = Draw::new("commands.txt");
     draw.grammar.overrule("collections.txt");
-    compare_rounds(draw, 4..24).await;
+    compare_rounds(REDIS_7_2, draw, 4..24).await;
 }
 
 #[tokio::test]
@@ -221,7 +228,7 @@ async fn random_commands_on_collections_are_answered_as_redis_answers_them() {
 async fn random_commands_on_streams_are_answered_as_redis_answers_them() {
     let mut draw = Draw::new("commands.txt");
     draw.grammar.overrule("streams.txt");
-    compare_rounds(draw, 4..24).await;
+    compare_rounds(REDIS_7_2, draw, 4..24).await;
 }
 
 #[tokio::test]
@@ -229,12 +236,25 @@ async fn random_commands_on_streams_are_answered_as_redis_answers_them() {
 async fn random_commands_on_hyperloglogs_are_answered_as_redis_answers_them() {
     let mut draw = Draw::new("commands.txt");
     draw.grammar.overrule("hyperloglog.txt");
-    compare_rounds(draw, 0..4).await;
+    compare_rounds(REDIS_7_2, draw, 0..4).await;
+}
+
+#[tokio::test]
+#[ignore = "needs redis-server 8.8"]
+async fn random_commands_on_strings_are_answered_as_redis_8_answers_them() {
+    compare_with_redis_8(&["strings-8.txt"], 0..6).await;
+}
+
+/// The rules of each of the `files` take the place of those before it, beginning with commands.txt.
+async fn compare_with_redis_8(files: &[&str], starts: std::ops::Range<i32>) {
+    let mut draw = Draw::new("commands.txt");
+    files.iter().for_each(|file| draw.grammar.overrule(file));
+    compare_rounds(REDIS_8_8, draw, starts).await;
 }
 
 /// `starts`: how many commands fill the keys at a fresh start.
-async fn compare_rounds(mut draw: Draw, starts: std::ops::Range<i32>) {
-    let mut servers = Servers::start().await;
+async fn compare_rounds(release: Release, mut draw: Draw, starts: std::ops::Range<i32>) {
+    let mut servers = Servers::beside(release).await;
     let (count, mut at_limit, mut differences) = (from_environment("COUNT", 3_000), 0, BTreeMap::new());
     for round in 1..=count {
         match compare(&mut servers, &draw.round()).await {

@@ -78,6 +78,18 @@ impl Drop for Process {
     }
 }
 
+/// A release of Redis to compare with, and the variable that names its `redis-server`.
+#[derive(Clone, Copy)]
+pub(super) struct Release {
+    version: &'static str,
+    variable: &'static str,
+}
+
+/// For the commands that it has. Later releases have changed some of their replies.
+pub(super) const REDIS_7_2: Release = Release { version: "7.2", variable: "REDIS_SERVER" };
+/// For the commands and options that came after 7.2.
+pub(super) const REDIS_8_8: Release = Release { version: "8.8", variable: "REDIS_8_SERVER" };
+
 pub(super) struct Servers {
     pub(super) ours: Connection,
     pub(super) redis: Connection,
@@ -86,9 +98,13 @@ pub(super) struct Servers {
 
 impl Servers {
     pub(super) async fn start() -> Self {
+        Self::beside(REDIS_7_2).await
+    }
+
+    pub(super) async fn beside(Release { version, variable }: Release) -> Self {
         let node = Node::start().await;
         let socket = node.dir.path().join("redis.sock");
-        let mut redis = Command::new(std::env::var_os("REDIS_SERVER").unwrap_or_else(|| "redis-server".into()));
+        let mut redis = Command::new(std::env::var_os(variable).unwrap_or_else(|| "redis-server".into()));
         redis.args(["--port", "0", "--save", "", "--notify-keyspace-events", "K$", "--unixsocket"]);
         let process = Process(
             redis.arg(&socket).env("LC_ALL", "C").stdout(Stdio::null()).spawn().expect("redis-server can be run"),
@@ -97,7 +113,10 @@ impl Servers {
             if let Ok(stream) = UnixStream::connect(&socket).await {
                 let [mut redis, ours] = [stream, node.connect().await.0].map(BufReader::new).map(Connection);
                 let info = redis.ask(&["INFO", "server"]).await;
-                assert!(shown(&info.bulk).contains("redis_version:7.2."), "REDIS_SERVER must name a 7.2: {info:?}");
+                assert!(
+                    shown(&info.bulk).contains(&format!("redis_version:{version}.")),
+                    "{variable} must name a {version}: {info:?}"
+                );
                 return Self { ours, redis, _running: (process, node) };
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
