@@ -3,6 +3,7 @@
 use futures_util::future::join_all;
 use outrigger::store::replicator::{Decision, Rejection};
 
+use crate::socket::access::{READER, Tenants};
 use crate::socket::support::{Dialogue, Node, VALUE_BYTES_MAX, command, pipeline};
 
 #[tokio::test]
@@ -38,12 +39,11 @@ async fn what_cannot_be_part_of_it_takes_all_along() {
     let aborted = "-EXECABORT Transaction discarded because of previous errors.\r\n";
     let large = "x".repeat(VALUE_BYTES_MAX + 1);
     let wrong: &[&[&str]] = &[
-        &["SCAN", "0"],
         &["SUBSCRIBE", "a"],
         &["NOTHING"],
         &["GET"],
         &["AUTH", "a/b", "x"],
-        &["DBSIZE"],
+        &["FLUSHALL"],
         &["CLIENT", "WRITES", "LOCAL"],
         &["SET", "a", &large],
     ];
@@ -261,4 +261,28 @@ async fn a_transaction_of_too_many_keys_is_told_the_way_out() {
         node.sent(&[command(&["MULTI"]), with_keys("MSET", 131_073, 2), pipeline("EXEC; QUIT")].concat()).await;
     client.expect("+OK\r\n+QUEUED\r\n-ERR a transaction has at most 131072 keys; this one has 131073. ").await;
     assert!(client.rest_text().await.contains("pipeline(transaction=False)"));
+}
+
+#[tokio::test]
+async fn a_reader_cannot_flush_in_a_transaction() {
+    let tenants = Tenants::start().await;
+    let replies = tenants.node.typed(&format!("AUTH acme/pay {READER}; MULTI; FLUSHDB; EXEC; DBSIZE")).await;
+    assert!(replies.contains("+QUEUED -NOPERM") && replies.ends_with(":2"), "{replies}");
+}
+
+/// Bull's `empty()` sends `KEYS` inside `MULTI`, and got `EXECABORT`.
+#[tokio::test]
+async fn commands_on_all_keys_see_the_writes_before_them() {
+    let node = Node::start().await;
+    let exec = async |commands: &str| {
+        let replies = node.piped(&format!("MULTI; {commands}; EXEC")).await.replace("\r\n", " ");
+        replies.rsplit("+QUEUED ").next().unwrap().trim().to_owned()
+    };
+    node.typed("MSET a 1 b 2").await;
+    assert_eq!(exec("DEL a; SET b 3; SET c 4; DBSIZE; KEYS [ac]").await, "*5 :1 +OK +OK :2 *1 $1 c");
+    assert_eq!(exec("DEL b; RANDOMKEY; SCAN 0").await, "*3 :1 $1 c *2 $1 0 *1 $1 c");
+    assert_eq!(exec("SET d 5; FLUSHDB; RANDOMKEY; SET e 6; RANDOMKEY").await, "*5 +OK +OK $-1 +OK $1 e");
+    let script = "return{redis.call('dbsize'),redis.call('randomkey'),redis.call('flushdb'),redis.call('dbsize')}";
+    assert_eq!(node.resp(&[&["EVAL", script, "0"]]).await, "*4\r\n:1\r\n$1\r\ne\r\n+OK\r\n:0\r\n");
+    assert_eq!(node.typed("EXISTS a b c d e").await, ":0");
 }

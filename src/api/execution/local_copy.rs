@@ -12,7 +12,7 @@ use super::fetched_lists::{FetchedLists, KeySelection};
 use super::transact::{KEYS_PER_SECOND, too_many_keys};
 use super::transaction_buffer::TransactionBuffer;
 use crate::api::access::caller::Caller;
-use crate::api::admission::budget::{Budget, READ_STEPS, Stop};
+use crate::api::admission::budget::{Budget, ITEM_STEPS, READ_STEPS, Stop};
 use crate::api::error::{ApiError, Written};
 use crate::store::{KeyPage, ListQuery, Shard};
 use crate::types::{Ballot, Key, ShardId};
@@ -101,6 +101,45 @@ impl LocalCopy {
             result?;
         }
         buffer.written_keys().filter(|key| key.as_str().starts_with(&query.prefix)).cloned().try_for_each(visit)
+    }
+
+    /// How many keys have a value, taking the writes in the transaction buffer into account.
+    pub(in crate::api) fn key_count(&self, buffer: &TransactionBuffer, budget: &Budget) -> Result<usize, Stop> {
+        let failed = |error| ApiError::from_store(error, Written::No);
+        let mut unwritten = 0;
+        if let Some(keys) = self.fetched_list((String::new(), None))? {
+            budget.charge(keys.len() * ITEM_STEPS)?;
+            unwritten = keys.iter().filter(|key| !buffer.is_written(key)).count();
+        } else if let Some(shard) = self.caught_up()? {
+            unwritten = usize::try_from(shard.stats().map_err(failed)?.keys).unwrap_or(usize::MAX);
+            for key in buffer.keys().filter(|key| buffer.is_written(key) && !key.is_internal()) {
+                budget.charge(READ_STEPS)?;
+                unwritten = unwritten.saturating_sub(usize::from(shard.read(key).map_err(failed)?.is_some()));
+            }
+        }
+        Ok(unwritten.saturating_add(buffer.written_keys().count()))
+    }
+
+    /// A key that has a value, chosen by `random`. One that only the transaction buffer has is the last resort.
+    pub(in crate::api) fn random_key(&self, random: u64, buffer: &TransactionBuffer) -> Result<Option<Key>, Stop> {
+        let failed = |error| ApiError::from_store(error, Written::No);
+        let is_kept = |key: &Key| !buffer.is_written(key) || buffer.peek_value(key).is_some();
+        let mut found = None;
+        if let Some(keys) = self.fetched_list((String::new(), None))? {
+            let (before, after) = keys.split_at(usize::try_from(random >> 32).unwrap_or_default() % keys.len().max(1));
+            found = after.iter().chain(before).find(|key| is_kept(key)).cloned();
+        } else if let Some(shard) = self.caught_up()? {
+            found = shard.random_key(random).map_err(failed)?;
+            if found.take_if(|key| !is_kept(key)).is_some() {
+                // This passes no more keys than the buffer has deleted.
+                let walked = shard.walk(&ListQuery { prefix: String::new(), after: None, keys_only: true }, |item| {
+                    found = Some(item.key).filter(is_kept);
+                    if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                });
+                walked.map_err(failed)?;
+            }
+        }
+        Ok(found.or_else(|| buffer.written_keys().next().cloned()))
     }
 
     /// One step of `SCAN`: the next keys from `cursor` on, and the cursor after them, which is 0 at the end. Keys that only the transaction

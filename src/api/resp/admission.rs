@@ -46,7 +46,7 @@ impl Queue {
         if request.as_ref().is_some_and(|request| !request.fits_transaction()) {
             let name = spec.name.replace('|', " ").to_uppercase();
             return Err(Refusal::new(format!(
-                "ERR {name} cannot be part of a transaction: only commands on keys that they name can, scripts, and questions \
+                "ERR {name} cannot be part of a transaction: only commands on the keys of one database can, scripts, and questions \
              about the connection or the server"
             )));
         }
@@ -225,7 +225,7 @@ mod tests {
     #[test]
     fn a_command_that_cannot_be_queued_fails_the_whole_transaction() {
         for wrong in
-            ["subscribe a", "scan 0", "nothing", "get", "discard now", "auth a/b x", "hello 3", "client writes local"]
+            ["subscribe a", "flushall", "nothing", "get", "discard now", "auth a/b x", "hello 3", "client writes local"]
         {
             let outcomes = outcomes(&mut MultiAndLogin::default(), &["multi", "set a b", wrong, "set a b", "exec"]);
             assert_eq!(outcomes, ["ok", "queued", "ERR", "queued", "1 true"], "{wrong}");

@@ -13,6 +13,7 @@ use super::inline::OwnedArgs;
 use super::operation::{MultiKeyOp, Operation};
 use super::pubsub::Publish;
 use super::reply::{Reply, check_reply_bytes};
+use super::request::{KeySearch, run_search};
 use super::script::{self, ScriptCall};
 use super::workspace::Workspace;
 use crate::api::access::Permission;
@@ -34,6 +35,8 @@ pub(super) enum AtomicItem {
     /// An operation whose arguments depend on the current time, such as `SET ... EX`: as it was first parsed, and how to parse it again.
     TimeDependent(Operation, Reparse),
     Script(ScriptCall),
+    /// A command on all keys of the database, such as `KEYS`.
+    Search(KeySearch),
     Publish(Publish),
     /// The ready-made reply of a command that uses no keys, or whose arguments are wrong.
     ReadyReply(BytesMut),
@@ -50,7 +53,7 @@ impl AtomicItem {
         match self {
             Self::Operation(operation) | Self::TimeDependent(operation, _) => operation.keys(),
             Self::Script(call) => call.keys.iter().collect(),
-            Self::Publish(_) | Self::ReadyReply(_) => Vec::new(),
+            Self::Search(_) | Self::Publish(_) | Self::ReadyReply(_) => Vec::new(),
         }
     }
 }
@@ -96,6 +99,7 @@ impl AtomicGroup {
                     reparsed.as_ref().unwrap_or(as_queued).apply(workspace, reply)?;
                 }
                 AtomicItem::Script(call) => script::run(call, workspace, copy, caller, shared, reply)?,
+                AtomicItem::Search(search) => run_search(search, copy, workspace, reply)?,
                 AtomicItem::Publish(publish) => {
                     let steps_spent =
                         publish.clone().publish_after_commit(workspace.buffer, workspace.keyspace, caller, reply)?;

@@ -17,7 +17,7 @@ use super::queued::RedisWork;
 use super::reparse::parse_request;
 use super::replica_reads::read_for_peer;
 use super::reply::Version;
-use super::request::{Exclusive, Request};
+use super::request::{Exclusive, Job, Request};
 use super::script::ScriptCall;
 use super::timed::parse_item;
 use super::watched::WatchedRow;
@@ -140,9 +140,10 @@ fn unpack_group(
 impl ForwardedItem {
     pub(super) fn of(item: &AtomicItem, raw_args: &Arc<OwnedArgs>) -> Self {
         match item {
-            AtomicItem::Operation(_) | AtomicItem::TimeDependent(..) | AtomicItem::Publish(_) => {
-                Self::Args(Arc::clone(raw_args))
-            }
+            AtomicItem::Operation(_)
+            | AtomicItem::TimeDependent(..)
+            | AtomicItem::Search(_)
+            | AtomicItem::Publish(_) => Self::Args(Arc::clone(raw_args)),
             AtomicItem::ReadyReply(reply) => Self::ReadyReply(reply.clone().freeze()),
             AtomicItem::Script(call) => Self::Script {
                 digest: call.digest_text(),
@@ -165,6 +166,9 @@ impl ForwardedItem {
                     Ok(AtomicItem::Operation(Operation::SingleKey(key, single_key_op)))
                 }
                 Request::Exclusive(Exclusive::Keys(multi_key_op)) => Ok(multi_key_op.into()),
+                Request::Exclusive(Exclusive::Job(Job { in_transaction: Some(search), .. })) => {
+                    Ok(AtomicItem::Search(search))
+                }
                 Request::Publish(publish) => Ok(AtomicItem::Publish(publish)),
                 _ => Err(UnpackError::Refused),
             })?,

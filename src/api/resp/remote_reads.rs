@@ -206,7 +206,7 @@ impl Connection {
                 Request::OnKey(key, SingleKeyOp::Read(_)) => {
                     keyspace.shard_of(key.as_str()).is_ok_and(|shard| service.needs_follower(&shard))
                 }
-                Request::Exclusive(Exclusive::Job(job)) => job.in_script.is_some(),
+                Request::Exclusive(Exclusive::Job(job)) => job.in_transaction.is_some() && !job.may_write,
                 _ => false,
             }
     }

@@ -228,7 +228,7 @@ async fn answer_other(context: Context, sent: Option<&SentRead>) -> Result<SentR
         None => Ok(None),
     };
     let response = match parsed {
-        Ok(Some(Request::Exclusive(Exclusive::Job(job)))) if job.in_script.is_some() => {
+        Ok(Some(Request::Exclusive(Exclusive::Job(job)))) if job.in_transaction.is_some() && !job.may_write => {
             match (job.run)(context.clone()).await {
                 Err(why @ (ApiError::TooLarge(_) | ApiError::Invalid(_))) => {
                     context.answer(|reply| reply.failure(&why))

@@ -237,7 +237,9 @@ impl Request {
             Self::Exclusive(exclusive) => {
                 matches!(
                     exclusive,
-                    Exclusive::Keys(_) | Exclusive::Script(_) | Exclusive::Job(Job { fallback: Some(_), .. })
+                    Exclusive::Keys(_)
+                        | Exclusive::Script(_)
+                        | Exclusive::Job(Job { fallback: Some(_), .. } | Job { in_transaction: Some(_), .. })
                 )
             }
         }
@@ -256,8 +258,19 @@ impl From<Job> for Request {
     }
 }
 
-/// Answers a command that lists keys from this node's copy, without waiting.
-pub(super) type KeySearch = Box<dyn FnOnce(&LocalCopy, &Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send>;
+/// Runs a command on all keys of a database without waiting, on this node's copy and the transaction buffer.
+pub(super) type KeySearch =
+    Box<dyn Fn(&LocalCopy, &mut Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send + Sync>;
+
+/// Searching reads files, at a cost that is unknown in advance. So on a budget of steps, the script or transaction has to run again.
+pub(super) fn run_search(
+    search: &KeySearch,
+    copy: &LocalCopy,
+    workspace: &mut Workspace<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<(), Stop> {
+    if workspace.budget.allows_long_work() { search(copy, workspace, reply) } else { Err(Stop::BudgetExhausted) }
+}
 
 type Running = BoxFuture<'static, Result<CommandResponse, ApiError>>;
 
@@ -265,8 +278,8 @@ type Running = BoxFuture<'static, Result<CommandResponse, ApiError>>;
 pub(super) struct Job {
     pub(super) run: Box<dyn FnOnce(Context) -> Running + Send>,
     pub(super) may_write: bool,
-    /// What the command does in a script, which cannot wait.
-    pub(super) in_script: Option<KeySearch>,
+    /// What the command does in a script or a transaction, which cannot wait.
+    pub(super) in_transaction: Option<KeySearch>,
     /// Gives a reply without waiting. It is used instead of `run` inside `MULTI` and scripts, and while the cluster is still loading its data.
     pub(super) fallback: Option<Handler>,
 }
@@ -276,7 +289,7 @@ impl Job {
     where
         F: Future<Output = Result<CommandResponse, ApiError>> + Send + 'static,
     {
-        Self { run: Box::new(|context| Box::pin(run(context))), may_write: false, in_script: None, fallback: None }
+        Self { run: Box::new(|context| Box::pin(run(context))), may_write: false, in_transaction: None, fallback: None }
     }
 
     /// The request for this job, with a `fallback`.

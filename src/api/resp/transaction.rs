@@ -133,6 +133,9 @@ impl Context {
             }
             Request::Exclusive(Exclusive::Keys(multi_key_op)) => return Ok(multi_key_op.into()),
             Request::Exclusive(Exclusive::Script(call)) => return self.find_script(call).map(AtomicItem::Script),
+            Request::Exclusive(Exclusive::Job(Job { in_transaction: Some(search), .. })) => {
+                return Ok(AtomicItem::Search(search));
+            }
             Request::Publish(publish) => return Ok(AtomicItem::Publish(publish)),
             Request::Immediate(Immediate::Constant(answer)) => self.answer(answer),
             Request::Immediate(Immediate::ServerQuery(answer))

@@ -1,7 +1,7 @@
 //! Commands on all keys of a database. They are *jobs*: asynchronous commands that each run alone on their connection.
 //!
-//! `KEYS` and `SCAN` each have a second, synchronous form (`…_in_script`) for Lua scripts. It reads this node's copy of the shard and
-//! the script's transaction buffer. A `Budget` limits processor work, which is counted in *steps*.
+//! All but `FLUSHALL` have a second, synchronous form (`…_in_transaction`) for scripts and `MULTI`. It reads this node's copy of the shard
+//! and the transaction buffer. A `Budget` limits processor work, which is counted in *steps*.
 //!
 //! `catch_up_to_list` does nothing with local reads. Otherwise it first brings this node's copy up to date.
 
@@ -10,6 +10,7 @@ use bytes::{Bytes, BytesMut};
 use super::spec::{NO_KEY, O_1, O_KEYS, Spec};
 use crate::api::access::Permission;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, LARGE_ITEM_STEPS, SLICE_STEPS, Stop, TimeSlice};
+use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::api::execution::list::PAGE_KEYS_MAX;
 use crate::api::execution::local_copy::LocalCopy;
@@ -21,18 +22,23 @@ use crate::api::resp::keyspace::{Keyspace, several_shards_error};
 use crate::api::resp::peer_queries::PeerQuery;
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply, check_reply_bytes};
 use crate::api::resp::request::{Job, KeySearch, Request};
+use crate::api::resp::workspace::Workspace;
+use crate::store::transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
 use crate::types::{Key, ValueType};
 
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
-    Spec::new("dbsize", 1, "readonly", NO_KEY, |_, _| Ok(Job::reading(size).into()))
-        .about("server", "1.0.0", O_1, "How many keys the selected database has"),
-    Spec::new("flushdb", -1, "write", NO_KEY, |a, _| flush(a, |_| Vec::new()))
-        .about("server", "1.0.0", O_KEYS, "Deletes all keys of the selected database"),
-    Spec::new("flushall", -1, "write", NO_KEY, |a, _| flush(a, Keyspace::databases))
+    Spec::new("dbsize", 1, "readonly", NO_KEY, |_, _| Ok(also_in_transaction(Job::reading(size), Box::new(size_in_transaction))))
+        .about("server", "1.0.0", O_1, "How many keys the selected database has")
+        .in_scripts(true),
+    Spec::new("flushdb", -1, "write", NO_KEY, |a, _| Ok(also_in_transaction(flush(a, |_| Vec::new())?, Box::new(flush_in_transaction))))
+        .about("server", "1.0.0", O_KEYS, "Deletes all keys of the selected database")
+        .in_scripts(true),
+    Spec::new("flushall", -1, "write", NO_KEY, |a, _| Ok(flush(a, Keyspace::databases)?.into()))
         .about("server", "1.0.0", O_KEYS, "Deletes all keys of every database that you may write"),
-    Spec::new("randomkey", 1, "readonly", NO_KEY, |_, _| Ok(Job::reading(random_key).into()))
-        .about("generic", "1.0.0", O_1, "Some key"),
+    Spec::new("randomkey", 1, "readonly", NO_KEY, |_, _| Ok(also_in_transaction(Job::reading(random_key), Box::new(random_key_in_transaction))))
+        .about("generic", "1.0.0", O_1, "Some key")
+        .in_scripts(true),
     Spec::new("keys", 2, "readonly", NO_KEY, keys)
         .about("generic", "1.0.0", O_KEYS, "The keys that match a pattern")
         .in_scripts(true),
@@ -41,19 +47,30 @@ pub(super) static COMMANDS: &[Spec] = &[
         .in_scripts(true),
 ];
 
+fn also_in_transaction(job: Job, search: KeySearch) -> Request {
+    Job { in_transaction: Some(search), ..job }.into()
+}
+
 async fn size(mut context: Context) -> Result<CommandResponse, ApiError> {
     context.catch_up_to_list(&context.keyspace.shard.clone()).await?;
     let count = context.caller.count(&context.keyspace.shard).await?;
     Ok(context.answer(|reply| reply.count(usize::try_from(count).unwrap_or(usize::MAX))))
 }
 
+fn size_in_transaction(copy: &LocalCopy, workspace: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
+    check_is_selected(copy, workspace.keyspace)?;
+    workspace.budget.charge(LARGE_ITEM_STEPS)?;
+    reply.count(copy.key_count(workspace.buffer, workspace.budget)?);
+    Ok(())
+}
+
 /// Empties the selected database, and those of the `others` that the caller may write. The rest are skipped, because they may be
 /// another tenant's namespaces. Replies once everything is deleted, with either `SYNC` or `ASYNC`.
-fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Request, Refusal> {
+fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Job, Refusal> {
     if args.len() > 1 + usize::from(args.is(1, "SYNC") || args.is(1, "ASYNC")) {
         return Err(syntax());
     }
-    let job = Job::writing(move |context| async move {
+    Ok(Job::writing(move |context| async move {
         announce_flush(&context, others(&context.keyspace)).await?;
         let mut shards = vec![context.keyspace.shard.clone()];
         for other in others(&context.keyspace) {
@@ -63,8 +80,38 @@ fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Reque
         }
         context.caller.clear(shards, context.write_consistency).await?;
         Ok(context.answer(|reply| reply.ok()))
-    });
-    Ok(job.into())
+    }))
+}
+
+/// Deletes the keys one by one, so there may be no more than a transaction can touch.
+fn flush_in_transaction(copy: &LocalCopy, workspace: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
+    check_is_selected(copy, workspace.keyspace)?;
+    let (_, fetch) = workspace.undeclared_keys.ok_or_else(several_shards_error)?;
+    let (mut keys, mut bytes) = (Vec::new(), 0);
+    workspace.budget.charge(LARGE_ITEM_STEPS)?;
+    copy.each_key(String::new(), workspace.buffer, |key| {
+        bytes += key.as_str().len();
+        keys.push(key);
+        if keys.len() > TRANSACTION_KEYS_MAX || bytes > TRANSACTION_BYTES_MAX {
+            let why = "the database has more keys than a script or transaction may touch; nothing was written: send FLUSHDB by itself";
+            return Err(ApiError::TooLarge(why.to_owned()).into());
+        }
+        workspace.budget.charge(ITEM_STEPS)
+    })?;
+    for key in &keys {
+        if !workspace.buffer.is_loaded(key) {
+            fetch(key, workspace.buffer)?;
+            workspace.reserve_memory(MemoryUse::Rows, workspace.buffer.loaded_bytes())?;
+        }
+        workspace.buffer.put(key, None);
+    }
+    reply.ok();
+    Ok(())
+}
+
+/// Fails if the keys of a transaction have led it into another namespace than the connection's own.
+fn check_is_selected(copy: &LocalCopy, keyspace: &Keyspace) -> Result<(), ApiError> {
+    if keyspace.shard == copy.shard { Ok(()) } else { Err(several_shards_error()) }
 }
 
 /// Has the tracking clients of all nodes empty their caches. A key that they read again before it is deleted is invalidated like any other.
@@ -85,9 +132,21 @@ async fn random_key(mut context: Context) -> Result<CommandResponse, ApiError> {
     Ok(context.answer(|reply| reply.bulk_or_nil(key.as_ref().map(decode_key).as_deref())))
 }
 
+fn random_key_in_transaction(
+    copy: &LocalCopy,
+    workspace: &mut Workspace<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<(), Stop> {
+    check_is_selected(copy, workspace.keyspace)?;
+    workspace.budget.charge(LARGE_ITEM_STEPS)?;
+    let key = copy.random_key(workspace.buffer.random(), workspace.buffer)?;
+    reply.bulk_or_nil(key.as_ref().map(decode_key).as_deref());
+    Ok(())
+}
+
 fn keys(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let pattern = limits.pattern(args.at(1))?;
-    let in_script = Some(keys_in_script(pattern.clone()));
+    let search = keys_in_transaction(pattern.clone());
     let job = Job::reading(|mut context| async move {
         let ((shard, prefix), glob) =
             (context.keyspace.shard_and_prefix(&literal_prefix(&pattern))?, Glob::new(&pattern));
@@ -99,10 +158,10 @@ fn keys(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         let keys = context.caller.keys_where(&shard, prefix, REPLY_BYTES_MAX, is_wanted).await?;
         answer_keys(&context, BytesMut::new(), keys).await
     });
-    Ok(Job { in_script, ..job }.into())
+    Ok(also_in_transaction(job, search))
 }
 
-fn keys_in_script(pattern: Bytes) -> KeySearch {
+fn keys_in_transaction(pattern: Bytes) -> KeySearch {
     Box::new(move |copy, workspace, reply| {
         let (glob, mut keys, mut bytes) = (Glob::new(&pattern), Vec::new(), 0);
         workspace.budget.charge(LARGE_ITEM_STEPS)?;
@@ -120,7 +179,7 @@ fn keys_in_script(pattern: Bytes) -> KeySearch {
     })
 }
 
-/// The prefix of the keys that match a pattern. Fails unless they live in the script's shard.
+/// The prefix of the keys that match a pattern. Fails unless they live in the transaction's shard.
 fn prefix_in(copy: &LocalCopy, keyspace: &Keyspace, pattern: &[u8]) -> Result<String, ApiError> {
     let (shard, prefix) = keyspace.shard_and_prefix(&literal_prefix(pattern))?;
     if shard == copy.shard { Ok(prefix) } else { Err(several_shards_error()) }
@@ -160,8 +219,8 @@ impl Scan {
 
 fn scan(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let (cursor, scan) = (cursor(args.at(1))?, Scan::parse(OptionReader::new(args, 2), limits, true)?);
-    let in_script = Some(scan_in_script(cursor, scan.clone()));
-    Ok(Job { in_script, ..Job::reading(move |context| scan_page(context, cursor, scan)) }.into())
+    let search = scan_in_transaction(cursor, scan.clone());
+    Ok(also_in_transaction(Job::reading(move |context| scan_page(context, cursor, scan)), search))
 }
 
 /// Parses a cursor as Redis does: an empty one is 0, and there may be a sign.
@@ -196,7 +255,7 @@ async fn scan_page(mut context: Context, cursor: u64, scan: Scan) -> Result<Comm
     answer_keys(&context, head.encoded_reply, keys).await
 }
 
-fn scan_in_script(cursor: u64, scan: Scan) -> KeySearch {
+fn scan_in_transaction(cursor: u64, scan: Scan) -> KeySearch {
     Box::new(move |copy, workspace, reply| {
         let (pattern, limit) = (scan.pattern.as_deref().unwrap_or(b"*"), scan.count.min(PAGE_KEYS_MAX));
         let prefix = prefix_in(copy, workspace.keyspace, pattern)?;

@@ -14,7 +14,7 @@ use mlua::{MultiValue, Value};
 
 use super::super::operation::Operation;
 use super::super::reply::{Reply, Version};
-use super::super::request::{Exclusive, HandlerContext, Immediate, Job, Request};
+use super::super::request::{Exclusive, HandlerContext, Immediate, Job, Request, run_search};
 use super::super::workspace::{Fetch, Workspace};
 use super::source::out_of_memory;
 use super::values;
@@ -103,16 +103,12 @@ impl ScriptHost<'_> {
                 self.apply(&Operation::MultiKey(several), budget, &mut reply)?;
             }
             // A command that lists keys, such as `KEYS`.
-            Ok(Request::Exclusive(Exclusive::Job(Job { in_script: Some(list_keys), .. }))) => {
-                // Listing keys reads files, at a cost that is unknown in advance. On a budget of steps, the script has to run again.
-                if !budget.allows_long_work() {
-                    return Err(Stop::BudgetExhausted);
-                }
-                list_keys(
-                    self.copy,
-                    &Workspace::new(self.buffer, budget, self.keyspace, self.resources, None),
-                    &mut reply,
-                )?;
+            Ok(Request::Exclusive(Exclusive::Job(Job { in_transaction: Some(list_keys), .. }))) => {
+                let fetch: Fetch<'_> = &|key, buffer| self.copy.load(key, self.caller, buffer, budget);
+                let undeclared_keys = Some((&self.copy.shard, fetch));
+                let workspace =
+                    &mut Workspace::new(self.buffer, budget, self.keyspace, self.resources, undeclared_keys);
+                run_search(&list_keys, self.copy, workspace, &mut reply)?;
             }
             Ok(Request::Publish(publish)) => {
                 // The message is not sent now. It is kept in the buffer with the script's writes.
