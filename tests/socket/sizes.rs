@@ -39,7 +39,9 @@ async fn the_largest_job_that_a_list_takes_can_be_wrapped_and_moved() {
     let node = Node::start().await;
     let job = "j".repeat(VALUE_BYTES_MAX + VALUE_BYTES_MAX / 16);
     let wrapped = format!("[{job}, {}]", "envelope".repeat(500));
-    assert!(node.resp(&[&["LPUSH", "jobs", &format!("{job}.")]]).await.contains("more than value_size_max"));
+    assert!(
+        node.resp(&[&["LPUSH", "jobs", &format!("{job}.")]]).await.contains("and its margin, 69632 in all for a list")
+    );
     for command in [
         &["LPUSH", "jobs", &job][..],
         &["HSET", "unacked", "1", &wrapped],

@@ -286,3 +286,13 @@ async fn commands_on_all_keys_see_the_writes_before_them() {
     assert_eq!(node.resp(&[&["EVAL", script, "0"]]).await, "*4\r\n:1\r\n$1\r\ne\r\n+OK\r\n:0\r\n");
     assert_eq!(node.typed("EXISTS a b c d e").await, ":0");
 }
+
+/// The error spoke of unpacking, which only `RESTORE` does, and named no way out.
+#[tokio::test]
+async fn too_many_bytes_of_values_are_refused_with_a_way_out() {
+    let node = Node::start().await;
+    let sets = command(&["SET", "k", &"x".repeat(VALUE_BYTES_MAX)]).repeat(1_025);
+    let replies = node.sent(&[pipeline("MULTI"), sets, pipeline("EXEC; EXISTS k")].concat()).await.finish().await;
+    let end = replies.rsplit("+QUEUED").next().unwrap();
+    assert!(end.contains("bytes together; nothing was written: split it") && end.ends_with(":0\r\n"), "{end}");
+}

@@ -6,7 +6,7 @@
 
 use super::service::Service;
 use crate::api::error::ApiError;
-use crate::types::{InvalidInput, VALUE_BYTES_LIMIT, ValueType};
+use crate::types::{VALUE_BYTES_LIMIT, ValueType};
 
 /// Up to this size, an element is not compared with the bounds of the other nodes.
 const UNCOMPARED_BYTES_MAX: usize = 64 * 1024;
@@ -26,8 +26,13 @@ impl Service {
     /// Fails if an element is too large to be added to a collection of this `kind`.
     pub(in crate::api) fn check_added_size(&self, kind: ValueType, bytes: usize) -> Result<(), ApiError> {
         let max = self.config().value_bytes_max;
-        if bytes > added_bytes_max(kind, max) {
-            return Err(InvalidInput::ValueTooLarge { bytes, max }.into());
+        let added_max = added_bytes_max(kind, max);
+        if bytes > added_max {
+            return Err(ApiError::TooLarge(format!(
+                "the element has {bytes} bytes, more than value_size_max = {max} and its margin, {added_max} in all for a {}: \
+                 make it smaller, or raise store.value_size_max",
+                kind.name()
+            )));
         }
         if bytes > UNCOMPARED_BYTES_MAX
             && matches!(kind, ValueType::List | ValueType::SortedSet)

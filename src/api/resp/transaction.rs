@@ -113,7 +113,8 @@ impl Context {
             reply_memory.resize(reply_bytes)?;
             if value_bytes > COMMAND_BYTES_MAX {
                 let why = format!(
-                    "the values of a transaction unpack to at most {COMMAND_BYTES_MAX} bytes; nothing was written"
+                    "the values of a transaction have at most {COMMAND_BYTES_MAX} bytes together; nothing was written: \
+                     split it, or send the commands without MULTI (in redis-py: pipeline(transaction=False))"
                 );
                 return Err(ApiError::TooLarge(why));
             }
