@@ -207,12 +207,12 @@ async fn a_node_that_stops_closes_on_blocked_clients_without_a_word() {
 
 /// Celery names four keys for each queue.
 #[tokio::test]
-async fn a_pop_takes_from_the_first_of_a_thousand_keys_that_has_an_element() {
-    let (node, keys) = (Node::start().await, (0..1_024).map(|key| format!(" {key}")).collect::<String>());
-    node.typed("RPUSH 1023 last; RPUSH 300 first").await;
+async fn a_pop_takes_from_the_first_of_four_thousand_keys_that_has_an_element() {
+    let (node, keys) = (Node::start().await, (0..4_096).map(|key| format!(" {key}")).collect::<String>());
+    node.typed("RPUSH 4095 last; RPUSH 300 first").await;
     let mut worker = blocked(&node, &format!("BLPOP{keys} 0\r\n").repeat(3), 1).await;
-    worker.expect("*2\r\n$3\r\n300\r\n$5\r\nfirst\r\n*2\r\n$4\r\n1023\r\n$4\r\nlast\r\n").await;
+    worker.expect("*2\r\n$3\r\n300\r\n$5\r\nfirst\r\n*2\r\n$4\r\n4095\r\n$4\r\nlast\r\n").await;
     node.typed("RPUSH 700 late").await;
     worker.expect("*2\r\n$3\r\n700\r\n$4\r\nlate\r\n").await;
-    assert!(node.typed(&format!("BLPOP{keys} more 0")).await.starts_with("-ERR a command waits for at most 1024 keys"));
+    assert!(node.typed(&format!("BLPOP{keys} more 0")).await.starts_with("-ERR a command waits for at most 4096 keys"));
 }

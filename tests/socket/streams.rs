@@ -195,8 +195,8 @@ async fn past_a_bound_nothing_is_written() {
         "{replies}"
     );
     assert!(node.piped(&format!("XADD s *{}", " f v".repeat(65_537))).await.contains("at most 65536 fields"));
-    let many = node.piped(&format!("XREAD STREAMS{}", " 0".repeat(2 * 1_025))).await;
-    assert!(many.contains("at most 1024 streams"), "{many}");
+    let many = node.piped(&format!("XREAD STREAMS{}", " 0".repeat(2 * 4_097))).await;
+    assert!(many.contains("at most 4096 streams"), "{many}");
 }
 
 /// It stayed at 9 with nothing left to read, and autoscalers go by it.

@@ -59,7 +59,7 @@ pub(super) enum MultiKeyOp {
 }
 
 /// The most keys that one command may wait for. Each takes a key watch on the change feed. The job queue Celery names four per queue.
-pub(super) const WAITED_KEYS_MAX: usize = 1_024;
+pub(super) const WAITED_KEYS_MAX: usize = 4_096;
 
 /// What the reply to a read of many keys contains.
 #[derive(Clone, Copy)]
