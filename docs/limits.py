@@ -229,7 +229,7 @@ The node closes a connection that exceeds one of these:
 
 | what | at most |
 | --- | --- |
-| a command, as in Redis | {count parse::ARGS_MAX} arguments of {size parse::BULK_BYTES_LIMIT} each, or a line of {size parse::INLINE_BYTES_MAX} |
+| a command | {count parse::ARGS_MAX} arguments of {size parse::BULK_BYTES_LIMIT} each, or a line of {size parse::INLINE_BYTES_MAX} |
 | time to send the rest of a command | {time serve::HALF_SENT_TIMEOUT} |
 | unread replies | {size backlog::REPLIES_BYTES_MAX} (`socket.replies_size_max`); {size backlog::REPLIES_TOTAL_BYTES_MAX} for all clients (`socket.replies_total_size_max`) |
 | matching a key against a subscribed pattern | {count notifications::MATCH_STEPS_MAX} steps |
