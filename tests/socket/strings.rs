@@ -391,3 +391,21 @@ async fn hashes_of_newer_servers_are_restored() {
         "-ERR Bad data format: fields of this hash expire, which they cannot here; HPERSIST them before the DUMP\r\n";
     client.say(&restore(&with_times, b"\x81f\x02\x81v\x02\x07\x01"), why).await;
 }
+
+#[tokio::test]
+async fn a_key_is_changed_only_if_its_value_or_digest_is_as_expected() {
+    let (node, hash) = (Node::start().await, "9555e8555c62dcfd");
+    assert_eq!(node.typed("SET k hello; DIGEST k; DIGEST none").await, format!("+OK $16 {hash} $-1"));
+    assert_eq!(
+        node.typed(&format!("DELEX k IFEQ other; DELEX k IFDNE {hash}; SET k new IFDNE {hash}")).await,
+        ":0 :0 $-1"
+    );
+    assert_eq!(node.typed(&format!("SET k new IFDEQ {hash} GET; DELEX k IFEQ new; EXISTS k")).await, "$5 hello :1 :0");
+}
+
+#[tokio::test]
+async fn several_keys_are_set_with_one_expiry_or_not_at_all() {
+    let (node, _) = Node::with_manual_clock().await;
+    assert_eq!(node.typed("MSETEX 2 a 1 b 2 NX EX 100; MSETEX 2 b 3 c 4 NX; MSETEX 2 b 3 c 4 XX").await, ":1 :0 :0");
+    assert_eq!(node.typed("MSETEX 2 b 5 c 6 KEEPTTL; TTL a; TTL b; TTL c; GET b").await, ":1 :100 :100 :-1 $1 5");
+}

@@ -19,7 +19,7 @@ pub(super) const TYPES: [&str; 7] = ["string", "hash", "list", "set", "zset", "g
 /// A use of each command that only reads. `{hash}` is a key of that type, and `{7}` its seventh element.
 const READS: &str = "
     BITCOUNT {string}; BITFIELD_RO {string} GET u8 0; BITPOS {string} 1; GET {string}; GETBIT {string} 9; GETRANGE {string} 2 9
-    LCS {string} none; MGET {string} none; STRLEN {string}; SUBSTR {string} 2 9; PFCOUNT none
+    LCS {string} none; MGET {string} none; STRLEN {string}; SUBSTR {string} 2 9; PFCOUNT none; DIGEST {string}
     DBSIZE; KEYS *nothing*; RANDOMKEY; SCAN 0 MATCH *nothing* COUNT 10000
     DUMP {string}; EXISTS {hash} {set}; EXPIRETIME {hash}; PEXPIRETIME {hash}; PTTL {hash}; TOUCH {hash}; TTL {hash}; TYPE {hash}
     MEMORY USAGE {hash}; OBJECT ENCODING {hash}; SORT_RO {list} BY nosort LIMIT 1 2 GET *

@@ -19,7 +19,7 @@ const WRITES: &str = "
     SET {new} 1 EX 600; SETEX {new} 600 1; PSETEX {new} 600000 1; SETNX {new} 1; GETSET {old} 1; GETDEL {old}; GETEX {old} EX 600
     MSET {old} 1 {new} 2; MSETNX {new} 1 {new}:2 2; APPEND {old} 1; SETRANGE {old} 1 1; SETBIT {old} 7 0; BITFIELD {old} SET u8 0 50
     BITOP OR {new} {old} {string}; INCR {old}; INCRBY {old} 2; INCRBYFLOAT {old} 0.5; DECR {old}; DECRBY {old} 2
-    PFADD {new} a; PFMERGE {new} none
+    DELEX {old} IFEQ 1; MSETEX 2 {old} 1 {new} 2 EX 600; PFADD {new} a; PFMERGE {new} none
     DEL {old} {new}; UNLINK {old}; RENAME {old} {new}; RENAMENX {old} {new}; COPY {old} {new}; SORT {list} BY nosort LIMIT 1 2 STORE {new}
     EXPIRE {hash} 6000; PEXPIRE {hash} 7000000; EXPIREAT {hash} 4000000000; PEXPIREAT {hash} 4100000000000; PERSIST {hash}
     EVAL {script} 2 {new} {list}; EVALSHA {sha} 2 {new} {list}

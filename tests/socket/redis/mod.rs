@@ -51,6 +51,12 @@ fn has_several_conditions(words: &Words) -> bool {
     is(&words[0], "set") && count("ifeq ifne ifdeq ifdne") > 0 && count("ifeq ifne ifdeq ifdne nx xx") > 1
 }
 
+/// Redis 8.8 sends the old value, and then the error for a digest of the wrong length.
+fn is_answered_twice(words: &Words) -> bool {
+    words.iter().any(|word| is(word, "get"))
+        && words.windows(2).any(|pair| is(&pair[0], "ifdeq ifdne") && pair[1].len() != 16)
+}
+
 struct Draw {
     grammar: Grammar,
     random: StdRng,
@@ -71,7 +77,11 @@ impl Draw {
         while self.random.random_bool(0.33) {
             self.spoil(&mut words);
         }
-        if has_several_conditions(&words) || collections::is_open(&words) || streams::is_open(rule, &words) {
+        if has_several_conditions(&words)
+            || is_answered_twice(&words)
+            || collections::is_open(&words)
+            || streams::is_open(rule, &words)
+        {
             return self.command(rule);
         }
         // Redis checks a name only as far as its first NUL.

@@ -198,10 +198,10 @@ fn write_key_specs(spec: &Spec, reply: &mut Reply<'_>) {
         );
     }
     match spec.movable {
-        Some(MovableKeys::Counted(count_index)) => write_key_spec(
+        Some(MovableKeys::Counted { index: count_index, step }) => write_key_spec(
             spec,
             KeySpecPart::new("index", &[("index", count_index as i64)]),
-            KeySpecPart::new("keynum", &[("keynumidx", 0), ("firstkey", 1), ("keystep", 1)]),
+            KeySpecPart::new("keynum", &[("keynumidx", 0), ("firstkey", 1), ("keystep", step.into())]),
             reply,
         ),
         Some(MovableKeys::Streams(from)) => write_key_spec(
@@ -239,12 +239,12 @@ fn get_keys(args: Args<'_>) -> Result<Request, Refusal> {
 fn key_positions(spec: &Spec, args: Args<'_>) -> Option<Vec<usize>> {
     let mut indexes = fixed_key_positions(spec, args)?;
     match spec.movable {
-        Some(MovableKeys::Counted(count_index)) => {
-            let count = usize::try_from(parse_i64(args.at(count_index))?).ok()?;
+        Some(MovableKeys::Counted { index: count_index, step }) => {
+            let count = usize::try_from(parse_i64(args.at(count_index))?).ok()?.checked_mul(step.into())?;
             if count >= args.len() - count_index {
                 return None;
             }
-            indexes.extend(count_index + 1..=count_index + count);
+            indexes.extend((count_index + 1..=count_index + count).step_by(step.into()));
         }
         Some(MovableKeys::Stored(from)) => indexes.extend(store_key_position(args, from)),
         Some(MovableKeys::Streams(from)) => {

@@ -10,6 +10,7 @@ mod bits;
 mod channels;
 mod client;
 mod collections;
+mod conditional;
 mod connection;
 mod counters;
 mod database;
@@ -66,6 +67,7 @@ static FAMILIES: &[&[Spec]] = &[
     bits::COMMANDS,
     bitfield::COMMANDS,
     hyperloglog::COMMANDS,
+    conditional::COMMANDS,
     lcs::COMMANDS,
     dump::COMMANDS,
     database::COMMANDS,

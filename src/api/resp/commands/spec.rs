@@ -20,8 +20,8 @@ pub(super) const ALL_KEYS: KeyPositions = (1, -1, 1);
 /// Keys whose positions depend on other arguments.
 #[derive(Clone, Copy)]
 pub(super) enum MovableKeys {
-    /// The number of keys is at this index, and the keys follow it.
-    Counted(usize),
+    /// The number of keys is at this index, and the keys follow it, `step` arguments apart.
+    Counted { index: usize, step: u8 },
     /// A key may follow `STORE` among the options, which begin at this index.
     Stored(usize),
     /// The keys are the first half of the arguments after `STREAMS`, which is at this index or later.
@@ -117,7 +117,12 @@ impl Spec {
 
     /// The argument at `index` gives the number of keys, which follow it.
     pub(super) const fn counts_keys(self, index: usize) -> Self {
-        Self { movable: Some(MovableKeys::Counted(index)), is_for_scripts: true, ..self }
+        Self { movable: Some(MovableKeys::Counted { index, step: 1 }), is_for_scripts: true, ..self }
+    }
+
+    /// Like `counts_keys`, with a value after each key.
+    pub(super) const fn counts_pairs(self, index: usize) -> Self {
+        Self { movable: Some(MovableKeys::Counted { index, step: 2 }), is_for_scripts: true, ..self }
     }
 
     /// The options, which begin at this index, may include `STORE` with a key.

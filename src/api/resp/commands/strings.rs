@@ -6,9 +6,10 @@
 //! - `write` is one `Update`, with an `OutcomeReply` that turns its outcome into the reply.
 //! - `edit` and `atomic` run a closure on the transaction buffer, for one key and for several.
 
+use super::conditional::StringComparison;
 use super::expiry::{self, TtlOrigin, Unit};
 use super::span::Span;
-use super::spec::{ALL_KEYS, O_1, O_KEYS, O_LENGTH, ONE_KEY, Spec};
+use super::spec::{ALL_KEYS, NO_KEY, O_1, O_KEYS, O_LENGTH, ONE_KEY, Spec};
 use crate::api::admission::budget::{ITEM_STEPS, copy_steps};
 use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, syntax, wrong_arity};
 use crate::api::resp::operation::{MultiKeyOp, MultiReadReply};
@@ -59,12 +60,15 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("string", "1.0.1", O_KEYS, "Sets the values of keys, atomically if they fit into one transaction"),
     Spec::new("msetnx", -3, "write", (1, -1, 2), set_all_if_absent)
         .about("string", "1.0.1", O_KEYS, "Sets the values of keys atomically, if none of them has one"),
+    Spec::new("msetex", -4, "write", NO_KEY, set_all_expiring)
+        .counts_pairs(1)
+        .about("string", "8.4.0", O_KEYS, "Sets the values of keys atomically, with one expiry"),
 ];
 
 /// Redis' limit on the length of a string. A string within this limit but too long for this node is refused when it is created.
 pub(super) const STRING_BYTES_MAX: usize = 512 * 1024 * 1024;
 
-/// The option of `SET` or `GETEX` that decides the value's expiry.
+/// The option of `SET`, `MSETEX` or `GETEX` that decides the value's expiry.
 #[derive(Default)]
 struct ExpiryOption {
     /// Its index among the arguments. The same option may be repeated, and then the last one counts.
@@ -83,6 +87,22 @@ impl ExpiryOption {
         self.index = Some(index);
         Ok(if is_time { 2 } else { 1 })
     }
+
+    /// What puts a value with this option of `SET` or `MSETEX`.
+    fn putter(
+        &self,
+        command: &str,
+        args: Args<'_>,
+        limits: Limits<'_>,
+    ) -> Result<impl Fn(Value) -> Change + use<>, Refusal> {
+        let keeps_expiry = self.index.is_some_and(|index| args.is(index, "KEEPTTL"));
+        let expires = self.index.map_or(Ok(None), |index| expiry::option(command, args, index, limits))?;
+        Ok(
+            move |value: Value| {
+                if keeps_expiry { Change::PutKeepingExpiry(value) } else { Change::Put(value.expiring(expires)) }
+            },
+        )
+    }
 }
 
 /// `SET`. The options come in any order.
@@ -91,7 +111,7 @@ fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let value = limits.value(args.at(2))?;
     let (mut condition, mut answer, mut expiry_option) =
         (Condition::Always, OutcomeReply::OK_OR_NIL, ExpiryOption::default());
-    let mut index = 3;
+    let (mut digest_comparison, mut index) = (None, 3);
     while index < args.len() {
         index += if let Some((given, arg_count)) = condition_at(args, index, limits)? {
             // Repeating the same condition is allowed.
@@ -100,6 +120,12 @@ fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             }
             condition = given;
             arg_count
+        } else if let Some(given) = StringComparison::of_digest_at(args, index) {
+            if digest_comparison.as_ref().is_some_and(|earlier| *earlier != given) {
+                return Err(syntax());
+            }
+            digest_comparison = Some(given);
+            2
         } else if args.is(index, "GET") {
             answer = OutcomeReply::BEFORE;
             1
@@ -112,12 +138,14 @@ fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     {
         answer = OutcomeReply::OK_IF_COMPARED;
     }
-    let change = match expiry_option.index {
-        None => Change::Put(value),
-        Some(index) if args.is(index, "KEEPTTL") => Change::PutKeepingExpiry(value),
-        Some(index) => Change::Put(value.expiring(expiry::option("set", args, index, limits)?)),
-    };
-    Ok(Request::write(key, Update { condition, change }, answer))
+    if digest_comparison.is_some() && condition != Condition::Always {
+        return Err(syntax());
+    }
+    let change = expiry_option.putter("set", args, limits)?(value);
+    Ok(match digest_comparison {
+        Some(comparison) => comparison.set(key, change, answer.needs == ReplyNeeds::ValueBefore),
+        None => Request::write(key, Update { condition, change }, answer),
+    })
 }
 
 /// The condition at `index`, if there is one, and how many arguments it has.
@@ -242,6 +270,40 @@ fn set_all_if_absent(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refu
             pairs.iter().for_each(|(key, value)| workspace.buffer.put(key, Some(value.clone())));
         }
         reply.count(usize::from(are_all_absent));
+        Ok(())
+    }))
+}
+
+/// `MSETEX count key value... [NX | XX] [expiry]`
+fn set_all_expiring(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let count = integer(args.at(1)).ok().and_then(|count| usize::try_from(i32::try_from(count).ok()?).ok());
+    let count = count.filter(|count| *count > 0).ok_or_else(|| Refusal::new("ERR invalid numkeys value"))?;
+    if count > (args.len() - 2) / 2 {
+        return Err(Refusal::new("ERR wrong number of key-value pairs"));
+    }
+    let (mut must_exist, mut expiry_option, mut index) = (None, ExpiryOption::default(), 2 + 2 * count);
+    while index < args.len() {
+        let is_xx = args.is(index, "XX");
+        index += if (is_xx || args.is(index, "NX")) && must_exist != Some(!is_xx) {
+            must_exist = Some(is_xx);
+            1
+        } else {
+            expiry_option.parse(args, index, "KEEPTTL")?
+        };
+    }
+    let put = expiry_option.putter("msetex", args, limits)?;
+    let update = |(key, value)| Ok((limits.key(key)?, Update::always(put(limits.value(value)?))));
+    let updates: Vec<_> = args.pairs_from(2).take(count).map(update).collect::<Result<_, Refusal>>()?;
+    Ok(Request::atomic(updates.iter().map(|(key, _)| key.clone()).collect(), move |workspace, reply| {
+        let buffer = &mut *workspace.buffer;
+        let holds =
+            must_exist.is_none_or(|must_exist| updates.iter().all(|(key, _)| buffer.get(key).is_some() == must_exist));
+        if holds {
+            for (key, update) in &updates {
+                buffer.update(key, update, false);
+            }
+        }
+        reply.count(usize::from(holds));
         Ok(())
     }))
 }
