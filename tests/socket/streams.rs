@@ -223,3 +223,17 @@ async fn a_reader_keeps_to_its_timeout_without_a_majority() {
     let mut client = node.sent(b"READWRITE\r\nXREAD BLOCK 1 STREAMS s t $ 0\r\n").await;
     tokio::time::timeout(Duration::from_secs(25), client.expect("+OK\r\n*-1\r\n")).await.unwrap();
 }
+
+/// Long enough to have pages.
+#[tokio::test]
+async fn entries_are_deleted_with_regard_to_the_groups() {
+    let node = Node::start().await;
+    let adds: Vec<_> = (1..=600).map(|id| format!("XADD s {id} f {id:0200}")).collect();
+    node.piped(&adds.join("; ")).await;
+    node.typed("XGROUP CREATE s g 100; XGROUP CREATE s h 500; XREADGROUP GROUP g c COUNT 5 STREAMS s >").await;
+    assert_eq!(node.typed("XACKDEL s g IDS 2 102 106; XDELEX s ACKED IDS 3 1 101 106").await, "*2 :1 :-1 *3 :1 :2 :2");
+    // What is left before 101 goes, and 104 between the pending ones.
+    assert_eq!(node.typed("XACK s g 104; XTRIM s MAXLEN 0 ACKED; XLEN s").await, ":1 :100 :498");
+    assert_eq!(node.typed("XDELEX s DELREF IDS 1 105; XADD s DELREF MINID 102 601 f v").await, "*1 :1 $5 601-0");
+    assert_eq!(node.typed("XPENDING s g").await, "*4 :1 $5 103-0 $5 103-0 *1 *2 $1 c $1 1");
+}

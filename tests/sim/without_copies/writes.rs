@@ -37,6 +37,7 @@ const WRITES: &str = "
     GEOSEARCHSTORE {new} {geo} FROMMEMBER {7} BYRADIUS 5 km
     XADD {stream} * field 1; XGROUP CREATE {stream} {new} 0; XREADGROUP GROUP group me COUNT 3 STREAMS {stream} >
     XCLAIM {stream} group you 0 1-0 7-0; XAUTOCLAIM {stream} group me 0 0; XACK {stream} group 1-0 7-0; XDEL {stream} 1500
+    XDELEX {stream} DELREF IDS 1 2000; XCLAIM {stream} group me 0 7-0 FORCE; XACKDEL {stream} group IDS 1 7-0
     XTRIM {stream} MINID 8; XSETID {stream} 9000000000000-0
     HSET {new} field 1|EXPIRE {new} 600; MULTI|SADD {set} {new}|LPUSH {list} job|EXEC";
 /// The first two are not one transaction, and `RESTORE` takes bytes that do not fit into a line.

@@ -255,6 +255,12 @@ async fn random_commands_on_strings_are_answered_as_redis_8_answers_them() {
     compare_with_redis_8(&["strings-8.txt"], 0..6).await;
 }
 
+#[tokio::test]
+#[ignore = "needs redis-server 8.8"]
+async fn random_deletions_from_streams_are_answered_as_redis_8_answers_them() {
+    compare_with_redis_8(&["streams.txt", "streams-8.txt"], 4..32).await;
+}
+
 /// The rules of each of the `files` take the place of those before it, beginning with commands.txt.
 async fn compare_with_redis_8(files: &[&str], starts: std::ops::Range<i32>) {
     let mut draw = Draw::new("commands.txt");

@@ -62,6 +62,7 @@ static FAMILIES: &[&[Spec]] = &[
     collections::streams::entries::COMMANDS,
     collections::streams::reads::COMMANDS,
     collections::streams::claims::COMMANDS,
+    collections::streams::references::COMMANDS,
     collections::streams::groups::COMMANDS,
     collections::streams::info::COMMANDS,
     bits::COMMANDS,

@@ -4,12 +4,14 @@
 //! given to `save` names the keyspace event.
 
 use super::super::arguments::{or_unlimited, refuse};
-use super::super::typed::{QuotaGrowth, ReadCost, edit_request, length, read};
+use super::super::typed::{QuotaGrowth, ReadCost, RunResult, edit_request, length, read};
 use super::common::{clamp_to_usize, id_range, parse_id, parse_ids, take_first, write_entries, write_id};
+use super::references::ReferencePolicy;
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax, wrong_arity};
 use crate::api::resp::commands::spec::{O_1, O_LOG, O_REPLY_LENGTH, ONE_KEY, Spec};
 use crate::api::resp::request::Request;
+use crate::api::resp::workspace::Workspace;
 use crate::collections::Collection as _;
 use crate::collections::stream::{STREAM_FIELDS_MAX, Stream, StreamId};
 
@@ -100,11 +102,15 @@ struct TrimOptions {
     is_approximate: bool,
     /// 0 means no limit.
     limit: Option<usize>,
+    policy: Option<ReferencePolicy>,
 }
 
 impl TrimOptions {
     /// Parses the next option. Returns false if it is not about trimming.
     fn parse_option(&mut self, options: &mut OptionReader<'_>) -> Result<bool, Refusal> {
+        if ReferencePolicy::parse_option(&mut self.policy, options) {
+            return Ok(true);
+        }
         if options.take_with_operands("LIMIT", 1) {
             let limit = usize::try_from(integer(options.next_arg())?);
             self.limit = Some(limit.or_else(|_| refuse::<_, Refusal>("The LIMIT argument must be >= 0."))?);
@@ -161,14 +167,17 @@ impl TrimOptions {
     }
 
     /// The trimmed stream and the number of removed entries. `None` if none were removed.
-    fn apply(&self, stream: &Stream) -> Option<(Stream, usize)> {
+    fn apply(&self, stream: &Stream, workspace: &Workspace<'_>) -> RunResult<Option<(Stream, usize)>> {
         let count = self.count(stream);
         if count == 0 {
-            return None;
+            return Ok(None);
         }
+        // To reach a length, later entries may go in the place of those that have to stay.
+        let all = stream.entries();
+        let candidates = if matches!(self.to, Some(TrimTo::Length(_))) { all } else { take_first(all, count) };
         let mut edit = stream.edit();
-        edit.trim(count);
-        Some((edit.finish(), count))
+        let removed = self.policy.unwrap_or_default().trim(stream, (candidates, count), &mut edit, workspace)?;
+        Ok((removed > 0).then(|| (edit.finish(), removed)))
     }
 }
 
@@ -219,7 +228,7 @@ fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         edit.set_entry(id, fields_and_values);
         edit.header.entries_added = edit.header.entries_added.saturating_add(1);
         let added = edit.finish();
-        let trimmed = trimming.apply(&added).map(|(trimmed, _)| trimmed);
+        let trimmed = trimming.apply(&added, context.workspace)?.map(|(trimmed, _)| trimmed);
         context.save(trimmed.as_ref().unwrap_or(&added), "xadd")?;
         if trimmed.is_some() {
             context.workspace.buffer.add_keyspace_event(context.key, "xtrim");
@@ -238,7 +247,7 @@ fn trim(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     }
     trimming.check(true)?;
     edit_request(args, limits, QuotaGrowth::Nothing, move |stream: &Stream, context, reply| {
-        let trimmed = trimming.apply(stream);
+        let trimmed = trimming.apply(stream, context.workspace)?;
         if let Some((after, _)) = &trimmed {
             context.save(after, "xtrim")?;
         }

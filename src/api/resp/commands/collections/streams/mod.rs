@@ -8,3 +8,4 @@ pub(in crate::api::resp::commands) mod entries;
 pub(in crate::api::resp::commands) mod groups;
 pub(in crate::api::resp::commands) mod info;
 pub(in crate::api::resp::commands) mod reads;
+pub(in crate::api::resp::commands) mod references;
