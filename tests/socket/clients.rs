@@ -216,3 +216,20 @@ async fn a_single_node_counts_no_further_replica() {
     node.connect().await.say(&["WAIT", "1", "5"], ":0\r\n").await;
     assert_eq!(node.typed("WAIT 1 0").await, "", "a client that hangs up waits no more");
 }
+
+/// Redisson wraps a batch with `skipResult()` in `OFF` and `ON`, and expects one reply.
+#[tokio::test]
+async fn replies_can_be_turned_off_or_skipped() {
+    let node = Node::start().await;
+    for (commands, replies) in [
+        ("CLIENT REPLY OFF; SET a 1; INCR a; NOTHING; GET a; MULTI; INCR a; EXEC; CLIENT REPLY ON; GET a", "+OK $1 3"),
+        ("GET a; CLIENT REPLY SKIP; GET a; GET b; GET a", "$1 3 $-1 $1 3"),
+        ("READONLY; GET a; CLIENT REPLY SKIP; GET a; GET b", "+OK $1 3 $-1"),
+        ("INCR a; CLIENT REPLY SKIP; INCR a; INCR a; CLIENT REPLY SKIP; NOTHING; ECHO x", ":4 :6 $1 x"),
+        ("CLIENT REPLY SKIP; CLIENT REPLY SKIP; ECHO 1; ECHO 2", "$1 2"),
+        ("CLIENT REPLY OFF; CLIENT REPLY SKIP; ECHO 1; ECHO 2; RESET; ECHO 3", "+RESET $1 3"),
+        ("CLIENT REPLY OFF; SUBSCRIBE c", "*3 $9 subscribe $1 c :1"),
+    ] {
+        assert_eq!(node.typed(commands).await, replies, "{commands}");
+    }
+}

@@ -336,6 +336,7 @@ impl Connection {
                 self.waiting_request = Some((request, bytes));
                 return;
             }
+            self.replies.end_command();
         }
     }
 

@@ -39,7 +39,7 @@ impl Connection {
             Box::new(Subscriptions::new(caller.messages(), reservation))
         });
         let mut outcome = Ok(());
-        self.replies.write(session.version, |reply| {
+        self.replies.push(session.version, |reply| {
             outcome = subscriptions.apply_change(&mut change, &session.keyspace, caller, slice, reply);
         });
         // A connection without any subscription leaves the subscribed state.
@@ -80,7 +80,7 @@ impl Connection {
             if version == Version::Resp3
                 || self.subscriptions.as_ref().is_some_and(|subscriptions| subscriptions.has_channel(tracking::CHANNEL))
             {
-                self.answer(|reply| pending.write(version, reply));
+                self.replies.push(version, |reply| pending.write(version, reply));
             }
         }
         while self.subscriptions.as_ref().is_some_and(|subscriptions| subscriptions.is_notified)
@@ -101,7 +101,7 @@ impl Connection {
     fn deliver_chunk(&mut self) {
         let Some(subscriptions) = &mut self.subscriptions else { return };
         let mut result = Ok(());
-        self.replies.write(self.session.version, |reply| {
+        self.replies.push(self.session.version, |reply| {
             result = subscriptions.deliver(&self.caller, &mut self.time_slice, reply);
         });
         if let Err(error) = result {

@@ -14,6 +14,7 @@ use super::operation::{MultiKeyOp, SingleKeyOp};
 use super::order::{Order, ReplySize};
 use super::pubsub::Publish;
 use super::read_run::UNKNOWN_VALUE_BYTES;
+use super::replies::ReplyMode;
 use super::reply::Reply;
 use super::request::{Exclusive, HandlerContext, Immediate, Job, Login, Queue, Request};
 use super::script::ScriptCall;
@@ -235,7 +236,14 @@ impl Connection {
                 *self.watched.lock() = Watched::default();
                 self.answer(|reply| reply.ok());
             }
+            Immediate::SetReplyMode(mode) => {
+                self.replies.set_mode(mode);
+                self.answer(|reply| reply.ok());
+            }
             Immediate::Reset => {
+                if !self.replies.is_skipping() {
+                    self.replies.set_mode(ReplyMode::On);
+                }
                 *self.watched.lock() = Watched::default();
                 self.subscriptions = None;
                 self.multi_and_login = MultiAndLogin::default();

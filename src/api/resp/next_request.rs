@@ -35,6 +35,9 @@ const ARG_BYTES: usize = size_of::<Key>() + size_of::<Range<usize>>();
 impl Connection {
     /// The next command of the input, and its size in bytes. Commands that cannot run are answered with an error and skipped.
     pub(super) fn next_request(&mut self) -> Option<(Request, usize)> {
+        if self.replies.is_skipping() {
+            return None;
+        }
         let is_subscribed = self.is_subscribed();
         (self.span, self.raw_args) = (None, None);
         while !self.session.is_closing && !self.has_protocol_error && !self.must_pause_commands() {
@@ -121,6 +124,7 @@ impl Connection {
         self.time_slice.spend(parse_steps(&parsed, bytes));
         self.consume(bytes);
         self.session.command_count += 1;
+        self.replies.begin_command();
         match parsed {
             Ok((spec, request)) => {
                 self.session.last_command = spec.name;
@@ -134,6 +138,7 @@ impl Connection {
             }
             Err(refusal) => {
                 self.write_error_line(&refusal);
+                self.replies.end_command();
                 None
             }
         }
@@ -159,7 +164,9 @@ impl Connection {
         self.consume(bytes);
         self.multi_and_login.abort_multi();
         self.session.command_count += 1;
+        self.replies.begin_command();
         self.write_error_line(&why.into());
+        self.replies.end_command();
     }
 
     /// Whether this request may be sent to another node, which needs a copy of its arguments.

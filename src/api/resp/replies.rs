@@ -1,13 +1,28 @@
 //! Puts a connection's replies into the order of its commands, which may finish in any order.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::BytesMut;
 
 use super::reply::{Reply, Version};
 
+/// What `CLIENT REPLY` has set.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum ReplyMode {
+    #[default]
+    On,
+    Off,
+    /// The next command gets no reply.
+    SkipNext,
+    /// That command has been read, and has not started yet.
+    Skipping,
+}
+
 #[derive(Default)]
 pub(super) struct Replies {
+    mode: ReplyMode,
+    /// The numbers of the reserved slots whose replies are dropped.
+    muted_slots: BTreeSet<u64>,
     /// The replies that are in order, and ready to be sent to the client.
     pub(super) output: BytesMut,
     /// One slot for the first reply that is not ready yet, and slots for the replies after it. A filled slot holds one reply, or
@@ -33,16 +48,25 @@ impl Replies {
     /// Reserves a slot for a reply that is not ready yet. Returns its number, for `fill`.
     pub(super) fn reserve(&mut self) -> u64 {
         self.slots.push_back(None);
-        self.first_slot + self.slots.len() as u64 - 1
+        let slot = self.first_slot + self.slots.len() as u64 - 1;
+        if self.mode != ReplyMode::On {
+            self.muted_slots.insert(slot);
+        }
+        slot
     }
 
     /// Takes back the reservation of a slot, unless another has followed it.
     pub(super) fn release_if_last(&mut self, slot: u64) -> bool {
-        slot + 1 == self.first_slot + self.slots.len() as u64 && self.slots.pop_back().is_some()
+        let is_released = slot + 1 == self.first_slot + self.slots.len() as u64 && self.slots.pop_back().is_some();
+        if is_released {
+            self.muted_slots.remove(&slot);
+        }
+        is_released
     }
 
     /// Puts a reply in its slot, and moves the replies that are now in order to the output.
     pub(super) fn fill(&mut self, slot: u64, reply: BytesMut) {
+        let reply = if self.muted_slots.remove(&slot) { BytesMut::new() } else { reply };
         self.held_bytes += reply.len();
         let index = usize::try_from(slot - self.first_slot).unwrap_or(usize::MAX);
         if let Some(slot) = self.slots.get_mut(index) {
@@ -56,8 +80,43 @@ impl Replies {
         }
     }
 
-    /// Writes a reply after all others.
+    /// Carries out `CLIENT REPLY`. A skip does not end `OFF`.
+    pub(super) fn set_mode(&mut self, mode: ReplyMode) {
+        if (self.mode, mode) != (ReplyMode::Off, ReplyMode::SkipNext) {
+            self.mode = mode;
+        }
+    }
+
+    /// Called when a command has been read.
+    pub(super) fn begin_command(&mut self) {
+        if self.mode == ReplyMode::SkipNext {
+            self.mode = ReplyMode::Skipping;
+        }
+    }
+
+    /// Called when that command has been answered, or has reserved its slot.
+    pub(super) fn end_command(&mut self) {
+        if self.is_skipping() {
+            self.mode = ReplyMode::On;
+        }
+    }
+
+    /// Whether the current command alone gets no reply, so that it must not share a slot with the next one.
+    pub(super) fn is_skipping(&self) -> bool {
+        self.mode == ReplyMode::Skipping
+    }
+
+    /// Writes a reply after all others, unless the client wants none.
     pub(super) fn write(&mut self, version: Version, write: impl FnOnce(&mut Reply<'_>)) {
+        if self.mode == ReplyMode::On {
+            self.push(version, write)
+        } else {
+            write(&mut Reply::new(&mut BytesMut::new(), version))
+        }
+    }
+
+    /// Writes a message after all replies, whatever `CLIENT REPLY` says.
+    pub(super) fn push(&mut self, version: Version, write: impl FnOnce(&mut Reply<'_>)) {
         if self.slots.is_empty() {
             return write(&mut Reply::new(&mut self.output, version));
         }

@@ -14,6 +14,7 @@ use super::invalid_arguments::{InvalidArguments, KeyStateOverride};
 use super::keyspace::Keyspace;
 use super::operation::{MultiKeyOp, SingleKeyOp};
 use super::pubsub::{Publish, SubscriptionChange};
+use super::replies::ReplyMode;
 use super::reply::Reply;
 use super::script::ScriptCall;
 use super::session::Session;
@@ -54,6 +55,8 @@ pub(super) enum Immediate {
     Ping(Option<Bytes>),
     Select(u8),
     Unwatch,
+    /// `CLIENT REPLY`
+    SetReplyMode(ReplyMode),
     Reset,
 }
 
@@ -233,6 +236,7 @@ impl Request {
         match self {
             Self::OnKey(..) | Self::Publish(_) => true,
             Self::SubscriptionChange(_) => false,
+            Self::Immediate(Immediate::SetReplyMode(mode)) => *mode == ReplyMode::On,
             Self::Immediate(immediate) => !matches!(immediate, Immediate::Action(..) | Immediate::Reset),
             Self::Exclusive(exclusive) => {
                 matches!(

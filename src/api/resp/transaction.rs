@@ -148,7 +148,7 @@ impl Context {
                 handler_context.session.keyspace = self.keyspace.select(database)?;
                 self.answer(|reply| reply.ok())
             }
-            Request::Immediate(Immediate::Unwatch) => self.answer(|reply| reply.ok()),
+            Request::Immediate(Immediate::Unwatch | Immediate::SetReplyMode(_)) => self.answer(|reply| reply.ok()),
             // These never get into the queue: see `Request::fits_transaction`.
             Request::Immediate(_) | Request::Exclusive(_) | Request::SubscriptionChange(_) => {
                 return Err(Refusal::new("ERR Command not allowed inside a transaction"));

@@ -35,7 +35,9 @@ impl Connection {
         }
         let fits_sequence = match request {
             // Their replies, such as `QUEUED`, depend on no earlier command.
-            Request::Immediate(Immediate::Constant(_) | Immediate::Ping(_)) => return Some(Way::Alone),
+            Request::Immediate(Immediate::Constant(_) | Immediate::Ping(_) | Immediate::SetReplyMode(_)) => {
+                return Some(Way::Alone);
+            }
             Request::Immediate(_) => return (!self.order.has_sequence()).then_some(Way::Alone),
             Request::OnKey(key, single_key_op) => return self.way_on_key(key, single_key_op),
             _ if !self.has_quorum_writes() => false,

@@ -15,8 +15,9 @@ use crate::api::resp::args::{Args, Limits, Refusal, copy, excerpt, integer, synt
 use crate::api::resp::clients::{ClientFilter, ClientKind};
 use crate::api::resp::context::Context;
 use crate::api::resp::peer_queries::PeerQuery;
+use crate::api::resp::replies::ReplyMode;
 use crate::api::resp::reply::Reply;
-use crate::api::resp::request::{HandlerContext, Job, Request};
+use crate::api::resp::request::{HandlerContext, Immediate, Job, Request};
 
 /// Each row has the name, the number of arguments (negative: at least that many), the flag, the key's position and the parser. `costs`
 /// charges a command for going through all connections.
@@ -42,8 +43,8 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("connection", "7.0.0", O_1, "Nothing: no connection is evicted"),
     Spec::new("client|no-touch", 3, "", NO_KEY, on_or_off)
         .about("connection", "7.2.0", O_1, "Nothing: reads leave no trace on keys"),
-    Spec::new("client|reply", 3, "", NO_KEY, |a, _| a.is(2, "ON").then(Request::ok).ok_or_else(syntax))
-        .about("connection", "3.2.0", O_1, "Takes ON, which is how it is"),
+    Spec::new("client|reply", 3, "", NO_KEY, reply_mode)
+        .about("connection", "3.2.0", O_1, "Turns this connection's replies ON or OFF, or has it SKIP the next one"),
     Spec::new("client|setinfo", 4, "", NO_KEY, set_info)
         .about("connection", "7.2.0", O_1, "Names the client's library, or its version"),
     Spec::new("client|setname", 3, "", NO_KEY, set_name)
@@ -111,6 +112,12 @@ fn set_info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 /// Accepts `ON` or `OFF`, and does nothing: for Redis settings that have no counterpart here.
 fn on_or_off(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     if args.is(2, "ON") || args.is(2, "OFF") { Ok(Request::ok()) } else { Err(syntax()) }
+}
+
+fn reply_mode(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    let modes = [("ON", ReplyMode::On), ("OFF", ReplyMode::Off), ("SKIP", ReplyMode::SkipNext)];
+    let (_, mode) = modes.into_iter().find(|(name, _)| args.is(2, name)).ok_or_else(syntax)?;
+    Ok(Request::Immediate(Immediate::SetReplyMode(mode)))
 }
 
 /// `CLIENT WRITES`, which Redis does not have: whether this connection's writes are local writes, or wait for a quorum.
