@@ -68,6 +68,15 @@ async fn an_org_that_looks_for_unknown_scripts_hides_none_of_another() {
     assert_eq!(found, 1);
 }
 
+/// Redisson probes with `WAITAOF 0 0 0` before a lock, and got an error.
+#[tokio::test(flavor = "multi_thread")]
+async fn waitaof_counts_no_disk_if_writes_are_not_synced() {
+    let cluster = Cluster::start_with(1, "[store]\ndurability = \"os\"\n").await;
+    let mut redis = on(&cluster.nodes[0]).await;
+    assert_eq!(redis.ask("SET k 1; WAITAOF 0 0 0").await, ["0", "0"]);
+    assert!(redis.ask("WAITAOF 1 0 0").await.concat().starts_with("-ERR WAITAOF 1 cannot be used"));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn wait_counts_only_replicas_that_have_the_writes() {
     let mut cluster = Cluster::start(3).await;
