@@ -122,6 +122,8 @@ async fn a_script_is_told_where_it_failed() {
         ("return redis.call('get')", "-ERR Wrong number of args calling Redis command from script"),
         ("return redis.call('get', {})", "-ERR Lua redis lib command arguments must be strings or integers"),
         ("return redis.call('subscribe', 'a')", "-ERR This Redis command is not allowed from script"),
+        ("redis.log(77, 'hello')", "-ERR Invalid log level."),
+        ("redis.log('loud', 'hello')", "-ERR First argument must be a number (log level)."),
         ("return redis.call('flushall')", "-ERR This Redis command is not allowed from script"),
     ])
     .await;

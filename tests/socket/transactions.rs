@@ -296,3 +296,11 @@ async fn too_many_bytes_of_values_are_refused_with_a_way_out() {
     let end = replies.rsplit("+QUEUED").next().unwrap();
     assert!(end.contains("bytes together; nothing was written: split it") && end.ends_with(":0\r\n"), "{end}");
 }
+
+/// `EXEC` was aborted, unlike in Redis.
+#[tokio::test]
+async fn a_bit_that_stays_is_no_change() {
+    let node = Node::start().await;
+    assert_eq!(node.typed("SETBIT f 3 1; WATCH f; SETBIT f 3 1; MULTI; EXEC").await, ":0 +OK :1 +OK *0");
+    assert_eq!(node.typed("WATCH f; SETBIT f 8 0; MULTI; EXEC; STRLEN f").await, "+OK :0 +OK *-1 :2");
+}

@@ -45,6 +45,12 @@ fn set_bit(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     };
     let length = offset / 8 + 1;
     Ok(Request::edit(limits.key(args.at(1))?, length, move |key, workspace, reply| {
+        // As in Redis, a bit that stays is no change for `WATCH`.
+        let string = workspace.buffer.get(key).filter(|value| !value.is_collection());
+        if string.is_some_and(|value| value.as_bytes().len() >= length && bit(value.as_bytes(), offset) == is_set) {
+            reply.count(usize::from(is_set));
+            return Ok(());
+        }
         workspace.pad_and_modify(key, length, reply, |value, reply| {
             reply.count(usize::from(bit(value, offset)));
             put_bit(value, offset, is_set);

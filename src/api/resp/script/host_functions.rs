@@ -147,8 +147,14 @@ fn load(
 
 /// `redis.log`: writes to the node's own log.
 fn log(args: CallArguments<'_>) -> mlua::Result<()> {
-    if args.values.len() < 2 {
+    let [level, _, ..] = args.values else {
         return Err(error_reply("ERR redis.log() requires two arguments or more."));
+    };
+    match args.lua.coerce_number(level.clone())?.map(f64::trunc) {
+        // From `LOG_DEBUG` to `LOG_WARNING`.
+        Some(0.0..=3.0) => {}
+        Some(_) => return Err(error_reply("ERR Invalid log level.")),
+        None => return Err(error_reply("ERR First argument must be a number (log level).")),
     }
     let mut text = Vec::new();
     for word in args.values.iter().skip(1) {
