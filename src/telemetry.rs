@@ -167,7 +167,27 @@ pub fn describe() {
 
 /// A size that Linux reports of this process, such as `VmRSS:`. It comes from the kernel's memory, so reading it does not block.
 pub(crate) fn process_bytes(field: &str) -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    bytes_in("/proc/self/status", field)
+}
+
+/// The machine's memory, whatever limit the process has.
+pub(crate) fn system_memory_bytes() -> Option<u64> {
+    bytes_in("/proc/meminfo", "MemTotal:")
+}
+
+/// The processor time that the process has used itself, and in the kernel.
+pub(crate) fn process_cpu_times() -> Option<(std::time::Duration, std::time::Duration)> {
+    /// The unit of times in `/proc`, whatever the kernel's own tick is.
+    const TICK_MS: u64 = 10;
+    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    // utime and stime are fields 14 and 15. The second is the program's name in brackets, which may hold anything.
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
+    let mut next = || Some(std::time::Duration::from_millis(fields.next()?.parse::<u64>().ok()? * TICK_MS));
+    next().zip(next())
+}
+
+fn bytes_in(path: &str, field: &str) -> Option<u64> {
+    let status = std::fs::read_to_string(path).ok()?;
     let kib = status.lines().find_map(|line| line.strip_prefix(field))?.split_whitespace().next()?;
     Some(kib.parse::<u64>().ok()? * 1024)
 }

@@ -24,8 +24,6 @@ const GOSSIPED_SAMPLES_PER_INTERVAL_MAX: usize = 32;
 const KEY_COUNT_PAUSE_FACTOR: u32 = 100;
 const KEY_COUNT_PAUSE_MIN: Duration = Duration::from_secs(5);
 const KEY_COUNT_PAUSE_MAX: Duration = Duration::from_secs(600);
-/// The unit of times in `/proc`, whatever the kernel's own tick is.
-const PROC_TICK_MS: u64 = 10;
 
 pub(super) struct Sampler {
     pub(super) view: Arc<NodeView>,
@@ -78,7 +76,7 @@ impl Sampler {
             requests: sum_of(&recorded, telemetry::REQUESTS),
             proposals: status.decisions.accept + status.decisions.reject + status.decisions.timeout,
             timeouts: status.decisions.timeout,
-            cpu: cpu_time(),
+            cpu: telemetry::process_cpu_times().map(|(user, system)| user + system),
         };
         let before = before.unwrap_or(now);
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
@@ -146,12 +144,4 @@ fn reachable(admin: SocketAddr, advertise: SocketAddr) -> Option<SocketAddr> {
 fn sum_of(text: &str, name: &str) -> u64 {
     let series = text.lines().filter_map(|line| line.strip_prefix(name)).filter(|rest| rest.starts_with([' ', '{']));
     series.filter_map(|rest| rest.rsplit(' ').next()?.parse::<u64>().ok()).sum()
-}
-
-fn cpu_time() -> Option<Duration> {
-    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // utime and stime are fields 14 and 15. The second is the program's name in brackets, which may hold anything.
-    let fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
-    let ticks = fields.map(|field| field.parse::<u64>().ok()).sum::<Option<u64>>()?;
-    Some(Duration::from_millis(ticks * PROC_TICK_MS))
 }

@@ -233,3 +233,22 @@ async fn replies_can_be_turned_off_or_skipped() {
         assert_eq!(node.typed(commands).await, replies, "{commands}");
     }
 }
+
+/// Sentry and RedisInsight read these fields.
+#[tokio::test]
+async fn info_has_the_processor_time_and_recent_rates() {
+    let (node, clock) = Node::with_manual_clock().await;
+    let mut client = node.connect().await;
+    let mut number = async |name: &str| {
+        let info = text(&mut client, &["INFO"]).await;
+        info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap().parse::<f64>().unwrap()
+    };
+    node.piped(&["ECHO 0123456789"; 1_600].join("; ")).await;
+    assert!((1_000.0..1_001.0).contains(&number("instantaneous_ops_per_sec").await));
+    assert!((30.0..31.0).contains(&number("instantaneous_input_kbps").await));
+    assert!((16.0..20.0).contains(&number("instantaneous_output_kbps").await));
+    clock.advance(std::time::Duration::from_secs(2));
+    assert!(number("instantaneous_ops_per_sec").await < 1.0);
+    assert!(number("total_system_memory").await > number("used_memory").await);
+    assert!(number("used_cpu_user").await + number("used_cpu_sys").await > 0.0);
+}

@@ -236,6 +236,7 @@ impl Connection {
 
     pub(super) fn count_commands(&self, count: u64) {
         self.metrics().requests.increment(count);
+        self.shared.sample_rates(self.caller.monotonic());
         self.shared.commands.fetch_add(count, Ordering::Relaxed);
     }
 

@@ -46,6 +46,7 @@ mod parse;
 mod peer_queries;
 mod pubsub;
 mod queued;
+mod rates;
 mod read_run;
 mod reads;
 mod remote_reads;
@@ -74,7 +75,7 @@ mod way;
 mod workspace;
 
 use std::path::Path;
-use std::sync::atomic::{AtomicU16, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -82,6 +83,7 @@ use self::blocking::BlockedClients;
 use self::clients::Clients;
 use self::keyspace_info::KeyCountCache;
 use self::peer_queries::PeerQueries;
+use self::rates::{RatedTotals, RecentRates};
 use self::script::Scripts;
 use self::slow_log::SlowLog;
 use self::statistics::Statistics;
@@ -110,6 +112,7 @@ pub(super) struct Shared {
     /// The number of commands that were started.
     commands: AtomicU64,
     statistics: Statistics,
+    rates: RecentRates,
     slow_log: parking_lot::Mutex<SlowLog>,
     key_counts: KeyCountCache,
     clients: Clients,
@@ -135,6 +138,7 @@ impl Shared {
             started,
             commands: AtomicU64::new(0),
             statistics: Statistics::new(),
+            rates: RecentRates::default(),
             slow_log: parking_lot::Mutex::default(),
             key_counts: KeyCountCache::default(),
             pipeline_limit: Arc::clone(&service.pools.pipeline_limit),
@@ -144,6 +148,15 @@ impl Shared {
             executor: Executor::start(service, Weak::<Self>::clone(this)),
             blocked_clients: BlockedClients::default(),
         })
+    }
+
+    fn rated_totals(&self) -> RatedTotals {
+        [self.commands.load(Ordering::Relaxed), self.statistics.input_bytes.get(), self.statistics.output_bytes.get()]
+    }
+
+    /// Called before any of the [`RatedTotals`] grows.
+    fn sample_rates(&self, now: Duration) {
+        self.rates.sample_if_due(now, || self.rated_totals());
     }
 
     /// Makes blocking pops take nothing from now on. Returns true if there are workers, which may still hold jobs that they have taken.

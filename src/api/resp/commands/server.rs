@@ -16,7 +16,7 @@ use crate::api::resp::reply::Reply;
 use crate::api::resp::request::{HandlerContext, Job, Request};
 use crate::api::resp::{REDIS_VERSION, Shared, keyspace_info, slow_log};
 use crate::cluster::status::{ClusterReport, ClusterStatus};
-use crate::telemetry::process_bytes;
+use crate::telemetry::{process_bytes, process_cpu_times, system_memory_bytes};
 
 // `Spec::new` takes the name, the arity (negative for a minimum), the flags, the positions of the keys, and the parser. `costs` replaces
 // the default estimate of processor work, and `in_scripts` says whether scripts may call the command.
@@ -98,6 +98,7 @@ fn report(sections: &[Bytes], keyspace: &Keyspace, caller: &Caller, shared: &Sha
         ("Persistence", persistence(caller)),
         ("Stats", stats(caller, shared)),
         ("Replication", vec!["role:master".to_owned(), "connected_slaves:0".to_owned()]),
+        ("CPU", if is_asked("CPU") { cpu() } else { Vec::new() }),
         ("Commandstats", if is_asked("Commandstats") { shared.statistics.command_lines() } else { Vec::new() }),
         ("Cluster", cluster(&status)),
     ];
@@ -166,7 +167,13 @@ fn memory(used_bytes: Option<u64>, bytes_max: u64, policy: &str) -> Vec<String> 
             "mem_fragmentation_ratio:1.00".to_owned(),
         ]
     });
-    used.chain([format!("maxmemory:{bytes_max}"), format!("maxmemory_policy:{policy}")]).collect()
+    let system = system_memory_bytes().map(|bytes| format!("total_system_memory:{bytes}"));
+    used.chain(system).chain([format!("maxmemory:{bytes_max}"), format!("maxmemory_policy:{policy}")]).collect()
+}
+
+fn cpu() -> Vec<String> {
+    let Some((user, system)) = process_cpu_times() else { return Vec::new() };
+    vec![format!("used_cpu_sys:{:.6}", system.as_secs_f64()), format!("used_cpu_user:{:.6}", user.as_secs_f64())]
 }
 
 /// Clients that see the node as loading hold back their commands.
@@ -188,11 +195,15 @@ fn persistence(caller: &Caller) -> Vec<String> {
 
 fn stats(caller: &Caller, shared: &Shared) -> Vec<String> {
     let (statistics, removed) = (&shared.statistics, caller.service().store().removed());
+    let [commands, input_bytes, output_bytes] = shared.rates.per_second(caller.monotonic(), shared.rated_totals());
     vec![
         format!("total_connections_received:{}", shared.clients.total_registered()),
         format!("total_commands_processed:{}", shared.commands.load(Ordering::Relaxed)),
         format!("total_net_input_bytes:{}", statistics.input_bytes.get()),
         format!("total_net_output_bytes:{}", statistics.output_bytes.get()),
+        format!("instantaneous_ops_per_sec:{commands}"),
+        format!("instantaneous_input_kbps:{:.2}", input_bytes as f64 / 1_024.0),
+        format!("instantaneous_output_kbps:{:.2}", output_bytes as f64 / 1_024.0),
         format!("expired_keys:{}", removed.expired.load(Ordering::Relaxed)),
         format!("evicted_keys:{}", removed.evicted.load(Ordering::Relaxed)),
         format!("keyspace_hits:{}", statistics.hits.get()),
