@@ -219,6 +219,7 @@ Outside `MULTI`, an `MSET` or `DEL` of more than {count transaction::BASELINE_KE
 | `LCS` | {count lcs::PAIRS_MAX} pairs of bytes, as in Redis |
 | a number in `INCRBYFLOAT` | {count float::TEXT_BYTES_MAX} characters, as in Redis |
 | names in `COMMAND`, `CONFIG GET` or `INFO` | {count args::TOPICS_MAX}, of {size args::TOPICS_BYTES_MAX} together |
+| `MONITOR` | {count monitor_feeds::MONITORS_MAX} connections; it shows {size monitor::ARGUMENT_BYTES_MAX} of an argument, and about {size monitor::LINE_BYTES_MAX} of a command |
 | `CLIENT SETNAME`, `CLIENT SETINFO` | {size client::CLIENT_NAME_BYTES_MAX} |
 | `CLIENT TRACKING` | {count tracking::PREFIXES_MAX} prefixes and {count tracking::SHARDS_MAX} namespaces per connection; {count tracker::PREFIXES_MAX} prefixes per namespace |
 
@@ -232,6 +233,7 @@ The node closes a connection that exceeds one of these:
 | a command | {count parse::ARGS_MAX} arguments of {size parse::BULK_BYTES_LIMIT} each, or a line of {size parse::INLINE_BYTES_MAX} |
 | time to send the rest of a command | {time serve::HALF_SENT_TIMEOUT} |
 | unread replies | {size backlog::REPLIES_BYTES_MAX} (`socket.replies_size_max`); {size backlog::REPLIES_TOTAL_BYTES_MAX} for all clients (`socket.replies_total_size_max`) |
+| lines that wait for a monitor, beside {size connection::OUTPUT_BYTES_MAX} of unread replies | {size monitor_feeds::WAITING_BYTES_MAX} |
 | matching a key against a subscribed pattern | {count notifications::MATCH_STEPS_MAX} steps |
 
 ## Scripts

@@ -21,6 +21,7 @@ mod listening;
 mod locks;
 mod long_work;
 mod memory;
+mod monitor;
 mod neighbours;
 mod openapi;
 mod outcomes;

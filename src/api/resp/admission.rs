@@ -26,6 +26,8 @@ const QUEUE_BYTES_MAX: usize = TRANSACTION_BYTES_MAX + 128 * QUEUE_MAX;
 pub(super) struct MultiAndLogin {
     /// The queued commands, between `MULTI` and `EXEC`.
     queue: Option<Queue>,
+    /// The last transaction that was sent with `EXEC` had a `SELECT`.
+    last_had_select: bool,
     has_logged_in: bool,
     /// A login has failed, and none has succeeded.
     is_locked_out: bool,
@@ -119,6 +121,7 @@ impl MultiAndLogin {
             1 if is(&["multi"]) => return Err(Refusal::new("ERR MULTI calls can not be nested")),
             2.. if is(&["watch"]) => return Err(Refusal::new("ERR WATCH inside MULTI is not allowed")),
             1 if is(&["exec"]) => {
+                self.last_had_select = queue.has_select;
                 return Ok((&EXEC, Request::Exclusive(Exclusive::Exec(self.queue.take().unwrap_or_default()))));
             }
             1 if is(&["discard"]) => {
@@ -136,6 +139,11 @@ impl MultiAndLogin {
 
     pub(super) fn is_in_multi(&self) -> bool {
         self.queue.is_some()
+    }
+
+    /// Whether a transaction's `SELECT` may take effect before the next command. `is_running`: the last transaction may not have ended.
+    pub(super) fn may_change_database(&self, is_running: bool) -> bool {
+        (self.last_had_select && is_running) || self.queue.as_ref().is_some_and(|queue| queue.has_select)
     }
 
     /// How many bytes wait for `EXEC`.

@@ -25,6 +25,7 @@ use super::clients::{Activity, Client};
 use super::context::{CommandResponse, Context};
 use super::inline::OwnedArgs;
 use super::input::ReadBuffer;
+use super::monitor_feeds::Monitoring;
 use super::order::{Order, OrderState};
 use super::parse::{ARGS_MANY, Parser};
 use super::pubsub::Subscriptions;
@@ -139,6 +140,7 @@ pub(super) struct Connection {
 
     // ---- What earlier commands have set up ----
     pub(super) subscriptions: Option<Box<Subscriptions>>,
+    pub(super) monitoring: Option<Monitoring>,
     /// The connection has to wait until the peers have processed what it has subscribed to or published.
     pub(super) waits_for_peers: bool,
     /// The connection has to wait until replicas follow what it tracks in remote shards, until the feed has caught up, or until
@@ -209,6 +211,7 @@ impl Connection {
             is_after_unknown: false,
             is_client_gone: false,
             subscriptions: None,
+            monitoring: None,
             waits_for_peers: false,
             change_waits: Vec::new(),
             followed_command: 0,

@@ -68,6 +68,7 @@ impl Connection {
 
     /// Appends pending messages after the replies that are ready, as far as the output limit allows.
     pub(super) fn deliver(&mut self) {
+        self.deliver_monitored();
         // Client-side caching: process the latest changes now, so that the reply to a write is sent together with its invalidation.
         if self.session.is_tracking {
             self.client.tracking.lock().iter().for_each(Tracking::flush_changes);

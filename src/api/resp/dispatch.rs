@@ -240,7 +240,9 @@ impl Connection {
                 self.replies.set_mode(mode);
                 self.answer(|reply| reply.ok());
             }
+            Immediate::Monitor => self.start_monitoring(),
             Immediate::Reset => {
+                self.monitoring = None;
                 if !self.replies.is_skipping() {
                     self.replies.set_mode(ReplyMode::On);
                 }
@@ -305,6 +307,8 @@ impl Connection {
         });
         self.multi_and_login.on_login(logged_in.is_ok());
         (self.caller, self.session.keyspace) = logged_in?;
+        // A monitor has the rights of its earlier login.
+        self.monitoring = None;
         self.reapply_tracking();
         if let Some(consistency) = login.consistency {
             self.session.set_consistency(consistency);

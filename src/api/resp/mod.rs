@@ -36,6 +36,8 @@ mod invalid_arguments;
 mod key_encoding;
 mod keyspace;
 mod keyspace_info;
+mod monitor;
+mod monitor_feeds;
 mod next_request;
 mod notifications;
 mod numbers;
@@ -82,6 +84,7 @@ use std::time::Duration;
 use self::blocking::BlockedClients;
 use self::clients::Clients;
 use self::keyspace_info::KeyCountCache;
+use self::monitor_feeds::Monitors;
 use self::peer_queries::PeerQueries;
 use self::rates::{RatedTotals, RecentRates};
 use self::script::Scripts;
@@ -116,6 +119,7 @@ pub(super) struct Shared {
     slow_log: parking_lot::Mutex<SlowLog>,
     key_counts: KeyCountCache,
     clients: Clients,
+    monitors: Monitors,
     pipeline_limit: Arc<PipelineLimit>,
     scripts: Scripts,
     peer_queries: PeerQueries,
@@ -133,6 +137,7 @@ impl Shared {
             connections: AtomicUsize::new(0),
             connections_max,
             clients: Clients::new(&path),
+            monitors: Monitors::default(),
             path,
             port: AtomicU16::new(0),
             started,

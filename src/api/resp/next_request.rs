@@ -116,6 +116,10 @@ impl Connection {
             self.raw_args = Some(Arc::new(OwnedArgs::copy(args)));
         }
         self.slow_log_args.set(args);
+        if let Ok((spec, _)) = &parsed {
+            let steps = self.show_to_monitors(spec, args);
+            self.time_slice.spend(steps);
+        }
         if parsed.is_err()
             && let Ok(spec) = spec_named(args)
         {

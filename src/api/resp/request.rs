@@ -57,6 +57,7 @@ pub(super) enum Immediate {
     Unwatch,
     /// `CLIENT REPLY`
     SetReplyMode(ReplyMode),
+    Monitor,
     Reset,
 }
 
@@ -237,7 +238,9 @@ impl Request {
             Self::OnKey(..) | Self::Publish(_) => true,
             Self::SubscriptionChange(_) => false,
             Self::Immediate(Immediate::SetReplyMode(mode)) => *mode == ReplyMode::On,
-            Self::Immediate(immediate) => !matches!(immediate, Immediate::Action(..) | Immediate::Reset),
+            Self::Immediate(immediate) => {
+                !matches!(immediate, Immediate::Action(..) | Immediate::Monitor | Immediate::Reset)
+            }
             Self::Exclusive(exclusive) => {
                 matches!(
                     exclusive,

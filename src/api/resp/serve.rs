@@ -22,6 +22,7 @@ use tokio::time::Sleep;
 use super::Shared;
 use super::args::Refusal;
 use super::connection::{Connection, Ended};
+use super::monitor_feeds::Monitoring;
 use super::pubsub::Subscriptions;
 use crate::api::access::caller::{Caller, UNAUTHENTICATED_TIMEOUT};
 use crate::api::admission::backlog::Backlog;
@@ -144,7 +145,8 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
                     // Invalidations or messages have arrived. The next iteration delivers them.
                     () = connection.client.invalidations.wait_pending(), if takes_invalidations => {}
                     () = or_never(connection.subscriptions.as_deref_mut().map(Subscriptions::notified)) => {}
-                    () = or_never(login_timer.as_mut().as_pin_mut()) => {
+                    () = or_never(connection.monitoring.as_ref().map(Monitoring::changed)) => {}
+            () = or_never(login_timer.as_mut().as_pin_mut()) => {
                         connection.refuse(&Refusal::new("NOAUTH no token was shown in time"));
                         connection.session.is_closing = true;
                         login_timer.set(None);

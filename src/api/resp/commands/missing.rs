@@ -6,7 +6,7 @@ const OTHERS: &str = "\
     acl asking bgrewriteaof bgsave client|pause \
     client|unpause cluster command|getkeysandflags config|resetstat config|rewrite \
     debug failover lastsave latency lolwut memory|doctor memory|malloc-stats memory|purge \
-    memory|stats migrate module monitor move pfdebug pfselftest psync replconf replicaof \
+    memory|stats migrate module move pfdebug pfselftest psync replconf replicaof \
     restore-asking save script|debug script|kill shutdown slaveof swapdb sync";
 
 const REASONS: [(&str, &str); 2] =

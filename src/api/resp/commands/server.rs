@@ -13,7 +13,7 @@ use crate::api::glob::Glob;
 use crate::api::resp::args::{Args, DATABASES, Limits, Refusal, excerpt, queried_names, syntax};
 use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::Reply;
-use crate::api::resp::request::{HandlerContext, Job, Request};
+use crate::api::resp::request::{HandlerContext, Immediate, Job, Request};
 use crate::api::resp::{REDIS_VERSION, Shared, keyspace_info, slow_log};
 use crate::cluster::status::{ClusterReport, ClusterStatus};
 use crate::telemetry::{process_bytes, process_cpu_times, system_memory_bytes};
@@ -35,6 +35,8 @@ pub(super) static COMMANDS: &[Spec] = &[
         .costs(look_up_steps),
     Spec::new("config|help", 2, "", NO_KEY, |_, _| Ok(help("config")))
         .about("server", "5.0.0", O_1, "The subcommands of CONFIG"),
+    Spec::new("monitor", 1, "admin", NO_KEY, |_, _| Ok(Request::Immediate(Immediate::Monitor)))
+        .about("server", "1.0.0", O_1, "Shows the commands of this node's clients, as far as you may read their shards"),
     Spec::new("role", 1, "fast", NO_KEY, |_, _| Ok(Request::constant(role)))
         .about("server", "2.8.12", O_1, "Says that this node takes writes, as every node does"),
     Spec::new("time", 1, "fast", NO_KEY, |_, l| Ok(time(l.clock_offset().date_at(l.time()))))
