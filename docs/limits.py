@@ -242,7 +242,8 @@ The node closes a connection that exceeds one of these:
 | --- | --- |
 | one run | {count meter::INSTRUCTIONS_MAX} instructions, within `timeouts.propose` and its [memory](guide/memory.md#large-commands) |
 | nesting of a reply | {count values::DEPTH_MAX} levels |
-| values from `unpack` or a library | {count native::RESULTS_MAX} |
+| values from `unpack` | 7,980 |
+| values from a library | {count native::RESULTS_MAX} |
 | elements that `table.insert` or `table.remove` moves | about 4 million |
 | Lua patterns | {count patterns::CAPTURES_MAX} captures, {count patterns::DEPTH_MAX} levels |
 | `cjson`, `cmsgpack`, `struct` | {size native::TEXT_BYTES_MAX} of output, {count native::DEPTH_MAX} levels. As in Redis, `cmsgpack.pack` writes nil below {count cmsgpack::PACKED_DEPTH_MAX} levels |

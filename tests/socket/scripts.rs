@@ -363,3 +363,12 @@ async fn a_script_that_writes_while_it_scans_meets_each_key_once() {
         for _, key in ipairs(page[2]) do met = met + redis.call('incr', key) end until at == '0' return met";
     assert_eq!(node.typed(&format!(r#"EVAL "{script}" 0"#)).await, ":30");
 }
+
+/// Libraries pass lists of nearly 8,000 items to Redis in one call.
+#[tokio::test]
+async fn as_many_values_as_in_redis_can_be_unpacked_into_a_command() {
+    let node = Node::start().await;
+    let script = "local t = {} for i = 1, ARGV[1] do t[i] = 'v' .. i end return redis.call('RPUSH', 'l', unpack(t))";
+    assert_eq!(node.resp(&[&["EVAL", script, "0", "7980"]]).await, ":7980\r\n");
+    assert!(node.resp(&[&["EVAL", script, "0", "7981"]]).await.contains("too many results to unpack"));
+}

@@ -4,8 +4,8 @@ local node = ...
 local error, type, tostring, pcall, xpcall, rawset, unpack = error, type, tostring, pcall, xpcall, rawset, unpack
 local select, tonumber, sub = select, tonumber, string.sub
 
--- Lua's own counts so many results wrongly.
-local RESULTS_MAX = 7000
+-- Lua's own counts so many results wrongly. Its stack holds 8,000, of which a call of a command needs a few for itself.
+local RESULTS_MAX = 7980
 -- From here on, places in a list wrap around in Lua's own functions.
 local PLACES = 2 ^ 31
 local function unpack_some(list, first, last)
