@@ -19,11 +19,13 @@ const numbers = [...Array(12).keys()];
 const options = (number) => ({ attempts: 2, priority: number % 4, delay: number % 7 === 0 ? 200 : 0 });
 const jobs = await Promise.all(numbers.map((number) => queues[number % 3].add({ number }, options(number))));
 assert.deepEqual(await Promise.all(jobs.map((job) => job.finished())), numbers.map((number) => 2 * number));
-assert.equal((await queues[0].clean(-60_000, "completed")).length, 12);
 
 await queues[0].pause();
 await Promise.all(numbers.map((number) => queues[1].add({ number }, { delay: number % 2 === 0 ? 60_000 : 0 })));
 assert.equal(await queues[2].count(), 12);
 await queues[2].empty();
 assert.equal(await queues[0].count(), 0);
+
+// This comes last, because a late poll of finished() fails on a job that is gone.
+assert.equal((await queues[0].clean(-60_000, "completed")).length, 12);
 process.exit(0);
