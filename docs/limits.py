@@ -219,6 +219,7 @@ Outside `MULTI`, an `MSET` or `DEL` of more than {count transaction::BASELINE_KE
 | `LCS` | {count lcs::PAIRS_MAX} pairs of bytes, as in Redis |
 | a number in `INCRBYFLOAT` | {count float::TEXT_BYTES_MAX} characters, as in Redis |
 | names in `COMMAND`, `CONFIG GET` or `INFO` | {count args::TOPICS_MAX}, of {size args::TOPICS_BYTES_MAX} together |
+| `MONITOR` | {count monitor_feeds::MONITORS_MAX} connections; it shows {size monitor::ARGUMENT_BYTES_MAX} of an argument, and about {size monitor::LINE_BYTES_MAX} of a command |
 | `CLIENT SETNAME`, `CLIENT SETINFO` | {size client::CLIENT_NAME_BYTES_MAX} |
 | `CLIENT TRACKING` | {count tracking::PREFIXES_MAX} prefixes and {count tracking::SHARDS_MAX} namespaces per connection; {count tracker::PREFIXES_MAX} prefixes per namespace |
 
@@ -230,9 +231,10 @@ The node closes a connection that exceeds one of these:
 
 | what | at most |
 | --- | --- |
-| a command, as in Redis | {count parse::ARGS_MAX} arguments of {size parse::BULK_BYTES_LIMIT} each, or a line of {size parse::INLINE_BYTES_MAX} |
+| a command | {count parse::ARGS_MAX} arguments of {size parse::BULK_BYTES_LIMIT} each, or a line of {size parse::INLINE_BYTES_MAX} |
 | time to send the rest of a command | {time serve::HALF_SENT_TIMEOUT} |
 | unread replies | {size backlog::REPLIES_BYTES_MAX} (`socket.replies_size_max`); {size backlog::REPLIES_TOTAL_BYTES_MAX} for all clients (`socket.replies_total_size_max`) |
+| lines that wait for a monitor, beside {size connection::OUTPUT_BYTES_MAX} of unread replies | {size monitor_feeds::WAITING_BYTES_MAX} |
 | matching a key against a subscribed pattern | {count notifications::MATCH_STEPS_MAX} steps |
 
 ## Scripts
@@ -241,7 +243,8 @@ The node closes a connection that exceeds one of these:
 | --- | --- |
 | one run | {count meter::INSTRUCTIONS_MAX} instructions, within `timeouts.propose` and its [memory](guide/memory.md#large-commands) |
 | nesting of a reply | {count values::DEPTH_MAX} levels |
-| values from `unpack` or a library | {count native::RESULTS_MAX} |
+| values from `unpack` | 7,980 |
+| values from a library | {count native::RESULTS_MAX} |
 | elements that `table.insert` or `table.remove` moves | about 4 million |
 | Lua patterns | {count patterns::CAPTURES_MAX} captures, {count patterns::DEPTH_MAX} levels |
 | `cjson`, `cmsgpack`, `struct` | {size native::TEXT_BYTES_MAX} of output, {count native::DEPTH_MAX} levels. As in Redis, `cmsgpack.pack` writes nil below {count cmsgpack::PACKED_DEPTH_MAX} levels |

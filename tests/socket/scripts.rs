@@ -122,6 +122,8 @@ async fn a_script_is_told_where_it_failed() {
         ("return redis.call('get')", "-ERR Wrong number of args calling Redis command from script"),
         ("return redis.call('get', {})", "-ERR Lua redis lib command arguments must be strings or integers"),
         ("return redis.call('subscribe', 'a')", "-ERR This Redis command is not allowed from script"),
+        ("redis.log(77, 'hello')", "-ERR Invalid log level."),
+        ("redis.log('loud', 'hello')", "-ERR First argument must be a number (log level)."),
         ("return redis.call('flushall')", "-ERR This Redis command is not allowed from script"),
     ])
     .await;
@@ -360,4 +362,13 @@ async fn a_script_that_writes_while_it_scans_meets_each_key_once() {
     let script = "local at, met = '0', 0 repeat local page = redis.call('scan', at) at = page[1] \
         for _, key in ipairs(page[2]) do met = met + redis.call('incr', key) end until at == '0' return met";
     assert_eq!(node.typed(&format!(r#"EVAL "{script}" 0"#)).await, ":30");
+}
+
+/// Libraries pass lists of nearly 8,000 items to Redis in one call.
+#[tokio::test]
+async fn as_many_values_as_in_redis_can_be_unpacked_into_a_command() {
+    let node = Node::start().await;
+    let script = "local t = {} for i = 1, ARGV[1] do t[i] = 'v' .. i end return redis.call('RPUSH', 'l', unpack(t))";
+    assert_eq!(node.resp(&[&["EVAL", script, "0", "7980"]]).await, ":7980\r\n");
+    assert!(node.resp(&[&["EVAL", script, "0", "7981"]]).await.contains("too many results to unpack"));
 }

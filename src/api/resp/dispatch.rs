@@ -14,6 +14,7 @@ use super::operation::{MultiKeyOp, SingleKeyOp};
 use super::order::{Order, ReplySize};
 use super::pubsub::Publish;
 use super::read_run::UNKNOWN_VALUE_BYTES;
+use super::replies::ReplyMode;
 use super::reply::Reply;
 use super::request::{Exclusive, HandlerContext, Immediate, Job, Login, Queue, Request};
 use super::script::ScriptCall;
@@ -237,7 +238,16 @@ impl Connection {
                 *self.watched.lock() = Watched::default();
                 self.answer(|reply| reply.ok());
             }
+            Immediate::SetReplyMode(mode) => {
+                self.replies.set_mode(mode);
+                self.answer(|reply| reply.ok());
+            }
+            Immediate::Monitor => self.start_monitoring(),
             Immediate::Reset => {
+                self.monitoring = None;
+                if !self.replies.is_skipping() {
+                    self.replies.set_mode(ReplyMode::On);
+                }
                 *self.watched.lock() = Watched::default();
                 self.subscriptions = None;
                 self.multi_and_login = MultiAndLogin::default();
@@ -299,6 +309,8 @@ impl Connection {
         });
         self.multi_and_login.on_login(logged_in.is_ok());
         (self.caller, self.session.keyspace) = logged_in?;
+        // A monitor has the rights of its earlier login.
+        self.monitoring = None;
         self.reapply_tracking();
         if let Some(consistency) = login.consistency {
             self.session.set_consistency(consistency);

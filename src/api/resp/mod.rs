@@ -36,6 +36,8 @@ mod invalid_arguments;
 mod key_encoding;
 mod keyspace;
 mod keyspace_info;
+mod monitor;
+mod monitor_feeds;
 mod next_request;
 mod notifications;
 mod numbers;
@@ -46,6 +48,7 @@ mod parse;
 mod peer_queries;
 mod pubsub;
 mod queued;
+mod rates;
 mod read_run;
 mod reads;
 mod remote_reads;
@@ -74,14 +77,16 @@ mod way;
 mod workspace;
 
 use std::path::Path;
-use std::sync::atomic::{AtomicU16, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use self::blocking::BlockedClients;
 use self::clients::Clients;
 use self::keyspace_info::KeyCountCache;
+use self::monitor_feeds::Monitors;
 use self::peer_queries::PeerQueries;
+use self::rates::{RatedTotals, RecentRates};
 use self::script::Scripts;
 use self::slow_log::SlowLog;
 use self::statistics::Statistics;
@@ -110,9 +115,11 @@ pub(super) struct Shared {
     /// The number of commands that were started.
     commands: AtomicU64,
     statistics: Statistics,
+    rates: RecentRates,
     slow_log: parking_lot::Mutex<SlowLog>,
     key_counts: KeyCountCache,
     clients: Clients,
+    monitors: Monitors,
     pipeline_limit: Arc<PipelineLimit>,
     scripts: Scripts,
     peer_queries: PeerQueries,
@@ -130,11 +137,13 @@ impl Shared {
             connections: AtomicUsize::new(0),
             connections_max,
             clients: Clients::new(&path),
+            monitors: Monitors::default(),
             path,
             port: AtomicU16::new(0),
             started,
             commands: AtomicU64::new(0),
             statistics: Statistics::new(),
+            rates: RecentRates::default(),
             slow_log: parking_lot::Mutex::default(),
             key_counts: KeyCountCache::default(),
             pipeline_limit: Arc::clone(&service.pools.pipeline_limit),
@@ -144,6 +153,15 @@ impl Shared {
             executor: Executor::start(service, Weak::<Self>::clone(this)),
             blocked_clients: BlockedClients::default(),
         })
+    }
+
+    fn rated_totals(&self) -> RatedTotals {
+        [self.commands.load(Ordering::Relaxed), self.statistics.input_bytes.get(), self.statistics.output_bytes.get()]
+    }
+
+    /// Called before any of the [`RatedTotals`] grows.
+    fn sample_rates(&self, now: Duration) {
+        self.rates.sample_if_due(now, || self.rated_totals());
     }
 
     /// Makes blocking pops take nothing from now on. Returns true if there are workers, which may still hold jobs that they have taken.

@@ -113,7 +113,8 @@ impl Context {
             reply_memory.resize(reply_bytes)?;
             if value_bytes > COMMAND_BYTES_MAX {
                 let why = format!(
-                    "the values of a transaction unpack to at most {COMMAND_BYTES_MAX} bytes; nothing was written"
+                    "the values of a transaction have at most {COMMAND_BYTES_MAX} bytes together; nothing was written: \
+                     split it, or send the commands without MULTI (in redis-py: pipeline(transaction=False))"
                 );
                 return Err(ApiError::TooLarge(why));
             }
@@ -133,6 +134,9 @@ impl Context {
             }
             Request::Exclusive(Exclusive::Keys(multi_key_op)) => return Ok(multi_key_op.into()),
             Request::Exclusive(Exclusive::Script(call)) => return self.find_script(call).map(AtomicItem::Script),
+            Request::Exclusive(Exclusive::Job(Job { in_transaction: Some(search), .. })) => {
+                return Ok(AtomicItem::Search(search));
+            }
             Request::Publish(publish) => return Ok(AtomicItem::Publish(publish)),
             Request::Immediate(Immediate::Constant(answer)) => self.answer(answer),
             Request::Immediate(Immediate::ServerQuery(answer))
@@ -144,7 +148,7 @@ impl Context {
                 handler_context.session.keyspace = self.keyspace.select(database)?;
                 self.answer(|reply| reply.ok())
             }
-            Request::Immediate(Immediate::Unwatch) => self.answer(|reply| reply.ok()),
+            Request::Immediate(Immediate::Unwatch | Immediate::SetReplyMode(_)) => self.answer(|reply| reply.ok()),
             // These never get into the queue: see `Request::fits_transaction`.
             Request::Immediate(_) | Request::Exclusive(_) | Request::SubscriptionChange(_) => {
                 return Err(Refusal::new("ERR Command not allowed inside a transaction"));

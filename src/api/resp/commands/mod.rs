@@ -10,6 +10,7 @@ mod bits;
 mod channels;
 mod client;
 mod collections;
+mod conditional;
 mod connection;
 mod counters;
 mod database;
@@ -61,11 +62,13 @@ static FAMILIES: &[&[Spec]] = &[
     collections::streams::entries::COMMANDS,
     collections::streams::reads::COMMANDS,
     collections::streams::claims::COMMANDS,
+    collections::streams::references::COMMANDS,
     collections::streams::groups::COMMANDS,
     collections::streams::info::COMMANDS,
     bits::COMMANDS,
     bitfield::COMMANDS,
     hyperloglog::COMMANDS,
+    conditional::COMMANDS,
     lcs::COMMANDS,
     dump::COMMANDS,
     database::COMMANDS,
