@@ -181,6 +181,7 @@ See also [quotas that you set](guide/limits.md) and [known shortcomings](known-l
 | string, element, stream entry or published message | {size config::VALUE_BYTES_MAX}; `store.value_size_max` raises it up to {size types::VALUE_BYTES_LIMIT} |
 | a shard, and all data | what fits on [a voter's disk](operations.md#size), or a [quota](guide/limits.md) |
 | elements of a collection | {count convert::ELEMENTS_MAX} |
+| the time at which a field expires | the year 4199, as in Redis |
 | fields of a stream entry | {count records::STREAM_FIELDS_MAX} |
 | name of a consumer or its group | {size records::STREAM_NAME_BYTES_MAX} |
 

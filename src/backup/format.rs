@@ -29,7 +29,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::ClockOffset;
 use crate::messagepack::at_most;
-use crate::types::{Expiry, Key, ShardId, Value, ValueType};
+use crate::store::field_expiry::with_dates;
+use crate::types::{Expiry, FieldTimes, Key, ShardId, Value, ValueType};
 
 /// The format version of the repository: its names, its envelopes and their contents.
 pub(super) const FORMAT: u8 = 1;
@@ -39,6 +40,8 @@ pub(super) const FORMAT_PAGES: u8 = 2;
 pub(super) const FORMAT_STREAMS: u8 = 3;
 /// The format of a segment with a flush. An older build would restore the flushed keys.
 pub(super) const FORMAT_FLUSHES: u8 = 4;
+/// The format of a chunk or segment with a hash whose fields expire. No release reads one of the two without the other.
+const FORMAT_FIELD_EXPIRY: u8 = FORMAT_FLUSHES;
 
 /// The most rows of a chunk.
 pub(super) const CHUNK_ROWS_MAX: usize = 65_536;
@@ -357,8 +360,8 @@ pub(super) struct SavedRow(pub(super) Key, pub(super) Option<Bytes>, pub(super) 
 impl SavedRow {
     pub(super) fn new(key: Key, value: Option<Value>, clock_offset: ClockOffset) -> Self {
         let Some(value) = value else { return Self(key, None, ValueType::String, None) };
-        let value_type = value.value_type();
-        let expiry_date = value.expires().map(|expires| clock_offset.to_date(expires));
+        let value = with_dates(value, clock_offset);
+        let (value_type, expiry_date) = (value.value_type(), value.expires());
         Self(key, Some(value.into_bytes()), value_type, expiry_date)
     }
 
@@ -383,6 +386,11 @@ impl SavedRow {
 
     /// The lowest format version of an object that contains this row.
     pub(super) fn format(&self) -> u8 {
+        let has_field_times =
+            |bytes: &Bytes| FieldTimes::of(&Value::from(bytes.clone()).with_type(self.value_type())).is_some();
+        if self.value().is_some_and(has_field_times) {
+            return FORMAT_FIELD_EXPIRY;
+        }
         format_of(self.is_paged(), self.value_type() == ValueType::Stream)
     }
 

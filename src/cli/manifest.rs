@@ -37,8 +37,10 @@ const FORMAT_EXPIRING: u32 = 2;
 const FORMAT_TYPED: u32 = 3;
 /// The format in both manifests if the backup has pages of large collections, which older builds cannot assemble.
 const FORMAT_PAGES: u32 = 4;
-/// The format in both manifests if the backup has a stream. A higher format is refused.
+/// The format in both manifests if the backup has a stream.
 const FORMAT_STREAMS: u32 = 5;
+/// The format in both manifests if the backup has a hash whose fields expire. A higher format is refused.
+const FORMAT_FIELD_EXPIRY: u32 = 6;
 /// The end of an SQL query, after `FROM`, that selects the rows of internal keys, which begin with a NUL.
 const INTERNAL_ROWS: &str = "kv WHERE key >= char(0) AND key < char(1)";
 /// The largest manifest, in bytes: a few hundred for each of a hundred thousand shards.
@@ -129,7 +131,9 @@ impl Manifest {
             OsDisk.sync_directory(org).map_err(|error| cannot("write", org, error))?;
         }
         // Use the lowest format that covers the contents, so that as many older builds as possible can restore the backup.
-        let format = if self.has_rows_in(directory, "outrigger_type", "type = 'stream'")? {
+        let format = if self.has_rows_in(directory, "outrigger_field_expiry", "true")? {
+            FORMAT_FIELD_EXPIRY
+        } else if self.has_rows_in(directory, "outrigger_type", "type = 'stream'")? {
             FORMAT_STREAMS
         } else if self.has_any(directory, |file| file.prepare(&format!("SELECT 1 FROM {INTERNAL_ROWS}"))?.exists([]))? {
             FORMAT_PAGES
@@ -214,11 +218,11 @@ impl Manifest {
         }
         let unreadable = |why: serde_json::Error| Failure::Other(format!("{} cannot be read: {why}", path.display()));
         let Head { format } = serde_json::from_slice(&text).map_err(unreadable)?;
-        let known = [FORMAT, FORMAT_TYPED, FORMAT_PAGES, FORMAT_STREAMS].contains(&format)
+        let known = [FORMAT, FORMAT_TYPED, FORMAT_PAGES, FORMAT_STREAMS, FORMAT_FIELD_EXPIRY].contains(&format)
             || (format == FORMAT_EXPIRING && path.ends_with(LEGACY_MANIFEST));
         if !known {
             let why = format!(
-                "is of format {format}, and this version reads {FORMAT}, {FORMAT_TYPED}, {FORMAT_PAGES} and {FORMAT_STREAMS}: restore with the version that wrote it"
+                "is of format {format}, and this version reads {FORMAT}, {FORMAT_TYPED}, {FORMAT_PAGES}, {FORMAT_STREAMS} and {FORMAT_FIELD_EXPIRY}: restore with the version that wrote it"
             );
             return Err(Failure::Other(format!("{} {why}", path.display())));
         }

@@ -12,6 +12,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use crate::types::Value;
+
 const FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 5;
 /// The overhead of a cell, besides its bytes.
@@ -59,7 +61,9 @@ impl<'a> Splice<'a> {
 impl Cells {
     /// Checks the format and the total length, in constant time.
     pub(super) fn open(bytes: Bytes) -> Result<Self, Malformed> {
-        let [FORMAT, a, b, c, d, ref rest @ ..] = *bytes else { return Err(Malformed("its format is unknown")) };
+        let [FORMAT | Value::EXPIRING_FLAT_FORMAT, a, b, c, d, ref rest @ ..] = *bytes else {
+            return Err(Malformed("its format is unknown"));
+        };
         let count = from_be_u32([a, b, c, d]);
         require(count <= rest.len() / CELL_OVERHEAD_BYTES, "it is cut short")?;
         let cells = Self { bytes, count };
@@ -77,6 +81,19 @@ impl Cells {
         require(self.count > 0, "it is empty")?;
         require(self.ends().is_sorted(), "its elements overlap")?;
         Ok(self)
+    }
+
+    /// Whether these are a hash's fields with their times (`field_times.rs`).
+    pub(super) fn has_field_times(&self) -> bool {
+        self.bytes.first() == Some(&Value::EXPIRING_FLAT_FORMAT)
+    }
+
+    /// A copy with a last cell for the times of fields, and the first byte that says so.
+    pub(super) fn with_field_times(&self, times: &[u8]) -> Self {
+        let Self { bytes, count } = self.spliced([Splice::insert(self.count, times)].into_iter());
+        let mut bytes = Vec::from(bytes);
+        bytes.first_mut().into_iter().for_each(|format| *format = Value::EXPIRING_FLAT_FORMAT);
+        Self { bytes: bytes.into(), count }
     }
 
     pub(super) fn bytes(&self) -> &Bytes {

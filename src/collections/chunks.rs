@@ -47,7 +47,7 @@ impl RawCollection {
                 pairs.push((element.name, element.value));
             }
             chunks.push(match kind {
-                ValueType::Hash => Hash::default().with(pairs).form().clone(),
+                ValueType::Hash => Hash::default().with(pairs).as_part_of(&Hash(self.clone())).0,
                 _ => Set::default().with(pairs.into_iter().map(|(member, _)| member)).form().clone(),
             });
         }

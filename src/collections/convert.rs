@@ -32,6 +32,11 @@ pub const ELEMENTS_MAX: usize = u32::MAX as usize;
 /// other writers. On a contended key, the head may therefore hold this many times more changes before it is flushed.
 const CONTENDED_HEAD_FACTOR: usize = 4;
 
+/// Each write of a large hash removes so many of its expired fields, or of their bytes. So a hash that is written too often for the sweep
+/// to get in between gives their room back too.
+const PURGED_FIELDS_MAX: usize = 32;
+const PURGED_BYTES_MAX: usize = 64 * 1024;
+
 /// Options for storing a changed collection. They decide its form, and when a head is flushed.
 #[derive(Debug, Clone, Copy)]
 pub struct EncodeOptions {
@@ -77,11 +82,15 @@ impl RawCollection {
             Self::Flat(_) if self.is_too_large_for_flat(kind, options.value_bytes_max) => {
                 let elements = (0..self.len(kind)).map(|index| self.element(kind, index));
                 let (generation, page_version) = (Generation(random()), random());
-                let (head, writes) = Paged::create(kind, &elements, generation, page_version);
+                let hash = Hash(self.clone());
+                let times = hash.may_have_expiries().then(|| hash.names().map(|name| hash.expiry(name)).collect());
+                let (head, writes) = Paged::create(kind, &elements, times, generation, page_version);
                 (head, Some(writes))
             }
             Self::Flat(cells) => (cells.bytes().clone(), None),
             Self::Paged(paged) => {
+                let purged = paged.hides_fields().then(|| paged.purged(PURGED_FIELDS_MAX, PURGED_BYTES_MAX));
+                let paged = purged.as_ref().unwrap_or(paged);
                 let limit_factor = if options.is_contended { CONTENDED_HEAD_FACTOR } else { 1 };
                 if !paged.is_head_full(limit_factor) {
                     return (paged.to_head(options.is_first_change), None);
@@ -106,7 +115,7 @@ impl RawCollection {
             return (cells.bytes().len() <= bytes_max).then(|| self.clone());
         }
         let (cells, bytes) = self.gather(kind, 0..self.len(kind), bytes_max);
-        (bytes <= bytes_max).then(|| into_flat_order(kind, cells))
+        (bytes <= bytes_max).then(|| self.flat_part(kind, cells))
     }
 
     /// A flat chunk with the elements from the index `start` on, until they take more than `bytes_max`. Also returns the index after
@@ -118,7 +127,18 @@ impl RawCollection {
         }
         let (cells, _) = self.gather(kind, start..self.len(kind), bytes_max);
         let next_index = start + Self::Flat(cells.clone()).len(kind);
-        (into_flat_order(kind, cells), next_index)
+        (self.flat_part(kind, cells), next_index)
+    }
+
+    /// Makes a flat collection of gathered cells. Pages order a hash or a set by the names' checksums, the flat form by name.
+    fn flat_part(&self, kind: ValueType, cells: Cells) -> Self {
+        // Adding the elements to an empty flat collection sorts them.
+        let sorted = |cells| Self::default().extended(kind, &Self::Flat(cells));
+        match kind {
+            ValueType::Hash => Hash(sorted(cells)).as_part_of(&Hash(self.clone())).0,
+            ValueType::Set => sorted(cells),
+            ValueType::List | ValueType::SortedSet | ValueType::Stream | ValueType::String => Self::Flat(cells),
+        }
     }
 
     /// Collects elements as flat cells, in index order, up to the first that exceeds `bytes_max`. Also returns their size in bytes.
@@ -170,7 +190,10 @@ impl RawCollection {
         let kind: ValueType = kind.into();
         let elements = (0..chunk.len(kind)).map(|index| chunk.element(kind, index));
         match kind {
-            ValueType::Hash => Hash(self).with(elements.map(|field| (field.name, field.value))).0,
+            ValueType::Hash => {
+                let chunk = Hash(chunk.clone());
+                Hash(self).with(chunk.pairs()).with_expiries_of(&chunk, chunk.names()).0
+            }
             ValueType::Set => Set(self).with(elements.map(|member| member.name)).0,
             ValueType::SortedSet => SortedSet(self).with(elements.map(|member| (member.score, member.name))).0,
             ValueType::Stream => {
@@ -182,14 +205,5 @@ impl RawCollection {
                 list.spliced(list.len()..list.len(), elements.map(|element| element.name)).0
             }
         }
-    }
-}
-
-/// Puts gathered cells into the order of the flat form. Pages order a hash or a set by the names' checksums, the flat form by name.
-fn into_flat_order(kind: ValueType, cells: Cells) -> RawCollection {
-    match kind {
-        // Adding the elements to an empty flat collection sorts them.
-        ValueType::Hash | ValueType::Set => RawCollection::default().extended(kind, &RawCollection::Flat(cells)),
-        ValueType::List | ValueType::SortedSet | ValueType::Stream | ValueType::String => RawCollection::Flat(cells),
     }
 }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::cells::{Cells, Malformed};
 use super::element::Element;
+use super::field_times;
 use super::paged::{NoPages, PageSource, Paged};
 use crate::types::{Value, ValueType};
 
@@ -36,7 +37,11 @@ impl RawCollection {
 
     /// Opens a value that has no pages.
     pub fn flat(value: &Value) -> Result<Self, Malformed> {
-        Cells::open(value.clone().into_bytes()).map(Self::Flat)
+        Cells::open(value.clone().into_bytes()).map(|cells| Self::of_cells(value.value_type(), cells))
+    }
+
+    pub(super) fn of_cells(kind: ValueType, cells: Cells) -> Self {
+        Self::Flat(if kind == ValueType::Hash { field_times::without_expired(cells) } else { cells })
     }
 
     /// Opens a value only to get its length and its size. The elements of a paged collection cannot be read then.

@@ -9,13 +9,14 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::cells::Cells;
 use super::json_bytes::{JsonByteBuf, JsonBytes};
 use super::stream::Stream;
-use super::{Collection as _, Hash, List, RawCollection, Set, SortedSet};
+use super::{Collection as _, FIELD_EXPIRY_MILLIS_MAX, Hash, List, RawCollection, Set, SortedSet};
 use crate::types::ValueType;
 
 /// A hash is an object, a list or a set an array, a sorted set an array of `{"member", "score"}`. A stream is an object.
 ///
 /// Bytes that are not UTF-8 are `{"base64": "…"}`. That cannot be a name in an object, so a hash with such a field is an array of
-/// `[field, value]`. A score is a string: JSON has no infinity, and its readers round numbers.
+/// `[field, value]`. So is one with fields that expire, which have their times in Unix milliseconds as a third item.
+/// A score is a string: JSON has no infinity, and its readers round numbers.
 pub fn to_json(kind: impl Into<ValueType>, bytes: &Bytes) -> Vec<u8> {
     let kind: ValueType = kind.into();
     let (cells, mut json) = (Cells::or_empty(bytes), serde_json::Serializer::new(Vec::new()));
@@ -25,10 +26,14 @@ pub fn to_json(kind: impl Into<ValueType>, bytes: &Bytes) -> Vec<u8> {
         ValueType::List | ValueType::Set => json.collect_seq(cells.iter().map(JsonBytes)),
         ValueType::Stream => Stream(RawCollection::Flat(cells)).serialize(&mut json),
         ValueType::Hash => {
-            let hash = Hash(RawCollection::Flat(cells));
-            let pairs = hash.pairs().map(|(field, value)| (JsonBytes(field), JsonBytes(value)));
-            let is_text = hash.names().all(|field| std::str::from_utf8(field).is_ok());
-            if is_text { json.collect_map(pairs) } else { json.collect_seq(pairs) }
+            let hash = Hash::flat(bytes);
+            if !hash.may_have_expiries() && hash.names().all(|field| std::str::from_utf8(field).is_ok()) {
+                json.collect_map(hash.pairs().map(|(field, value)| (JsonBytes(field), JsonBytes(value))))
+            } else {
+                json.collect_seq(
+                    hash.pairs().map(|(name, value)| JsonField(JsonBytes(name), JsonBytes(value), hash.expiry(name))),
+                )
+            }
         }
         ValueType::SortedSet => json.collect_seq(
             SortedSet(RawCollection::Flat(cells))
@@ -49,8 +54,13 @@ pub fn from_json(kind: impl Into<ValueType>, json: &[u8]) -> serde_json::Result<
         ValueType::Set => Set::default().with(elements()?.iter().map(JsonByteBuf::bytes)).bytes().clone(),
         ValueType::Stream => Stream::from_json(json)?.bytes().clone(),
         ValueType::Hash => {
-            let JsonPairs(pairs) = serde_json::from_slice(json)?;
-            Hash::default().with(pairs.iter().map(|(field, value)| (field.bytes(), value.bytes()))).bytes().clone()
+            let JsonPairs(fields) = serde_json::from_slice(json)?;
+            let mut hash =
+                Hash::default().with(fields.iter().map(|JsonField(name, value, _)| (name.bytes(), value.bytes())));
+            if fields.iter().any(|JsonField(.., time)| time.is_some()) {
+                hash = hash.with_expiries(fields.iter().map(|JsonField(name, _, time)| (name.bytes(), *time)));
+            }
+            hash.bytes().clone()
         }
         ValueType::SortedSet => {
             let entries: Vec<JsonMember<JsonByteBuf>> = serde_json::from_slice(json)?;
@@ -62,7 +72,24 @@ pub fn from_json(kind: impl Into<ValueType>, json: &[u8]) -> serde_json::Result<
 
 /// Fields and values, in their order.
 #[derive(Default)]
-struct JsonPairs(Vec<(JsonByteBuf, JsonByteBuf)>);
+struct JsonPairs(Vec<JsonField<JsonByteBuf>>);
+
+/// A name, its value, and when it expires.
+#[derive(Serialize, Deserialize)]
+struct JsonField<T>(
+    T,
+    T,
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "field_expiry")] Option<i64>,
+);
+
+fn field_expiry<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<i64>, D::Error> {
+    match Option::deserialize(deserializer)? {
+        time @ (None | Some(0..=FIELD_EXPIRY_MILLIS_MAX)) => Ok(time),
+        _ => {
+            Err(de::Error::custom(format!("a field expires at Unix milliseconds from 0 to {FIELD_EXPIRY_MILLIS_MAX}")))
+        }
+    }
+}
 
 impl<'de> Deserialize<'de> for JsonPairs {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -74,11 +101,12 @@ impl<'de> Visitor<'de> for JsonPairs {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object, or an array of [field, value]")
+        f.write_str("an object, or an array of [field, value] or [field, value, Unix milliseconds]")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self, A::Error> {
-        std::iter::from_fn(|| map.next_entry().transpose()).collect::<Result<_, _>>().map(Self)
+        let entries = std::iter::from_fn(|| map.next_entry().transpose());
+        entries.map(|entry| entry.map(|(name, value)| JsonField(name, value, None))).collect::<Result<_, _>>().map(Self)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut pairs: A) -> Result<Self, A::Error> {

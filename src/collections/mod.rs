@@ -10,6 +10,7 @@ mod cells;
 mod chunks;
 mod convert;
 mod element;
+mod field_times;
 mod form;
 mod hash;
 mod json;
@@ -27,10 +28,11 @@ use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 
-use self::cells::Cells;
 pub use self::cells::{CELL_OVERHEAD_BYTES, Malformed};
+use self::cells::{Cells, require};
 pub use self::convert::{ELEMENTS_MAX, EncodeOptions};
 pub use self::element::Element;
+pub use self::field_times::FIELD_EXPIRY_MILLIS_MAX;
 pub use self::form::RawCollection;
 pub use self::hash::Hash;
 pub use self::json::{from_json, to_json};
@@ -92,7 +94,10 @@ pub trait Collection: Default + Clone + 'static {
 /// Checks that these bytes are a flat value of this kind that commands could have produced.
 pub fn check(kind: impl Into<ValueType>, bytes: &Bytes) -> Result<(), Malformed> {
     let kind: ValueType = kind.into();
-    let cells = || Cells::open(bytes.clone())?.checked();
+    let cells = || {
+        let cells = Cells::open(bytes.clone())?.checked()?;
+        require(kind == ValueType::Hash || !cells.has_field_times(), "its format is unknown").map(|()| cells)
+    };
     match kind {
         ValueType::String => Ok(()),
         ValueType::List => cells().map(drop),
@@ -106,7 +111,7 @@ pub fn check(kind: impl Into<ValueType>, bytes: &Bytes) -> Result<(), Malformed>
 /// The number of fields, elements, members or stream entries in the stored bytes of a flat collection.
 pub fn count_flat_elements(kind: impl Into<ValueType>, bytes: &Bytes) -> usize {
     let kind: ValueType = kind.into();
-    RawCollection::Flat(Cells::or_empty(bytes)).count(kind)
+    RawCollection::of_cells(kind, Cells::or_empty(bytes)).count(kind)
 }
 
 /// The number of fields, elements, members or stream entries in a collection of either form. Reads no page.
@@ -122,7 +127,7 @@ pub fn stored_bytes(value: &Value) -> usize {
     }
 }
 
-/// The encoding that Redis 7.2 would use for such a collection by default, for `OBJECT ENCODING`.
+/// The encoding that Redis 7.4 would use for such a collection by default, for `OBJECT ENCODING`.
 pub fn redis_encoding(value: &Value) -> &'static str {
     // The defaults of Redis' settings `*-max-listpack-*`. A larger collection loses the compact encoding, the listpack.
     const LIST_BYTES_MAX: usize = 8 * 1024;
@@ -130,7 +135,11 @@ pub fn redis_encoding(value: &Value) -> &'static str {
     const MEMBERS_MAX: usize = 128;
     const ITEM_BYTES_MAX: usize = 64;
 
-    let cells = Cells::or_empty(&value.clone().into_bytes());
+    let mut cells = Cells::or_empty(&value.clone().into_bytes());
+    let has_field_times = cells.has_field_times();
+    if has_field_times {
+        cells = field_times::without_times(&cells);
+    }
     let fits = |cells_max, cell_bytes_max| {
         !value.is_paged() && cells.len() <= cells_max && cells.iter().all(|cell| cell.len() <= cell_bytes_max)
     };
@@ -140,6 +149,7 @@ pub fn redis_encoding(value: &Value) -> &'static str {
         ValueType::List if value.is_paged() || value.as_bytes().len() > LIST_BYTES_MAX => "quicklist",
         // A field and its value are two cells.
         ValueType::Hash if !fits(2 * HASH_FIELDS_MAX, ITEM_BYTES_MAX) => "hashtable",
+        ValueType::Hash if has_field_times => "listpackex",
         ValueType::Set
             if !value.is_paged() && Set(RawCollection::Flat(cells.clone())).indexes_in_numeric_order().is_some() =>
         {

@@ -14,6 +14,7 @@ use parking_lot::RwLock;
 use super::attached::{Attached, Counters};
 use super::{Decision, Proposal, Replicator};
 use crate::clock::{Clock, HybridClock};
+use crate::store::field_expiry::{expire_fields, is_due};
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Op, Outcome, Verdict};
 use crate::store::{Error, Frame, Rejection, Shard, Store, Stored, StoredRow, Subscriber};
@@ -137,9 +138,9 @@ fn update(shard: &Shard, proposal: &Proposal, wall: i64, on_commit: impl FnOnce(
         let (stored, floor) = row(shard, &proposal.key)?;
         let before = stored.row.and_then(StoredRow::into_row);
         let upd = counters.version_above(floor, wall)?;
-        let has_expired = before.as_ref().is_some_and(|row| row.value.has_expired(upd.nanos()));
+        let has_expired = before.as_ref().is_some_and(|row| is_due(&row.value, upd.nanos()));
         let outcome = proposal.update.evaluate(before, floor, upd, shard.config().value_bytes_max);
-        // Even if the update writes nothing, an expired value is deleted: `after` is then `None`.
+        // Even if the update writes nothing, what has expired is removed: `after` is what is left.
         if outcome.verdict == Verdict::Written || has_expired {
             let op = outcome.after.as_ref().map_or(Op::Del, |row| Op::Put(row.value.clone()));
             let frame = counters.frame(shard, &proposal.key, op, upd);
@@ -168,8 +169,16 @@ fn transact(
         }
         let upd = counters.version_above(floor, wall)?;
         let transacted = transaction.evaluate(&rows, upd, shard.config().value_bytes_max);
-        let frames: Vec<_> =
-            transaction.writes(&transacted).map(|(key, op)| counters.frame(shard, key, op, upd)).collect();
+        let mut writes: Vec<_> = transaction.writes(&transacted).collect();
+        // The outcome names `upd` as the version of a hash whose fields have expired.
+        for (key, (row, _)) in &rows {
+            let left = row.as_ref().filter(|row| !row.value.has_expired(upd.nanos()));
+            let left = left.and_then(|row| expire_fields(&row.value, upd.nanos()));
+            writes.extend(
+                left.filter(|_| writes.iter().all(|(written, _)| *written != key)).map(|left| (key, Op::Put(left))),
+            );
+        }
+        let frames: Vec<_> = writes.into_iter().map(|(key, op)| counters.frame(shard, key, op, upd)).collect();
         if !frames.is_empty() {
             frames.iter().for_each(|frame| shard.report_expiry(&frame.key, &frame.op, upd));
             shard.commit(&frames);

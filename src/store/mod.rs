@@ -52,7 +52,9 @@ pub(crate) use manager::key_counts::StoredTotals;
 pub(crate) use manager::usage::StoredUsage;
 pub use manager::{Store, Store as Manager};
 pub use memory::backlog::BUFFERED_FRAMES_MAX;
-pub use outrigger_protocol::store::{Frame, Rejection, RowState, Subscriber, digest, transaction, update};
+pub use outrigger_protocol::store::{
+    Frame, Rejection, RowState, Subscriber, digest, field_expiry, transaction, update,
+};
 pub use outrigger_protocol::store::{
     Item, PAGE_BYTES_MAX, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats, Stored, StoredRow, Tombstones, should_fetch,
     was_collected_by_peer,

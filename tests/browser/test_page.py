@@ -178,6 +178,18 @@ def test_collections_are_edited_element_by_element(page: Page, node: Node) -> No
     save(page, "is never empty")
 
 
+def test_a_field_keeps_its_expiry_when_it_is_edited(page: Page, node: Node) -> None:
+    client = node.client("t/fields")
+    client.hset("hash", mapping={"lasting": "1", "passing": "2"})
+    client.hpexpireat("hash", 4_000_000_000_000, "passing")
+    visit(page, node.url, shard="t/fields", key="hash")
+    expect(page.locator("#value tbody tr").last).to_contain_text("2096")
+    field(page).last.fill("3")
+    save(page)
+    assert client.hget("hash", "passing") == b"3"
+    assert client.hpexpiretime("hash", "lasting", "passing") == [-1, 4_000_000_000_000]
+
+
 def test_a_stream_is_shown_as_a_table_and_edited_as_json(page: Page, node: Node) -> None:
     client = node.client("t/streams")
     client.xadd("orders", {"item": "<b>apples</b>", "raw": b"\xff"}, id="1-0")

@@ -275,11 +275,6 @@ def test_what_does_not_fit_is_listed_with_the_way_out(server, shard):
         fill_stream(server, "released", 9, "v")
         server("XNACK", "released", "a", "FAIL", "IDS", 1, "1-3")
         wanted["released"] = "XCLAIM"
-    if server.has("HEXPIRE"):
-        for key, value in [("small", "v"), ("table", "v" * 99), ("large", "v" * 900_000)]:
-            server("HSET", key, *itertools.chain(*((n, value) for n in range(6))))
-            server("HEXPIRE", key, 9999, "FIELDS", 1, 3)
-            wanted[key] = "HPERSIST"
     for command, words, name in [
         ("VADD", ["VALUES", 2, 1, 1, "a"], "vectorset"),
         ("ARSET", [5, 1, 1.5, "a", "b" * 20], "array"),
@@ -530,8 +525,43 @@ def test_expiring_fields_are_found_though_the_probe_for_them_is_refused(server, 
         pytest.skip("needs Redis 7.4")
     server("ACL", "SETUSER", "app", "on", ">s3cret", "~hash", "+@all")
     server("HSET", "hash", *itertools.chain(*((n, "v" * 900_000) for n in range(6))))
-    server("HEXPIRE", "hash", 9999, "FIELDS", 1, 3)
-    assert "HPERSIST" in shard.run("import", f"unix://app:s3cret@{server.path}", status=1).stdout
+    server("HPEXPIREAT", "hash", LATER, "FIELDS", 1, 3)
+    shard.run("import", f"unix://app:s3cret@{server.path}")
+    assert shard("HPEXPIRETIME", "hash", "FIELDS", 2, 3, 4) == [LATER, -1]
+
+
+def fill_expiring_fields(end):
+    """Hashes that Redis packs, one that it does not, and one that is moved in chunks. Returns the times of their fields."""
+    sizes = {"packed": 1, "table": 99, "large": 900_000}
+    for key, size in sizes.items():
+        end("HSET", key, *itertools.chain(*((n, "v" * size) for n in range(6))))
+        for field in (1, 5):
+            end("HPEXPIREAT", key, LATER + field, "FIELDS", 1, field)
+    return lambda other: [(other("HPEXPIRETIME", key, "FIELDS", 7, *range(7)), other("HLEN", key)) for key in sizes]
+
+
+@pytest.mark.parametrize("server", ["8.8"], indirect=True)
+def test_the_times_of_fields_move_both_ways(server, shard):
+    if not server.has("HEXPIRE"):
+        pytest.skip("needs Redis 7.4")
+    times = fill_expiring_fields(server)
+    wanted = times(server)
+    server("SAVE")
+    for source in (server.url, server.file):
+        shard("FLUSHALL")
+        shard.run("import", source)
+        assert times(shard) == wanted
+    server("FLUSHALL")
+    shard.run("export", server.url)
+    assert times(server) == wanted
+
+
+def test_a_target_without_fields_that_expire_gets_no_such_hash(server, shard):
+    if server.has("HEXPIRE"):
+        pytest.skip("needs Redis 7.2")
+    fill_expiring_fields(shard)
+    problems, _ = shard.report("export", server.url, status=1)
+    assert len(problems) == 3 and all("HPERSIST" in why for why in problems.values()) and server("DBSIZE") == 0
 
 
 def test_tls_and_passwords(tmp_path_factory, shard):

@@ -42,6 +42,8 @@ def test_the_new_bounds_wait_for_the_last_node(
     until(lambda: client(c).get("cached") == JOB)
     with pytest.raises(redis.ResponseError, match="more than 16384 keys needs protocol level 14: c "):
         client(a).eval(MANY_KEYS, 0)
+    with pytest.raises(redis.ResponseError, match="fields expire needs protocol level 14: c "):
+        client(a).execute_command("HSETEX", "hash", "EX", 60, "FIELDS", 1, "field", "value")
     assert client(a).mget(range(17_000)) == [None] * 17_000
 
     c.start(node.program)

@@ -96,7 +96,7 @@ async fn the_server_tells_what_clients_look_for() {
     let info = text(&mut client, &["INFO"]).await;
     for line in [
         "# Server",
-        "redis_version:7.2.0",
+        "redis_version:7.4.0",
         "redis_mode:standalone",
         "tcp_port:0",
         "connected_clients:1",

@@ -12,6 +12,7 @@ mod collections;
 mod databases;
 mod edits;
 mod expiry;
+mod field_expiry;
 mod heavy;
 mod http;
 mod http_transactions;

@@ -387,9 +387,8 @@ async fn hashes_of_newer_servers_are_restored() {
     let with_times = [25, 0, 0, 0, 0, 0, 0, 0, 0];
     client.say(&restore(&with_times, b"\x81f\x02\x81v\x02\x00\x01"), "+OK\r\n").await;
     client.say(&["HGETALL", "h"], "*2\r\n$1\r\nf\r\n$1\r\nv\r\n").await;
-    let why =
-        "-ERR Bad data format: fields of this hash expire, which they cannot here; HPERSIST them before the DUMP\r\n";
-    client.say(&restore(&with_times, b"\x81f\x02\x81v\x02\x07\x01"), why).await;
+    client.say(&restore(&with_times, b"\x81f\x02\x81v\x02\x07\x01"), "+OK\r\n").await;
+    client.say(&["EXISTS", "h"], ":0\r\n").await;
 }
 
 #[tokio::test]

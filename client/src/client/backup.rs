@@ -21,7 +21,7 @@ pub const COPY_BEGINS_WITHIN: Duration = Duration::from_secs(15 * 60);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The latest format of shard files that this client asks for.
-pub(super) const FILE_FORMAT: u32 = 4;
+pub(super) const FILE_FORMAT: u32 = 5;
 
 /// The shards to back up, as one node lists them.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]

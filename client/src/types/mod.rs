@@ -11,6 +11,7 @@
 mod ballot;
 mod causes;
 mod compat;
+mod field_times;
 mod flaw;
 mod kind;
 mod map;
@@ -28,6 +29,7 @@ use smol_str::SmolStr;
 pub use ballot::RoundKind;
 pub use ballot::{Ballot, Slot};
 pub use causes::KeyspaceEvents;
+pub use field_times::FieldTimes;
 pub use flaw::Flaw;
 pub use kind::{Kind, ValueType};
 pub use map::{KeyMap, Seeded};

@@ -153,11 +153,16 @@ impl Value {
     #[doc(hidden)]
     pub const PAGED_FORMAT: u8 = 2;
 
-    /// Whether it is the head of such a collection, as a node stores it.
+    /// The first byte with which a node stores a small hash whose fields expire.
+    pub const EXPIRING_FLAT_FORMAT: u8 = 3;
+    /// The same for a hash that is stored in pages.
+    pub const EXPIRING_PAGED_FORMAT: u8 = 4;
+
+    /// Whether it is the head of a collection in pages, as a node stores it.
     #[must_use]
     #[doc(hidden)]
     pub fn is_paged(&self) -> bool {
-        self.is_collection() && self.bytes.first() == Some(&Self::PAGED_FORMAT)
+        self.is_collection() && matches!(self.bytes.first(), Some(&(Self::PAGED_FORMAT | Self::EXPIRING_PAGED_FORMAT)))
     }
 
     /// The same bytes as a value of this type, whose encoding they have to be in.

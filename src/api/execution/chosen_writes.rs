@@ -57,8 +57,7 @@ impl ChosenWrites {
     pub(super) fn row(&self, shard: &ShardId, key: &Key, store: &Store) -> Option<Option<Row>> {
         let by_shard = self.0.read();
         let record = by_shard.get(shard)?.get(key)?.bundle.record(key)?;
-        let value = record.op.value().filter(|value| !value.has_expired(store.time()));
-        Some(value.map(|value| Row { value: value.clone(), upd: record.upd }))
+        Some(record.op.value().and_then(|value| Row { value: value.clone(), upd: record.upd }.at(store.time())))
     }
 
     /// The writes that have any of these keys now.

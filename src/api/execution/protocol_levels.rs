@@ -1,6 +1,6 @@
 //! Keeps a request from writing what an older member of the cluster could not read.
 //!
-//! Each such feature needs a protocol level. A cluster is normally at the level of all but the largest transactions. It is below that just after
+//! Each such feature needs a protocol level. A cluster is normally at the level of all but the largest transactions and fields that expire. It is below that just after
 //! an upgrade, and while a member of a release before 0.3.0 remains. Every proposal passes the gate here, which asks the cluster to raise its
 //! level if need be, or fails with the name of the member that prevents it.
 
@@ -10,11 +10,14 @@ use crate::cluster::protocol::ProtocolLevel;
 use crate::store::Rejection;
 use crate::store::transaction::{BASELINE_KEYS_MAX, Transaction};
 use crate::store::update::Change;
-use crate::types::{Key, Value, ValueType};
+use crate::types::{FieldTimes, Key, Value, ValueType};
 
 /// The level that a change needs, and how errors name its feature. `None` for a string under a client's key.
 fn level_needed_by(key: &Key, change: &Change) -> Option<(ProtocolLevel, &'static str)> {
     match change.value().map(Value::value_type) {
+        _ if change.value().and_then(FieldTimes::of).is_some() => {
+            Some((ProtocolLevel::FIELD_EXPIRY, "a hash whose fields expire"))
+        }
         Some(ValueType::Stream) => Some((ProtocolLevel::STREAMS, "a stream")),
         _ if key.is_internal() => Some((ProtocolLevel::PAGED_VALUES, "a large collection")),
         None | Some(ValueType::String) => None,
@@ -54,9 +57,8 @@ impl Service {
     ) -> Result<(), ApiError> {
         let for_size = transaction.and_then(level_needed_for_size);
         let present = self.replicator.protocol_level();
-        // No single change needs more than streams do.
-        let changes = changes.into_iter().take_while(|_| present < ProtocolLevel::STREAMS);
-        let highest = changes.filter_map(|(key, change)| level_needed_by(key, change)).chain(for_size).max();
+        let highest =
+            changes.into_iter().filter_map(|(key, change)| level_needed_by(key, change)).chain(for_size).max();
         match highest.filter(|(level, _)| present < *level) {
             Some((level, what)) => Box::pin(self.require_protocol(level, what)).await,
             None => Ok(()),

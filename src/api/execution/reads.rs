@@ -93,7 +93,7 @@ impl Service {
             if let Some(stored) = self.last_found(address).await.and_then(|stored| stored.row)
                 && row.is_some_and(|row| stored.upd > row.upd)
             {
-                return Ok(stored.into_row().filter(|row| !row.value.has_expired(self.store().time())));
+                return Ok(stored.into_row().and_then(|row| row.at(self.store().time())));
             }
             if deadline.left().is_zero() {
                 return Err(ApiError::Busy(format!(
@@ -204,13 +204,8 @@ impl Service {
         if self.replicator.has_copy(shard) {
             return loaded.read_from_memory(key);
         }
-        let remembered = || {
-            loaded
-                .remote_row_after_flush(key)?
-                .row?
-                .into_row()
-                .filter(|row| !row.value.has_expired(self.store().time()))
-        };
+        let remembered =
+            || loaded.remote_row_after_flush(key)?.row?.into_row().and_then(|row| row.at(self.store().time()));
         loaded.read_local_write(key).unwrap_or_else(remembered)
     }
 

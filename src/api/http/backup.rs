@@ -6,7 +6,7 @@
 //! `consistency` is `quorum` by default: the copy has every write that any node acknowledged before the request. `local` takes this node's
 //! copy, if that is undamaged and complete. With `salvage=true` in addition, the response is whatever the node has, and the header
 //! `Outrigger-Flaw` says what is wrong with it. `format` is the newest format of shard files that the caller knows. A copy with
-//! large (paged) collections requires `format=3` or higher, and a copy with streams `format=4`.
+//! large (paged) collections requires `format=3` or higher, one with streams `format=4`, and one with fields that expire `format=5`.
 
 use std::io;
 
@@ -77,8 +77,8 @@ pub(super) async fn copy(caller: Caller, request: Request) -> Result<Response, A
     // Older versions of the program would silently leave the pages out of a repository.
     if let Some(format) = copied.copy.format().filter(|format| *format > options.format) {
         return Err(ApiError::Invalid(format!(
-            "shard {shard} has large collections or streams, so its file is of format {format}: back it up with an outrigger as new as this \
-             node, or add format={format} to the request"
+            "shard {shard} has large collections, streams or fields that expire, so its file is of format {format}: back it up with an \
+             outrigger as new as this node, or add format={format} to the request"
         )));
     }
     let (bytes, flaw) = (copied.copy.bytes(), copied.flaw);

@@ -214,7 +214,7 @@ fn checked(op: BatchOpBody, caller: &Caller) -> Result<BatchOp, ApiError> {
                 }
             };
             let (_, bytes) = content(put.text, put.value)?;
-            let value = typed::parse(put.kind, bytes, config.value_bytes_max)?;
+            let value = typed::parse(put.kind, bytes, config.value_bytes_max, caller.clock_offset())?;
             let lifetime = TtlOptions { ttl: put.ttl, keep_ttl: put.keep_ttl };
             let change = lifetime.to_change(value, lifetime.expires(caller)?);
             BatchOp::Write(parse_key(put.key)?, Update { condition, change })

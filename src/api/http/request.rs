@@ -15,6 +15,7 @@ use crate::api::access::caller::Caller;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written, shortened};
 use crate::api::execution::command::{Consistency, ReadConsistency, parse_org};
+use crate::store::field_expiry::with_key_expiry;
 use crate::store::update::Change;
 use crate::types::{Expiry, Namespace, Org, ShardId, Value, ValueType};
 
@@ -111,7 +112,7 @@ impl TtlOptions {
 
     /// The change that stores `value` with this expiry.
     pub(super) fn to_change(&self, value: Value, expires: Option<Expiry>) -> Change {
-        if self.keep_ttl { Change::PutKeepingExpiry(value) } else { Change::Put(value.expiring(expires)) }
+        if self.keep_ttl { Change::PutKeepingExpiry(value) } else { Change::Put(with_key_expiry(value, expires)) }
     }
 }
 

@@ -318,7 +318,8 @@ impl TxnParser<'_> {
                 OpBody::Put(put) => {
                     let location = format!("{name}[{n}].put");
                     let (field, bytes) = content(put.text, put.value).map_err(|why| with_field_path(&location, why))?;
-                    let value = typed::parse(put.kind, bytes, self.caller.config().value_bytes_max);
+                    let value =
+                        typed::parse(put.kind, bytes, self.caller.config().value_bytes_max, self.caller.clock_offset());
                     let value = value.map_err(|why| with_field_path(&format!("{location}.{field}"), why))?;
                     let ttl_options = TtlOptions { ttl: put.ttl, keep_ttl: put.keep_ttl };
                     let expires = ttl_options

@@ -17,8 +17,10 @@ use crate::api::error::{ApiError, shortened};
 use crate::api::execution::batch::BATCH_REPLY_BYTES_MAX;
 use crate::api::execution::element_sizes::element_bytes_max;
 use crate::api::execution::pages::ASSEMBLED_BYTES_MAX;
+use crate::clock::ClockOffset;
 use crate::collections::{self, RawCollection};
 use crate::store::Item;
+use crate::store::field_expiry::{expire_fields, key_expiry, with_cluster_times, with_dates};
 use crate::store::update::Outcome;
 use crate::types::{Org, Value, ValueType};
 
@@ -48,21 +50,31 @@ pub(super) fn kind_of_put(in_query: Option<ValueType>, headers: &HeaderMap) -> R
 }
 
 /// Parses the bytes that a client sent as a value of type `kind`.
-pub(super) fn parse(kind: ValueType, sent: Bytes, bytes_max: usize) -> Result<Value, ApiError> {
+pub(super) fn parse(
+    kind: ValueType,
+    sent: Bytes,
+    bytes_max: usize,
+    clock_offset: ClockOffset,
+) -> Result<Value, ApiError> {
     if kind.is_string() {
         return Ok(Value::parse(sent, bytes_max)?);
     }
-    Ok(Value::parse(flat(kind, &sent)?, bytes_max)?.with_type(kind))
+    Ok(with_cluster_times(Value::parse(flat(kind, &sent)?, bytes_max)?.with_type(kind), clock_offset))
 }
 
 /// Parses JSON as a collection that may be larger than one value. Unlike in `parse`, `bytes_max` limits each element, not their sum.
-pub(super) fn parse_large(kind: ValueType, json: &[u8], bytes_max: usize) -> Result<Value, ApiError> {
+pub(super) fn parse_large(
+    kind: ValueType,
+    json: &[u8],
+    bytes_max: usize,
+    clock_offset: ClockOffset,
+) -> Result<Value, ApiError> {
     // Counts the unescaped quotes, two per string, to bound the memory of parsing before it starts.
     let quotes = || memchr::memchr_iter(b'"', json).count() - memchr::memmem::find_iter(json, b"\\\"").count();
     if json.len() > JSON_EXPANSION_MAX * bytes_max && quotes() / 2 > STRINGS_MAX {
         return Err(ApiError::TooLarge(format!("the {kind} has more than {STRINGS_MAX} strings; {UPLOAD_ADVICE}")));
     }
-    let value = Value::from(flat(kind, json)?).with_type(kind);
+    let value = with_cluster_times(Value::from(flat(kind, json)?).with_type(kind), clock_offset);
     let longest = RawCollection::flat(&value).map_or(0, |form| form.largest_element_bytes(kind));
     if longest > element_bytes_max(bytes_max) {
         return Err(ApiError::TooLarge(format!(
@@ -103,7 +115,7 @@ impl<'a> JsonConverter<'a> {
     pub(super) async fn convert(&mut self, value: &mut Value) -> Result<(), ApiError> {
         if value.is_collection() {
             let json = Box::pin(self.json(value)).await.inspect_err(|why| self.refusal = Some(why.clone()))?;
-            *value = Value::from(json).with_type(value.value_type()).expiring(value.expires());
+            *value = Value::from(json).with_type(value.value_type()).expiring(key_expiry(value));
         }
         Ok(())
     }
@@ -116,7 +128,15 @@ impl<'a> JsonConverter<'a> {
 
     pub(super) async fn convert_item(&mut self, item: &mut Item) -> Result<(), ApiError> {
         match &mut item.value {
-            Some(value) => self.convert_unless_paged(value).await,
+            Some(value) => {
+                // A list is read by this node's time.
+                if let Some(left) =
+                    expire_fields(value, self.caller.time()).filter(|_| !value.has_expired(self.caller.time()))
+                {
+                    *value = left;
+                }
+                self.convert_unless_paged(value).await
+            }
             None => Ok(()),
         }
     }
@@ -143,7 +163,7 @@ impl<'a> JsonConverter<'a> {
                 format!("the collections read exceed {BATCH_REPLY_BYTES_MAX} bytes as JSON; read fewer keys at once");
             return Err(ApiError::TooLarge(why));
         }
-        let (kind, stored) = (value.value_type(), value.clone().into_bytes());
+        let (kind, stored) = (value.value_type(), with_dates(value.clone(), self.caller.clock_offset()).into_bytes());
         let (steps, is_assembled) = (stored.len() * BYTE_STEPS, stored.len() > self.caller.config().value_bytes_max);
         let json = if steps <= SLICE_STEPS {
             self.slice.spend_and_yield(steps).await;

@@ -75,7 +75,7 @@ pub(super) async fn add(caller: Caller, request: Request) -> Result<Response, Ap
     let max = PORTION_BYTES_SOFT_MAX + 2 * element_max;
     // `max` limits the parsed chunk. Its JSON may be several times as long, because of escapes.
     let sent = request::body(&caller, request.into_body(), JSON_EXPANSION_MAX * max, "the portion").await?;
-    let parse = move |json: &[u8], _: &Caller| typed::parse_large(kind, json, element_max);
+    let parse = move |json: &[u8], caller: &Caller| typed::parse_large(kind, json, element_max, caller.clock_offset());
     let (chunk, _input) = sent.parse(&caller, &upload.shard.org, parse).await?;
     if chunk.as_bytes().len() > max {
         let why = format!("the portion takes more than {max} bytes; nothing was added: send fewer elements at once");

@@ -38,6 +38,8 @@ pub(super) struct ClientFilter {
     pub(super) address: Option<Bytes>,
     pub(super) local_address: Option<Bytes>,
     pub(super) user: Option<Bytes>,
+    /// Only connections that were opened no later than this, by the monotonic clock, or none if it holds `None` (`MAXAGE`).
+    pub(super) opened_by: Option<Option<Duration>>,
     /// Leaves out the connection that asks (`SKIPME`).
     pub(super) skip_me: bool,
 }
@@ -141,6 +143,7 @@ impl Clients {
             let (is_me, [address, local_address]) = (client.id == me, self.addresses(client));
             filter.ids.as_ref().is_none_or(|ids| ids.contains(&client.id))
                 && filter.kind.is_none_or(|kind| kind == activity.kind())
+                && filter.opened_by.is_none_or(|opened_by| Some(client.opened) <= opened_by)
                 && is(filter.address.as_ref(), address)
                 && is(filter.local_address.as_ref(), local_address)
                 && is(filter.user.as_ref(), &session.user())

@@ -99,7 +99,7 @@ pub use key_encoding::encode_key;
 pub(super) use serve::serve;
 
 /// The Redis version whose commands these are; clients look at it to decide what they may send.
-const REDIS_VERSION: &str = "7.2.0";
+const REDIS_VERSION: &str = "7.4.0";
 
 /// What all RESP connections of a node share.
 #[derive(Debug)]

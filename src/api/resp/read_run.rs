@@ -54,7 +54,10 @@ impl RunRead {
     }
 
     fn needs_pages(&self, rows: &[Option<Row>]) -> bool {
-        self.may_need_pages() && rows.iter().flatten().any(|row| row.value.is_paged())
+        rows.iter().flatten().any(|row| match self {
+            Self::OneKey(read) => needs_pages(&**read, Some(&row.value)),
+            _ => self.may_need_pages() && row.value.is_paged(),
+        })
     }
 }
 

@@ -13,6 +13,7 @@ use super::read_run::{DraftReplies, RUN_BYTES_MAX, ReadRun, RowSource, RunRead, 
 use super::replica_reads::{named_read, named_read_keys};
 use super::request::{Exclusive, Request};
 use super::transaction::tracked_keys;
+use super::views::needs_pages;
 use crate::api::access::Permission;
 use crate::api::admission::budget::{READ_STEPS, SMALL_STEPS_MAX, copy_steps};
 use crate::api::error::ApiError;
@@ -176,7 +177,7 @@ impl Connection {
                     let steps = value.map_or(0, |value| one_key.steps(value.as_bytes().len()));
                     self.time_slice.spend(steps.min(SMALL_STEPS_MAX));
                     steps <= SMALL_STEPS_MAX
-                        && !(read.may_need_pages() && value.is_some_and(Value::is_paged))
+                        && !needs_pages(&**one_key, value)
                         && draft.add(self.session.version, &**one_key, value.zip(row.map(|row| row.upd)))
                         && draft.encoded.len() <= draft_bytes_max
                 }

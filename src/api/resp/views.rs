@@ -40,12 +40,17 @@ pub(super) trait PagedReadCommand {
     /// An estimate of the reply's maximum length.
     fn reply_bytes(&self, head: &Value) -> usize;
 
+    /// False if this head alone is enough for the reply after all.
+    fn needs_pages(&self, _head: &Value) -> bool {
+        true
+    }
+
     fn answer_paged(&self, head: &Value, workspace: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop>;
 }
 
 /// Whether the reply needs the collection's pages, and not only its head.
 pub(super) fn needs_pages(read_command: &dyn ReadCommand, value: Option<&Value>) -> bool {
-    value.is_some_and(Value::is_paged) && read_command.as_paged().is_some()
+    value.is_some_and(|head| head.is_paged() && read_command.as_paged().is_some_and(|paged| paged.needs_pages(head)))
 }
 
 impl<F: Fn(Option<&Value>, &mut Reply<'_>) + Send + Sync> ReadCommand for F {

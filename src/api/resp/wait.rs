@@ -27,7 +27,7 @@ pub(super) enum Awaited {
     /// An element of a list or a sorted set. One try takes from one key.
     Element(ValueType),
     /// A stream entry after the id that is given for its key. The id for `$` is set when the wait begins. A try only reads.
-    EntryAfter(Arc<[OnceLock<StreamId>]>),
+    EntryAfter(Arc<[ReadStart]>),
     /// An entry not yet delivered to the group, or the deletion of the group. A try takes up to `count` entries from each key.
     Undelivered { group: Vec<u8>, count: usize },
 }
@@ -52,4 +52,13 @@ pub(super) struct BlockingPop {
     pub(super) wait: Wait,
     /// The non-blocking form of the command. Returns false if it has found nothing.
     pub(super) program: CommandFn<bool>,
+}
+
+/// Where an `XREAD` begins in one stream.
+#[derive(Debug)]
+pub(super) struct ReadStart {
+    /// The id after which it reads. For `$` and `+` it is set once the command blocks.
+    pub(super) after: OnceLock<StreamId>,
+    /// `+`: the stream's last entry is read too.
+    pub(super) includes_last: bool,
 }

@@ -32,8 +32,9 @@ use crate::backup::tree::SavedTree;
 use crate::collections;
 use crate::replication::QuorumReplicator;
 use crate::store::Store;
+use crate::store::field_expiry::{key_expiry, with_cluster_times, with_key_expiry};
 use crate::store::update::{Change, Condition, Update};
-use crate::types::{Expiry, Key, ShardId, Value};
+use crate::types::{Key, ShardId, Value};
 
 const WRITES_AT_ONCE: usize = 256;
 /// An *upload* writes a paged collection chunk by chunk. Each holds one chunk, and the pages that it changes, in memory.
@@ -240,8 +241,8 @@ async fn write_shard(
 /// The row with its expiry converted to the cluster's time. `None` if it must not be restored: it has expired, or is a lock, whose holder
 /// of that time has no valid token any more.
 fn as_restored(context: &SchedulerContext, key: Key, value: Value) -> Option<(Key, Value)> {
-    let expires = value.expires().map(|Expiry(date)| Expiry(context.store.clock_offset().time_at(date)));
-    let value = value.expiring(expires);
+    let value = with_cluster_times(value, context.store.clock_offset());
+    let expires = value.expires();
     (!value.has_expired(context.store.time()) && !is_lock(key.as_str(), expires)).then_some((key, value))
 }
 
@@ -292,14 +293,14 @@ async fn write_paged_collection(
     head: Value,
 ) -> Result<(), BackupError> {
     let (service, failed) = (&context.service, |why: ApiError| restore_error(shard, &why));
-    let (expires, tree) = (head.expires(), staged.tree(shard, head));
+    let (expires, tree) = (key_expiry(&head), staged.tree(shard, head));
     let tree_handle = tree.clone();
     // A collection that fits into one value is written as one row. If it is damaged, the upload below reports that.
     // `chunk_at(0)` returns the first chunk of elements, and where the next one starts, if there is one.
     if let Ok((all_elements, None)) = run_blocking(move || tree_handle.chunk_at(0)).await
         && all_elements.as_bytes().len() <= service.config().value_bytes_max
     {
-        return write_row(context, shard, key, all_elements.expiring(expires)).await;
+        return write_row(context, shard, key, with_key_expiry(all_elements, expires)).await;
     }
     // Skip the upload if the key has a value already, as it may when an initial restore is resumed.
     let at = Address { shard: shard.clone(), key: key.clone() };

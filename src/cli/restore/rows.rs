@@ -11,6 +11,7 @@ use outrigger::api::is_lock;
 use outrigger::backup::{BackupError, SavedTree, StagedRows};
 use outrigger::clock::OsClock;
 use outrigger::collections;
+use outrigger::store::field_expiry::key_expiry;
 use outrigger::types::{Expiry, Key, ShardId, Value, ValueType};
 use parking_lot::Mutex;
 use rusqlite::types::ValueRef;
@@ -131,6 +132,9 @@ impl<'a> Chunker<'a> {
             self.counts.locks.fetch_add(1, Ordering::Relaxed);
             return true;
         }
+        // A hash whose fields all expire has the time of the last one here, which is not to become its key's.
+        let kind = type_name.and_then(|name| ValueType::from_name(name.as_bytes())).unwrap_or_default();
+        let expires = key_expiry(&Value::from(value.clone()).with_type(kind).expiring(expires));
         match self.as_sent(type_name, value) {
             Ok(Sent::Portions(tree)) => {
                 let large = Chunk::Large(self.shard.clone(), LargeRow { key, tree, expires });

@@ -73,6 +73,7 @@ impl PartSum {
             }
             ValuePart::Member(member) => hash_of((2, member)),
             ValuePart::Field(name, value) => hash_of((3, name, value)),
+            ValuePart::FieldExpiry(name, time) => hash_of((10, name, time)),
             // A node stores -0 as 0. Adding 0.0 does the same here.
             ValuePart::Scored(member, score) => hash_of((4, member, (score + 0.0).to_bits())),
             ValuePart::Entry(id, fields) => hash_of((5, id, fields)),

@@ -202,11 +202,9 @@ impl Pager<'_, '_> {
             let page = page.await?;
             let (next, mut items) = self.require_parsed(command, cursor_and_texts(page))?;
             let tuples = items.as_chunks_mut().0.iter_mut().map(|tuple| part(tuple.each_mut().map(std::mem::take)));
-            let parts: Vec<_> = self.require_parsed(command, tuples.collect())?;
-            if self.has_expiring_field(&parts).await? {
-                self.omission = Some(UnsupportedPart::ExpiringFields);
-                return Ok(());
-            }
+            let mut parts: Vec<_> = self.require_parsed(command, tuples.collect())?;
+            let expiries = self.field_expiries(&parts).await?;
+            parts.extend(expiries);
             self.send(parts).await?;
             if next == b"0" {
                 return Ok(());
@@ -215,15 +213,21 @@ impl Pager<'_, '_> {
         }
     }
 
-    /// Whether any of these hash fields has an expiry of its own, which cannot be copied.
-    async fn has_expiring_field(&mut self, parts: &[ValuePart]) -> Result<bool, StepFailure> {
+    /// The times of those among these parts that are fields, and expire.
+    async fn field_expiries(&mut self, parts: &[ValuePart]) -> Result<Vec<ValuePart>, StepFailure> {
         if !self.server.has_expiring_fields || !matches!(parts, [ValuePart::Field(..), ..]) {
-            return Ok(false);
+            return Ok(Vec::new());
         }
-        let count = decimal_arg(&parts.len());
-        let mut arguments: Vec<&[u8]> = vec![b"HPTTL", self.key, b"FIELDS", &count];
-        arguments.extend(parts.iter().filter_map(|part| part.strings().next()));
-        Ok(self.ask(&arguments).await?.items().iter().any(|left| matches!(left, Frame::Integer(0..))))
+        let (count, names) = (decimal_arg(&parts.len()), || parts.iter().filter_map(|part| part.strings().next()));
+        let mut arguments: Vec<&[u8]> = vec![b"HPEXPIRETIME", self.key, b"FIELDS", &count];
+        arguments.extend(names());
+        let times = self.ask(&arguments).await?;
+        // -1 is a field without a time. One that has expired since it was read has -2, and gets a time that is long past.
+        let expiry = |(name, time): (&[u8], &Frame)| {
+            let time = time.number::<i64>().filter(|time| *time != -1)?;
+            Some(ValuePart::FieldExpiry(name.to_vec(), time.max(0)))
+        };
+        Ok(names().zip(times.items()).filter_map(expiry).collect())
     }
 
     /// Sends a stream's consumer groups first, then its entries, then its last id and counters.

@@ -45,6 +45,7 @@ pub(super) struct Record {
     /// The total length of its elements, and the length of the longest.
     pub(super) bytes: usize,
     pub(super) longest: usize,
+    pub(super) has_expiring_fields: bool,
     /// What the value has that cannot be copied, if anything.
     pub(super) unsupported_part: Option<UnsupportedPart>,
 }
@@ -58,10 +59,11 @@ impl Record {
         read: impl FnOnce(usize, PartSink<'_>) -> Result<DecodedObject, DecodeError>,
         encoded: Encoded,
     ) -> Result<Self, DecodeError> {
-        let (mut text, mut bytes, mut longest) = (None, 0, 0);
+        let (mut text, mut bytes, mut longest, mut has_expiring_fields) = (None, 0, 0, false);
         let DecodedObject { omission, dump } = read(DUMPS_BYTES_MAX, &mut |part| {
             bytes += part.strings().map(<[u8]>::len).sum::<usize>();
             longest = part.element_bytes().max(longest);
+            has_expiring_fields |= matches!(part, ValuePart::FieldExpiry(..));
             if let ValuePart::Text(whole) = part {
                 text = Some(whole);
             }
@@ -73,7 +75,7 @@ impl Record {
             (None, Some(dump)) => Payload::Dump(Arc::new(dump)),
             (None, None) => Payload::Chunked(encoded),
         };
-        Ok(Self { key, expires_at, payload, bytes, longest, unsupported_part: omission })
+        Ok(Self { key, expires_at, payload, bytes, longest, has_expiring_fields, unsupported_part: omission })
     }
 
     /// An estimate of the memory that it takes.

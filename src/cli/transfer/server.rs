@@ -85,7 +85,7 @@ impl Server {
             memory: memory_max.map(|max| (max, max.saturating_sub(memory.number("used_memory").unwrap_or(0)))),
             is_version_7: major >= Some(7),
             // `MOVED` and `NOPERM` come from a server that has the command.
-            has_expiring_fields: !is_node && field_times.error().is_none_or(|line| !line.starts_with("ERR")),
+            has_expiring_fields: field_times.error().is_none_or(|line| !line.starts_with("ERR")),
             identity: at_start.generation().or(of_node),
             databases: databases.field("databases").and_then(Frame::number).or(is_node.then_some(NODE_DATABASES)),
             element_bytes_max: bulk.field("proto-max-bulk-len").and_then(Frame::number),

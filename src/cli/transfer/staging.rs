@@ -3,6 +3,8 @@
 //! It is built under a temporary key and then renamed, so no client sees a partial value. The temporary key expires soon after
 //! the last chunk, so a transfer that is killed leaves nothing for long.
 
+use std::collections::BTreeMap;
+
 use outrigger::collections::rdb::file::{EntryId, ValuePart};
 
 use super::link::{Link, StepFailure};
@@ -22,6 +24,8 @@ pub(super) struct Staging {
     /// The temporary key may exist on the target.
     pub(super) may_exist: bool,
     is_dry_run: bool,
+    /// The hash has a field of the key's own name until it is renamed, so that it stays even if all fields so far have expired.
+    has_placeholder_field: bool,
     stream: StreamBuilder,
 }
 
@@ -29,7 +33,7 @@ impl Staging {
     pub(super) fn new(server: &Server, is_dry_run: bool) -> Self {
         let name = format!("{OWN_PREFIX}{:016x}", rand::random::<u64>()).into_bytes();
         let stream = StreamBuilder { has_counters: server.is_version_7, ..StreamBuilder::default() };
-        Self { name, may_exist: false, is_dry_run, stream }
+        Self { name, may_exist: false, is_dry_run, has_placeholder_field: false, stream }
     }
 
     /// Appends a chunk to the temporary key. A *part* is a string, one element of a collection, or one piece of a stream's state.
@@ -66,7 +70,7 @@ impl Staging {
             Some(ValuePart::Text(_)) => b"SET",
             Some(ValuePart::Item(_)) => b"RPUSH",
             Some(ValuePart::Member(_)) => b"SADD",
-            Some(ValuePart::Field(..)) => b"HSET",
+            Some(ValuePart::Field(..) | ValuePart::FieldExpiry(..)) => return self.field_commands(parts, out),
             Some(ValuePart::Scored(..)) => b"ZADD",
             _ => return parts.iter().for_each(|part| self.stream.add(&self.name, part, out)),
         };
@@ -81,6 +85,26 @@ impl Staging {
         out.push(&words);
     }
 
+    fn field_commands(&mut self, parts: &[ValuePart], out: &mut Pipeline) {
+        let mut names_by_time = BTreeMap::<_, Vec<&[u8]>>::new();
+        for part in parts {
+            if let ValuePart::FieldExpiry(name, time) = part {
+                names_by_time.entry(time).or_default().push(name);
+            }
+        }
+        let mut words = vec![&b"HSET"[..], &self.name];
+        words.extend(parts.iter().flat_map(ValuePart::strings));
+        if !names_by_time.is_empty() {
+            self.has_placeholder_field = true;
+            words.extend([self.name.as_slice(), b""]);
+        }
+        out.push(&words);
+        for (time, names) in names_by_time {
+            let (time, count) = (decimal_arg(time), decimal_arg(&names.len()));
+            out.push(&[&[&b"HPEXPIREAT"[..], &self.name, &time, b"FIELDS", &count][..], &names].concat());
+        }
+    }
+
     /// Renames the temporary key to `key`, and gives it the value's own expiry, in Unix milliseconds, or none.
     pub(super) async fn commit(
         &self,
@@ -90,6 +114,9 @@ impl Staging {
     ) -> Result<(), StepFailure> {
         let mut commands = Pipeline::of(&[b"MULTI"]);
         commands.push(&[b"RENAME", &self.name, key]);
+        if self.has_placeholder_field {
+            commands.push(&[b"HDEL", key, &self.name]);
+        }
         match expires_at {
             Some(millis) => commands.push(&[b"PEXPIREAT", key, &decimal_arg(&millis)]),
             None => commands.push(&[b"PERSIST", key]),

@@ -113,10 +113,10 @@ impl TransferReport {
 }
 
 /// Why a key with this omission is left out. Empty for the two that only cause a warning.
-fn reason(omission: &UnsupportedPart) -> String {
+pub(super) fn reason(omission: &UnsupportedPart) -> String {
     match omission {
         UnsupportedPart::ExpiringFields => {
-            "fields of this hash expire, and Outrigger has times to live for whole keys only; HPERSIST them".to_owned()
+            "fields of this hash expire, which the target cannot do; upgrade it, or HPERSIST them".to_owned()
         }
         UnsupportedPart::Type(name) => format!("Outrigger does not have the type {name}"),
         UnsupportedPart::HugeElement(bytes) => {

@@ -4,13 +4,13 @@
 //! Small values are written many to a pipeline, each by one `SET` or `RESTORE` (`Writer::write`). A large value is *staged*: built in
 //! chunks under a temporary key, and then renamed, so that no client sees a part of it (`Writer::write_chunks`).
 //!
-//! A value may have an *unsupported part*, such as expiry times on the fields of a hash. A minor one is left out with a warning. Any other
+//! A value may have an *unsupported part*, such as what a module has attached to its key. A minor one is left out with a warning. Any other
 //! means that the key cannot be copied.
 //!
 //! A key that cannot be copied is reported as a *problem*, and the transfer goes on. Transient failures are retried. Only a fatal error or
 //! a long outage is returned as a `Failure`, which ends the transfer.
 
-use outrigger::collections::rdb::file::ValuePart;
+use outrigger::collections::rdb::file::{UnsupportedPart, ValuePart};
 use tokio::sync::mpsc::{self, Receiver, Sender};
 
 use super::link::{Backoff, Link, StepFailure};
@@ -18,7 +18,7 @@ use super::pages::ValueMetadata;
 use super::record::{Encoded, Payload, Record};
 use super::server::{OWN_PREFIX, Server};
 use super::staging::Staging;
-use super::tally::TransferReport;
+use super::tally::{TransferReport, reason};
 use crate::cli::failure::Failure;
 use crate::cli::wire::{Frame, Pipeline, decimal_arg};
 
@@ -93,7 +93,16 @@ impl<'a> Writer<'a> {
             &record.key,
             record.unsupported_part.as_ref(),
         )?;
+        self.check_field_expiry(record.has_expiring_fields)?;
         self.check_limits(&record.key, record.longest)
+    }
+
+    fn check_field_expiry(&self, has_expiring_fields: bool) -> Result<(), String> {
+        if has_expiring_fields && !self.destination.server.has_expiring_fields {
+            Err(reason(&UnsupportedPart::ExpiringFields))
+        } else {
+            Ok(())
+        }
     }
 
     /// Writes a batch of keys in one pipeline. Large values, and dumps that the target refuses, are then written in chunks.
@@ -290,6 +299,8 @@ impl<'a> Writer<'a> {
     ) -> Result<usize, StepFailure> {
         let (mut bytes, mut longest) = (0, 0);
         while let Some(parts) = chunks.recv().await {
+            self.check_field_expiry(parts.iter().any(|part| matches!(part, ValuePart::FieldExpiry(..))))
+                .map_err(StepFailure::KeyError)?;
             bytes += parts.iter().flat_map(ValuePart::strings).map(<[u8]>::len).sum::<usize>();
             longest = parts.iter().map(ValuePart::element_bytes).fold(longest, usize::max);
             if self.destination.gets_values() && self.check_limits(key, longest).is_ok() {

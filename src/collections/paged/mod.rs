@@ -16,6 +16,8 @@
 //! tree in list order, and a hash or a set has one *by name*: sorted by the CRC-32C of each field or member. A sorted set has one by
 //! score and one by name. A stream has one that is sorted by the bytes of its cells.
 //!
+//! A hash whose fields expire has a second tree for their times (`expiries.rs`). Its head has the format 4, and ends with their summary.
+//!
 //! Pages are overwritten in place. A pointer includes the *page version*, so a reader detects any other version of the page. All pages
 //! of a collection belong to one *generation*, whose number is part of their keys (`keys.rs`).
 //!
@@ -23,6 +25,7 @@
 //! collector to delete those pages later.
 
 mod changes;
+mod expiries;
 mod flush;
 mod keys;
 mod named_cells;
@@ -40,6 +43,7 @@ use std::rc::Rc;
 use bytes::{Buf as _, Bytes};
 
 use self::changes::{Changes, ChangesBuilder};
+use self::expiries::ExpiryIndex;
 use self::flush::{Flush, NodeBounds, removes_a_quarter};
 pub use self::keys::{ANCHORS_PREFIX, Generation, PAGES_PREFIX, upload_key};
 use self::named_cells::{name_and_value, named_cell};
@@ -48,7 +52,8 @@ use self::scores::{score_and_member, scored_cell, sortable};
 use self::tree::Tree;
 use super::cells::{Cells, CellsBuilder, Malformed, to_u32};
 use super::element::Element;
-use crate::types::{Key, Value, ValueType};
+use super::field_times::summarize;
+use crate::types::{FieldTimes, Key, Value, ValueType};
 
 // The former name of `Generation`, kept because a release has exported it.
 #[doc(hidden)]
@@ -68,6 +73,8 @@ const REWRITTEN_BYTES_MAX: usize = 16 * 1024;
 const HEAD_CHANGES_BYTES_MAX: usize = 8 * 1024;
 /// The most removed cells that a head buffers. Consecutive removals count as one change, and only a flush frees their space.
 const HEAD_REMOVED_MAX: usize = 256;
+/// A scan returns what it has once it has passed so many expired fields.
+const SCANNED_HIDDEN_MAX: usize = 1_024;
 
 /// An open collection. Changes return a modified copy.
 #[derive(Debug, Clone)]
@@ -83,6 +90,16 @@ pub struct Paged {
     by_name: Option<Tree>,
     /// For a stream: its first cell.
     stream_header: Option<Bytes>,
+    /// For a hash in which fields have been given times.
+    expiries: Option<ExpiryIndex>,
+}
+
+/// What a head has after the tops of its trees.
+#[derive(Clone, Copy)]
+enum HeadEnd<'a> {
+    Nothing,
+    StreamHeader(&'a [u8]),
+    FieldTimes(FieldTimes),
 }
 
 /// The rows to write together with a head, in the same transaction.
@@ -113,7 +130,11 @@ impl Paged {
     /// Decodes a head. Pages are read from `source` later, as they are needed.
     pub(super) fn open(kind: ValueType, head: Bytes, source: &Rc<dyn PageSource>) -> Result<Self, Malformed> {
         let damaged = Malformed("its head is damaged");
-        let Some([FORMAT, numbers @ ..]) = head.first_chunk::<HEAD_PREFIX_BYTES>() else { return Err(damaged) };
+        let Some([format @ (FORMAT | Value::EXPIRING_PAGED_FORMAT), numbers @ ..]) =
+            head.first_chunk::<HEAD_PREFIX_BYTES>()
+        else {
+            return Err(damaged);
+        };
         let mut numbers = numbers.as_slice();
         let generation = Generation(numbers.get_u64());
         let next_page = numbers.get_u64();
@@ -126,7 +147,12 @@ impl Paged {
         // The first part is the main tree's top. The second is the top of a sorted set's tree by name, or a stream's header.
         let by_name = (kind == ValueType::SortedSet).then(|| tree(1)).transpose()?;
         let stream_header = (kind == ValueType::Stream).then(|| parts.get_shared(1));
-        Ok(Self { tree: tree(0)?, by_name, stream_header, next_page, rewritten_bytes, head })
+        let index = || {
+            let summary = FieldTimes::at_end_of(parts.get(2)).filter(|_| kind == ValueType::Hash);
+            Ok(ExpiryIndex::open(tree(1)?, summary.ok_or(damaged)?))
+        };
+        let expiries = (*format == Value::EXPIRING_PAGED_FORMAT).then(index).transpose()?;
+        Ok(Self { tree: tree(0)?, by_name, stream_header, expiries, next_page, rewritten_bytes, head })
     }
 
     pub(super) fn head(&self) -> &Bytes {
@@ -134,7 +160,7 @@ impl Paged {
     }
 
     pub(super) fn len(&self) -> usize {
-        usize::from(self.stream_header.is_some()) + self.tree.len()
+        (usize::from(self.stream_header.is_some()) + self.tree.len()).saturating_sub(self.hidden_count())
     }
 
     /// The approximate size of the elements, each counted once.
@@ -148,7 +174,19 @@ impl Paged {
     }
 
     fn trees(&self) -> impl Iterator<Item = &Tree> {
-        [&self.tree].into_iter().chain(&self.by_name)
+        [&self.tree].into_iter().chain(&self.by_name).chain(self.expiries.as_ref().map(|index| &index.tree))
+    }
+
+    fn has_new_tree(&self) -> bool {
+        self.expiries.as_ref().is_some_and(|index| index.is_new)
+    }
+
+    fn head_end(&self) -> HeadEnd<'_> {
+        match (&self.stream_header, &self.expiries) {
+            (Some(header), _) => HeadEnd::StreamHeader(header),
+            (None, Some(index)) => HeadEnd::FieldTimes(index.summary(self.tree.len())),
+            (None, None) => HeadEnd::Nothing,
+        }
     }
 
     fn with_tree(&self, tree: Tree) -> Self {
@@ -157,6 +195,7 @@ impl Paged {
             tree,
             by_name: self.by_name.clone(),
             stream_header: self.stream_header.clone(),
+            expiries: self.expiries.clone(),
             ..*self
         }
     }
@@ -165,7 +204,9 @@ impl Paged {
     pub(super) fn element(&self, kind: ValueType, index: usize) -> Element<'_> {
         match (&self.stream_header, index) {
             (Some(stream_header), 0) => Element::plain(stream_header),
-            (stream_header, _) => element_of(kind, self.tree.get(index - usize::from(stream_header.is_some()))),
+            (stream_header, _) => {
+                element_of(kind, self.tree.get(self.stored_index(index - usize::from(stream_header.is_some()))))
+            }
         }
     }
 
@@ -186,9 +227,13 @@ impl Paged {
         }
         let header_count = usize::from(self.stream_header.is_some());
         let tree_range = range.start.saturating_sub(header_count)..range.end.saturating_sub(header_count);
-        let mut flow = ControlFlow::Continue(());
+        let tree_range = self.stored_index(tree_range.start)..self.stored_index(tree_range.end).min(self.tree.len());
+        let (mut flow, mut indexes, hidden) = (ControlFlow::Continue(()), tree_range.clone(), self.hidden_indexes());
         self.tree.walk(tree_range, is_reverse, &mut |cell| {
-            flow = visit(element_of(kind, cell));
+            let index = if is_reverse { indexes.next_back() } else { indexes.next() };
+            if index.is_none_or(|index| hidden.binary_search(&index).is_err()) {
+                flow = visit(element_of(kind, cell));
+            }
             flow
         });
         if is_reverse
@@ -203,7 +248,15 @@ impl Paged {
     /// same checksum are still visited. Returns the next checksum.
     pub fn scan(&self, start: u32, mut visit: impl FnMut(Element<'_>) -> ControlFlow<()>) -> Option<u32> {
         let Some(by_name) = &self.by_name else {
-            return self.tree.scan(start, |cell| visit(element_of(ValueType::Hash, cell)));
+            let mut hidden_seen = 0;
+            return self.tree.scan(start, |cell| {
+                let element = element_of(ValueType::Hash, cell);
+                if !self.hides(element.name) {
+                    return visit(element);
+                }
+                hidden_seen += 1;
+                if hidden_seen < SCANNED_HIDDEN_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            });
         };
         by_name.scan(start, |cell| {
             let (name, score) = name_and_value(cell);
@@ -212,12 +265,15 @@ impl Paged {
     }
 
     pub(super) fn value_of(&self, name: &[u8]) -> Option<&[u8]> {
-        self.tree.value_of(name)
+        self.tree.value_of(name).filter(|_| !self.hides(name))
     }
 
-    /// A copy of a hash or a set with these values. A name without a value is removed.
+    /// A copy of a hash or a set with these values. A name without a value is removed. None of these fields expires any more.
     pub(super) fn with_entries<'a>(&self, entries: impl IntoIterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> Self {
-        self.with_tree(self.tree.with_entries(entries))
+        let Some(index) = &self.expiries else { return self.with_tree(self.tree.with_entries(entries)) };
+        let entries: BTreeMap<_, _> = entries.into_iter().collect();
+        let expiries = Some(index.with_times(entries.keys().map(|name| (*name, None))));
+        Self { expiries, ..self.with_tree(self.tree.with_entries(entries)) }
     }
 
     /// A copy of a list without the elements in the ranges `removed`, which are in order. `elements` are inserted where the last range
@@ -242,7 +298,7 @@ impl Paged {
         };
         // A buffer that grows to n times the size is also written n times as often, so this limit grows with the square of the factor.
         let rewritten_bytes_max = limit_factor * limit_factor * REWRITTEN_BYTES_MAX * self.trees().count();
-        self.rewritten_bytes > rewritten_bytes_max || self.trees().any(is_full)
+        self.rewritten_bytes > rewritten_bytes_max || self.has_new_tree() || self.trees().any(is_full)
     }
 
     /// Encodes the head with its buffered changes, and leaves the pages as they are.
@@ -264,7 +320,7 @@ impl Paged {
             self.next_page,
             rewritten_bytes,
             self.trees().map(encode_top),
-            self.stream_header.as_deref(),
+            self.head_end(),
         )
     }
 
@@ -275,17 +331,18 @@ impl Paged {
 
     fn flushed_within(&self, bounds: NodeBounds, kind: ValueType, page_version: u64) -> (Bytes, PageWrites) {
         let flush = begin_flush(kind, self.tree.generation, &*self.tree.source, bounds, page_version, self.next_page);
-        finish_flush(
-            flush,
-            self.trees().map(|tree| (Some(&tree.top), &tree.top.changes)),
-            self.stream_header.as_deref(),
-        )
+        // Only the second tree can be new.
+        let has_root = [true, !self.has_new_tree()];
+        let trees =
+            self.trees().zip(has_root).map(|(tree, has_root)| (has_root.then_some(&tree.top), &tree.top.changes));
+        finish_flush(flush, trees, self.head_end())
     }
 
-    /// The head and the pages of a new generation that holds these elements.
+    /// The head and the pages of a new generation that holds these elements. `times` has one for each field of a hash in which any expires.
     pub(super) fn create<'a>(
         kind: ValueType,
         elements: &(impl Iterator<Item = Element<'a>> + Clone),
+        times: Option<Vec<Option<i64>>>,
         generation: Generation,
         page_version: u64,
     ) -> (Bytes, PageWrites) {
@@ -295,7 +352,7 @@ impl Paged {
             Changes::of(cells.iter().map(Vec::as_slice))
         };
         // The cells of each tree, as insertions into an empty one. A stream's first element is its header, which stays in the head.
-        let trees = match kind {
+        let mut trees = match kind {
             ValueType::SortedSet => vec![
                 sorted(|member| scored_cell(member.score, member.name)),
                 sorted(|member| named_cell(member.name, &sortable(member.score))),
@@ -304,9 +361,17 @@ impl Paged {
             ValueType::List | ValueType::String => vec![Changes::of(elements.clone().map(|element| element.name))],
             ValueType::Stream => vec![Changes::of(elements.clone().skip(1).map(|cell| cell.name))],
         };
-        let stream_header = elements.clone().next().filter(|_| kind == ValueType::Stream).map(|cell| cell.name);
+        let stream_header = elements.clone().next().filter(|_| kind == ValueType::Stream);
+        let mut end = stream_header.map_or(HeadEnd::Nothing, |cell| HeadEnd::StreamHeader(cell.name));
+        if let Some(times) = times {
+            let timed = elements.clone().zip(&times).filter_map(|(field, time)| Some((field.name, (*time)?)));
+            let mut cells: Vec<_> = timed.flat_map(|(name, time)| expiries::cells_of(name, time)).collect();
+            cells.sort_unstable();
+            trees.push(Changes::of(cells.iter().map(Vec::as_slice)));
+            end = HeadEnd::FieldTimes(summarize(times.iter().map(|time| time.unwrap_or(FieldTimes::NEVER)).collect()));
+        }
         let flush = begin_flush(kind, generation, &NoPages, BOUNDS, page_version, ROOT_PAGES.len() as u64);
-        finish_flush(flush, trees.iter().map(|cells| (None, cells)), stream_header)
+        finish_flush(flush, trees.iter().map(|cells| (None, cells)), end)
     }
 }
 
@@ -355,7 +420,7 @@ fn begin_flush(
 fn finish_flush<'a>(
     mut flush: Flush<'_>,
     trees: impl Iterator<Item = (Option<&'a TreeNode>, &'a Changes)>,
-    stream_header: Option<&[u8]>,
+    end: HeadEnd<'_>,
 ) -> (Bytes, PageWrites) {
     let tops: Vec<_> =
         trees.zip(ROOT_PAGES).map(|((top, changes), root)| flush.flush_tree(root, top, changes)).collect();
@@ -370,10 +435,7 @@ fn finish_flush<'a>(
     });
     let rows = written.chain(freed).chain(markers).collect();
     let rewritten_bytes = 0;
-    (
-        encode_head(generation, next_page, rewritten_bytes, tops.into_iter(), stream_header),
-        PageWrites { life: generation, rows },
-    )
+    (encode_head(generation, next_page, rewritten_bytes, tops.into_iter(), end), PageWrites { life: generation, rows })
 }
 
 /// Encodes a head, in the layout at the top of this file.
@@ -382,15 +444,18 @@ fn encode_head(
     next_page: u64,
     rewritten_bytes: usize,
     tops: impl Iterator<Item = Vec<u8>>,
-    stream_header: Option<&[u8]>,
+    end: HeadEnd<'_>,
 ) -> Bytes {
+    let format = if matches!(end, HeadEnd::FieldTimes(_)) { Value::EXPIRING_PAGED_FORMAT } else { FORMAT };
     let mut head =
-        [&[FORMAT][..], &generation.0.to_be_bytes(), &next_page.to_be_bytes(), &to_u32(rewritten_bytes).to_be_bytes()]
+        [&[format][..], &generation.0.to_be_bytes(), &next_page.to_be_bytes(), &to_u32(rewritten_bytes).to_be_bytes()]
             .concat();
     let mut parts = CellsBuilder::default();
     tops.for_each(|top| parts.push(&top));
-    if let Some(stream_header) = stream_header {
-        parts.push(stream_header);
+    match end {
+        HeadEnd::Nothing => {}
+        HeadEnd::StreamHeader(header) => parts.push(header),
+        HeadEnd::FieldTimes(summary) => parts.push(&summary.encode().collect::<Vec<_>>()),
     }
     parts.write(&mut head);
     head.into()

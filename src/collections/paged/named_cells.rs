@@ -24,7 +24,7 @@ pub(super) fn name_and_value(cell: &[u8]) -> (&[u8], &[u8]) {
 
 impl Tree {
     /// The index at which the cell that begins with `start` is or would be inserted, and the rest of that cell if it exists.
-    fn seek(&self, start: &[u8]) -> (usize, Option<&[u8]>) {
+    pub(super) fn seek(&self, start: &[u8]) -> (usize, Option<&[u8]>) {
         let index = self.rank(start);
         (index, self.get(index).strip_prefix(start))
     }

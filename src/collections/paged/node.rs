@@ -94,6 +94,13 @@ impl TreeNode {
         Some(Self { height, changes, parts, loaded: (0..child_count).map(|_| OnceCell::new()).collect() })
     }
 
+    /// The top of a tree that has no page yet. Its child is known to be missing, so no read asks for it.
+    pub(super) fn top_without_root() -> Self {
+        let mut encoded = Vec::new();
+        Self::encode(1, &Changes::default(), &[TreeChild::default()], &mut encoded);
+        Self { loaded: [OnceCell::from(None)].into(), ..Self::decode(&encoded.into()).unwrap_or_default() }
+    }
+
     pub(super) fn child_count(&self) -> usize {
         self.loaded.len()
     }

@@ -7,7 +7,6 @@
 use std::ops::Range;
 
 use super::Paged;
-use super::changes::ChangesBuilder;
 
 const SIGN: u64 = 1 << 63;
 
@@ -55,21 +54,9 @@ impl Paged {
                 cells.extend(new.map(|new| (scored_cell(new, member), true)));
             }
         }
-        cells.sort_unstable();
-        let mut changes = ChangesBuilder::default();
-        for (cell, is_inserted) in cells {
-            // `changes` is built from left to right.
-            let rank = self.tree.rank(&cell);
-            if is_inserted {
-                changes.keep_to(rank);
-                changes.push(&cell);
-            } else {
-                changes.remove(rank..rank + 1);
-            }
-        }
         let entries_by_name = scores.iter().map(|&(member, score)| (member, score.map(sortable)));
         let by_name = self.by_name.as_ref().map(|by_name| by_name.with_entries(entries_by_name));
-        Self { by_name, ..self.with_tree(self.tree.changed(&changes.finish())) }
+        Self { by_name, ..self.with_tree(self.tree.with_sorted_cells(cells)) }
     }
 
     /// A copy without the members at these ranks.

@@ -7,12 +7,14 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
+use outrigger_protocol::store::field_expiry::{value_at, with_key_expiry};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::collections::stream::{ConsumerGroup, PendingEntry, Stream, StreamConsumer, StreamId};
 use crate::collections::{Collection, EncodeOptions, Hash, List, RawCollection, Set, SortedSet};
+use crate::types::Expiry;
 
 const TINY: NodeBounds = NodeBounds { leaf_bytes_max: 96, changes_bytes_max: 120, children_max: 4 };
 /// The generation of the collections in `compare_with_flat`: the number that is part of the keys of all their pages.
@@ -112,10 +114,12 @@ fn store_as_tree<C: Collection>(pages: &Rc<MemoryPageStore>, paged: &C, flat: &C
         RawCollection::Flat(_) => {
             pages.rows.take();
             let elements = (0..flat.len()).map(|index| flat.element(index));
-            let (head, writes) = Paged::create(C::KIND, &elements, GENERATION, random.random());
+            let hash = Hash::of(flat.form().clone());
+            let times = hash.may_have_expiries().then(|| hash.names().map(|name| hash.expiry(name)).collect());
+            let (head, writes) = Paged::create(C::KIND, &elements, times, GENERATION, random.random());
             pages.apply_and_open(head, Some(writes))
         }
-        RawCollection::Paged(paged) if random.random_bool(0.5) => {
+        RawCollection::Paged(paged) if random.random_bool(0.5) && !paged.has_new_tree() => {
             let is_new_write = true;
             pages.apply_and_open(paged.to_head(is_new_write), None)
         }
@@ -372,4 +376,91 @@ fn a_page_of_another_version_counts_as_missing_and_corrupt_pages_cause_no_panic(
         let page_version = 1;
         paged_of(&changed).flushed_within(BOUNDS, ValueType::Hash, page_version);
     }
+}
+
+/// A stored hash after the time `now`, as a round leaves it.
+fn hash_at(hash: &Hash, now: i64, pages: &Rc<MemoryPageStore>) -> Hash {
+    let stored = with_key_expiry(Value::from(hash.bytes().clone()).with_type(ValueType::Hash), None);
+    let left = value_at(stored, Expiry::at_millis(now).0).filter(|_| !hash.is_empty());
+    left.map_or_else(Hash::default, |left| pages.apply_and_open(left.into_bytes(), None))
+}
+
+type TimedFields = BTreeMap<Vec<u8>, (Vec<u8>, Option<i64>)>;
+
+fn timed_fields(hash: &Hash) -> TimedFields {
+    hash.pairs().map(|(name, value)| (name.to_vec(), (value.to_vec(), hash.expiry(name)))).collect()
+}
+
+#[test]
+fn fields_expire_in_both_forms_as_in_a_map() {
+    for seed in 0..3 {
+        let (pages, mut random) = (Rc::new(MemoryPageStore::default()), StdRng::seed_from_u64(seed));
+        let (mut flat, mut paged, mut model, mut hidden_max) =
+            (Hash::default(), Hash::default(), TimedFields::new(), 0);
+        for now in 0..300 {
+            let (context, names, value) =
+                (format!("seed {seed}, time {now}"), random_names(&mut random), now.to_string().into_bytes());
+            let (kind, time) =
+                (random.random_range(0..10), random.random_bool(0.8).then(|| now + random.random_range(1..60)));
+            for name in &names {
+                let old_time = model.get(name).and_then(|(_, time)| *time);
+                match kind {
+                    0 => drop(model.remove(name)),
+                    1 => drop(model.insert(name.clone(), (value.clone(), old_time))),
+                    2 | 3 => model.get_mut(name).into_iter().for_each(|field| field.1 = time),
+                    4 => drop(model.insert(name.clone(), (value.clone(), None))),
+                    _ => drop(model.insert(name.clone(), (value.clone(), time))),
+                }
+            }
+            let change = |hash: &Hash| {
+                let pairs = names.iter().map(|name| (name.as_slice(), value.as_slice()));
+                let times = pairs.clone().map(|(name, _)| (name, time));
+                match kind {
+                    0 => hash.without(pairs.map(|(name, _)| name)),
+                    1 => hash.with_keeping_expiry(pairs),
+                    2 | 3 => hash.with_expiries(times.filter(|(name, _)| hash.get(name).is_some())),
+                    4 => hash.with(pairs),
+                    _ => hash.with(pairs).with_expiries(times),
+                }
+            };
+            (flat, paged) = (change(&flat), change(&paged).purged(1, usize::MAX));
+            assert!(flat.is_empty() || crate::collections::check(ValueType::Hash, flat.bytes()).is_ok(), "{context}");
+            paged = store_as_tree(&pages, &paged, &flat, &mut random);
+            (flat, paged) = (hash_at(&flat, now + 1, &pages), hash_at(&paged, now + 1, &pages));
+            model.retain(|_, (_, time)| time.is_none_or(|time| time > now + 1));
+            assert_eq!((flat.len(), paged.len()), (model.len(), model.len()), "{context}");
+            if now % 6 == 0 && !model.is_empty() {
+                let whole = Hash::of(paged.form().flattened(ValueType::Hash, usize::MAX).unwrap());
+                [&flat, &paged, &whole].into_iter().for_each(|hash| assert_eq!(timed_fields(hash), model, "{context}"));
+                assert_same_elements(&flat, &paged, &context);
+                assert!(pages.has_no_leaked_pages(), "{context}");
+                let mut scanned = 0;
+                paged_of(&paged).scan(0, |_| {
+                    scanned += 1;
+                    ControlFlow::Continue(())
+                });
+                assert_eq!(scanned, model.len(), "{context}");
+                hidden_max = hidden_max.max(paged_of(&paged).hidden_count());
+            }
+        }
+        assert!(pages.missed.get() == 0 && hidden_max > 20, "seed {seed}: at most {hidden_max} fields were hidden");
+    }
+}
+
+#[test]
+fn purging_reads_pages_by_the_number_of_expired_fields() {
+    let pages_read = |fields: usize| {
+        let (pages, mut random) = (Rc::new(MemoryPageStore::default()), StdRng::seed_from_u64(0));
+        let names: Vec<_> = (0..fields).map(|number| format!("field {number:020}").into_bytes()).collect();
+        let times = (0..).zip(&names).map(|(time, name)| (name.as_slice(), Some(time)));
+        let hash =
+            Hash::default().with(names.iter().map(|name| (name.as_slice(), name.as_slice()))).with_expiries(times);
+        let hash = hash_at(&pages.save(&hash, &mut random), 9, &pages);
+        pages.read.set(0);
+        let purged = pages.save(&hash.purged(usize::MAX, usize::MAX), &mut random);
+        assert_eq!(paged_of(&purged).tree.len(), fields - 10);
+        pages.read.get()
+    };
+    let (small, large) = (pages_read(3_000), pages_read(30_000));
+    assert!(large < 2 * small && large < 80, "{small} and {large} pages were read");
 }

@@ -8,7 +8,7 @@ use std::fmt;
 use std::ops::{ControlFlow, Range};
 use std::rc::Rc;
 
-use super::changes::{CellRun, Changes};
+use super::changes::{CellRun, Changes, ChangesBuilder};
 use super::keys::Generation;
 use super::node::{PageRef, PageSource, TreeNode};
 use crate::collections::cells::partition;
@@ -58,6 +58,11 @@ impl Tree {
         Self { generation, source, len: top.changes.len_after(top.root_pointer().cell_count), top }
     }
 
+    /// A further tree of the same collection, without cells. It has no root page until it is flushed.
+    pub(super) fn empty_sibling(&self) -> Self {
+        Self::new(self.generation, Rc::clone(&self.source), TreeNode::top_without_root())
+    }
+
     pub(in crate::collections) fn len(&self) -> usize {
         self.len
     }
@@ -67,6 +72,23 @@ impl Tree {
         let mut top = self.top.clone();
         top.changes = top.changes.followed_by(changes);
         Self::new(self.generation, Rc::clone(&self.source), top)
+    }
+
+    /// A copy of a sorted tree. Each cell comes with whether it is inserted or removed.
+    pub(super) fn with_sorted_cells(&self, mut cells: Vec<(Vec<u8>, bool)>) -> Self {
+        cells.sort_unstable();
+        let mut changes = ChangesBuilder::default();
+        for (cell, is_inserted) in cells {
+            // `changes` is built from left to right.
+            let rank = self.rank(&cell);
+            if is_inserted {
+                changes.keep_to(rank);
+                changes.push(&cell);
+            } else {
+                changes.remove(rank..rank + 1);
+            }
+        }
+        self.changed(&changes.finish())
     }
 
     /// Reads a child's page. `is_pinned` tells the source that the page stays in memory with the collection.

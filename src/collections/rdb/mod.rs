@@ -1,7 +1,7 @@
 //! Values in RDB, Redis' serialization format, for `DUMP` and `RESTORE`: one byte for the type (`type_byte` in the code), followed by the
 //! object.
 //!
-//! This module writes the plain encodings, which Redis 4 and later read, and writes streams as Redis 7.2 does. `file/` reads those, and also
+//! This module writes the plain encodings, which Redis 4 and later read, streams as Redis 7.2 does, and fields that expire as 7.4 does. `file/` reads those, and also
 //! the packed encodings of Redis 2.6 to 8 and Valkey 9.
 //!
 //! Ziplists, listpacks and intsets are those *packed* encodings: many elements in one string (`packed.rs`). `RawCollection::Flat` is
@@ -19,7 +19,7 @@ use self::output::{write_number, write_string};
 use self::stream::STREAM_LISTPACKS_3;
 use super::cells::Cells;
 use super::stream::Stream;
-use super::{RawCollection, SortedSet};
+use super::{Collection as _, FIELD_EXPIRY_MILLIS_MAX, Hash, RawCollection, SortedSet};
 use crate::types::ValueType;
 
 // RDB's type bytes. `ZSET` is a sorted set with binary scores, and `ZSET_TEXT` one with scores as text. `EXPIRING` hashes have fields with
@@ -55,7 +55,7 @@ pub enum Unreadable {
     Malformed,
     /// An unsupported type, such as a module's.
     OtherType,
-    /// A hash whose fields have times to live.
+    /// Not returned any more: a hash whose fields have times to live can be read.
     ExpiringFields,
     /// The name of a stream's group or consumer is too long.
     LongName,
@@ -69,6 +69,10 @@ pub enum Unreadable {
 pub fn write(kind: impl Into<ValueType>, bytes: &Bytes) -> Vec<u8> {
     let kind: ValueType = kind.into();
     let mut out = Vec::with_capacity(bytes.len() + 16);
+    if kind == ValueType::Hash {
+        write_hash(&Hash::flat(bytes), &mut out);
+        return out;
+    }
     out.push(match kind {
         ValueType::String => STRING,
         ValueType::Hash => HASH,
@@ -96,6 +100,23 @@ pub fn write(kind: impl Into<ValueType>, bytes: &Bytes) -> Vec<u8> {
         cells.iter().for_each(|cell| write_string(cell, &mut out));
     }
     out
+}
+
+/// A hash with fields that expire is written as Redis 7.4 does: the earliest time, and before each field its own, counted from just
+/// before that. A field that does not expire has 0.
+fn write_hash(hash: &Hash, out: &mut Vec<u8>) {
+    let expiry = |name| Some(hash.expiry(name)?.clamp(1, FIELD_EXPIRY_MILLIS_MAX));
+    let earliest = hash.names().filter_map(expiry).min();
+    out.push(if earliest.is_some() { HASH_EXPIRING } else { HASH });
+    out.extend(earliest.into_iter().flat_map(i64::to_le_bytes));
+    write_number(hash.len() as u64, out);
+    for (name, value) in hash.pairs() {
+        if let Some(earliest) = earliest {
+            write_number(expiry(name).map_or(0, |time| time.abs_diff(earliest) + 1), out);
+        }
+        write_string(name, out);
+        write_string(value, out);
+    }
 }
 
 /// Whether the object is a stream in a form that can be read.

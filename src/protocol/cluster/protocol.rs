@@ -28,6 +28,8 @@ impl ProtocolLevel {
     pub const MANY_KEYS: Self = Self(14);
     /// Flushes in the configuration.
     pub const FLUSHES: Self = Self(14);
+    /// Hashes whose fields expire.
+    pub const FIELD_EXPIRY: Self = Self(14);
     /// The newest level that this build knows. A new level must be above every version that a release speaks, or older builds would seem to know it.
     pub const NEWEST: Self = Self::MANY_KEYS;
 

@@ -1,6 +1,7 @@
 //! What a mutation is, and what is known of a row. The files that hold rows are in the crate `outrigger`.
 
 pub mod digest;
+pub mod field_expiry;
 mod frame;
 pub mod old_rows;
 mod op;

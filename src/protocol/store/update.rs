@@ -9,6 +9,7 @@
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
+use super::field_expiry::{FIELDS_EXPIRED, expire_fields, key_expiry, value_at, with_key_expiry};
 pub use super::op::Op;
 use crate::messagepack::at_most;
 use crate::types::{Ballot, Expiry, KeyspaceEvents, Value};
@@ -25,6 +26,14 @@ pub struct Row {
     /// Its version.
     #[serde(rename = "u")]
     pub upd: Ballot,
+}
+
+impl Row {
+    /// What a local read shows of the row at `time`, in nanoseconds. The version stays, since nothing is written.
+    #[must_use]
+    pub fn at(self, time: i64) -> Option<Self> {
+        Some(Self { value: value_at(self.value, time)?, upd: self.upd })
+    }
 }
 
 /// What must hold of the row before for a change to be made.
@@ -110,7 +119,7 @@ impl Condition {
             Self::ValueIsNot(value) => {
                 row.is_none_or(|row| !row.value.is_collection() && row.value.as_bytes() != value.as_bytes())
             }
-            Self::Expires(expiry) => row.is_some_and(|row| expiry.matches(row.value.expires())),
+            Self::Expires(expiry) => row.is_some_and(|row| expiry.matches(key_expiry(&row.value))),
             Self::Below(upd) => last_version < *upd,
         }
     }
@@ -320,6 +329,9 @@ impl Update {
     /// Evaluates the update on the row `before`, in the round of `ballot`. `last_version` is that of the key's last change, even a
     /// deletion. No value grows beyond `value_bytes_max`. A value that has expired by the time of `ballot` counts as absent (rule 15 of
     /// docs/protocol.md).
+    ///
+    /// So do the expired fields of a hash. The condition is judged by the version that the hash had, or a key whose fields expire all the
+    /// time could never be written. If the update writes nothing, its round writes the hash, and the outcome has that version.
     #[must_use]
     pub fn evaluate(
         &self,
@@ -329,13 +341,34 @@ impl Update {
         value_bytes_max: usize,
     ) -> Outcome {
         let before = before.filter(|row| !row.value.has_expired(ballot.nanos()));
+        let Some(left) = before.as_ref().and_then(|row| expire_fields(&row.value, ballot.nanos())) else {
+            return self.evaluate_unexpired(before, last_version, ballot, value_bytes_max);
+        };
+        let have_fields_expired = left.keyspace_events().contains(FIELDS_EXPIRED);
+        let before = before.map(|row| Row { value: left, ..row });
+        let mut outcome = self.evaluate_unexpired(before, last_version, ballot, value_bytes_max);
+        if outcome.verdict != Verdict::Written {
+            outcome.before.iter_mut().chain(&mut outcome.after).for_each(|row| row.upd = ballot);
+        } else if let Some(Row { value, .. }) = outcome.after.as_mut().filter(|_| have_fields_expired) {
+            *value = value.clone().with_keyspace_events(value.keyspace_events().with(FIELDS_EXPIRED));
+        }
+        outcome
+    }
+
+    fn evaluate_unexpired(
+        &self,
+        before: Option<Row>,
+        last_version: Ballot,
+        ballot: Ballot,
+        value_bytes_max: usize,
+    ) -> Outcome {
         let unwritten = |verdict, before: Option<Row>| Outcome { verdict, after: before.clone(), before };
         if !self.condition.holds(before.as_ref(), last_version) {
             return unwritten(Verdict::ConditionFailed, before);
         }
         let new_version = self.version(ballot);
         let current = before.as_ref().map_or(&[][..], |row| row.value.as_bytes());
-        let expires = before.as_ref().and_then(|row| row.value.expires());
+        let expires = before.as_ref().and_then(|row| key_expiry(&row.value));
         let value = match &self.change {
             Change::Read => return unwritten(Verdict::Unchanged, before),
             // Deleting an absent key writes nothing. Only a local write leaves a tombstone even then, since an older one may yet arrive.
@@ -344,13 +377,13 @@ impl Update {
             }
             Change::Del => return Outcome { verdict: Verdict::Written, before, after: None },
             Change::Put(value) => Ok(value.clone()),
-            Change::PutKeepingExpiry(value) => Ok(value.clone().expiring(expires)),
+            Change::PutKeepingExpiry(value) => Ok(with_key_expiry(value.clone(), expires)),
             Change::Expire(to) => match &before {
                 Some(row) if *to != expires => {
                     // The value carries the name of the Redis keyspace event that this change causes.
                     let event = if to.is_some() { "expire" } else { "persist" };
                     let events = events_of_version(row, new_version).with(event);
-                    Ok(row.value.clone().expiring(*to).with_keyspace_events(events))
+                    Ok(with_key_expiry(row.value.clone(), *to).with_keyspace_events(events))
                 }
                 _ => return unwritten(Verdict::Unchanged, before),
             },

@@ -22,6 +22,7 @@ use crate::disk::{self, Disk, File, Kind};
 use crate::store::config::StoreConfig;
 use crate::store::directory::files;
 use crate::store::memory::overlay::Visibility;
+use crate::store::sqlite::expiring_hashes;
 use crate::store::sqlite::queries::{self, KeyRange, Snapshot};
 use crate::store::sqlite::schema;
 use crate::store::sqlite::upserts::apply_overlay;
@@ -222,6 +223,7 @@ pub(super) fn convert_expiry_to_dates(copy: &Connection, clock_offset: ClockOffs
     if clock_offset != ClockOffset::NONE {
         // A difference that overflows is a real number, which the cast brings back into range.
         copy.execute("UPDATE outrigger_expiry SET expires = CAST(expires - ?1 AS INTEGER)", [clock_offset.nanos()])?;
+        expiring_hashes::convert_to_dates(copy, clock_offset)?;
         schema::drop_digest(copy)?;
     }
     Ok(())

@@ -24,14 +24,15 @@ use crate::store::directory::disk_budget::{DiskBudget, FreeSpace};
 use crate::store::directory::expected_files::ExpectedFiles;
 use crate::store::directory::files;
 use crate::store::feed::Feed;
+use crate::store::field_expiry::next_expiry;
 use crate::store::memory::backlog::ApplyBacklog;
 use crate::store::memory::cache::RowCache;
 use crate::store::memory::change_log::ChangeLog;
 use crate::store::memory::summaries::Summaries;
 use crate::store::sqlite::read_latency::ReadLatency;
-use crate::store::update::Op;
+use crate::store::update::{Op, Row};
 use crate::telemetry;
-use crate::types::{Ballot, Expiry, Key, Org, ShardId, Value};
+use crate::types::{Ballot, Expiry, Key, Org, ShardId};
 
 /// Frames waiting for their shard files above which the store is overloaded.
 pub const APPLY_BACKLOG_FRAMES_MAX: u64 = 196_608;
@@ -221,8 +222,8 @@ impl StoreContext {
         self.flush_versions.lock().get(shard).copied().unwrap_or_default()
     }
 
-    pub(super) fn has_expired(&self, value: &Value) -> bool {
-        value.expires().is_some_and(|expires| expires.is_past(self.time()))
+    pub(super) fn unexpired(&self, row: Row) -> Option<Row> {
+        if next_expiry(&row.value).is_none() { Some(row) } else { row.at(self.time()) }
     }
 }
 

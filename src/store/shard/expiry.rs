@@ -13,12 +13,12 @@ use super::Shard;
 use super::context::RECHECK_NANOS;
 use crate::store::Error;
 use crate::store::memory::overlay::Visibility;
-use crate::store::sqlite::queries;
 pub use crate::store::sqlite::queries::Expired;
 pub(crate) use crate::store::sqlite::queries::ExpiryOrder;
+use crate::store::sqlite::{expiring_hashes, queries};
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Condition, Op};
-use crate::types::{Ballot, Expiry, Key};
+use crate::types::{Ballot, Expiry, FieldTimes, Key};
 
 /// A no-op write on these keys, whose round deletes the expired ones.
 ///
@@ -30,13 +30,21 @@ pub(crate) fn no_op_write(keys: Vec<Key>) -> Transaction {
     Transaction { when, then, ..Transaction::default() }
 }
 
+/// What a scan has found.
+#[derive(Default)]
+pub(crate) struct ExpiryScan {
+    pub(crate) values: Vec<Expired>,
+    /// The hashes that store fields which have expired.
+    pub(crate) hashes: Vec<Key>,
+}
+
 impl Shard {
     /// The values that have expired and are still stored, `limit` at most, the first to expire first. Blocking.
     pub fn expired(&self, limit: usize) -> Result<Vec<Expired>, Error> {
-        self.expired_in_order(ExpiryOrder::EarliestFirst, limit)
+        self.expired_in_order(ExpiryOrder::EarliestFirst, limit).map(|scan| scan.values)
     }
 
-    pub(crate) fn expired_in_order(&self, order: ExpiryOrder, limit: usize) -> Result<Vec<Expired>, Error> {
+    pub(crate) fn expired_in_order(&self, order: ExpiryOrder, limit: usize) -> Result<ExpiryScan, Error> {
         let context = self.check_usable()?;
         let time = context.time();
         // Values that are committed from here on register their expiry again.
@@ -79,32 +87,42 @@ impl Shard {
 
     /// What has expired by `time`, and when to check next. It does not wait for the appliers, which may be busy with other
     /// shards.
-    fn expired_at(&self, time: i64, order: ExpiryOrder, limit: usize) -> Result<(Vec<Expired>, Option<Expiry>), Error> {
+    fn expired_at(&self, time: i64, order: ExpiryOrder, limit: usize) -> Result<(ExpiryScan, Option<Expiry>), Error> {
         if !self.has_unsynced_snapshot() {
             self.restore_expiry_index()?;
         }
         if self.lacks_expiry_index() {
-            return Ok((Vec::new(), Some(recheck_time(time))));
+            return Ok((ExpiryScan::default(), Some(recheck_time(time))));
         }
         // Read the overlay first: a frame that leaves it meanwhile is in the file by then.
         let waiting = self.state.overlay.copy_committed_in_steps();
         // Whether the file has an expired row that a waiting frame replaces.
         let mut has_expired_row = false;
-        let is_unchanged = |key: &str| {
+        let mut is_unchanged = |key: &str| {
             let is_changed = waiting.binary_search_by(|(changed, _)| changed.as_str().cmp(key)).is_ok();
             has_expired_row |= is_changed;
             !is_changed
         };
-        let (mut expired, mut next) = self.query("looking for expired values in", |conn| {
+        let (mut expired, mut hashes, mut next) = self.query("looking for expired values in", |conn| {
+            let later = time.saturating_add(1);
             Ok((
-                queries::expired(conn, time, order, limit, is_unchanged)?,
-                queries::first_expiry_from(conn, time.saturating_add(1))?,
+                queries::expired(conn, time, order, limit, &mut is_unchanged)?,
+                expiring_hashes::due(conn, time, limit, &mut is_unchanged)?,
+                queries::first_expiry_from(conn, later)?
+                    .into_iter()
+                    .chain(expiring_hashes::first_from(conn, later)?)
+                    .min(),
             ))
         })?;
         // Moves the next check forward to `then`, if that is earlier.
         let mut check_by = |then: Expiry| next = Some(next.map_or(then, |next| next.min(then)));
         for (key, pending) in waiting {
             let Some(value) = pending.op.value() else { continue };
+            match FieldTimes::of(value).and_then(FieldTimes::first_expiry) {
+                Some(expires) if expires.is_past(time) => hashes.push(key.clone()),
+                Some(expires) => check_by(expires),
+                None => {}
+            }
             match value.expires() {
                 Some(expires) if expires.is_past(time) => {
                     expired.push(Expired { bytes: key.as_str().len() + value.as_bytes().len(), key, expires });
@@ -114,9 +132,9 @@ impl Shard {
             }
         }
         // At the limit there may be more, so the shard is due again at once.
-        if expired.len() >= limit {
+        if expired.len().max(hashes.len()) >= limit {
             check_by(Expiry(time));
-        } else if has_expired_row || !expired.is_empty() {
+        } else if has_expired_row || !expired.is_empty() || !hashes.is_empty() {
             // Check again later: another node may delete them, or no node can at the moment.
             check_by(recheck_time(time));
         }
@@ -125,7 +143,8 @@ impl Shard {
             expired.reverse();
         }
         expired.truncate(limit);
-        Ok((expired, next))
+        hashes.truncate(limit);
+        Ok((ExpiryScan { values: expired, hashes }, next))
     }
 }
 

@@ -16,6 +16,7 @@ use super::Shard;
 use super::recent_changes::CommitPosition;
 use crate::blocking;
 use crate::store::digest::{Digest, Sum};
+use crate::store::sqlite::expiring_hashes;
 use crate::store::sqlite::expiry_index;
 use crate::store::sqlite::readers::{PooledReader, Readers};
 use crate::store::sqlite::writer::{LeftoverWal, Writer};
@@ -92,7 +93,7 @@ impl ShardFile {
         // A missing index is built by its next scan, unless the snapshot has been resumed by then.
         let soon = || Expiry(shard.context().time_of_recheck());
         let due = if has_index { queries::first_expiry_from(conn, i64::MIN)? } else { Some(soon()) };
-        if let Some(earliest) = due {
+        if let Some(earliest) = due.into_iter().chain(expiring_hashes::first_from(conn, i64::MIN)?).min() {
             shard.context().expiries.record(shard.id(), earliest);
         }
         if queries::has_paged_collections(conn)? {

@@ -21,7 +21,7 @@ use crate::store::memory::key_filter::WrittenFile;
 use crate::store::memory::overlay::FrameBatch;
 use crate::store::sqlite::writer::{FileFault, Writer};
 use crate::store::{Error, Frame, is_flushed};
-use crate::types::{Ballot, Key, Value};
+use crate::types::{Ballot, FieldTimes, Key, Value};
 
 /// The most frames that are written together.
 pub const APPLY_BATCH_FRAMES_MAX: usize = 32_768;
@@ -86,6 +86,9 @@ impl Shard {
         for expires in frames.iter().filter_map(|frame| frame.op.value()?.expires()) {
             context.expiries.record(self.id(), expires);
             *state.last_ttl_commit.lock() = Some(context.clock.monotonic());
+        }
+        for expires in frames.iter().filter_map(|frame| FieldTimes::of(frame.op.value()?)?.first_expiry()) {
+            context.expiries.record(self.id(), expires);
         }
         // The frames may have replaced a large collection, whose pages then have to be garbage-collected.
         self.schedule_orphan_sweep();

@@ -90,7 +90,7 @@ impl Shard {
             return Err(Error::Unsettled);
         }
         let row = self.row(Visibility::Client, key)?.and_then(StoredRow::into_row);
-        Ok(row.filter(|row| !context.has_expired(&row.value)))
+        Ok(row.and_then(|row| context.unexpired(row)))
     }
 
     /// What [`Shard::read`] would return, if the row is in memory. Opens no file.
@@ -99,7 +99,7 @@ impl Shard {
         let refuse_file_read = |_| Err(Error::Closed);
         let stored = self.row_with(Visibility::Client, key, refuse_file_read).ok().flatten()?;
         let row = stored.into_row();
-        row.filter(|row| !context.has_expired(&row.value))
+        row.and_then(|row| context.unexpired(row))
     }
 
     /// Reads `key` as [`Shard::read`] does. If the disk is slow, the read runs on another thread, so that other tasks can
@@ -238,8 +238,8 @@ impl<'a> Reads<'a> {
             return Err(Error::Unsettled);
         }
         let row = self.shard.row_with(Visibility::Client, key, |file_version| self.read_file(file_version, key))?;
-        let visible = row.as_ref().and_then(|row| Some((row.op.value()?, row.upd)));
-        Ok(visit(visible.filter(|(value, _)| !self.shard.context().has_expired(value))))
+        let visible = row.and_then(StoredRow::into_row).and_then(|row| self.shard.context().unexpired(row));
+        Ok(visit(visible.as_ref().map(|row| (&row.value, row.upd))))
     }
 
     /// What [`Shard::committed_row`] would return at this moment, [after the shard's flush](Stored::after_flush).

@@ -65,6 +65,6 @@ impl Shard {
     /// What clients see of the key's local write, if it has one. Opens no file.
     pub(crate) fn read_local_write(&self, key: &Key) -> Option<Option<Row>> {
         let row = self.state.overlay.local_write(key)?.into_row();
-        Some(row.filter(|row| !self.context().has_expired(&row.value) && !is_flushed(row.upd, self.flush_version())))
+        Some(row.filter(|row| !is_flushed(row.upd, self.flush_version())).and_then(|row| self.context().unexpired(row)))
     }
 }

@@ -26,8 +26,10 @@ const FORMAT_STRINGS: i64 = 1;
 pub(crate) const FORMAT_COLLECTIONS: i64 = 2;
 /// The format of a file that has held internal keys, such as the pages of large collections.
 pub(crate) const FORMAT_PAGES: i64 = 3;
-/// The format of a file that has held a stream. A higher one is refused.
+/// The format of a file that has held a stream.
 pub(crate) const FORMAT_STREAMS: i64 = 4;
+/// The format of a file that has held a hash whose fields expire. A higher one is refused.
+pub(crate) const FORMAT_FIELD_EXPIRY: i64 = 5;
 /// The size to which a write-ahead log is truncated when it is reset, in bytes.
 const WAL_BYTES_KEPT: i64 = 4 * 1024 * 1024;
 /// Prepared statements that a connection keeps.
@@ -336,9 +338,10 @@ fn missing_tables(conn: &Connection) -> rusqlite::Result<Vec<&'static str>> {
 
 fn check_format(conn: &Connection, path: &Path) -> Result<(), Error> {
     let format = meta(conn, "format").map_err(Error::sqlite("reading the format of", path))?;
-    if format > FORMAT_STREAMS {
-        let why =
-            format!("format {format} is newer than this version's {FORMAT_STREAMS}; use the version that wrote it");
+    if format > FORMAT_FIELD_EXPIRY {
+        let why = format!(
+            "format {format} is newer than this version's {FORMAT_FIELD_EXPIRY}; use the version that wrote it"
+        );
         return Err(Error::UnusableFile { path: path.to_owned(), why });
     }
     Ok(())

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use rusqlite::Connection;
 
-use super::{queries, schema};
+use super::{expiring_hashes, queries, schema};
 use crate::store::StoredRow;
 use crate::store::digest::Sum;
 use crate::store::memory::overlay::{OverlayCopy, PendingFrame};
@@ -23,9 +23,9 @@ pub(crate) const UPSERT: &str = "INSERT INTO kv(key, value, upd) VALUES(?1, ?2, 
 /// Writes a tombstone.
 pub(crate) const INSERT_TOMBSTONE: &str = "INSERT OR REPLACE INTO tombstone(key, upd) VALUES(?1, ?2)";
 const EXPIRE: &str = "INSERT OR REPLACE INTO outrigger_expiry(key, upd, expires) VALUES(?1, ?2, ?3)";
-pub(crate) const DROP_EXPIRY: &str = "DELETE FROM outrigger_expiry WHERE key = ?1";
+const DROP_EXPIRY: &str = "DELETE FROM outrigger_expiry WHERE key = ?1";
 const SET_TYPE: &str = "INSERT OR REPLACE INTO outrigger_type(key, upd, type) VALUES(?1, ?2, ?3)";
-pub(crate) const DROP_TYPE: &str = "DELETE FROM outrigger_type WHERE key = ?1";
+const DROP_TYPE: &str = "DELETE FROM outrigger_type WHERE key = ?1";
 /// Records a ballot above the row's version (`upd`): a later round has chosen the same version again.
 pub(crate) const RAISE_BALLOT: &str = "INSERT OR REPLACE INTO outrigger_ballot(key, ballot) VALUES(?1, ?2)";
 
@@ -133,6 +133,7 @@ pub(crate) fn set_attributes(
         schema::raise_format(conn, schema::FORMAT_PAGES)?;
     }
     set_type(conn, key, to, from)?;
+    expiring_hashes::update(conn, key, to, from)?;
     set_expiry(conn, key, to, from)
 }
 

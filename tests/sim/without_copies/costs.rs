@@ -26,6 +26,7 @@ const READS: &str = "
     EVAL_RO {script} 1 {hash} {7}; EVALSHA_RO {sha} 1 {hash} {7}
     HEXISTS {hash} {7}; HGET {hash} {7}; HGETALL {hash}; HKEYS {hash}; HLEN {hash}; HMGET {hash} {7} {2000}; HRANDFIELD {hash} 9
     HSCAN {hash} 0; HSTRLEN {hash} {7}; HVALS {hash}
+    HTTL {hash} FIELDS 1 {7}; HPTTL {hash} FIELDS 1 {7}; HEXPIRETIME {hash} FIELDS 1 {7}; HPEXPIRETIME {hash} FIELDS 1 {7}
     LINDEX {list} 1500; LLEN {list}; LPOS {list} {2000}; LRANGE {list} 1500 1510
     SCARD {set}; SDIFF {set} {set}; SINTER {set} none; SINTERCARD 2 {set} {set}; SISMEMBER {set} {7}; SMEMBERS {set}
     SMISMEMBER {set} {7} {2000}; SRANDMEMBER {set} 9; SSCAN {set} 0; SUNION {set} none

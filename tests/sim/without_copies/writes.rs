@@ -24,6 +24,9 @@ const WRITES: &str = "
     EXPIRE {hash} 6000; PEXPIRE {hash} 7000000; EXPIREAT {hash} 4000000000; PEXPIREAT {hash} 4100000000000; PERSIST {hash}
     EVAL {script} 2 {new} {list}; EVALSHA {sha} 2 {new} {list}
     HSET {hash} {new} 1; HMSET {hash} {new} 1; HSETNX {hash} {new} 1; HINCRBY {hash} {7} 1; HINCRBYFLOAT {hash} {new} 0.5; HDEL {hash} {2000}
+    HSETEX {hash} EX 6000 FIELDS 1 {7} 1; HEXPIRE {hash} 7000 FIELDS 1 {7}; HPEXPIRE {hash} 8000000 FIELDS 1 {7}
+    HEXPIREAT {hash} 4000000000 FIELDS 1 {7}; HPEXPIREAT {hash} 4100000000000 FIELDS 1 {7}; HPERSIST {hash} FIELDS 1 {7}
+    HGETEX {hash} EX 6000 FIELDS 1 {7}; HGETDEL {hash} FIELDS 1 {7}
     LPUSH {list} a b c d e f; RPUSH {list} a b c d e f; LPUSHX {list} a; RPUSHX {list} a; LINSERT {list} BEFORE {7} a; LSET {list} 1 a
     LREM {list} 1 {2000}; LTRIM {list} 1 -1; LPOP {list}; RPOP {list}; LMPOP 1 {list} LEFT; LMOVE {list} {new} LEFT LEFT; RPOPLPUSH {list} {new}
     BLPOP {list} 1; BRPOP {list} 1; BLMPOP 1 1 {list} LEFT; BLMOVE {list} {new} LEFT LEFT 1; BRPOPLPUSH {list} {new} 1

@@ -90,8 +90,8 @@ impl Draw {
         }
         // No value may expire while the test runs, and no two at nearly the same time.
         for place in 2..words.len() {
-            let is_life =
-                is(&words[place - 1], "ex px") || place == 2 && is(&words[0], "setex psetex expire pexpire restore");
+            let is_life = is(&words[place - 1], "ex px")
+                || place == 2 && is(&words[0], "setex psetex expire pexpire hexpire hpexpire restore");
             if is_life && shown(&words[place]).parse::<u32>().is_ok_and(|life| life > 0) {
                 words[place] = self.text("life").into_bytes();
             }
@@ -168,6 +168,9 @@ fn agree(name: &[u8], want: &Answer, got: &Answer) -> bool {
             let second = if is(name, "ttl expiretime") { 1 } else { 1_000 };
             // Time passes between the two, and ours ends in 2262.
             (want - got).abs() < 60 * second || want > got && got > 6_000_000_000 * second
+        }
+        (b'*', b'*', ..) if is(name, "httl hpttl hexpiretime hpexpiretime") => {
+            want.head == got.head && want.items.iter().zip(&got.items).all(|(want, got)| agree(&name[1..], want, got))
         }
         // What these say depends on how a server keeps its keys. Dumps have a test of their own.
         (one, other, Some(0..), Some(0..)) if is(name, "dump object scan") => one == other,
@@ -259,6 +262,12 @@ async fn random_commands_on_strings_are_answered_as_redis_8_answers_them() {
 #[ignore = "needs redis-server 8.8"]
 async fn random_deletions_from_streams_are_answered_as_redis_8_answers_them() {
     compare_with_redis_8(&["streams.txt", "streams-8.txt"], 4..32).await;
+}
+
+#[tokio::test]
+#[ignore = "needs redis-server 8.8"]
+async fn random_commands_on_fields_that_expire_are_answered_as_redis_8_answers_them() {
+    compare_with_redis_8(&["fields-8.txt"], 1..6).await;
 }
 
 /// The rules of each of the `files` take the place of those before it, beginning with commands.txt.

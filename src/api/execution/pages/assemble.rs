@@ -23,6 +23,7 @@ use crate::api::execution::command::{Address, ClientGet, Consistency, Get};
 use crate::api::execution::service::Service;
 use crate::collections::paged::{PageSource, generation_of};
 use crate::collections::{self, RawCollection};
+use crate::store::field_expiry::{key_expiry, with_key_expiry};
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Row};
 use crate::store::{ReplacedRows, Shard};
@@ -93,7 +94,7 @@ impl Service {
             // If a page was missing, the result is meaningless.
             reader.check()?;
             let flat = flat.ok_or_else(|| ApiError::too_large_to_assemble(kind))?;
-            Ok(Value::from(flat.bytes().clone()).with_type(kind).expiring(head.expires()))
+            Ok(with_key_expiry(Value::from(flat.bytes().clone()).with_type(kind), key_expiry(&head)))
         };
         self.compute(&address.shard.org, deadline, work).await
     }

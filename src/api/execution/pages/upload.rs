@@ -35,12 +35,15 @@ use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::clock::nanos;
 use crate::collections::paged::{PageSource, upload_key};
 use crate::collections::{Malformed, RawCollection};
+use crate::store::field_expiry::{shifted, with_key_expiry};
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Expiry, Key, ShardId, Value, ValueType};
 
 /// How long an upload lasts after its latest chunk.
 const UPLOAD_IDLE_MAX: Duration = Duration::from_secs(10 * 60);
+/// The times of a hash's fields are stored so much later until its upload is finished. Otherwise they would change its length.
+const UPLOADED_FIELDS_DELAY_MILLIS: i64 = 1 << 50;
 
 /// An upload in progress.
 #[derive(Debug, Clone)]
@@ -90,6 +93,7 @@ impl Service {
     ) -> Result<usize, ApiError> {
         let (mut resources, deadline) =
             (self.resources_without_page_limit(&upload.shard), self.deadline(self.config().timeout_max));
+        let chunk = shifted(chunk.clone(), UPLOADED_FIELDS_DELAY_MILLIS);
         while !deadline.left().is_zero() {
             // Read the upload so far, compute the append on another thread, and commit it if the upload is unchanged. Otherwise start
             // again.
@@ -133,12 +137,12 @@ impl Service {
                 "length={length}, and the upload has {uploaded_length} elements: send the portions from offset {uploaded_length} on first"
             )));
         }
-        let (source_key, value) = (upload.address().key, value.expiring(None));
+        let (source_key, value) = (upload.address().key, shifted(value.expiring(None), -UPLOADED_FIELDS_DELAY_MILLIS));
         let anchor = self.anchor_changes(&destination.key, value.clone());
         let put = if destination.keeps_expiry {
             Change::PutKeepingExpiry(value)
         } else {
-            Change::Put(value.expiring(destination.expires))
+            Change::Put(with_key_expiry(value, destination.expires))
         };
         let transaction = Transaction {
             when: vec![

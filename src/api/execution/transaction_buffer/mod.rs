@@ -26,6 +26,7 @@ use crate::api::error::ApiError;
 use crate::api::messages::Publication;
 use crate::clock::ClockOffset;
 use crate::collections::paged::{Generation, PageWrites, generation_of};
+use crate::store::field_expiry::{key_expiry, next_expiry, value_at, with_key_expiry};
 use crate::store::transaction::{FOUND_BYTES_MAX, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Key, KeyspaceEvents, Value, ValueType};
@@ -163,7 +164,7 @@ impl TransactionBuffer {
         for (key, row) in rows {
             let row = row.into();
             // The replicas found these rows live, perhaps by another clock. So move the time back to just before the earliest expiry.
-            time = row.and_then(|row| row.value.expires()).map_or(time, |expires| time.min(expires.0 - 1));
+            time = row.and_then(|row| next_expiry(&row.value)).map_or(time, |expires| time.min(expires.0 - 1));
             held_bytes += bytes_of(row);
             entries.insert(key.clone(), BufferedKey::loaded(row.cloned()));
         }
@@ -371,7 +372,7 @@ impl TransactionBuffer {
         entry.written_by = entry.used_by;
         let is_frozen = entry.is_frozen;
         let replaced_bytes = bytes_of(entry.current.as_ref());
-        entry.current = value.filter(|value| !value.has_expired(time)).map(|value| Row { value, upd });
+        entry.current = value.and_then(|value| value_at(value, time)).map(|value| Row { value, upd });
         self.held_bytes = bytes_of(entry.current.as_ref()) + self.held_bytes - replaced_bytes;
         self.undo.wrote_frozen_key |= is_frozen;
     }
@@ -407,8 +408,8 @@ impl TransactionBuffer {
         entry.written_by = entry.used_by;
         let is_frozen = entry.is_frozen;
         let replaced_bytes = bytes_of(entry.current.as_ref());
-        entry.current =
-            Some(Row { value: value.expiring(entry.current.as_ref().and_then(|row| row.value.expires())), upd });
+        let expires = entry.current.as_ref().and_then(|row| key_expiry(&row.value));
+        entry.current = Some(Row { value: with_key_expiry(value, expires), upd });
         self.held_bytes = bytes_of(entry.current.as_ref()) + self.held_bytes - replaced_bytes;
         self.undo.wrote_frozen_key |= is_frozen;
     }

@@ -28,6 +28,7 @@ use crate::api::http::request;
 use crate::api::http::typed::JsonConverter;
 use crate::clock::ClockOffset;
 use crate::collections;
+use crate::store::field_expiry::key_expiry;
 use crate::store::{Item, ListQuery};
 use crate::types::{Ballot, Expiry, Key, Org, ShardId, Value, ValueType};
 
@@ -155,7 +156,7 @@ impl ItemBody {
 
     /// Builds the body of an item. A collection must have been converted by a `JsonConverter` before.
     pub(in crate::api::http) fn new(item: Item, clock_offset: ClockOffset) -> Self {
-        let expires = item.value.as_ref().and_then(Value::expires).map(|expires| clock_offset.to_date(expires));
+        let expires = item.value.as_ref().and_then(key_expiry).map(|expires| clock_offset.to_date(expires));
         let kind = item.value.as_ref().map(Value::value_type).unwrap_or_default();
         let paged = item.value.as_ref().filter(|value| value.is_paged());
         let length = paged.map(|paged| collections::count_elements(paged).unwrap_or_default());

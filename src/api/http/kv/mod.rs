@@ -36,6 +36,7 @@ use crate::api::execution::executor::Executor;
 use crate::api::execution::pages::{ASSEMBLED_BYTES_MAX, Destination, Upload};
 use crate::api::execution::service::local_write_needs_quorum_error;
 use crate::collections;
+use crate::store::field_expiry::key_expiry;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Key, Org, ShardId, Value, ValueType};
 
@@ -119,7 +120,7 @@ async fn get(caller: &Caller, executor: &Arc<Executor>, at: Address, parts: &Par
         row = Box::pin(caller.assemble(get, paged)).await?;
     }
     let mut row = row.ok_or(not_found)?;
-    let expires = row.value.expires().map(|expires| caller.clock_offset().to_date(expires));
+    let expires = key_expiry(&row.value).map(|expires| caller.clock_offset().to_date(expires));
     let mut response = match conditions.evaluate_read(row.upd) {
         ReadVerdict::Failed => return Err(ApiError::ConditionFailed { current: Some(row.upd) }),
         ReadVerdict::NotModified => StatusCode::NOT_MODIFIED.into_response(),
@@ -167,7 +168,8 @@ async fn put(
     let (value, _input_reservation) = if kind.is_string() {
         (Value::from(received.bytes.clone()), None)
     } else {
-        let parse = move |json: &[u8], _: &Caller| typed::parse_large(kind, json, value_bytes_max);
+        let parse =
+            move |json: &[u8], caller: &Caller| typed::parse_large(kind, json, value_bytes_max, caller.clock_offset());
         let (value, input_reservation) = Box::pin(received.parse(caller, &at.shard.org, parse)).await?;
         (value, Some(input_reservation))
     };

@@ -123,6 +123,8 @@ function collectionBytes(type, rows) {
 }
 
 function elementCell(cell, label, onEdit) {
+  /* A field that expires has a third cell, which is saved as it is. */
+  if (label === undefined) return element("td", { className: "narrow soft note" }, new Date(cell.datum).toLocaleString());
   if (label !== "score") return element("td", {}, cellField(cell, { label, rows: 1, shownMax: ELEMENT_SHOWN_BYTES_MAX, onEdit }).node);
   const input = element("input", { ariaLabel: label, className: "code", value: cellDatum(cell) });
   input.oninput = () => {
@@ -136,6 +138,7 @@ function elementCell(cell, label, onEdit) {
 function collectionInput(type, stored, view, onEdit) {
   const columns = COLUMNS[type], blank = () => columns.map((name) => ({ datum: name === "score" ? "0" : "" }));
   const rows = stored ? rowsOf(type, stored).map((row) => row.map((datum) => ({ datum }))) : [blank()];
+  const hasTimes = rows.some((row) => row.length > columns.length), width = columns.length + hasTimes;
   const body = element("tbody"), note = element("span", { className: "soft note grow" });
   const filter = element("input", { type: "search", ariaLabel: "Filter", placeholder: "Elements that contain…", value: view.filter });
   const turn = (by) => () => show(view.from + by * ELEMENTS_PER_PAGE);
@@ -156,6 +159,7 @@ function collectionInput(type, stored, view, onEdit) {
     const tools = [button("×", () => remove(place), { ariaLabel: "Remove", title: "Remove" })];
     if (type === "list") tools.unshift(button("+", () => insert(place), { ariaLabel: "Insert before", title: "Insert before" }), " ");
     const cells = rows[place].map((cell, n) => elementCell(cell, columns[n], onEdit));
+    if (cells.length < width) cells.push(element("td"));
     const number = element("td", { className: "narrow place soft note" }, place);
     return element("tr", {}, number, ...cells, element("td", { className: "narrow" }, ...tools));
   }
@@ -174,7 +178,7 @@ function collectionInput(type, stored, view, onEdit) {
   }
   filter.oninput = () => show(0);
   show(view.from);
-  const head = element("thead", {}, element("tr", {}, ...["", ...columns, ""].map((name) => element("th", {}, name))));
+  const head = element("thead", {}, element("tr", {}, ...["", ...columns, ...(hasTimes ? ["expires"] : []), ""].map((name) => element("th", {}, name))));
   const table = element("div", { className: "elements" }, element("table", {}, head, body));
   const foot = element("div", { className: "row" }, button("Add " + columns[0], () => insert(rows.length)), note, earlier, later);
   return { node: element("div", { className: "field" }, filter, table, foot), bytes: () => collectionBytes(type, rows) };

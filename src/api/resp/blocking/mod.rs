@@ -41,7 +41,7 @@ use crate::api::listening::presence::client_hung_up;
 use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::inline::OwnedArgs;
 use crate::api::resp::operation::WAITED_KEYS_MAX;
-use crate::api::resp::wait::{Awaited, BlockingPop};
+use crate::api::resp::wait::{Awaited, BlockingPop, ReadStart};
 use crate::collections::stream::{Stream, StreamId};
 use crate::collections::{Collection as _, RawCollection};
 use crate::replication::register::OnConflict;
@@ -154,10 +154,10 @@ impl Context {
     async fn prepare_xread(&self, pop: &BlockingPop) -> Result<(), ApiError> {
         let Awaited::EntryAfter(ids) = &pop.wait.awaited else { return Ok(()) };
         let mut requested = self.read_consistency;
-        for (key, id) in pop.wait.keys.iter().zip(&**ids) {
+        for (key, ReadStart { after: id, includes_last }) in pop.wait.keys.iter().zip(&**ids) {
             let address = self.keyspace.address(key.clone())?;
             let consistency = self.caller.read_consistency(&address.shard, requested);
-            // An id that is not set yet stands for `$`. With an explicit id and local reads, there is nothing to do.
+            // An id that is not set yet stands for `$` or `+`. With an explicit id and local reads, there is nothing to do.
             if id.get().is_some() && consistency == ReadConsistency::Local {
                 continue;
             }
@@ -173,7 +173,7 @@ impl Context {
                 }
                 row => row?.map(|row| row.value),
             };
-            id.get_or_init(|| last_stream_id(value));
+            id.get_or_init(|| start_in_stream(value, *includes_last));
         }
         Ok(())
     }
@@ -218,7 +218,7 @@ impl Context {
         let mut resolved = OwnedArgs::default();
         args.from(0).take(args.len() - ids.len()).for_each(|word| resolved.push(word));
         for id in &**ids {
-            resolved.push(id.get()?.to_string().as_bytes());
+            resolved.push(id.after.get()?.to_string().as_bytes());
         }
         Some(resolved)
     }
@@ -373,11 +373,12 @@ fn without_transient_error(result: CommandResult) -> CommandResult {
     result.or_else(|why| if is_transient(&why) { Ok(None) } else { Err(why) })
 }
 
-/// The last id of the stream in `value`. Anything else counts as an empty stream.
-fn last_stream_id(value: Option<Value>) -> StreamId {
+/// The last id of the stream in `value`, or the one before if a read `includes_last`. Anything else counts as an empty stream.
+fn start_in_stream(value: Option<Value>, includes_last: bool) -> StreamId {
     // The id is in the key's own row, so no page of a large stream has to be read.
     let decoded = value.filter(Value::is_stream).and_then(|value| RawCollection::without_pages(&value).ok());
-    Stream::of(decoded.unwrap_or_default()).header().last_id
+    let last_id = Stream::of(decoded.unwrap_or_default()).header().last_id;
+    last_id.previous().filter(|_| includes_last).unwrap_or(last_id)
 }
 
 /// The outcome of one check of a key, or of one of its tries.

@@ -87,7 +87,7 @@ impl<'a> Readiness<'a> {
                 wait.keys
                     .iter()
                     .zip(&**ids)
-                    .any(|(waited_key, id)| waited_key == key && id.get().is_some_and(has_newer_entry))
+                    .any(|(waited_key, id)| waited_key == key && id.after.get().is_some_and(has_newer_entry))
             }
             Awaited::Undelivered { group, .. } => self.undelivered.get(group.as_slice()) != Some(&0),
         }

@@ -3,6 +3,8 @@
 //! Each parser returns a `Request`: a `server_query` changes nothing, an `action` changes a connection or the server, and a `setting`
 //! changes this connection's session and replies `OK`. Arguments are numbered from 0, so the first one after the subcommand is 2.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::introspection::help;
@@ -177,7 +179,7 @@ fn kill(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
             _ => reply.ok(),
         }));
     }
-    let mut filter = ClientFilter { skip_me: true, ..ClientFilter::default() };
+    let (mut filter, mut age) = (ClientFilter { skip_me: true, ..ClientFilter::default() }, None);
     let mut rest = args.from(2);
     while let Some(name) = rest.next() {
         let value = rest.next().ok_or_else(syntax)?;
@@ -190,12 +192,23 @@ fn kill(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
             b"addr" => filter.address = Some(copy(value)),
             b"laddr" => filter.local_address = Some(copy(value)),
             b"user" => filter.user = Some(copy(value)),
+            b"maxage" => {
+                let seconds =
+                    integer(value).map_err(|_| Refusal::new("ERR maxage is not an integer or out of range"))?;
+                let seconds = u64::try_from(seconds).ok().filter(|seconds| *seconds > 0);
+                age = Some(Duration::from_secs(
+                    seconds.ok_or_else(|| Refusal::new("ERR maxage should be greater than 0"))?,
+                ));
+            }
             b"skipme" if value.eq_ignore_ascii_case(b"yes") => filter.skip_me = true,
             b"skipme" if value.eq_ignore_ascii_case(b"no") => filter.skip_me = false,
             _ => return Err(syntax()),
         }
     }
-    Ok(Request::action(move |handler_context, reply| reply.count(end(&filter, handler_context))))
+    Ok(Request::action(move |handler_context, reply| {
+        filter.opened_by = age.map(|age| handler_context.caller.monotonic().checked_sub(age));
+        reply.count(end(&filter, handler_context));
+    }))
 }
 
 fn unblock(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {

@@ -190,6 +190,8 @@ fn prefix_in(copy: &LocalCopy, keyspace: &Keyspace, pattern: &[u8]) -> Result<St
 pub(super) struct Scan {
     pub(super) pattern: Option<Bytes>,
     pub(super) count: usize,
+    /// `NOVALUES`.
+    pub(super) omits_values: bool,
     /// False if `TYPE` asks for a type that no key here can have.
     is_type_known: bool,
     /// The type that `TYPE` asks for.
@@ -197,16 +199,25 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    /// `takes_type` says whether the command has the option `TYPE`.
-    pub(super) fn parse(mut options: OptionReader<'_>, limits: Limits<'_>, takes_type: bool) -> Result<Self, Refusal> {
-        let mut scan = Self { pattern: None, count: 10, is_type_known: true, type_filter: None };
+    /// `scanned` is the type of the collection, or `None` for the keys of `SCAN`.
+    pub(super) fn parse(
+        mut options: OptionReader<'_>,
+        limits: Limits<'_>,
+        scanned: Option<ValueType>,
+    ) -> Result<Self, Refusal> {
+        let mut scan = Self { pattern: None, count: 10, omits_values: false, is_type_known: true, type_filter: None };
         while options.remaining() > 0 {
             if options.take_with_operands("MATCH", 1) {
                 scan.pattern = Some(limits.pattern(options.next_arg())?);
             } else if options.take_with_operands("COUNT", 1) {
                 let count = usize::try_from(integer(options.next_arg())?).ok();
                 scan.count = count.filter(|count| *count > 0).ok_or_else(syntax)?;
-            } else if takes_type && options.take_with_operands("TYPE", 1) {
+            } else if options.take_flag("NOVALUES") {
+                if scanned != Some(ValueType::Hash) {
+                    return Err(Refusal::new("ERR NOVALUES option can only be used in HSCAN"));
+                }
+                scan.omits_values = true;
+            } else if scanned.is_none() && options.take_with_operands("TYPE", 1) {
                 scan.type_filter = ValueType::from_name(options.next_arg());
                 scan.is_type_known = scan.type_filter.is_some();
             } else {
@@ -218,7 +229,7 @@ impl Scan {
 }
 
 fn scan(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let (cursor, scan) = (cursor(args.at(1))?, Scan::parse(OptionReader::new(args, 2), limits, true)?);
+    let (cursor, scan) = (cursor(args.at(1))?, Scan::parse(OptionReader::new(args, 2), limits, None)?);
     let search = scan_in_transaction(cursor, scan.clone());
     Ok(also_in_transaction(Job::reading(move |context| scan_page(context, cursor, scan)), search))
 }

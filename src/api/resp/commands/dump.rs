@@ -19,19 +19,21 @@ use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
 use crate::api::resp::views::{OutcomeReply, PagedReadCommand, ReadCommand};
 use crate::api::resp::workspace::Workspace;
+use crate::clock::ClockOffset;
 use crate::collections::RawCollection;
 use crate::collections::rdb::file::CHECKSUM;
 use crate::collections::rdb::{self, Unreadable};
 use crate::collections::stream::STREAM_NAME_BYTES_MAX;
 use crate::memory::MemoryBounds;
+use crate::store::field_expiry::{with_cluster_times, with_dates, with_key_expiry};
 use crate::store::update::{Change, Condition, Update, Verdict};
-use crate::types::{Expiry, InvalidInput, Key, Value};
+use crate::types::{Expiry, FieldTimes, InvalidInput, Key, Value};
 
 /// Each row reads `Spec::new(name, arity, flag, key positions, parser).about(group, first Redis version, complexity, summary)`. The arity
 /// counts the command's name, and a negative one is a minimum. A parser takes the arguments `a` and the size limits `l`.
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
-    Spec::new("dump", 2, "readonly", ONE_KEY, |a, l| Ok(Request::costly_read(l.key(a.at(1))?, Dump)))
+    Spec::new("dump", 2, "readonly", ONE_KEY, |a, l| Ok(Request::costly_read(l.key(a.at(1))?, Dump(l.clock_offset()))))
         .about("generic", "2.6.0", O_LENGTH, "A value as RESTORE takes it, here or in Redis"),
     Spec::new("restore", -4, "write", ONE_KEY, restore)
         .about("generic", "2.6.0", O_LENGTH, "Sets a key to what DUMP returned, here or in Redis")
@@ -63,7 +65,8 @@ pub(super) fn restore_steps(bytes: usize) -> usize {
 }
 
 /// The read that `DUMP` does. `ReadCommand` answers from a value in one row, and `PagedReadCommand` from a large collection with its pages.
-struct Dump;
+/// The times of fields are dumped as dates.
+struct Dump(ClockOffset);
 
 impl ReadCommand for Dump {
     fn steps(&self, length: usize) -> usize {
@@ -71,7 +74,7 @@ impl ReadCommand for Dump {
     }
 
     fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
-        reply.bulk_or_nil(value.map(dump).as_deref());
+        reply.bulk_or_nil(value.map(|value| dump(&with_dates(value.clone(), self.0))).as_deref());
     }
 
     fn as_paged(&self) -> Option<&dyn PagedReadCommand> {
@@ -86,7 +89,7 @@ impl PagedReadCommand for Dump {
 
     fn answer_paged(&self, head: &Value, workspace: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
         let flat = workspace.flattened(head, REPLY_BYTES_MAX)?;
-        reply.bulk(&dump(&Value::from(flat.bytes().clone()).with_type(head.value_type())));
+        self.answer(Some(&Value::from(flat.bytes().clone()).with_type(head.value_type())), reply);
         Ok(())
     }
 }
@@ -150,7 +153,10 @@ fn restore(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             } else {
                 (Condition::Absent, OK_OR_BUSY_KEY)
             };
-            Ok(Request::write(key, Update { condition, change: Change::Put(value.expiring(expires)) }, answer))
+            // Reading the clock has a transaction decode the dump once more.
+            let value =
+                if FieldTimes::of(&value).is_some() { with_cluster_times(value, limits.clock_offset()) } else { value };
+            Ok(Request::write(key, Update { condition, change: Change::Put(with_key_expiry(value, expires)) }, answer))
         }
         Err(Unreadable::TooLarge { .. }) if dumped.first() != Some(&STRING_TYPE) => {
             Ok(restore_large(key, dumped.to_vec(), expires, replaces))
@@ -178,7 +184,7 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
         workspace.reserve_memory(MemoryUse::Copies, MEMORY_FACTOR * unpacked)?;
         let members_max = elements_memory_max / ELEMENT_MEMORY_BYTES;
         let flat = match decode_dump_within(&dumped, max, members_max) {
-            Ok(flat) => flat,
+            Ok(flat) => with_cluster_times(flat, workspace.buffer.clock_offset()),
             Err(Unreadable::TooLarge { .. }) => {
                 let why = format!(
                     "RESTORE takes a collection of at most {max} bytes, and {members_max} fields or members ([node] memory_max); nothing was written"
@@ -195,7 +201,7 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
         // Split the collection into pages, which are written when the command ends, and get its head.
         let is_first_change = true;
         let head = workspace.encode_collection(&form, flat.value_type(), is_first_change)?;
-        workspace.buffer.put(key, Some(head.expiring(expires)));
+        workspace.buffer.put(key, Some(with_key_expiry(head, expires)));
         workspace.buffer.add_keyspace_event(key, "restore");
         reply.ok();
         Ok(())
@@ -232,13 +238,12 @@ fn refusal_of(why: Unreadable, max: usize) -> Refusal {
     match why {
         Unreadable::WrongChecksum => Refusal::new("ERR DUMP payload version or checksum are wrong"),
         Unreadable::Malformed => Refusal::new("ERR Bad data format"),
-        Unreadable::OtherType => Refusal::new("ERR Bad data format: this type cannot be restored here"),
+        Unreadable::OtherType | Unreadable::ExpiringFields => {
+            Refusal::new("ERR Bad data format: this type cannot be restored here")
+        }
         Unreadable::LongName => Refusal::new(format!(
             "ERR Bad data format: a name has at most {STREAM_NAME_BYTES_MAX} bytes in a stream; remove that group or consumer first"
         )),
-        Unreadable::ExpiringFields => Refusal::new(
-            "ERR Bad data format: fields of this hash expire, which they cannot here; HPERSIST them before the DUMP",
-        ),
         Unreadable::TooLarge { bytes } => ApiError::from(InvalidInput::ValueTooLarge { bytes, max }).into(),
     }
 }

@@ -4,6 +4,7 @@ use super::spec::{O_1, ONE_KEY, Spec};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, excerpt, integer, syntax};
 use crate::api::resp::request::Request;
 use crate::api::resp::views::OutcomeReply;
+use crate::store::field_expiry::key_expiry;
 use crate::store::update::{Change, Condition, ExpiryIs, Update, Verdict};
 use crate::types::Expiry;
 
@@ -56,7 +57,7 @@ const ONE_IF_MET: &OutcomeReply = &OutcomeReply::of(|outcome, reply| {
 });
 
 /// The options of `SET` and `GETEX` that give an expiry.
-const OPTIONS: [(&str, Unit, TtlOrigin); 4] = [
+pub(super) const OPTIONS: [(&str, Unit, TtlOrigin); 4] = [
     ("EX", Unit::Seconds, TtlOrigin::Now),
     ("PX", Unit::Millis, TtlOrigin::Now),
     ("EXAT", Unit::Seconds, TtlOrigin::Epoch),
@@ -107,7 +108,7 @@ pub(super) fn expiry(
     Ok(Expiry(millis.saturating_mul(1_000_000).saturating_add(now)))
 }
 
-fn invalid(command: &str) -> Refusal {
+pub(super) fn invalid(command: &str) -> Refusal {
     Refusal::new(format!("ERR invalid expire time in '{command}' command"))
 }
 
@@ -148,7 +149,7 @@ fn ttl(args: Args<'_>, limits: Limits<'_>, unit: Unit, since: TtlOrigin) -> Resu
     let since = if since == TtlOrigin::Now { limits.time() } else { limits.clock_offset().time_at(0) };
     Ok(Request::read(limits.key(args.at(1))?, move |value, reply| {
         let Some(value) = value else { return reply.integer(-2) };
-        let Some(expires) = value.expires() else { return reply.integer(-1) };
+        let Some(expires) = key_expiry(value) else { return reply.integer(-1) };
         let millis = Expiry(expires.0.saturating_sub(since)).millis().max(0);
         reply.integer(match unit {
             Unit::Millis => millis,

@@ -10,6 +10,7 @@ use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
 use crate::api::resp::views::OutcomeReply;
 use crate::collections::{redis_encoding, stored_bytes};
+use crate::store::field_expiry::{key_expiry, with_key_expiry};
 use crate::store::transaction::TRANSACTION_BYTES_MAX;
 use crate::store::update::Update;
 use crate::types::Value;
@@ -135,7 +136,7 @@ fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
                     head.value_type(),
                     true,
                 )?;
-                workspace.buffer.put_as(&to, Some(copy.expiring(head.expires())), "copy_to");
+                workspace.buffer.put_as(&to, Some(with_key_expiry(copy, key_expiry(&head))), "copy_to");
             }
             Some(value) => workspace.buffer.put_as(&to, Some(value), "copy_to"),
             None => {}

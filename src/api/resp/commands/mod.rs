@@ -53,6 +53,7 @@ static FAMILIES: &[&[Spec]] = &[
     collections::sets::COMMANDS,
     collections::sorted_sets::COMMANDS,
     collections::ranges::COMMANDS,
+    collections::field_expiry::COMMANDS,
     collections::algebra::COMMANDS,
     collections::random_members::COMMANDS,
     collections::scans::COMMANDS,

@@ -64,8 +64,8 @@ pub(super) fn build_table(lua: &Lua, meter: &Rc<Meter>, resp_version: &Rc<Cell<V
 fn add_redis_functions(library: &Library<'_>, resp_version: &Rc<Cell<Version>>) -> mlua::Result<()> {
     library.table.raw_set("quiet", PCALL_MARKER)?;
     library.table.raw_set("version", REDIS_VERSION)?;
-    // Redis 7.2.0, with one byte for each part.
-    library.table.raw_set("version_number", 0x0007_0200)?;
+    // Redis 7.4.0, with one byte for each part.
+    library.table.raw_set("version_number", 0x0007_0400)?;
     let resp_version = Rc::clone(resp_version);
     library.add("setresp", move |args| {
         parse_resp_version(args.lua, args.values).map(|version| resp_version.set(version))

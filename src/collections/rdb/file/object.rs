@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 
 use super::input::{DecodeError, FileInput};
 use super::parts::{UnsupportedPart, ValuePart};
+use crate::collections::FIELD_EXPIRY_MILLIS_MAX;
 use crate::collections::rdb::packed::{PackedItems, Packing};
 use crate::collections::rdb::{
     HASH, HASH_EXPIRING, HASH_EXPIRING_OF_VALKEY, HASH_LISTPACK, HASH_LISTPACK_EXPIRING, HASH_ZIPLIST, LIST,
@@ -144,32 +145,29 @@ impl<R: Read> ObjectReader<'_, R> {
 
     /// Reads a hash with an expiry time for each field. A hash keeps that encoding even when none of its fields expires any more.
     fn expiring(&mut self, type_byte: u8) -> Result<(), DecodeError> {
-        let mut expires = false;
-        if type_byte != HASH_EXPIRING_OF_VALKEY {
-            // The earliest of the times.
-            self.input.millis()?;
-        }
+        let earliest = if type_byte == HASH_EXPIRING_OF_VALKEY { 0 } else { self.input.millis()? };
         match type_byte {
             // A field that does not expire has the time 0 in Redis' two forms, and -1 in Valkey's, which is the last arm.
             HASH_LISTPACK_EXPIRING => self.unpack(Packing::Listpack, |this, items| {
-                this.packed_field(items)?;
-                expires |= items.item()? != b"0";
-                Ok(())
+                let (name, value, time) = (items.item()?, items.item()?, parsed(&items.item()?)?);
+                this.timed_field(name, value, (time != 0).then_some(time))
             }),
             HASH_EXPIRING => self.counted(|this| {
-                expires |= this.input.number()? != 0;
-                this.field()
+                let time = this.input.number()?.checked_sub(1).map(|after| earliest.saturating_add_unsigned(after));
+                let (name, value) = (this.input.string()?, this.input.string()?);
+                this.timed_field(name, value, time)
             }),
             _ => self.counted(|this| {
-                this.field()?;
-                expires |= this.input.millis()? != -1;
-                Ok(())
+                let (name, value, time) = (this.input.string()?, this.input.string()?, this.input.millis()?);
+                this.timed_field(name, value, (time != -1).then_some(time))
             }),
-        }?;
-        if expires {
-            self.omit(UnsupportedPart::ExpiringFields);
         }
-        Ok(())
+    }
+
+    fn timed_field(&mut self, name: Vec<u8>, value: Vec<u8>, time: Option<i64>) -> Result<(), DecodeError> {
+        let expiry = time.map(|time| ValuePart::FieldExpiry(name.clone(), time.clamp(0, FIELD_EXPIRY_MILLIS_MAX)));
+        self.emit(ValuePart::Field(name, value))?;
+        expiry.map_or(Ok(()), |expiry| self.emit(expiry))
     }
 
     /// Skips a value of a Redis module, and records its type's name. The value starts with a 64-bit id, whose top 54 bits are that name:

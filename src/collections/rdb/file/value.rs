@@ -94,7 +94,6 @@ impl DumpedObject<'_> {
         }
         match omission {
             None => added.and(require(read.is_ok() && input.offset == self.body.len() as u64)),
-            Some(UnsupportedPart::ExpiringFields) => Err(Unreadable::ExpiringFields),
             Some(UnsupportedPart::LongName(_)) => Err(Unreadable::LongName),
             Some(UnsupportedPart::ProducerIds) => Err(Unreadable::OtherType),
             Some(_) => Err(Unreadable::Malformed),
@@ -114,9 +113,16 @@ impl DumpedObject<'_> {
     fn collection(&self, kind: ValueType, count_max: usize) -> Result<Bytes, Unreadable> {
         // All strings are in one buffer. `bounds` has the offset at which each begins, and at which the last one ends.
         let (mut text, mut bounds, mut scores, mut count) = (Vec::new(), vec![0_u32], Vec::new(), 0);
+        // The number of each field that expires, and its time.
+        let mut expiries = Vec::new();
         self.each_part(|part, _| {
-            if let ValuePart::Scored(_, score) = part {
-                scores.push(score);
+            match part {
+                ValuePart::Scored(_, score) => scores.push(score),
+                ValuePart::FieldExpiry(_, time) => {
+                    expiries.push((count - 1, time));
+                    return Ok(());
+                }
+                _ => {}
             }
             count += 1;
             for string in part.strings() {
@@ -130,11 +136,15 @@ impl DumpedObject<'_> {
             }
             Ok(())
         })?;
-        let strings =
-            bounds.array_windows().map(|&[start, end]| text.get(start as usize..end as usize).unwrap_or_default());
+        let string = |&[start, end]: &[u32; 2]| text.get(start as usize..end as usize).unwrap_or_default();
+        let strings = bounds.array_windows().map(string);
         let bytes = match kind {
             ValueType::Hash => {
-                Hash::default().with(strings.clone().step_by(2).zip(strings.skip(1).step_by(2))).bytes().clone()
+                let name = |number: usize| bounds.array_windows().nth(2 * number).map(string).unwrap_or_default();
+                let hash = Hash::default().with(strings.clone().step_by(2).zip(strings.clone().skip(1).step_by(2)));
+                hash.with_expiries(expiries.into_iter().map(|(number, time)| (name(number), Some(time))))
+                    .bytes()
+                    .clone()
             }
             ValueType::Set => Set::default().with(strings).bytes().clone(),
             ValueType::SortedSet => SortedSet::default().with(scores.into_iter().zip(strings)).bytes().clone(),

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use super::message::Refusal;
 use super::record::{Lineage, Record, Vote};
 use crate::cluster::membership::Quorums;
+use crate::store::field_expiry::{is_due, value_at};
 use crate::store::is_flushed;
 use crate::store::update::{Op, Row};
 use crate::types::Ballot;
@@ -175,19 +176,21 @@ impl Base {
         Record { ballot, upd: ballot, op: Op::Del, lineage: self.child_lineage() }
     }
 
-    /// Whether its value has expired by the time of this ballot (rule 15).
+    /// Whether its value, or a field of that, may have expired by the time of this ballot (rule 15).
     pub(super) fn has_expired(&self, ballot: Ballot) -> bool {
         let value = self.version_and_op.as_ref().and_then(|(_, op)| op.value());
-        value.is_some_and(|value| value.has_expired(ballot.nanos()))
+        value.is_some_and(|value| is_due(value, ballot.nanos()))
     }
 
-    /// The version at which a round of this ballot deletes its value, if that was flushed or has expired.
-    pub(super) fn due_deletion(&self, ballot: Ballot) -> Option<Ballot> {
-        let is_flushed_value = |(upd, op): &(Ballot, Op)| *op != Op::Del && is_flushed(*upd, self.flushed_up_to);
-        if self.version_and_op.as_ref().is_some_and(is_flushed_value) {
-            return Some(self.flushed_up_to);
+    /// What a round of this ballot writes unasked, and at which version: the deletion of a value that was flushed or has expired, or a hash
+    /// without its expired fields.
+    pub(super) fn due_write(&self, ballot: Ballot) -> Option<(Ballot, Op)> {
+        let (upd, op) = self.version_and_op.as_ref()?;
+        let value = op.value()?;
+        if is_flushed(*upd, self.flushed_up_to) {
+            return Some((self.flushed_up_to, Op::Del));
         }
-        self.has_expired(ballot).then_some(ballot)
+        self.has_expired(ballot).then(|| (ballot, value_at(value.clone(), ballot.nanos()).map_or(Op::Del, Op::Put)))
     }
 }
 

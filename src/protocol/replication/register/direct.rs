@@ -25,7 +25,8 @@ use super::round::Round;
 use super::tries::TryHistory;
 use super::updates::fold;
 use crate::clock::Now;
-use crate::types::{Ballot, RoundKind, Value};
+use crate::store::field_expiry::next_expiry;
+use crate::types::{Ballot, RoundKind};
 
 impl Proposer {
     /// The ballot of a direct round for the key's waiting updates, or `None` if the round needs a Prepare. The node's acceptor still has to
@@ -64,7 +65,7 @@ impl Proposer {
         // The round would judge expiry by that old time. So if a value involved has expired by now, use a Prepare with a fresh ballot.
         let time = self.clock.next_ballot_time(now.wall);
         let new_expiries = updates.iter().filter_map(|pending| pending.update.change.expires());
-        let current_expiry = local_record.op.value().and_then(Value::expires);
+        let current_expiry = local_record.op.value().and_then(next_expiry);
         let has_expired = new_expiries.chain(current_expiry).any(|expiry| expiry.is_past(time));
         (!has_expired).then_some(ballot)
     }

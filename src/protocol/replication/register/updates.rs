@@ -37,7 +37,7 @@ pub(super) struct Folded {
 /// Evaluates `updates` in order on `base`, as the round of `ballot` would write them.
 ///
 /// A value that has expired by the time of `ballot` counts as absent, and its deletion is written if nothing else is. So no
-/// client sees it again, whatever its node's clock says (rule 15). A flushed value goes in the same way.
+/// client sees it again, whatever its node's clock says (rule 15). A flushed value goes in the same way, and so do a hash's fields.
 pub(super) fn fold(updates: Vec<PendingUpdate>, base: &Base, ballot: Ballot, value_bytes_max: usize) -> Folded {
     let (mut row, mut version) = (base.row(), base.version());
     let mut outcomes: Vec<(PendingUpdate, Outcome)> = Vec::with_capacity(updates.len());
@@ -50,7 +50,7 @@ pub(super) fn fold(updates: Vec<PendingUpdate>, base: &Base, ballot: Ballot, val
         outcomes.push((pending, outcome));
     }
     let Some(last_write) = outcomes.iter().rposition(|(_, outcome)| outcome.verdict == Verdict::Written) else {
-        return Folded { outcomes, written: base.due_deletion(ballot).map(|version| (version, Op::Del)) };
+        return Folded { outcomes, written: base.due_write(ballot) };
     };
     mark_intermediate_versions(&mut outcomes, last_write, ballot);
     // A value that has already expired when it is written is deleted at once.
@@ -82,4 +82,73 @@ pub(super) fn min_chosen_ballot(outcomes: &[(PendingUpdate, Outcome)]) -> Ballot
 /// The answers for the clients of these updates.
 pub(super) fn decisions(outcomes: Vec<(PendingUpdate, Outcome)>) -> Vec<(OpId, Decision)> {
     outcomes.into_iter().map(|(pending, outcome)| (pending.id, Decision::Accept(outcome))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::bundles::new_records;
+    use super::super::record::{Lineage, Record};
+    use super::*;
+    use crate::store::field_expiry::tests::{hash, shown};
+    use crate::store::transaction::Transaction;
+    use crate::store::update::{Change, Condition};
+    use crate::types::{Expiry, FieldTimes, Key};
+
+    const TIMES: [i64; 6] = [1, 2, 3, 4, 5, FieldTimes::NEVER];
+
+    /// The outcome of one round, on one key or as a bundle, and the record that it leaves.
+    fn run(update: Update, record: &Record, ballot: Ballot, is_bundle: bool) -> (Outcome, Record) {
+        let (base, key) = (Base::chosen(record), Key::parse("k").unwrap());
+        if !is_bundle {
+            let pending = PendingUpdate {
+                id: OpId(0),
+                update,
+                deadline: Duration::ZERO,
+                settles_vote_of: None,
+                on_conflict: OnConflict::Retry,
+            };
+            let Folded { mut outcomes, written } = fold(vec![pending], &base, ballot, usize::MAX);
+            return (
+                outcomes.remove(0).1,
+                written.map_or(record.clone(), |(upd, op)| Record { upd, op, ..record.clone() }),
+            );
+        }
+        let transaction = Transaction {
+            when: vec![(key.clone(), update.condition)],
+            then: vec![(key.clone(), update.change)],
+            otherwise: vec![(key.clone(), Change::Read)],
+        };
+        let mut outcome =
+            transaction.evaluate(&[(key.clone(), (base.row(), base.version()))].into(), ballot, usize::MAX);
+        let writes = transaction.writes(&outcome).map(|(key, op)| (key.clone(), op)).collect();
+        (outcome.outcomes.remove(0), new_records(ballot, [(key, base)].into(), writes).remove(0).1)
+    }
+
+    #[test]
+    fn no_round_shows_a_field_that_an_earlier_one_has_seen_expire_whatever_their_clocks_are() {
+        const CHOICES: i64 = 7 * 3 * 2;
+        for history in (0..CHOICES.pow(3)).map(|n| [n / CHOICES.pow(2), n / CHOICES % CHOICES, n % CHOICES]) {
+            let mut record =
+                Record { ballot: Ballot(1), upd: Ballot(1), op: Op::Put(hash(&TIMES)), lineage: Lineage::default() };
+            let mut latest = 0;
+            for (round, choice) in (2..).zip(history) {
+                let (millis, kind, is_bundle) = (choice / 6, choice / 2 % 3, choice % 2 == 1);
+                let update = match kind {
+                    0 => Update::read(),
+                    1 => Update { condition: Condition::Absent, change: Change::Del },
+                    _ => Update {
+                        condition: Condition::UpdIs(record.upd),
+                        change: Change::Expire(Some(Expiry(i64::MAX - round))),
+                    },
+                };
+                let outcome;
+                (outcome, record) = run(update, &record, Ballot(Expiry::at_millis(millis).0 + round), is_bundle);
+                latest = millis.max(latest);
+                let expected: Vec<_> = TIMES.into_iter().filter(|time| *time > latest).collect();
+                assert_eq!(shown(outcome.after.as_ref().map(|row| &row.value), &TIMES), expected, "{history:?}");
+                assert_eq!(outcome.after, Base::chosen(&record).row(), "what is answered is stored: {history:?}");
+                assert_eq!(outcome.verdict == Verdict::Written, kind == 2, "expiry fails no condition: {history:?}");
+            }
+        }
+    }
 }

@@ -27,11 +27,12 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use metrics::counter;
 
 use super::awaited_expiry::{is_awaited, notify_replicas};
+use super::fields;
 use super::groups::{BYTES_MAX, KEYS_MAX, delete_group, sleep_unless_disk_is_tight, split_into_groups};
 use super::homes::Homes;
 use super::round_robin::RoundRobin;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
-use crate::store::expiry::ExpiryOrder;
+use crate::store::expiry::{ExpiryOrder, ExpiryScan};
 use crate::telemetry;
 use crate::types::{Key, ShardId};
 
@@ -66,6 +67,8 @@ pub(super) struct ExpiredKeys {
     pub(super) groups: VecDeque<Vec<Key>>,
     /// Bytes of the keys and values of all groups, at the time of the scan.
     pub(super) bytes: usize,
+    /// The hashes with expired fields.
+    hashes: Vec<Key>,
     /// How long ago the first value expired.
     age: Duration,
     /// The scan stopped at its limit.
@@ -191,10 +194,11 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
 async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<FirstTurn, HelperError> {
     let is_awaited = is_awaited(handles, shard);
     let order = if is_awaited { ExpiryOrder::LatestFirst } else { ExpiryOrder::EarliestFirst };
-    let found = scan_expired(handles, shard, order, SCANNED_MAX).await?;
+    let mut found = scan_expired(handles, shard, order, SCANNED_MAX).await?;
     if found.is_many || found.age >= OVERDUE_AFTER {
         notify_replicas(handles, shard);
     }
+    Box::pin(fields::purge(handles, shard, std::mem::take(&mut found.hashes))).await?;
     if found.groups.is_empty() || (found.is_backlog() && !is_awaited) {
         return Ok(FirstTurn::OnlyScanned(found));
     }
@@ -220,6 +224,7 @@ async fn backlog_turn(
         Some(found) => found,
         None => scan_expired(handles, shard, ExpiryOrder::EarliestFirst, limit).await?,
     };
+    Box::pin(fields::purge(handles, shard, std::mem::take(&mut found.hashes))).await?;
     let Some(keys) = found.groups.pop_front() else { return Ok(ExpiredKeys::default()) };
     let count = keys.len();
     let Some(took) = delete(handles, shard, keys).await? else { return Ok(ExpiredKeys::default()) };
@@ -238,22 +243,28 @@ pub(super) async fn scan_expired(
 ) -> Result<ExpiredKeys, HelperError> {
     let Some(copy) = handles.store.find(shard).await? else { return Ok(ExpiredKeys::default()) };
     let shared_copy = Arc::clone(&copy);
-    let mut expired = blocking(move || shared_copy.expired_in_order(order, limit)).await?;
-    let Some(first) = expired.iter().min_by_key(|value| value.expires) else { return Ok(ExpiredKeys::default()) };
-    let age = Duration::from_nanos(u64::try_from(handles.store.time().saturating_sub(first.expires.0)).unwrap_or(0));
+    let ExpiryScan { values: mut expired, mut hashes } =
+        blocking(move || shared_copy.expired_in_order(order, limit)).await?;
+    if expired.is_empty() && hashes.is_empty() {
+        return Ok(ExpiredKeys::default());
+    }
+    let first = expired.iter().min_by_key(|value| value.expires);
+    let age = first.map_or(0, |first| handles.store.time().saturating_sub(first.expires.0));
+    let age = Duration::from_nanos(u64::try_from(age).unwrap_or(0));
     let has_more = expired.len() >= limit;
     let is_many = has_more || expired.iter().map(|value| value.bytes).sum::<usize>() > FIRST_GROUPS_MAX * BYTES_MAX / 2;
     if is_many {
         copy.keep_due();
     }
     let mut homes = Homes::of(handles, shard).await;
-    if age >= OVERDUE_AFTER && !homes.is_own(&first.key) {
+    if age >= OVERDUE_AFTER && first.is_some_and(|first| !homes.is_own(&first.key)) {
         homes.exclude_incomplete(handles).await;
     }
     expired.retain(|value| homes.is_own(&value.key));
+    hashes.retain(|key| homes.is_own(key));
     let bytes = expired.iter().map(|value| value.bytes).sum();
     let groups = split_into_groups(expired.into_iter().map(|value| (value.key, value.bytes))).into();
-    Ok(ExpiredKeys { groups, bytes, age, has_more, is_many })
+    Ok(ExpiredKeys { groups, bytes, hashes, age, has_more, is_many })
 }
 
 /// Deletes the expired ones among these keys. Returns how long that took, or `None` if the transaction was not

@@ -12,6 +12,7 @@ use crate::replication::quorum::handles::{Handles, HelperError};
 use crate::replication::quorum::reply::DecisionSender;
 use crate::store::FreeSpace;
 use crate::store::expiry::no_op_write;
+use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::types::{Key, ShardId};
 
 /// Maximum number of keys in one deletion. Each deletion briefly delays other requests, so at the same rate of keys, large groups
@@ -47,15 +48,25 @@ pub(super) async fn delete_group(
     shard: &ShardId,
     keys: Vec<Key>,
 ) -> Result<Option<Duration>, HelperError> {
-    let (began, shard, transaction) = (handles.clock.monotonic(), shard.clone(), no_op_write(keys));
+    let began = handles.clock.monotonic();
+    let outcome = transact(handles, shard, no_op_write(keys)).await?;
+    Ok(outcome.map(|_| handles.clock.monotonic().saturating_sub(began)))
+}
+
+/// Proposes a transaction that removes garbage. `None` if it was not accepted.
+pub(super) async fn transact(
+    handles: &Handles,
+    shard: &ShardId,
+    transaction: Transaction,
+) -> Result<Option<TransactionOutcome>, HelperError> {
     let deletion = |reply| Input::Transact {
-        shard,
+        shard: shard.clone(),
         transaction,
         timeout: Some(DELETE_WITHIN),
         reply: DecisionSender::Retrying(reply),
     };
-    let is_accepted = matches!(handles.ask(deletion).await?, Some(Decision::Accept(_)));
-    Ok(is_accepted.then(|| handles.clock.monotonic().saturating_sub(began)))
+    let Some(Decision::Accept(outcome)) = handles.ask(deletion).await? else { return Ok(None) };
+    Ok(Some(outcome))
 }
 
 /// Sleeps, unless disk space is tight.

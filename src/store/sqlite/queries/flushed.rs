@@ -4,6 +4,7 @@ use rusqlite::Connection;
 
 use super::version;
 use crate::store::is_flushed;
+use crate::store::sqlite::expiring_hashes;
 use crate::store::sqlite::schema;
 use crate::types::{Ballot, Key};
 
@@ -42,6 +43,7 @@ pub(crate) fn delete_flushed(copy: &Connection, flush_version: Ballot) -> rusqli
         for table in ["kv", "outrigger_expiry", "outrigger_type"] {
             copy.execute(&format!("DELETE FROM {table} WHERE upd <= ?1 AND key >= char(1)"), [flush_version.0])?;
         }
+        expiring_hashes::delete_flushed(copy, flush_version)?;
         schema::drop_digest(copy)?;
         copy.pragma_query(None, "incremental_vacuum", |_| Ok(()))?;
     }

@@ -57,8 +57,11 @@ pub(crate) fn has_internal_keys(conn: &Connection) -> rusqlite::Result<bool> {
     conn.prepare("SELECT 1 FROM kv WHERE key >= char(0) AND key < char(1)")?.exists([])
 }
 
-/// The file format that a backup of these rows needs if they include streams or internal keys, and otherwise `None`.
+/// The file format that a backup of these rows needs if they include fields that expire, streams or internal keys, and otherwise `None`.
 pub(crate) fn required_backup_format(conn: &Connection) -> rusqlite::Result<Option<i64>> {
+    if super::expiring_hashes::first_from(conn, i64::MIN)?.is_some() {
+        return Ok(Some(super::schema::FORMAT_FIELD_EXPIRY));
+    }
     let streams =
         "SELECT 1 FROM outrigger_type AS t WHERE type = 'stream' AND upd = (SELECT upd FROM kv WHERE kv.key = t.key)";
     if conn.prepare(streams)?.exists([])? {

@@ -8,7 +8,7 @@ use crate::store::counts::Counts;
 use crate::store::digest::{Digest, Sum, bucket_of};
 use crate::store::error::Error;
 use crate::store::sqlite::deletions::{self, Dropped};
-use crate::store::sqlite::upserts::{DROP_EXPIRY, DROP_TYPE};
+use crate::store::sqlite::upserts::set_attributes;
 use crate::store::sqlite::{queries, schema};
 use crate::store::update::Op;
 use crate::types::{Ballot, Key};
@@ -45,8 +45,7 @@ impl Writer {
                 removed.add(bucket_of(key.as_str()), Sum::of(key.as_str(), row.upd, true));
                 tx.prepare_cached("DELETE FROM kv WHERE key = ?1")?.execute([key.as_str()])?;
                 tx.prepare_cached("DELETE FROM outrigger_ballot WHERE key = ?1")?.execute([key.as_str()])?;
-                tx.prepare_cached(DROP_EXPIRY)?.execute([key.as_str()])?;
-                tx.prepare_cached(DROP_TYPE)?.execute([key.as_str()])?;
+                set_attributes(&tx, key, None, Some(&row))?;
             }
         }
         deletions::add_tombstones_to_digest(&tx, self.gc_floor, floor, &mut removed)?;

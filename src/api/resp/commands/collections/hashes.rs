@@ -146,7 +146,9 @@ fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             return refuse("hash value is not an integer");
         };
         let Some(sum) = number.checked_add(increment) else { return refuse("increment or decrement would overflow") };
-        context.save(&hash.with([(field, sum.to_string().as_bytes())]), "hincrby").map(|()| reply.integer(sum))
+        context
+            .save(&hash.with_keeping_expiry([(field, sum.to_string().as_bytes())]), "hincrby")
+            .map(|()| reply.integer(sum))
     })
 }
 
@@ -164,6 +166,8 @@ fn add_float(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         let Some(number) = Float::parse(before) else { return refuse("hash value is not a float") };
         let Some(sum) = number.plus(increment) else { return refuse("increment would produce NaN or Infinity") };
         let sum = sum.to_string();
-        context.save(&hash.with([(field, sum.as_bytes())]), "hincrbyfloat").map(|()| reply.bulk(sum.as_bytes()))
+        context
+            .save(&hash.with_keeping_expiry([(field, sum.as_bytes())]), "hincrbyfloat")
+            .map(|()| reply.bulk(sum.as_bytes()))
     })
 }

@@ -5,6 +5,8 @@
 
 pub(super) mod algebra;
 mod arguments;
+pub(super) mod field_expiry;
+mod field_options;
 pub(super) mod geo;
 pub(super) mod geo_search;
 mod geohash;

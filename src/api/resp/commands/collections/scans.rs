@@ -53,15 +53,15 @@ fn checksum_range(start: u64, count: usize, length: usize) -> Range<u64> {
     start..start.saturating_add(CHECKSUM_COUNT.div_ceil(batches as u64)).min(CHECKSUM_COUNT)
 }
 
-/// Parses `key cursor [MATCH pattern] [COUNT n]`. `format_value` is `None` for a set, whose reply has only names.
+/// Parses `key cursor [MATCH pattern] [COUNT n] [NOVALUES]`. `format_value` is `None` for a set, whose reply has only names.
 fn scan<C: Collection>(
     args: Args<'_>,
     limits: Limits<'_>,
     format_value: Option<ValueFormatter>,
 ) -> Result<Request, Refusal> {
     let start = cursor(args.at(2))?;
-    let takes_type_option = false;
-    let options = Scan::parse(OptionReader::new(args, 3), limits, takes_type_option);
+    let options = Scan::parse(OptionReader::new(args, 3), limits, Some(C::KIND));
+    let format_value = format_value.filter(|_| !options.as_ref().is_ok_and(|scan| scan.omits_values));
     let options = options.map(|scan| (scan.pattern.as_deref().map(Glob::new), scan.count));
     query(args, limits, move |collection: &C, _, workspace, reply| {
         // An error in the options is reported only if the collection has elements.

@@ -30,7 +30,7 @@ use crate::api::resp::views::{PagedReadCommand, ReadCommand};
 use crate::api::resp::workspace::Workspace;
 use crate::collections::{CELL_OVERHEAD_BYTES, Collection, Malformed, RawCollection};
 use crate::store::transaction::FOUND_BYTES_MAX;
-use crate::types::{Key, Value};
+use crate::types::{FieldTimes, Key, Value, ValueType};
 
 /// The cost in steps of finding or sorting one element, or of writing it to a reply.
 pub(super) const ELEMENT_STEPS: usize = 256;
@@ -316,11 +316,43 @@ pub(super) fn read<C: Collection>(
 
 /// `HLEN`, `LLEN`, `SCARD`, `ZCARD` and `XLEN`.
 pub(super) fn length<C: Collection>(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    Ok(Request::read(limits.key(args.at(1))?, |value, reply| match decode::<C>(value, RawCollection::without_pages) {
+    Ok(Request::costly_read(limits.key(args.at(1))?, LengthRead::<C>(PhantomData)))
+}
+
+/// A head has the length, except that of a hash whose expired fields are still stored.
+struct LengthRead<C>(PhantomData<fn(C)>);
+
+fn write_length<C: Collection>(decoded: Result<C, Refusal>, reply: &mut Reply<'_>) {
+    match decoded {
         // Not `len`, which for a stream also counts the records of its header and groups.
         Ok(collection) => reply.count(collection.form().count(C::KIND)),
         Err(refusal) => reply.refusal(&refusal),
-    }))
+    }
+}
+
+impl<C: Collection> ReadCommand for LengthRead<C> {
+    fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
+        write_length::<C>(decode(value, RawCollection::without_pages), reply);
+    }
+
+    fn as_paged(&self) -> Option<&dyn PagedReadCommand> {
+        (C::KIND == ValueType::Hash).then_some(self)
+    }
+}
+
+impl<C: Collection> PagedReadCommand for LengthRead<C> {
+    fn reply_bytes(&self, _: &Value) -> usize {
+        0
+    }
+
+    fn needs_pages(&self, head: &Value) -> bool {
+        FieldTimes::of(head).is_some_and(FieldTimes::hides_fields)
+    }
+
+    fn answer_paged(&self, head: &Value, workspace: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
+        write_length::<C>(workspace.decode(Some(head)), reply);
+        Ok(())
+    }
 }
 
 /// A read that is charged as it proceeds, because the length of the value bounds neither its work nor its reply.

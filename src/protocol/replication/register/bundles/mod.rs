@@ -48,6 +48,8 @@ pub(super) use index::Bundles;
 pub use learner::{Learner, LearnerStep};
 pub(super) use round::Transactions;
 pub use round::WantedValues;
+#[cfg(test)]
+pub(super) use tries::new_records;
 
 use std::collections::BTreeMap;
 

@@ -404,5 +404,5 @@ fn needs_vote_without_writes(
         return true;
     }
     // The deletion of an expired or flushed value has to be written.
-    bases.values().any(|base| base.due_deletion(ballot).is_some())
+    bases.values().any(|base| base.due_write(ballot).is_some())
 }

@@ -114,14 +114,13 @@ pub(super) fn drop_superseded(tries: &mut Vec<BundleTry>, bases: &BTreeMap<Key, 
 
 /// The records of a new bundle at `ballot`: one for every key in `bases`. A key that was only read keeps its value and version, so that
 /// the vote also confirms the read.
-pub(super) fn new_records(
+pub(in super::super) fn new_records(
     ballot: Ballot,
     bases: BTreeMap<Key, Base>,
     mut writes: BTreeMap<Key, Op>,
 ) -> Vec<(Key, Record)> {
     let record = |(key, base): (Key, Base)| {
-        let deletion = || base.due_deletion(ballot).map(|version| (version, Op::Del));
-        let written = writes.remove(&key).map(|op| (ballot, op)).or_else(deletion);
+        let written = writes.remove(&key).map(|op| (ballot, op)).or_else(|| base.due_write(ballot));
         let (upd, op) = match (written, &base.version_and_op) {
             (Some(written), _) => written,
             (None, Some((upd, op))) => (*upd, op.clone()),

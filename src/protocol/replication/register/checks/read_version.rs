@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::store::Stored;
+use crate::store::field_expiry::is_due;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key};
 
@@ -24,12 +25,12 @@ impl Serialize for ReadVersion {
 }
 
 impl ReadVersion {
-    /// The version of a committed row. `None` if its value has expired at `time`, in Unix nanoseconds: only a round may report that
+    /// The version of a committed row. `None` if its value or a field of that may have expired at `time`, in Unix nanoseconds: only a round may report that
     /// (rule 15).
     #[must_use]
     pub fn of(key: &Key, stored: &Stored, time: i64) -> Option<Self> {
         let absent_as_of = match stored.row.as_ref().and_then(|row| row.op.value()) {
-            Some(value) if value.has_expired(time) => return None,
+            Some(value) if is_due(value, time) => return None,
             Some(_) => Ballot::ZERO,
             None => stored.floor,
         };

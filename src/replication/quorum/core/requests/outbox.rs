@@ -95,7 +95,7 @@ impl Requests {
             Some(earlier) => earlier.op.value().map(|value| Row { value: value.clone(), upd: earlier.upd }),
             None => stored_row.cloned().and_then(StoredRow::into_row),
         };
-        let before = before.filter(|row| !row.value.has_expired(upd.nanos()));
+        let before = before.and_then(|row| row.at(upd.nanos()));
         let write = LocalWrite { upd, op };
         let stored_version = stored_row.map_or(Ballot::ZERO, |row| row.upd);
         self.outbox.put(address.clone(), write.clone(), stored_version);

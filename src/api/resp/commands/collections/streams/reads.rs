@@ -27,7 +27,7 @@ use crate::api::resp::operation::{MultiKeyOp, WAITED_KEYS_MAX};
 use crate::api::resp::parse::parse_i64;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
-use crate::api::resp::wait::{Awaited, Wait};
+use crate::api::resp::wait::{Awaited, ReadStart, Wait};
 use crate::api::resp::workspace::Workspace;
 use crate::collections::Collection as _;
 use crate::collections::stream::{ConsumerGroup, PendingEntry, Stream, StreamEdit, StreamId};
@@ -194,21 +194,22 @@ fn write_pending(stream: &Stream, id: StreamId, index: Option<usize>, reply: &mu
 fn xread(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let is_xreadgroup = false;
     let mut read = StreamRead::parse(args, limits, is_xreadgroup)?;
-    read.block_only_if_all_ids(|id_arg| id_arg == b"$" || parse_id(id_arg).is_ok());
-    // The id after which each stream is read. For `$` it is unset. If the command blocks, the executor then sets it to the stream's last
-    // id, through `Awaited::EntryAfter`.
-    let start_id = |(_, id_arg): (&Key, &[u8])| parse_id(id_arg).map_or_else(|_| OnceLock::new(), OnceLock::from);
-    let ids: Arc<[OnceLock<StreamId>]> = read.streams().map(start_id).collect();
+    read.block_only_if_all_ids(|id_arg| matches!(id_arg, b"$" | b"+") || parse_id(id_arg).is_ok());
+    let start = |(_, id_arg): (&Key, &[u8])| ReadStart {
+        after: parse_id(id_arg).map_or_else(|_| OnceLock::new(), OnceLock::from),
+        includes_last: id_arg == b"+",
+    };
+    let ids: Arc<[ReadStart]> = read.streams().map(start).collect();
     Ok(read.into_request(Awaited::EntryAfter(Arc::clone(&ids)), move |read, workspace, reply| {
         let (mut found, mut shard) = (Vec::new(), None);
-        for ((key, id_arg), after) in read.streams().zip(&*ids) {
+        for ((key, id_arg), start) in read.streams().zip(&*ids) {
             let key_shard = workspace.keyspace.shard_of(key.as_str())?;
             if *shard.get_or_insert_with(|| key_shard.clone()) != key_shard {
                 return Err(Refusal::from(several_shards_error()).into());
             }
             let stream: Stream = workspace.open(key)?;
             match id_arg {
-                b"$" => {}
+                b"$" | b"+" => {}
                 b">" => {
                     return refuse(
                         "The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
@@ -217,9 +218,15 @@ fn xread(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
                 // An invalid id is reported only now, because Redis first checks the key's type.
                 _ => _ = parse_id(id_arg)?,
             }
-            // Unset for a `$` that does not block, which can never find an entry.
-            let Some(after) = after.get() else { continue };
-            let indexes = take_first(stream.entries_after(*after), read.count);
+            let indexes = match start.after.get() {
+                Some(after) => take_first(stream.entries_after(*after), read.count),
+                None if start.includes_last => {
+                    let all = stream.entries_after(StreamId::ZERO);
+                    all.end.saturating_sub(1).max(all.start)..all.end
+                }
+                // A `$` that does not block can never find an entry.
+                None => continue,
+            };
             if !indexes.is_empty() {
                 // Charge for the entries that are returned.
                 let stream_bytes = stream.form().approximate_bytes();
