@@ -148,8 +148,6 @@ pub(crate) const COUNTED_GAP_MAX: Duration = millis(50);
 pub(crate) const SETTLED_SOON: Duration = millis(150);
 /// How long a bundle's proposer waits for the note of the replica that has voted first, before it asks the spare one too.
 pub(crate) const SPARE_LEARN_DELAY: Duration = millis(10);
-/// The pause before a step of a transaction with thousands of keys. A small write takes all its own steps within it.
-pub(crate) const WIDE_STEP_PAUSE: Duration = millis(50);
 /// How old an undecided vote gets before this node settles it, because its proposer may be gone. It is longer than the term of a lease
 /// (`replication/quorum/core/leases.rs`).
 pub(crate) const VOTE_STALE_AFTER: Duration = secs(1);

@@ -116,8 +116,7 @@ impl Driver {
             self.core.pump(now);
             let due_at = self.core.next_tick().map(|at| at.max(last_tick + TICK));
             if std::mem::replace(&mut tick_due_at, due_at) != due_at {
-                // The pump may have taken long.
-                tick.set(due_at.map(|at| tokio::time::sleep(at.saturating_sub(self.core.now().monotonic))).into());
+                tick.set(due_at.map(|at| tokio::time::sleep(at.saturating_sub(now.monotonic))).into());
             }
             // True if the node's readiness may have changed.
             let readiness_changed = self.core.take_readiness_changed();

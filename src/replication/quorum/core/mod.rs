@@ -19,7 +19,7 @@
 //! `tasks` work that needs a stored row, and `commits` chosen records and effects that waited for the journal. `patches`
 //! delta-encodes messages, `checks` and `leases` serve reads of a copy, `intent_waiters` holds requests back until a bundle is
 //! settled, `learners` and `tentative` let a copy show a write sooner, `pipeline` lets the next bundle begin sooner,
-//! `withheld` loads large values for rounds, `wide_steps` paces the steps of very large transactions, and `traces` only observes.
+//! `withheld` loads large values for rounds, and `traces` only observes.
 //!
 //! - A *register* is the Paxos state of one key.
 //! - A *sealed* effect is held back until the journal entries that it depends on are on disk.
@@ -48,7 +48,6 @@ mod rounds;
 mod tasks;
 mod tentative;
 mod traces;
-mod wide_steps;
 mod withheld;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,7 +68,6 @@ use self::members::Members;
 pub(super) use self::members::Time;
 use self::requests::Requests;
 use self::rounds::Rounds;
-use self::wide_steps::WideSteps;
 use super::handles::Handles;
 use super::reply::Undecided;
 use super::traced::TracedRounds;
@@ -107,7 +105,6 @@ pub(super) struct Core {
     intent_waiters: IntentWaiters,
     learner: Learner,
     spare_learns: SpareLearns,
-    wide_steps: WideSteps,
     /// The tasks that load withheld values, by the ballots of their rounds.
     value_loads: BTreeMap<Ballot, AbortOnDropHandle<()>>,
     patcher: Patcher,
@@ -147,7 +144,6 @@ impl Core {
             intent_waiters: IntentWaiters::default(),
             learner: Learner::default(),
             spare_learns: SpareLearns::default(),
-            wide_steps: WideSteps::default(),
             value_loads: BTreeMap::new(),
             patcher: Patcher::default(),
             traced: TracedRounds::default(),
@@ -218,10 +214,7 @@ impl Core {
         let mut deadlines = self.rounds.proposer().deadlines().chain(self.checker.deadlines());
         let of_rounds = deadlines.by_ref().take(COMPARED_MAX).min();
         let of_rest = deadlines.next().map(|_| Duration::ZERO);
-        [of_rounds, of_rest, self.members.delayed_until(), self.spare_learns.deadline(), self.wide_steps.deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+        [of_rounds, of_rest, self.members.delayed_until(), self.spare_learns.deadline()].into_iter().flatten().min()
     }
 
     /// The interval of the slow tick while this node is idle.
@@ -332,7 +325,6 @@ impl Core {
         self.checker.on_tick(now.monotonic);
         self.leases.on_tick();
         self.release_intent_waiters(now);
-        self.run_due_wide_step(now);
     }
 
     /// Periodic work that runs ten times a second, and less often on an idle node.

@@ -2,7 +2,6 @@
 //! closed or slow, another thread reads it while the task is parked.
 
 use super::files::BundleHandling;
-use super::wide_steps::is_wide;
 use super::{Core, Task};
 use crate::blocking::in_place_if_long;
 use crate::clock::Now;
@@ -12,13 +11,8 @@ use crate::store::{self, Rejection, Stored};
 use crate::types::{Ballot, ShardId};
 
 impl Core {
-    /// Runs a task, after a pause if it has thousands of keys.
-    pub(super) fn run_task(&mut self, now: Now, task: Task) {
-        if is_wide(&task) { self.queue_wide_step(task) } else { self.run_task_or_park(now, task) }
-    }
-
     /// Runs a task with its key's row, or parks it if the shard's file is closed or slow.
-    pub(super) fn run_task_or_park(&mut self, now: Now, task: Task) {
+    pub(super) fn run_task(&mut self, now: Now, task: Task) {
         let Some(task) = self.run_if_remote(now, task) else { return };
         if self.files.would_block(&task) {
             return self.park(now, task);
