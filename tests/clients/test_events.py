@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from conftest import PATIENCE, Cluster
 
-# Redis 8.8 reports the same, except that it has `incrby` for the counter.
+# Redis 8.8 reports the same, except that it has `incrby` for the counter, and an event for each call of a script.
 EVENTS = [
     ("SET a 1", "a set"),
     ("EXPIRE a 100", "a expire"),
@@ -18,6 +18,11 @@ EVENTS = [
     ("COPY a b", "b copy_to"),
     ("HSET h f v", "h hset"),
     ("RENAME h b", "h rename_from, b rename_to"),
+    # No event of one write contradicts what the key is in the end.
+    ("EVAL redis.call('EXPIRE',KEYS[1],100);redis.call('SET',KEYS[1],2) 1 a", "a set"),
+    ("EVAL redis.call('HSET',KEYS[1],1,2);redis.call('SET',KEYS[1],2) 1 c", "c set"),
+    ("EXPIRE a 100", "a expire"),
+    ("EVAL redis.call('PERSIST',KEYS[1]);redis.call('SETEX',KEYS[1],200,2) 1 a", "a set, a expire"),
     # The absent key was reported as deleted.
     ("EVAL redis.call('GET',KEYS[1]);redis.call('DEL',KEYS[2]) 2 absent a", "a del"),
     ("EVAL redis.call('HLEN',KEYS[1]);redis.call('SET',KEYS[2],1) 2 b a", "a set"),

@@ -61,7 +61,8 @@ impl NamedCauses {
     pub(super) fn of_deletion(&self, frame: &Frame) -> Option<DeletionCause> {
         match frame.op.value() {
             None if self.renames.binary_search(&frame.upd).is_ok() => Some(DeletionCause::Renamed),
-            None if self.evictions.contains(&frame.ballot) => Some(DeletionCause::Evicted),
+            // An eviction that fails votes again on a client's deletion, which keeps its version.
+            None if frame.upd == frame.ballot && self.evictions.contains(&frame.ballot) => Some(DeletionCause::Evicted),
             _ => None,
         }
     }

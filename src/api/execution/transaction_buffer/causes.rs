@@ -21,14 +21,24 @@ impl BufferedKey {
     /// The events that go with the key's new `value`.
     pub(super) fn events_of(&self, value: &Value, deletions_are_renames: bool) -> KeyspaceEvents {
         let mut events = self.keyspace_events;
-        // A string without events stands for a plain `set`.
         if !events.is_empty() && self.is_set_last(value) {
-            events = events.with("set");
+            events = self.events_that_hold_for(value);
+            // A string without events stands for a plain `set`.
+            if !events.is_empty() {
+                events = events.with("set");
+            }
         }
         if deletions_are_renames && events.contains("rename_to") {
             events = events.with(KeyspaceEvents::DELETIONS_ARE_RENAMES);
         }
         events
+    }
+
+    /// The earlier events that still describe the key once this `string` is set. They are reported after its `set`.
+    fn events_that_hold_for(&self, string: &Value) -> KeyspaceEvents {
+        let of_expiry = if string.expires().is_some() { "expire" } else { "persist" };
+        let holds = |name: &&str| ["rename_to", "copy_to", of_expiry].contains(name);
+        self.keyspace_events.names().filter(holds).fold(KeyspaceEvents::default(), KeyspaceEvents::with)
     }
 
     fn is_set_last(&self, value: &Value) -> bool {
@@ -44,8 +54,8 @@ impl TransactionBuffer {
     /// Like [`Self::put`], for a write that is reported as `event` even if the value is a string.
     pub(in crate::api) fn put_as(&mut self, key: &Key, value: Option<Value>, event: &str) {
         let entry = self.entry_to_use(key);
-        if entry.current.as_ref().is_some_and(|row| entry.is_set_last(&row.value)) {
-            entry.keyspace_events = entry.keyspace_events.with("set");
+        if let Some(row) = entry.current.as_ref().filter(|row| entry.is_set_last(&row.value)) {
+            entry.keyspace_events = entry.events_that_hold_for(&row.value).with("set");
         }
         self.put(key, value);
         self.add_keyspace_event(key, event);
