@@ -98,6 +98,7 @@ struct CacheState {
     /// After an eviction that has freed nothing: the time of the next try.
     back_off_until: Option<Duration>,
     over_limit_since: Option<Duration>,
+    is_exhausted: bool,
 }
 
 impl CacheTask {
@@ -128,7 +129,7 @@ impl CacheTask {
             let is_gc_expected = self.update_gc(&mut state, footprint, limit, now);
             let plan = state.pressure.plan(limit, footprint, is_gc_expected, self.is_home(), now);
             self.apply_plan(&plan, &mut state, limit, evictable, now);
-            self.update_exhaustion(&mut state, footprint.value_bytes > limit, now);
+            self.update_exhaustion(&mut state, footprint.value_bytes, limit, now);
             let is_evicting_usefully = !state.eviction.is_empty() && state.back_off_until.is_none();
             // Without a copy, other nodes' writes are no reason to go on asking a replica.
             if (footprint != state.last_footprint && !service.replicator.is_remote(shard)) || is_evicting_usefully {
@@ -183,11 +184,13 @@ impl CacheTask {
     }
 
     /// Tells writers whether waiting for an eviction is of any use. Refused writes keep this task running, so that they do not wait again.
-    fn update_exhaustion(&self, state: &mut CacheState, is_over_limit: bool, now: Duration) {
+    fn update_exhaustion(&self, state: &mut CacheState, bytes: u64, limit: u64, now: Duration) {
+        // A queue at the limit dips below it with each pop, which must not make its producers wait again.
+        let is_over_limit = bytes > if state.is_exhausted { cache_full_bytes(limit) } else { limit };
         state.over_limit_since = is_over_limit.then(|| state.over_limit_since.unwrap_or(now));
-        let is_exhausted = state.back_off_until.is_some()
+        state.is_exhausted = state.back_off_until.is_some()
             && state.over_limit_since.is_some_and(|since| now >= since + EXHAUSTED_AFTER);
-        if self.service.quotas.set_exhausted(&self.shard, is_exhausted) {
+        if self.service.quotas.set_exhausted(&self.shard, state.is_exhausted) {
             state.last_active = now;
         }
     }

@@ -113,18 +113,17 @@ impl Caller {
         replaces: Option<&Key>,
         limit: QuotaLimit,
     ) -> Result<QuotaCharge, ApiError> {
-        // A cache evicts as much as it adds, so its writes hold nothing of the org's quota.
-        let bytes = if self.is_cache(shard) {
+        let mut bytes = added_bytes.saturating_add(COUNTED_BYTES_PER_ROW);
+        if self.is_cache(shard) {
             self.service.ensure_cache_task(shard);
-            if let Some(ShardBound::Evicts(bytes, Evictable::Expiring)) = self.service.quotas.bound_of(shard)
-                && !self.is_undoing
-            {
-                Box::pin(self.wait_for_room_in_cache(shard, bytes, limit)).await?;
+            match self.service.quotas.bound_of(shard) {
+                Some(ShardBound::Evicts(bytes_max, Evictable::Expiring)) if !self.is_undoing => {
+                    Box::pin(self.wait_for_room_in_cache(shard, bytes_max, limit)).await?;
+                }
+                // It evicts as much as it adds, so its writes hold nothing of the org's quota.
+                _ => bytes = 0,
             }
-            0
-        } else {
-            added_bytes.saturating_add(COUNTED_BYTES_PER_ROW)
-        };
+        }
         let mut charge = QuotaCharge::default();
         for quota in self.quotas_of(shard).into_iter().flatten().filter(|_| !self.is_undoing) {
             let held =
