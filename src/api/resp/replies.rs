@@ -109,9 +109,9 @@ impl Replies {
     /// Writes a reply after all others, unless the client wants none.
     pub(super) fn write(&mut self, version: Version, write: impl FnOnce(&mut Reply<'_>)) {
         if self.mode == ReplyMode::On {
-            self.push(version, write)
+            self.push(version, write);
         } else {
-            write(&mut Reply::new(&mut BytesMut::new(), version))
+            write(&mut Reply::new(&mut BytesMut::new(), version));
         }
     }
 

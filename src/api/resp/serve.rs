@@ -103,63 +103,63 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
         let (may_read, takes_invalidations) = (connection.may_read(), connection.has_space_for_invalidations());
         has_more_work |= std::mem::take(&mut connection.gathers_input);
         tokio::select! {
-                    biased;
-                    Some(finished) = connection.running.next(), if !connection.running.is_empty() => {
-                        connection.finish(finished);
-                        connection.finish_all_ready();
+            biased;
+            Some(finished) = connection.running.next(), if !connection.running.is_empty() => {
+                connection.finish(finished);
+                connection.finish_all_ready();
+            }
+            written = send_replies(&mut writer, &mut connection.replies.output, backlog, connection.is_client_gone),
+                if !connection.replies.output.is_empty() || backlog.queued() > 0 => {
+                match written {
+                    Ok(bytes) => {
+                        connection.time_slice.spend(copy_steps(bytes));
+                        connection.shared.sample_rates(connection.caller.monotonic());
+                        connection.shared.statistics.output_bytes.add(bytes);
+                        connection.shrink_output();
                     }
-                    written = send_replies(&mut writer, &mut connection.replies.output, backlog, connection.is_client_gone),
-                        if !connection.replies.output.is_empty() || backlog.queued() > 0 => {
-                        match written {
-                            Ok(bytes) => {
-                                connection.time_slice.spend(copy_steps(bytes));
-                                connection.shared.sample_rates(connection.caller.monotonic());
-        connection.shared.statistics.output_bytes.add(bytes);
-                                connection.shrink_output();
-                            }
-                            Err(why) if is_closed_by_client(&why) && !connection.is_client_gone => connection.is_client_gone = true,
-                            Err(_) => return connection.finish_writes().await,
-                        }
-                    }
-                    read = async { reader.read_buf(connection.input.compact()).await }, if may_read => match read {
-                        Ok(0) => connection.input_ended = true,
-                        Ok(bytes) => {
-                            // The input may now hold a complete command.
-                            connection.needs_input = false;
-                            connection.shared.sample_rates(connection.caller.monotonic());
-        connection.shared.statistics.input_bytes.add(bytes);
-                        }
-                        // The stream sends before it reads, so input may remain after its first error.
-                        Err(why) if is_closed_by_client(&why) => {
-                            connection.input_ended = std::mem::replace(&mut connection.is_client_gone, true);
-                        }
-                        Err(_) => return connection.finish_writes().await,
-                    },
-                    drained = or_never(backlog_drained.as_mut()) => {
-                        backlog_drained = None;
-                        if let Err(why) = drained {
-                            connection.close_with_error(&why);
-                        }
-                    }
-                    () = or_never(connection.script_search.running.as_mut()) => connection.script_search.running = None,
-                    // Invalidations or messages have arrived. The next iteration delivers them.
-                    () = connection.client.invalidations.wait_pending(), if takes_invalidations => {}
-                    () = or_never(connection.subscriptions.as_deref_mut().map(Subscriptions::notified)) => {}
-                    () = or_never(connection.monitoring.as_ref().map(Monitoring::changed)) => {}
-            () = or_never(login_timer.as_mut().as_pin_mut()) => {
-                        connection.refuse(&Refusal::new("NOAUTH no token was shown in time"));
-                        connection.session.is_closing = true;
-                        login_timer.set(None);
-                    }
-                    () = or_never(partial_command_timer.as_mut().as_pin_mut()) => {
-                        // Reply in case the client is still reading. The rest of the command is not waited for.
-                        connection.refuse(&Refusal::new("ERR the rest of the command did not arrive in time"));
-                        connection.input_ended = true;
-                        partial_command_timer.set(None);
-                    }
-                    // A time slice ended with work left, so do not wait.
-                    () = std::future::ready(()), if has_more_work => {}
+                    Err(why) if is_closed_by_client(&why) && !connection.is_client_gone => connection.is_client_gone = true,
+                    Err(_) => return connection.finish_writes().await,
                 }
+            }
+            read = async { reader.read_buf(connection.input.compact()).await }, if may_read => match read {
+                Ok(0) => connection.input_ended = true,
+                Ok(bytes) => {
+                    // The input may now hold a complete command.
+                    connection.needs_input = false;
+                    connection.shared.sample_rates(connection.caller.monotonic());
+                    connection.shared.statistics.input_bytes.add(bytes);
+                }
+                // The stream sends before it reads, so input may remain after its first error.
+                Err(why) if is_closed_by_client(&why) => {
+                    connection.input_ended = std::mem::replace(&mut connection.is_client_gone, true);
+                }
+                Err(_) => return connection.finish_writes().await,
+            },
+            drained = or_never(backlog_drained.as_mut()) => {
+                backlog_drained = None;
+                if let Err(why) = drained {
+                    connection.close_with_error(&why);
+                }
+            }
+            () = or_never(connection.script_search.running.as_mut()) => connection.script_search.running = None,
+            // Invalidations or messages have arrived. The next iteration delivers them.
+            () = connection.client.invalidations.wait_pending(), if takes_invalidations => {}
+            () = or_never(connection.subscriptions.as_deref_mut().map(Subscriptions::notified)) => {}
+            () = or_never(connection.monitoring.as_ref().map(Monitoring::changed)) => {}
+            () = or_never(login_timer.as_mut().as_pin_mut()) => {
+                connection.refuse(&Refusal::new("NOAUTH no token was shown in time"));
+                connection.session.is_closing = true;
+                login_timer.set(None);
+            }
+            () = or_never(partial_command_timer.as_mut().as_pin_mut()) => {
+                // Reply in case the client is still reading. The rest of the command is not waited for.
+                connection.refuse(&Refusal::new("ERR the rest of the command did not arrive in time"));
+                connection.input_ended = true;
+                partial_command_timer.set(None);
+            }
+            // A time slice ended with work left, so do not wait.
+            () = std::future::ready(()), if has_more_work => {}
+        }
     }
     let _ = writer.flush().await;
     connection.ended()
