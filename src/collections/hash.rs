@@ -78,7 +78,7 @@ impl Hash {
             RawCollection::Flat(cells) if cells.has_field_times() => {
                 let pairs: Vec<_> = pairs.collect();
                 let fields = with_pairs(&field_times::without_times(cells), pairs.iter().copied());
-                self.flat_with_times(fields, &pairs.iter().map(|(field, _)| (*field, None)).collect())
+                self.flat_with_times(&fields, &pairs.iter().map(|(field, _)| (*field, None)).collect())
             }
             RawCollection::Flat(cells) => RawCollection::Flat(with_pairs(cells, pairs)),
             RawCollection::Paged(paged) => {
@@ -101,7 +101,7 @@ impl Hash {
         let expiries: HashMap<_, _> = expiries.into_iter().collect();
         Self(match &self.0 {
             _ if expiries.is_empty() => self.0.clone(),
-            RawCollection::Flat(cells) => self.flat_with_times(field_times::without_times(cells), &expiries),
+            RawCollection::Flat(cells) => self.flat_with_times(&field_times::without_times(cells), &expiries),
             RawCollection::Paged(paged) => paged.with_expiries(expiries).into_form(),
         })
     }
@@ -126,7 +126,7 @@ impl Hash {
                 let indexes = fields.filter_map(|field| find(cells, field).ok()).collect();
                 if cells.has_field_times() {
                     self.flat_with_times(
-                        field_times::without_times(cells).without(indexes, CELLS_PER_FIELD),
+                        &field_times::without_times(cells).without(indexes, CELLS_PER_FIELD),
                         &HashMap::new(),
                     )
                 } else {
@@ -146,7 +146,7 @@ impl Hash {
     }
 
     /// The flat hash of these `fields`. Each expires as `changed` says, or else as it does here.
-    fn flat_with_times(&self, fields: Cells, changed: &HashMap<&[u8], Option<i64>>) -> RawCollection {
+    fn flat_with_times(&self, fields: &Cells, changed: &HashMap<&[u8], Option<i64>>) -> RawCollection {
         let time_of = |index| {
             let name = fields.get(CELLS_PER_FIELD * index);
             changed.get(name).copied().unwrap_or_else(|| self.expiry(name))

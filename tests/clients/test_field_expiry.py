@@ -3,9 +3,12 @@
 import os
 import sqlite3
 import subprocess
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import redis
 from conftest import PATIENCE, until
 from redis.cache import CacheConfig
 
@@ -50,6 +53,48 @@ def test_expired_fields_give_their_room_back_and_are_announced(nodes, count):
         assert events.get_message(timeout=PATIENCE)["data"] == b"h"
     until(lambda: writer.memory_usage("h") < 100)
     assert writer.hgetall("h") == {b"stays": b"1"}
+
+
+def test_readers_do_not_keep_expired_fields_from_being_removed(cluster):
+    clients = [cluster.client("read", node) for node in "abc"]
+    clients[0].hset("h", mapping=fields(3000) | {"stays": 1})
+    names, first = list(fields(3000)), int(time.time() * 1000) + 5000
+    for number in range(10):
+        clients[0].hpexpireat("h", first + number, *names[number::10])
+    is_done = threading.Event()
+
+    def read(client):
+        while not is_done.is_set():
+            assert client.hget("h", "stays") == b"1"
+
+    with ThreadPoolExecutor(9) as pool:
+        readers = [pool.submit(read, client) for client in clients * 3]
+        try:
+            until(lambda: clients[0].memory_usage("h") < 100)
+        finally:
+            is_done.set()
+    assert [reader.result() for reader in readers] == [None] * 9
+
+
+def test_a_version_names_one_value_after_a_large_script(cluster):
+    client = cluster.client("versions")
+    client.mset({"one": "x" * 2_200_000, "two": "x" * 2_200_000})
+    script = """
+        redis.call('STRLEN', KEYS[2]) redis.call('STRLEN', KEYS[3]) redis.call('SET', 'written', 1)
+        return redis.call('HEXISTS', KEYS[1], 'goes')
+    """
+    for key in ["h1", "h2", "h3", "h4"]:
+        client.hset(key, mapping=fields(200) | {"goes": 1})
+        with client.pipeline() as watching:
+            client.hpexpire(key, 100, "goes")
+            watching.watch(key)
+            if not watching.hexists(key, "goes"):
+                continue
+            time.sleep(0.1)
+            assert client.eval(script, 3, key, "one", "two") == 0
+            watching.multi()
+            with pytest.raises(redis.WatchError):
+                watching.set("after", 1).execute()
 
 
 def test_a_backup_keeps_the_times(cluster, tmp_path):

@@ -11,15 +11,14 @@ use crate::types::{Expiry, FieldTimes, KeyspaceEvents, Value, ValueType};
 
 /// The keyspace event of a write in which fields have expired.
 pub(super) const FIELDS_EXPIRED: &str = "hexpired";
+/// Once the times that a summary names have passed, a round cannot know when the next field expires. Fields then expire in steps of this
+/// many milliseconds, or else every read would be a write until the summary is renewed.
+const UNKNOWN_TIMES_STEP: i64 = 50;
 
-/// The next time at which a field is known to expire.
-fn next_known(times: FieldTimes) -> Option<i64> {
-    times.upcoming.into_iter().find(|time| *time > times.expired_up_to)
-}
-
-/// The next time at which a field may expire. Past the `upcoming` ones, that is any.
+/// The next time at which a field may expire.
 fn next_possible(times: FieldTimes) -> i64 {
-    next_known(times).unwrap_or(times.expired_up_to.saturating_add(1))
+    let known = times.upcoming.into_iter().find(|time| *time > times.expired_up_to);
+    known.unwrap_or(times.expired_up_to.saturating_add(UNKNOWN_TIMES_STEP))
 }
 
 /// The value with this summary in place of its own.
@@ -67,9 +66,28 @@ pub fn is_due(value: &Value, time: i64) -> bool {
 #[must_use]
 pub fn expire_fields(value: &Value, time: i64) -> Option<Value> {
     let (times, now) = (FieldTimes::of(value)?, Expiry(time).millis());
-    let event = if next_known(times).is_some() { FIELDS_EXPIRED } else { KeyspaceEvents::NO_EVENT };
     let advance = || with_summary(value, FieldTimes { expired_up_to: now, ..times });
-    (next_possible(times) <= now).then(|| advance().with_keyspace_events(KeyspaceEvents::default().with(event)))
+    (next_possible(times) <= now)
+        .then(|| advance().with_keyspace_events(KeyspaceEvents::default().with(FIELDS_EXPIRED)))
+}
+
+/// Whether both are hashes that differ at most in how many of their stored fields have expired.
+pub(super) fn store_the_same_fields(one: &Value, other: &Value) -> bool {
+    fn parts(value: &Value) -> Option<(&[u8], FieldTimes)> {
+        let (fields, _) = value.as_bytes().split_last_chunk::<{ FieldTimes::BYTES }>()?;
+        Some((fields, FieldTimes { expired_up_to: FieldTimes::NONE_EXPIRED, ..FieldTimes::of(value)? }))
+    }
+    parts(one).is_some_and(|one| Some(one) == parts(other))
+}
+
+/// The edited hash, with the fields gone that have expired in `replaced` since the edit was made.
+pub(super) fn expired_as_far_as(edited: Value, replaced: &Value) -> Value {
+    match FieldTimes::of(&edited).zip(FieldTimes::of(replaced)) {
+        Some((times, FieldTimes { expired_up_to, .. })) if next_possible(times) <= expired_up_to => {
+            with_summary(&edited, FieldTimes { expired_up_to, ..times })
+        }
+        _ => edited,
+    }
 }
 
 /// What is left of the value at `time`.
@@ -117,6 +135,10 @@ pub fn with_cluster_times(value: Value, clock_offset: ClockOffset) -> Value {
 pub(crate) mod tests {
     use super::*;
 
+    /// The tests' unit of time, in which expiry is exact.
+    pub(crate) const STEP: i64 = UNKNOWN_TIMES_STEP;
+    pub(crate) const TIMES: [i64; 7] = [STEP, 2 * STEP, 3 * STEP, 4 * STEP, 5 * STEP, 6 * STEP, FieldTimes::NEVER];
+
     /// A hash whose fields expire at these times, which are in order. `NEVER` is one that does not.
     pub(crate) fn hash(times: &[i64]) -> Value {
         let summary = FieldTimes {
@@ -139,10 +161,9 @@ pub(crate) mod tests {
 
     #[test]
     fn by_any_three_clocks_a_hash_shows_exactly_the_fields_that_none_has_seen_expire() {
-        let all = [1, 2, 3, 4, 5, 6, FieldTimes::NEVER];
-        for subset in 1..1 << all.len() {
-            let times: Vec<_> = (0..all.len()).filter(|bit| subset & (1 << bit) != 0).map(|bit| all[bit]).collect();
-            for clocks in (0..8 * 8 * 8).map(|n| [n / 64, n / 8 % 8, n % 8]) {
+        for subset in 1..1 << TIMES.len() {
+            let times: Vec<_> = (0..TIMES.len()).filter(|bit| subset & (1 << bit) != 0).map(|bit| TIMES[bit]).collect();
+            for clocks in (0..8 * 8 * 8).map(|n| [n / 64, n / 8 % 8, n % 8].map(|steps| steps * STEP)) {
                 let (mut value, mut latest) = (Some(hash(&times)), 0);
                 for millis in clocks {
                     let (before, time) = (value.clone(), Expiry::at_millis(millis).0 + 7);
@@ -155,6 +176,18 @@ pub(crate) mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn past_its_known_times_a_hash_changes_once_in_a_step() {
+        let (mut value, mut changed_at) = (hash(&[1, 2, 3, 4, 5, FieldTimes::NEVER]), Vec::new());
+        for millis in 0..3 * STEP {
+            if let Some(left) = expire_fields(&value, Expiry::at_millis(millis).0) {
+                value = left;
+                changed_at.push(millis);
+            }
+        }
+        assert_eq!(changed_at, [1, 2, 3, 4, 4 + STEP, 4 + 2 * STEP]);
     }
 
     #[test]

@@ -9,7 +9,9 @@
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use super::field_expiry::{FIELDS_EXPIRED, expire_fields, key_expiry, value_at, with_key_expiry};
+use super::field_expiry::{
+    FIELDS_EXPIRED, expire_fields, expired_as_far_as, key_expiry, store_the_same_fields, value_at, with_key_expiry,
+};
 pub use super::op::Op;
 use crate::messagepack::at_most;
 use crate::types::{Ballot, Expiry, KeyspaceEvents, Value};
@@ -57,7 +59,7 @@ pub enum Condition {
         /// The condition also holds if the key has no value.
         or_absent: bool,
     },
-    /// The key has a string of exactly these bytes, whatever its expiry.
+    /// The key has a string of exactly these bytes, whatever its expiry. Or it has this stored hash, even if more of its fields have expired.
     ValueIs(Value),
     /// The key has a string of other bytes, or no value.
     ValueIsNot(Value),
@@ -112,6 +114,9 @@ impl Condition {
             Self::UpdIs(upd) => row.is_some_and(|row| row.upd == *upd),
             Self::UpdAmong { upds, except, or_absent } => {
                 row.map_or(*or_absent, |row| upds.contains(&row.upd) != *except)
+            }
+            Self::ValueIs(hash) if hash.is_collection() => {
+                row.is_some_and(|row| store_the_same_fields(&row.value, hash))
             }
             Self::ValueIs(value) => {
                 row.is_some_and(|row| !row.value.is_collection() && row.value.as_bytes() == value.as_bytes())
@@ -344,12 +349,11 @@ impl Update {
         let Some(left) = before.as_ref().and_then(|row| expire_fields(&row.value, ballot.nanos())) else {
             return self.evaluate_unexpired(before, last_version, ballot, value_bytes_max);
         };
-        let have_fields_expired = left.keyspace_events().contains(FIELDS_EXPIRED);
         let before = before.map(|row| Row { value: left, ..row });
         let mut outcome = self.evaluate_unexpired(before, last_version, ballot, value_bytes_max);
         if outcome.verdict != Verdict::Written {
             outcome.before.iter_mut().chain(&mut outcome.after).for_each(|row| row.upd = ballot);
-        } else if let Some(Row { value, .. }) = outcome.after.as_mut().filter(|_| have_fields_expired) {
+        } else if let Some(Row { value, .. }) = &mut outcome.after {
             *value = value.clone().with_keyspace_events(value.keyspace_events().with(FIELDS_EXPIRED));
         }
         outcome
@@ -377,7 +381,10 @@ impl Update {
             }
             Change::Del => return Outcome { verdict: Verdict::Written, before, after: None },
             Change::Put(value) => Ok(value.clone()),
-            Change::PutKeepingExpiry(value) => Ok(with_key_expiry(value.clone(), expires)),
+            Change::PutKeepingExpiry(value) => {
+                let value = with_key_expiry(value.clone(), expires);
+                Ok(before.iter().fold(value, |value, row| expired_as_far_as(value, &row.value)))
+            }
             Change::Expire(to) => match &before {
                 Some(row) if *to != expires => {
                     // The value carries the name of the Redis keyspace event that this change causes.

@@ -34,8 +34,8 @@ pub(crate) fn no_op_write(keys: Vec<Key>) -> Transaction {
 #[derive(Default)]
 pub(crate) struct ExpiryScan {
     pub(crate) values: Vec<Expired>,
-    /// The hashes that store fields which have expired.
-    pub(crate) hashes: Vec<Key>,
+    /// The hashes that store fields which have expired, each with the time of its first and no bytes.
+    pub(crate) hashes: Vec<Expired>,
 }
 
 impl Shard {
@@ -119,7 +119,7 @@ impl Shard {
         for (key, pending) in waiting {
             let Some(value) = pending.op.value() else { continue };
             match FieldTimes::of(value).and_then(FieldTimes::first_expiry) {
-                Some(expires) if expires.is_past(time) => hashes.push(key.clone()),
+                Some(expires) if expires.is_past(time) => hashes.push(Expired { key: key.clone(), expires, bytes: 0 }),
                 Some(expires) => check_by(expires),
                 None => {}
             }

@@ -4,6 +4,7 @@
 
 use rusqlite::{Connection, OptionalExtension};
 
+use super::queries::Expired;
 use super::schema;
 use crate::clock::ClockOffset;
 use crate::store::StoredRow;
@@ -58,16 +59,18 @@ pub(crate) fn due(
     time: i64,
     limit: usize,
     mut is_wanted: impl FnMut(&str) -> bool,
-) -> rusqlite::Result<Vec<Key>> {
+) -> rusqlite::Result<Vec<Expired>> {
     let mut keys = Vec::new();
     if has_table(conn)? {
-        let mut statement = conn.prepare_cached(&format!("SELECT key {CURRENT} AND expires <= ?1 ORDER BY expires"))?;
+        let mut statement =
+            conn.prepare_cached(&format!("SELECT key, expires {CURRENT} AND expires <= ?1 ORDER BY expires"))?;
         let mut rows = statement.query([time])?;
         while keys.len() < limit
             && let Some(row) = rows.next()?
         {
             let key = row.get_ref(0)?.as_str().ok().filter(|key| is_wanted(key));
-            keys.extend(key.and_then(|key| Key::parse_stored(key).ok()));
+            let (key, expires) = (key.and_then(|key| Key::parse_stored(key).ok()), Expiry(row.get(1)?));
+            keys.extend(key.map(|key| Expired { key, expires, bytes: 0 }));
         }
     }
     Ok(keys)

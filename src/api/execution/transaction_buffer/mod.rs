@@ -29,7 +29,7 @@ use crate::collections::paged::{Generation, PageWrites, generation_of};
 use crate::store::field_expiry::{key_expiry, next_expiry, value_at, with_key_expiry};
 use crate::store::transaction::{FOUND_BYTES_MAX, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
-use crate::types::{Ballot, Key, KeyspaceEvents, Value, ValueType};
+use crate::types::{Ballot, FieldTimes, Key, KeyspaceEvents, Value, ValueType};
 
 /// The most bytes of pub/sub messages that one command may publish, beside one of the size of a value.
 const MESSAGES_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -259,8 +259,10 @@ impl TransactionBuffer {
         self.loaded_bytes
     }
 
+    /// The loaded rows whose bytes are those that their versions name. A local read of a hash may have let more of its fields expire.
     pub(in crate::api) fn loaded_rows(&self) -> Vec<(Key, Row)> {
-        self.entries.iter().filter_map(|(key, entry)| Some((key.clone(), entry.loaded.clone()?))).collect()
+        let rows = self.entries.iter().filter_map(|(key, entry)| Some((key.clone(), entry.loaded.clone()?)));
+        rows.filter(|(_, row)| FieldTimes::of(&row.value).is_none()).collect()
     }
 
     /// Removes a key that the transaction neither depends on nor writes. Returns false if it does.

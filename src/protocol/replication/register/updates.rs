@@ -89,12 +89,11 @@ mod tests {
     use super::super::bundles::new_records;
     use super::super::record::{Lineage, Record};
     use super::*;
-    use crate::store::field_expiry::tests::{hash, shown};
+    use crate::store::field_expiry::tests::{STEP, TIMES, hash, shown};
+    use crate::store::field_expiry::{key_expiry, with_key_expiry};
     use crate::store::transaction::Transaction;
     use crate::store::update::{Change, Condition};
-    use crate::types::{Expiry, FieldTimes, Key};
-
-    const TIMES: [i64; 6] = [1, 2, 3, 4, 5, FieldTimes::NEVER];
+    use crate::types::{Expiry, Key};
 
     /// The outcome of one round, on one key or as a bundle, and the record that it leaves.
     fn run(update: Update, record: &Record, ballot: Ballot, is_bundle: bool) -> (Outcome, Record) {
@@ -126,16 +125,21 @@ mod tests {
 
     #[test]
     fn no_round_shows_a_field_that_an_earlier_one_has_seen_expire_whatever_their_clocks_are() {
-        const CHOICES: i64 = 7 * 3 * 2;
+        const CHOICES: i64 = 7 * 4 * 2;
         for history in (0..CHOICES.pow(3)).map(|n| [n / CHOICES.pow(2), n / CHOICES % CHOICES, n % CHOICES]) {
             let mut record =
                 Record { ballot: Ballot(1), upd: Ballot(1), op: Op::Put(hash(&TIMES)), lineage: Lineage::default() };
-            let mut latest = 0;
+            let (mut first, mut latest) = (hash(&TIMES), 0);
             for (round, choice) in (2..).zip(history) {
-                let (millis, kind, is_bundle) = (choice / 6, choice / 2 % 3, choice % 2 == 1);
+                let (millis, kind, is_bundle) = (choice / 8 * STEP, choice / 2 % 4, choice % 2 == 1);
                 let update = match kind {
                     0 => Update::read(),
                     1 => Update { condition: Condition::Absent, change: Change::Del },
+                    // A purge that has read the hash before any of its fields expired, and removes none.
+                    2 => Update {
+                        condition: Condition::ValueIs(first.clone()),
+                        change: Change::PutKeepingExpiry(first.clone()),
+                    },
                     _ => Update {
                         condition: Condition::UpdIs(record.upd),
                         change: Change::Expire(Some(Expiry(i64::MAX - round))),
@@ -144,10 +148,11 @@ mod tests {
                 let outcome;
                 (outcome, record) = run(update, &record, Ballot(Expiry::at_millis(millis).0 + round), is_bundle);
                 latest = millis.max(latest);
+                first = with_key_expiry(first, record.op.value().and_then(key_expiry));
                 let expected: Vec<_> = TIMES.into_iter().filter(|time| *time > latest).collect();
                 assert_eq!(shown(outcome.after.as_ref().map(|row| &row.value), &TIMES), expected, "{history:?}");
                 assert_eq!(outcome.after, Base::chosen(&record).row(), "what is answered is stored: {history:?}");
-                assert_eq!(outcome.verdict == Verdict::Written, kind == 2, "expiry fails no condition: {history:?}");
+                assert_eq!(outcome.verdict == Verdict::Written, kind >= 2, "expiry fails no condition: {history:?}");
             }
         }
     }

@@ -14,6 +14,8 @@
 //! sleeps many times as long as the deletion took. That leaves most of a node's time to its clients, and slows deletions under load. It
 //! does not sleep if disk space is tight.
 //!
+//! The expired fields of hashes (`fields.rs`) have a third queue, so that no key waits for them.
+//!
 //! A shard whose events are [awaited](super::awaited_expiry) gets one first turn after the other instead. Each takes the values that have
 //! expired last, so that no key waits behind an earlier mass of them.
 
@@ -69,7 +71,7 @@ pub(super) struct ExpiredKeys {
     pub(super) bytes: usize,
     /// The hashes with expired fields.
     hashes: Vec<Key>,
-    /// How long ago the first value expired.
+    /// How long ago the first value or field expired.
     age: Duration,
     /// The scan stopped at its limit.
     has_more: bool,
@@ -85,7 +87,9 @@ impl ExpiredKeys {
 
 /// What a shard's first turn has done.
 enum FirstTurn {
-    Deleted,
+    Deleted {
+        hashes: Vec<Key>,
+    },
     /// It found no values for this node to delete, or too many for a first turn.
     OnlyScanned(ExpiredKeys),
 }
@@ -94,9 +98,11 @@ enum FirstTurn {
 struct TurnQueues {
     first_turns: RoundRobin,
     backlogs: RoundRobin,
+    purges: RoundRobin,
     /// The shards that are in each queue, or in one of its turns.
     with_first_turn: BTreeSet<ShardId>,
     with_backlog: BTreeSet<ShardId>,
+    with_purge: BTreeSet<ShardId>,
     /// The keys that remain of a backlog's last scan, for its next turn.
     cached_scans: BTreeMap<ShardId, ExpiredKeys>,
 }
@@ -107,8 +113,10 @@ impl TurnQueues {
             // An org's newest shard gets every second turn, so that it need not wait behind a long queue.
             first_turns: RoundRobin::from_both_ends(FIRST_TURNS_MAX),
             backlogs: RoundRobin::in_order(),
+            purges: RoundRobin::in_order(),
             with_first_turn: BTreeSet::new(),
             with_backlog: BTreeSet::new(),
+            with_purge: BTreeSet::new(),
             cached_scans: BTreeMap::new(),
         }
     }
@@ -122,7 +130,7 @@ impl TurnQueues {
 
     fn end_first_turn(&mut self, shard: ShardId, result: Result<FirstTurn, HelperError>) {
         let remaining = result.map(|turn| match turn {
-            FirstTurn::Deleted => ExpiredKeys::default(),
+            FirstTurn::Deleted { hashes } => ExpiredKeys { hashes, ..ExpiredKeys::default() },
             FirstTurn::OnlyScanned(found) => {
                 self.first_turns.note_cheap_turn(&shard.org);
                 found
@@ -139,12 +147,24 @@ impl TurnQueues {
         self.requeue(shard, remaining);
     }
 
-    /// Queues the shard as a backlog if its turn has left expired values. Otherwise, or after an error, it waits until it is due again.
+    fn end_purge_turn(&mut self, shard: &ShardId, result: Result<(), HelperError>) {
+        self.purges.end_turn(shard);
+        self.with_purge.remove(shard);
+        if let Err(error) = result {
+            tracing::debug!(%shard, %error, "expired fields are removed later");
+        }
+    }
+
+    /// Queues the shard for a purge if its turn has found expired fields, and as a backlog if it has left expired values. Otherwise, or after an
+    /// error, it waits until it is due again.
     fn requeue(&mut self, shard: ShardId, remaining: Result<ExpiredKeys, HelperError>) {
-        let remaining = remaining.unwrap_or_else(|error| {
+        let mut remaining = remaining.unwrap_or_else(|error| {
             tracing::debug!(%shard, %error, "expired values are deleted later");
             ExpiredKeys::default()
         });
+        if !std::mem::take(&mut remaining.hashes).is_empty() && self.with_purge.insert(shard.clone()) {
+            self.purges.enqueue(shard.clone());
+        }
         if (remaining.groups.is_empty() && !remaining.has_more) || !self.with_backlog.insert(shard.clone()) {
             return;
         }
@@ -164,6 +184,7 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
     let handles = &handles;
     let mut queues = TurnQueues::new();
     let (mut running_first_turns, mut running_backlog_turns) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let mut running_purges = FuturesUnordered::new();
     let mut check_timer = tokio::time::interval(CHECK_EVERY);
     check_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     check_timer.reset();
@@ -177,6 +198,9 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
             let limit = if queues.can_cache_scan() { SCANNED_MAX } else { UNCACHED_SCANNED_MAX };
             running_backlog_turns.push(async move { (backlog_turn(handles, &shard, cached, limit).await, shard) });
         }
+        while let Some(shard) = queues.purges.begin_turn() {
+            running_purges.push(async move { (purge_turn(handles, &shard).await, shard) });
+        }
         tokio::select! {
             biased;
             _ = handles.idle.delay_while_idle().then(|()| check_timer.tick()) => {
@@ -186,6 +210,7 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
             }
             Some((remaining, shard)) = running_backlog_turns.next() => queues.end_backlog_turn(shard, remaining),
             Some((result, shard)) = running_first_turns.next() => queues.end_first_turn(shard, result),
+            Some((result, shard)) = running_purges.next() => queues.end_purge_turn(&shard, result),
         }
     }
 }
@@ -194,11 +219,10 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
 async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<FirstTurn, HelperError> {
     let is_awaited = is_awaited(handles, shard);
     let order = if is_awaited { ExpiryOrder::LatestFirst } else { ExpiryOrder::EarliestFirst };
-    let mut found = scan_expired(handles, shard, order, SCANNED_MAX).await?;
+    let found = scan_expired(handles, shard, order, SCANNED_MAX).await?;
     if found.is_many || found.age >= OVERDUE_AFTER {
         notify_replicas(handles, shard);
     }
-    Box::pin(fields::purge(handles, shard, std::mem::take(&mut found.hashes))).await?;
     if found.groups.is_empty() || (found.is_backlog() && !is_awaited) {
         return Ok(FirstTurn::OnlyScanned(found));
     }
@@ -206,7 +230,13 @@ async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<FirstTurn, Hel
         let Some(took) = delete(handles, shard, keys).await? else { break };
         sleep_unless_disk_is_tight(handles, took.min(FIRST_PAUSE_MAX)).await;
     }
-    Ok(FirstTurn::Deleted)
+    Ok(FirstTurn::Deleted { hashes: found.hashes })
+}
+
+/// Removes expired fields. It scans again, so that no list of keys is kept for the shards that wait.
+async fn purge_turn(handles: &Handles, shard: &ShardId) -> Result<(), HelperError> {
+    let found = scan_expired(handles, shard, ExpiryOrder::EarliestFirst, SCANNED_MAX).await?;
+    fields::purge(handles, shard, found.hashes).await
 }
 
 /// Deletes one group from the `cached` scan, or from a new one, and returns the remaining keys. If it makes no progress it returns none,
@@ -224,7 +254,6 @@ async fn backlog_turn(
         Some(found) => found,
         None => scan_expired(handles, shard, ExpiryOrder::EarliestFirst, limit).await?,
     };
-    Box::pin(fields::purge(handles, shard, std::mem::take(&mut found.hashes))).await?;
     let Some(keys) = found.groups.pop_front() else { return Ok(ExpiredKeys::default()) };
     let count = keys.len();
     let Some(took) = delete(handles, shard, keys).await? else { return Ok(ExpiredKeys::default()) };
@@ -243,12 +272,12 @@ pub(super) async fn scan_expired(
 ) -> Result<ExpiredKeys, HelperError> {
     let Some(copy) = handles.store.find(shard).await? else { return Ok(ExpiredKeys::default()) };
     let shared_copy = Arc::clone(&copy);
-    let ExpiryScan { values: mut expired, mut hashes } =
+    let ExpiryScan { values: mut expired, hashes } =
         blocking(move || shared_copy.expired_in_order(order, limit)).await?;
     if expired.is_empty() && hashes.is_empty() {
         return Ok(ExpiredKeys::default());
     }
-    let first = expired.iter().min_by_key(|value| value.expires);
+    let first = expired.iter().chain(&hashes).min_by_key(|value| value.expires);
     let age = first.map_or(0, |first| handles.store.time().saturating_sub(first.expires.0));
     let age = Duration::from_nanos(u64::try_from(age).unwrap_or(0));
     let has_more = expired.len() >= limit;
@@ -261,7 +290,7 @@ pub(super) async fn scan_expired(
         homes.exclude_incomplete(handles).await;
     }
     expired.retain(|value| homes.is_own(&value.key));
-    hashes.retain(|key| homes.is_own(key));
+    let hashes = hashes.into_iter().map(|hash| hash.key).filter(|key| homes.is_own(key)).collect();
     let bytes = expired.iter().map(|value| value.bytes).sum();
     let groups = split_into_groups(expired.into_iter().map(|value| (value.key, value.bytes))).into();
     Ok(ExpiredKeys { groups, bytes, hashes, age, has_more, is_many })

@@ -1,7 +1,8 @@
 //! Removes the expired fields of hashes (rule 15 of docs/protocol.md), so that they give their room back without a client.
 //!
-//! Nothing shows them any more, so this is an ordinary write of the hash, on the condition of its version. If a client writes the hash
-//! first, that write removes some of them instead.
+//! Nothing shows them any more, so this is an ordinary write of the hash, on the condition that it stores the same fields. Its version
+//! would not do, because reads give it a new one whenever more fields expire. If a client changes the hash first, that write removes some of
+//! them instead.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -87,7 +88,7 @@ fn next_write(copy: Arc<Shard>, key: Key) -> Result<Option<(Transaction, bool)>,
     // The round adds the event, unless an earlier one has found these fields expired.
     let no_event = KeyspaceEvents::default().with(KeyspaceEvents::NO_EVENT);
     let value = Value::from(bytes).with_type(ValueType::Hash).with_keyspace_events(no_event);
-    let (leaves_fields, when) = (hides_fields(&value), vec![(key.clone(), Condition::UpdIs(row.upd))]);
+    let (leaves_fields, when) = (hides_fields(&value), vec![(key.clone(), Condition::ValueIs(row.value))]);
     let page_changes = page_writes
         .into_iter()
         .flat_map(|writes| writes.rows)

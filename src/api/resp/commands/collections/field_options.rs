@@ -188,7 +188,7 @@ impl AccessOptions {
                 None => time = Some(other),
                 Some(_) if index + 1 == args.len() => return refuse("missing expire time"),
                 Some((_, unit, origin)) => {
-                    time = Some(NewTime::At(clock.parse(command, args.at(index + 1), *unit, *origin)?))
+                    time = Some(NewTime::At(clock.parse(command, args.at(index + 1), *unit, *origin)?));
                 }
             }
             Ok(1 + usize::from(timed.is_some()))
