@@ -23,7 +23,8 @@ EXPIRING_CACHES = """\
 [store]
 copy_size_max = "0B"
 [limits]
-shards = [{ shard = "acme/app*", bytes_max = "1MiB", evict = "expiring" }]
+orgs = [{ org = "small", bytes_max = "2MiB" }]
+shards = [{ shard = "*/app*", bytes_max = "1MiB", evict = "expiring" }]
 """
 TARGET = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", "target")).resolve()
 

@@ -44,6 +44,13 @@ def test_writes_are_refused_once_nothing_can_be_evicted(beside_caches: Cluster, 
     assert client.lpop("jobs") == b"second"
 
 
+def test_a_write_is_held_to_the_quota_of_its_org(beside_caches: Cluster) -> None:
+    client = redis.Redis(unix_socket_path=beside_caches.socket("voter-0"), username="small/app", password="any")
+    client.set("fits", VALUE)
+    with pytest.raises(redis.ResponseError, match="QUOTA org small"):
+        client.set("too large", b"v" * 3_000_000)
+
+
 @pytest.mark.parametrize(("word", "is_valid"), [("expiring", True), ("volatile", False)])
 def test_the_setting_is_checked(beside_caches: Cluster, word: str, is_valid: bool) -> None:
     settings = beside_caches.home / f"{word}.toml"
