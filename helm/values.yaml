@@ -1,5 +1,15 @@
 # Values of the chart, each with its reason. values.schema.json checks them.
 
+# redis: the chart as a Redis for your application. It stands for these values, and any of them that you set yourself wins:
+#   observers.enabled: true, if there is an application    the application is a Deployment, with a sidecar in each pod
+#   application.service.enabled: true, if it has ports     its Service
+#   redisPort: 6379                                        its REDIS_URL
+#   access.protectVoters: true                             it cannot change the voters
+#   observers.copySizeMax: 0B                              its pods copy no data, so they cost the same however much there is
+#   observers.sidecar.readyWithoutQuorum: true             they stay in the Service while there is no quorum
+# Without a preset these are off.
+preset: ""
+
 nameOverride: ""
 fullnameOverride: ""
 
@@ -42,7 +52,7 @@ application:
   ports: []
   # A Service of the release's full name. Off by default: Helm refuses an upgrade where you have one of that name.
   service:
-    enabled: false
+    enabled: null
     type: ClusterIP
     annotations: {}
     # As in a Service, such as [{port: 80, targetPort: 8080}]. Empty: each of `ports` under its own number.
@@ -62,7 +72,7 @@ extraVolumes: []
 # Observers are nodes without a vote, on an emptyDir: the sidecars of Deployments, Jobs and DaemonSets.
 observers:
   # true: `application` runs as a Deployment, and the StatefulSet holds the voters alone.
-  enabled: false
+  enabled: null
   # Applied when it changes, so other upgrades keep what `kubectl scale` has set. Empty: one pod at first, or two with the values for
   # GitOps. Ignored while `autoscaling` is on.
   replicas: null
@@ -91,7 +101,7 @@ observers:
     annotations: {}
   # No observer copies a larger shard than this, as in 16MiB: it asks the voters instead. 0: no copies. Empty: all that fit.
   # An earlier image, without store.copy_size_max, does not start with it.
-  copySizeMax: ""
+  copySizeMax: null
   # These shards are copied whatever copySizeMax says, as in [shop/flags*]. An image before 0.5.0 does not start with it.
   copyShards: []
   # Of every observer: in that Deployment, in your own chart, or injected.
@@ -99,8 +109,9 @@ observers:
     # As sidecar.startApplicationWhen. A new observer has nothing to read until it has joined.
     startApplicationWhen: ready
     # true: once started, the pod stays ready, and so in its Service, while there is no quorum. Writes fail meanwhile.
-    readyWithoutQuorum: false
-    # Empty: requests of 50m and 64Mi, and the limits of sidecar.resources. On a busy machine the request is all the CPU it gets.
+    readyWithoutQuorum: null
+    # For each resource that you do not name here: requests of 50m and 64Mi, and the limits of sidecar.resources.
+    # On a busy machine the request is all the CPU it gets.
     resources: {}
     # Of sidecar.env, observers get only the settings of [access], [limits], [store], [timeouts] and [cluster].
     env: []
@@ -169,7 +180,7 @@ config: {}
 # for its own containers (README.md, Access and limits).
 access:
   # true: without rules, clients may read and write everything, but changing voters and making backups takes `kubectl exec -c outrigger`.
-  protectVoters: false
+  protectVoters: null
   # Such as [{uid: 1000, orgs: ["*"], allow: write}, {token_file: acme, orgs: [acme], allow: write}].
   rules: []
   # A Secret of yours. A token_file that is no absolute path is one of its keys, with a token on each line.
@@ -205,7 +216,7 @@ backup:
 
 # A TCP port on 127.0.0.1 for the pod's own containers, such as 6379. The application finds it in REDIS_URL. 0: none.
 # The image of the first release does not know it.
-redisPort: 0
+redisPort: null
 redisUrl:
   # false: the chart sets no REDIS_URL, so that one from `envFrom` or from the image counts.
   enabled: true

@@ -44,6 +44,7 @@ Rules of access. `helm upgrade --reuse-values` brings no defaults for values tha
 
 {{/* An application of the sidecar's user gets another primary group, or the chart's rule would let it do everything. */}}
 {{- define "outrigger.applicationSecurityContext" -}}
+{{- include "outrigger.applyPreset" . -}}
 {{- $application := .Values.application -}}
 {{- $context := mergeOverwrite (deepCopy .Values.containerSecurityContext) $application.securityContext -}}
 {{- $isPlaceholder := and .Values.workload.create (not (include "outrigger.hasApplication" .)) -}}

@@ -60,6 +60,7 @@ app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{/* Takes a scope and the name of a template, and renders that with an observer's values. */}}
 {{- define "outrigger.asObserver" -}}
 {{- $scope := first . -}}
+{{- include "outrigger.applyPreset" $scope -}}
 {{- $values := deepCopy (omit $scope.Values "backup" "redisService") -}}
 {{- $own := ($values.observers).sidecar | default dict -}}
 {{- /* An observer makes no backups and gets no credentials. But its first write would keep a new cluster from filling itself, so it
@@ -86,11 +87,18 @@ has to wait as the voters do. The path is never opened. */ -}}
 {{- $env = append $env . -}}
 {{- end -}}
 {{- end -}}
-{{- $resources := dict "requests" (dict "cpu" "50m" "memory" "64Mi") "limits" (($values.sidecar.resources).limits | default dict) -}}
+{{- /* A resource that the user names has only what they say of it: a default limit could lie below their request. */ -}}
+{{- $resources := $own.resources | default dict -}}
+{{- $named := keys ($resources.requests | default dict) ($resources.limits | default dict) -}}
+{{- range $kind, $defaults := dict "requests" (dict "cpu" "50m" "memory" "64Mi") "limits" ($values.sidecar.resources).limits -}}
+{{- $amounts := get $resources $kind | default dict -}}
+{{- range $name, $amount := $defaults }}{{ if not (has $name $named) }}{{ $_ := set $amounts $name $amount }}{{ end }}{{ end -}}
+{{- $_ := set $resources $kind $amounts -}}
+{{- end -}}
 {{- $_ := set $values "sidecar" (dict
   "startApplicationWhen" ($own.startApplicationWhen | default "ready")
   "readyWithoutQuorum" $own.readyWithoutQuorum
-  "resources" ($own.resources | default $resources)
+  "resources" $resources
   "env" (concat $env $ownEnv)
   "volumeMounts" $own.volumeMounts) -}}
 {{- $_ = set $values "persistence" (dict "emptyDirSizeLimit" $own.emptyDirSizeLimit) -}}

@@ -25,6 +25,7 @@ Pods are started in parallel: none is ready before a majority is there. For Depl
 
 {{/* For initContainers, first in the list: the native sidecar, and what follows it. */}}
 {{- define "outrigger.sidecar" -}}
+{{- include "outrigger.applyPreset" . -}}
 {{ include "outrigger.node" . }}
   restartPolicy: Always
 {{- include "outrigger.join" . }}
@@ -134,6 +135,7 @@ Pods are started in parallel: none is ready before a majority is there. For Depl
 
 {{/* A changed configuration starts the pods anew, one after the other. */}}
 {{- define "outrigger.podAnnotations" -}}
+{{- include "outrigger.applyPreset" . -}}
 outrigger/config-sha256: {{ include "outrigger.toml" . | sha256sum }}
 {{- end -}}
 
@@ -159,6 +161,7 @@ topologySpreadConstraints:
 {{- end -}}
 
 {{- define "outrigger.applicationEnv" -}}
+{{- include "outrigger.applyPreset" . -}}
 - name: OUTRIGGER_SOCKET
   value: /run/outrigger/outrigger.sock
 {{- if and .Values.redisPort (dig "enabled" true (.Values.redisUrl | default dict)) }}
@@ -175,6 +178,7 @@ outrigger-data
 {{- end -}}
 
 {{- define "outrigger.volumes" -}}
+{{- include "outrigger.applyPreset" . -}}
 - name: outrigger-socket
   emptyDir: { medium: Memory, sizeLimit: 1Mi }
 - name: outrigger-config

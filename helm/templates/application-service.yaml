@@ -1,3 +1,4 @@
+{{- include "outrigger.applyPreset" . -}}
 {{- if (.Values.application.service).enabled }}
 {{- $service := .Values.application.service }}
 {{- if not .Values.application.ports }}

@@ -1,3 +1,4 @@
+{{- include "outrigger.applyPreset" . -}}
 {{- /* Renders nothing. Refuses what would stop the cluster or lose its data. What is looked up is not checked by `helm template`. */ -}}
 {{- $replicas := int .Values.replicas }}
 {{- $founders := int (include "outrigger.initialReplicas" .) }}

@@ -1,3 +1,4 @@
+{{- include "outrigger.applyPreset" . -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -1,3 +1,4 @@
+{{- include "outrigger.applyPreset" . -}}
 {{- if (.Values.observers).enabled }}
 {{- $observers := .Values.observers }}
 {{- $hasApplication := include "outrigger.hasApplication" . }}

@@ -1,3 +1,4 @@
+{{- include "outrigger.applyPreset" . -}}
 {{- if (.Values.injection).enabled }}
 {{- $version := "" }}
 {{- range list "v1alpha1" "v1beta1" "v1" }}

@@ -1,3 +1,4 @@
+{{- include "outrigger.applyPreset" . -}}
 {{- if and (include "outrigger.readsApi" .) (dig "create" true (.Values.rbac | default dict)) }}
 {{- $name := printf "%s-nodes" (include "outrigger.fullname" .) }}
 apiVersion: rbac.authorization.k8s.io/v1

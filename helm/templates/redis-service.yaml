@@ -1,3 +1,4 @@
+{{- include "outrigger.applyPreset" . -}}
 {{- if (.Values.redisService).enabled }}
 {{- if not .Values.redisPort }}
 {{- fail "redisPort: got none, want the port that redisService leads to, such as 6379" }}

@@ -1,3 +1,4 @@
+{{- include "outrigger.applyPreset" . -}}
 {{- if and .Values.scaling.enabled .Values.replicas (include "outrigger.usesHooks" .) }}
 {{- $name := printf "%s-scale-down" (include "outrigger.fullname" .) }}
 {{- $stays := printf "%s-0" (include "outrigger.workloadName" .) }}

@@ -1,3 +1,4 @@
+{{- include "outrigger.applyPreset" . -}}
 {{- if .Values.workload.create }}
 {{- $hasApplication := and (not (.Values.observers).enabled) (or (include "outrigger.hasApplication" .) (include "outrigger.join" .)) }}
 apiVersion: apps/v1

@@ -45,7 +45,7 @@ def test_the_recipes_of_the_readme_work_also_on_reused_values(values: Values, pr
         read = tomllib.loads(subprocess.check_output([program, "check-config", tmp_path / "pod.toml"], env=environment, text=True))
         assert read.get("limits") == values.get("limits")
         given = values.get("access", {}).get("rules", [])
-        assert len(read.get("access", {}).get("rules", [])) == len(given) + bool(given)
+        assert len(read.get("access", {}).get("rules", [])) == max(len(given), "preset" in values) + bool(given or "preset" in values)
         mounts = {mount["mountPath"] for mount in manifests.sidecar()["volumeMounts"]}
         assert set(re.findall(r'token_file = "(.*)/', manifests.toml())) <= mounts
 

@@ -140,3 +140,19 @@ def test_every_observer_knows_that_it_takes_no_vote_and_may_stay_ready() -> None
         text = json.dumps(manifests.one(kind))
         assert "OUTRIGGER_STATEFUL_SET" in text and text.count("/readyz") == 1
     assert manifests.sidecar()["readinessProbe"]["httpGet"]["path"] == "/readyz"
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        (
+            {"limits": {"ephemeral-storage": "1Gi"}},
+            {"requests": {"cpu": "50m", "memory": "64Mi"}, "limits": {"memory": "1Gi", "ephemeral-storage": "1Gi"}},
+        ),
+        # The default limit would be below this request.
+        ({"requests": {"memory": "2Gi"}}, {"requests": {"cpu": "50m", "memory": "2Gi"}, "limits": {}}),
+    ],
+)
+def test_setting_one_resource_of_observers_keeps_the_others(given: Values, expected: Values) -> None:
+    deployment = render(merged(OBSERVERS, APPLICATION, {"observers": {"sidecar": {"resources": given}}})).one("Deployment")
+    assert deployment["spec"]["template"]["spec"]["initContainers"][0]["resources"] == expected

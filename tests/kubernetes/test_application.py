@@ -13,8 +13,8 @@ VALUES = {**PATIENT_TEST, "replicas": 1, "redisPort": 6379, "application": {"ima
 
 
 def test_the_application_is_scaled_by_hand_and_cannot_touch_the_votes(app: Installation) -> None:
-    observers = {"enabled": True, "copySizeMax": "0B", "copyShards": ["*/flags"], "sidecar": {"readyWithoutQuorum": True}}
-    app.install({**VALUES, "observers": observers, "access": {"protectVoters": True}})
+    application = {"image": "app:local", "ports": [{"containerPort": 8080}]}
+    app.install({**PATIENT_TEST, "replicas": 1, "preset": "redis", "application": application, "observers": {"copyShards": ["*/flags"]}})
     app.scale(2, DEPLOYMENT)
     app.upgrade("podDisruptionBudget.enabled=false")
     app.helm("rollback", "app", "1")
@@ -38,6 +38,7 @@ def test_the_application_is_scaled_by_hand_and_cannot_touch_the_votes(app: Insta
     # Two probes would have failed by then.
     with pytest.raises(CommandFailed, match="timed out"):
         app.kubectl("wait", f"pod/{pod}", "--for=condition=Ready=false", "--timeout=12s")
+    assert app.get(f"service/{SET}")["spec"]["selector"].items() <= app.get(f"pod/{pod}")["metadata"]["labels"].items()
 
 
 @pytest.mark.parametrize(("values", "scaled"), [("--reuse-values", 3), ("--reset-then-reuse-values", None)])

@@ -1,3 +1,4 @@
+{{- include "outrigger.applyPreset" . -}}
 {{- $name := include "outrigger.fullname" . }}
 apiVersion: v1
 kind: Pod
