@@ -101,17 +101,17 @@ def test_a_backup_keeps_the_times(cluster, tmp_path):
     client = cluster.client("saved")
     for key, count in [("small", 3), ("large", 30_000)]:
         client.hset(key, mapping=fields(count))
-        for first in range(0, count, 3000):
-            client.hpexpireat(key, LATER + first, *list(fields(count))[first : first + 3000])
+        for first in range(0, count, 15_000):
+            client.hpexpireat(key, LATER + first, *list(fields(count))[first : first + 15_000])
     command = [os.environ["OUTRIGGER"], "--socket", cluster.socket(), "--org", "acme", "--ns", "saved"]
     subprocess.run([*command, "backup", tmp_path / "b"], check=True, timeout=PATIENCE)
     assert '"format": 6' in (tmp_path / "b/_manifest.json").read_text()
     with sqlite3.connect(tmp_path / "b/acme/saved.db") as file:
         assert file.execute("SELECT value FROM outrigger_meta WHERE key = 'format'").fetchall() == [(5,)]
     client.delete("small", "large")
-    subprocess.run([*command, "restore", tmp_path / "b"], check=True, timeout=3 * PATIENCE)
+    subprocess.run([*command, "restore", "--yes", tmp_path / "b"], check=True, timeout=3 * PATIENCE)
     assert client.hpexpiretime("small", "field 2") == [LATER]
-    assert client.hpexpiretime("large", "field 0", "field 29999") == [LATER, LATER + 27_000]
+    assert client.hpexpiretime("large", "field 0", "field 29999") == [LATER, LATER + 15_000]
     assert (client.hlen("large"), client.ttl("large"), client.ttl("small")) == (30_000, -1, -1)
 
 
