@@ -90,6 +90,8 @@ pub(super) fn time_every_write(
     fill(world, &mut voter, "small", &[7, 1_500, 2_000]);
     fill(world, &mut voter, "large", &(1..=ELEMENTS).collect::<Vec<_>>());
     let sha = ask(world, &mut pod, &format!("SCRIPT LOAD {ADD_JOB}")).1.concat();
+    // The first field that expires waits until the protocol level is raised.
+    ask(world, &mut voter, "HSETEX first EX 6000 FIELDS 1 field 1");
     slow_down(world);
     let mut late = Vec::new();
     for (number, write) in writes.iter().enumerate() {
