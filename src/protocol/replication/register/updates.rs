@@ -145,8 +145,10 @@ mod tests {
                         change: Change::Expire(Some(Expiry(i64::MAX - round))),
                     },
                 };
+                // In the middle of the millisecond, because a ballot's time is rounded down.
+                let ballot = Ballot(Expiry::at_millis(millis).0 + 500_000 + round);
                 let outcome;
-                (outcome, record) = run(update, &record, Ballot(Expiry::at_millis(millis).0 + round), is_bundle);
+                (outcome, record) = run(update, &record, ballot, is_bundle);
                 latest = millis.max(latest);
                 first = with_key_expiry(first, record.op.value().and_then(key_expiry));
                 let expected: Vec<_> = TIMES.into_iter().filter(|time| *time > latest).collect();
