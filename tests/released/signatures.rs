@@ -1,9 +1,11 @@
 //! Calls of the functions whose parameters differ between releases. `items.rs` has only their names.
 
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
 
 use outrigger::backup::{BackupError, Repository, RestorePlan, RestoreTarget, Staged};
+use outrigger::collections::rdb::file::{self, UnsupportedPart, ValuePart};
 use outrigger::collections::{self, Form, Storing, rdb};
 use outrigger::types::{Kind, Value, ValueType};
 
@@ -35,6 +37,32 @@ fn a_kind_is_taken_as_in_0_2_0() {
 #[test]
 fn a_value_type_is_taken_as_in_0_3_0() {
     call_all_with!(ValueType::Hash);
+}
+
+/// The match has no wildcard, as a program's may have.
+#[test]
+fn a_dump_has_the_parts_and_omissions_of_0_4_0() {
+    // Redis 7.4's hash of one field, which expires at the earliest time.
+    let mut dump = [&[24][..], &4_000_000_000_000_i64.to_le_bytes(), b"\x01\x01\x01f\x01v\x0c\x00"].concat();
+    dump.extend(file::CHECKSUM.checksum(&dump).to_le_bytes());
+    let mut fields = Vec::new();
+    let decoded = file::read_dump(&dump, 0, &mut |part| match part {
+        ValuePart::Field(name, value) => {
+            fields.push([name, value]);
+            ControlFlow::Continue(())
+        }
+        ValuePart::Text(_)
+        | ValuePart::Item(_)
+        | ValuePart::Member(_)
+        | ValuePart::Scored(..)
+        | ValuePart::Entry(..)
+        | ValuePart::StreamEnd { .. }
+        | ValuePart::Group { .. }
+        | ValuePart::Consumer(_)
+        | ValuePart::Pending { .. } => ControlFlow::Break(()),
+    });
+    assert_eq!(decoded.unwrap().omission, Some(UnsupportedPart::ExpiringFields));
+    assert_eq!(fields, [[b"f", b"v"]]);
 }
 
 /// Both took one more argument in 0.2.0, so no signature serves both releases.

@@ -145,7 +145,7 @@ fn read_entries(
                 }
                 // Where to read the value a second time, if it turns out to be so large that it has to be written in chunks.
                 let value_location = Encoded::InFile { file: Arc::clone(file), offset: reader.offset(), form };
-                let decode_value = |bytes_max, sink: PartSink<'_>| reader.read_object(form, bytes_max, sink);
+                let decode_value = |bytes_max, sink: PartSink<'_>| reader.read_timed_object(form, bytes_max, sink);
                 let record = Record::new(key, expires_at, decode_value, value_location)?;
                 batch.database = database;
                 batch.end = reader.offset();

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use outrigger::collections::rdb::file::{UnsupportedPart, ValuePart, read_dump};
+use outrigger::collections::rdb::file::{TimedPart, UnsupportedPart, ValuePart, read_timed_dump};
 use tokio::sync::mpsc;
 
 use super::fetch::{Fetched, Fetcher};
@@ -63,7 +63,7 @@ struct PartSum {
 }
 
 impl PartSum {
-    fn add(&mut self, part: &ValuePart) {
+    fn add(&mut self, TimedPart { part, expires_at }: &TimedPart) {
         // The leading numbers keep different kinds of parts from hashing alike.
         let hash = match part {
             ValuePart::Text(text) => hash_of((0, text)),
@@ -72,8 +72,7 @@ impl PartSum {
                 hash_of((1, self.context, item))
             }
             ValuePart::Member(member) => hash_of((2, member)),
-            ValuePart::Field(name, value) => hash_of((3, name, value)),
-            ValuePart::FieldExpiry(name, time) => hash_of((10, name, time)),
+            ValuePart::Field(name, value) => hash_of((3, name, value, expires_at)),
             // A node stores -0 as 0. Adding 0.0 does the same here.
             ValuePart::Scored(member, score) => hash_of((4, member, (score + 0.0).to_bits())),
             ValuePart::Entry(id, fields) => hash_of((5, id, fields)),
@@ -106,7 +105,7 @@ pub(super) async fn fetch_fingerprints(
                 Fetched::Dump { dump, expires_at } => {
                     let mut sum = PartSum { has_counters, ..PartSum::default() };
                     // The 0 asks for no copy of the dump to be kept. A dump that cannot be decoded is read in chunks instead.
-                    let decoded = read_dump(&dump, 0, &mut |part| {
+                    let decoded = read_timed_dump(&dump, 0, &mut |part| {
                         sum.add(&part);
                         ControlFlow::Continue(())
                     });

@@ -67,7 +67,7 @@ fn count_keys(reader: &mut RdbReader<impl io::Read>) -> Result<u64, DecodeError>
     loop {
         match reader.next_entry()? {
             FileEntry::Key { form, .. } => {
-                reader.read_object(form, 0, &mut |_| ControlFlow::Continue(()))?;
+                reader.read_timed_object(form, 0, &mut |_| ControlFlow::Continue(()))?;
                 keys += 1;
             }
             FileEntry::Functions | FileEntry::ModuleData => {}

@@ -3,7 +3,7 @@
 //! The key is under `WATCH` meanwhile, so a final `EXEC` shows whether it changed. A *page* here is the reply to one such command.
 //! Its elements are passed on as one *chunk*, a list of `ValuePart`s.
 
-use outrigger::collections::rdb::file::{EntryId, UnsupportedPart, ValuePart};
+use outrigger::collections::rdb::file::{EntryId, TimedPart, UnsupportedPart, ValuePart};
 use tokio::sync::mpsc::Sender;
 
 use super::fetch::{KeyExpiry, ask_expiry, expiry};
@@ -37,7 +37,7 @@ pub(super) async fn read(
     server: &Server,
     link: &mut Link<'_>,
     key: &[u8],
-    chunks: Sender<Vec<ValuePart>>,
+    chunks: Sender<Vec<TimedPart>>,
 ) -> Result<ValueMetadata, StepFailure> {
     link.ask(&[b"UNWATCH"]).await?;
     let mut pager = Pager { server, link, key, chunks, count: FIRST_PAGE_ELEMENTS, omission: None };
@@ -84,7 +84,7 @@ struct Pager<'a, 'b> {
     server: &'a Server,
     link: &'a mut Link<'b>,
     key: &'a [u8],
-    chunks: Sender<Vec<ValuePart>>,
+    chunks: Sender<Vec<TimedPart>>,
     /// How many elements to ask for. It adapts to their size.
     count: usize,
     omission: Option<UnsupportedPart>,
@@ -155,7 +155,9 @@ impl Pager<'_, '_> {
         let bytes: usize = parts.iter().map(ValuePart::approximate_bytes).sum();
         let elements_that_fit = CHUNK_BYTES_SOFT_MAX * parts.len() / bytes.max(1);
         self.count = elements_that_fit.clamp(1, CHUNK_PARTS_MAX.min(4 * self.count));
-        self.chunks.send(parts).await.map_err(|_| StepFailure::KeyError("its chunks were not taken".to_owned()))
+        let mut times = self.field_expiries(&parts).await?.into_iter();
+        let chunk = parts.into_iter().map(|part| TimedPart { part, expires_at: times.next().flatten() }).collect();
+        self.chunks.send(chunk).await.map_err(|_| StepFailure::KeyError("its chunks were not taken".to_owned()))
     }
 
     /// Turns a reply to `command` that could not be parsed into an error.
@@ -202,10 +204,7 @@ impl Pager<'_, '_> {
             let page = page.await?;
             let (next, mut items) = self.require_parsed(command, cursor_and_texts(page))?;
             let tuples = items.as_chunks_mut().0.iter_mut().map(|tuple| part(tuple.each_mut().map(std::mem::take)));
-            let mut parts: Vec<_> = self.require_parsed(command, tuples.collect())?;
-            let expiries = self.field_expiries(&parts).await?;
-            parts.extend(expiries);
-            self.send(parts).await?;
+            self.send(self.require_parsed(command, tuples.collect())?).await?;
             if next == b"0" {
                 return Ok(());
             }
@@ -213,21 +212,17 @@ impl Pager<'_, '_> {
         }
     }
 
-    /// The times of those among these parts that are fields, and expire.
-    async fn field_expiries(&mut self, parts: &[ValuePart]) -> Result<Vec<ValuePart>, StepFailure> {
+    /// When each of these parts expires. Empty unless they are fields, on a server where those can.
+    async fn field_expiries(&mut self, parts: &[ValuePart]) -> Result<Vec<Option<i64>>, StepFailure> {
         if !self.server.has_expiring_fields || !matches!(parts, [ValuePart::Field(..), ..]) {
             return Ok(Vec::new());
         }
-        let (count, names) = (decimal_arg(&parts.len()), || parts.iter().filter_map(|part| part.strings().next()));
+        let count = decimal_arg(&parts.len());
         let mut arguments: Vec<&[u8]> = vec![b"HPEXPIRETIME", self.key, b"FIELDS", &count];
-        arguments.extend(names());
-        let times = self.ask(&arguments).await?;
+        arguments.extend(parts.iter().filter_map(|part| part.strings().next()));
         // -1 is a field without a time. One that has expired since it was read has -2, and gets a time that is long past.
-        let expiry = |(name, time): (&[u8], &Frame)| {
-            let time = time.number::<i64>().filter(|time| *time != -1)?;
-            Some(ValuePart::FieldExpiry(name.to_vec(), time.max(0)))
-        };
-        Ok(names().zip(times.items()).filter_map(expiry).collect())
+        let expiry = |time: &Frame| Some(time.number::<i64>().filter(|time| *time != -1)?.max(0));
+        Ok(self.ask(&arguments).await?.items().iter().map(expiry).collect())
     }
 
     /// Sends a stream's consumer groups first, then its entries, then its last id and counters.

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
 use outrigger::collections::rdb::file::{
-    DecodeError, DecodedObject, ObjectForm, RdbReader, UnsupportedPart, ValuePart, read_dump,
+    DecodeError, DecodedObject, ObjectForm, RdbReader, TimedPart, UnsupportedPart, ValuePart, read_timed_dump,
 };
 use tokio::sync::mpsc::Sender;
 
@@ -16,7 +16,7 @@ use super::link::StepFailure;
 use super::pages::{CHUNK_BYTES_SOFT_MAX, CHUNK_PARTS_MAX};
 
 /// Receives the parts of a value, such as the fields of a hash, as they are decoded. It can stop the decoding.
-pub(super) type PartSink<'a> = &'a mut dyn FnMut(ValuePart) -> ControlFlow<()>;
+pub(super) type PartSink<'a> = &'a mut dyn FnMut(TimedPart) -> ControlFlow<()>;
 
 /// A value in Redis' encoding, which can be read again and again.
 #[derive(Clone)]
@@ -60,10 +60,10 @@ impl Record {
         encoded: Encoded,
     ) -> Result<Self, DecodeError> {
         let (mut text, mut bytes, mut longest, mut has_expiring_fields) = (None, 0, 0, false);
-        let DecodedObject { omission, dump } = read(DUMPS_BYTES_MAX, &mut |part| {
+        let DecodedObject { omission, dump } = read(DUMPS_BYTES_MAX, &mut |TimedPart { part, expires_at }| {
             bytes += part.strings().map(<[u8]>::len).sum::<usize>();
             longest = part.element_bytes().max(longest);
-            has_expiring_fields |= matches!(part, ValuePart::FieldExpiry(..));
+            has_expiring_fields |= expires_at.is_some();
             if let ValuePart::Text(whole) = part {
                 text = Some(whole);
             }
@@ -92,17 +92,17 @@ impl Record {
 impl Encoded {
     /// Decodes the value on a blocking thread, and sends its parts to `chunks`. For a stream, the consumer groups come first, then the
     /// entries, then `StreamEnd`.
-    pub(super) async fn read(self, chunks: Sender<Vec<ValuePart>>) -> Result<(), StepFailure> {
+    pub(super) async fn read(self, chunks: Sender<Vec<TimedPart>>) -> Result<(), StepFailure> {
         let read = tokio::task::spawn_blocking(move || self.send(&chunks)).await;
         let read = read.map_err(|why| why.to_string()).and_then(|read| read.map_err(|why| why.to_string()));
         read.map_err(|why| StepFailure::KeyError(format!("its value cannot be read: {why}")))
     }
 
-    fn send(&self, chunks: &Sender<Vec<ValuePart>>) -> Result<(), DecodeError> {
+    fn send(&self, chunks: &Sender<Vec<TimedPart>>) -> Result<(), DecodeError> {
         let (mut chunk, mut weight) = (Vec::new(), 0);
-        let mut add = |part: ValuePart| {
-            weight += part.approximate_bytes();
-            chunk.push(part);
+        let mut add = |timed: TimedPart| {
+            weight += timed.part.approximate_bytes();
+            chunk.push(timed);
             if weight < CHUNK_BYTES_SOFT_MAX && chunk.len() < CHUNK_PARTS_MAX {
                 return ControlFlow::Continue(());
             }
@@ -110,9 +110,9 @@ impl Encoded {
             chunks.blocking_send(std::mem::take(&mut chunk)).map_or(ControlFlow::Break(()), ControlFlow::Continue)
         };
         // A stream's groups are encoded after its entries, so a first pass sends the groups. For other types it stops at the first part.
-        let groups = self.decode(&mut |part| match part {
+        let groups = self.decode(&mut |timed| match &timed.part {
             ValuePart::Entry(..) | ValuePart::StreamEnd { .. } => ControlFlow::Continue(()),
-            part if part.is_of_group() => add(part),
+            part if part.is_of_group() => add(timed),
             _ => ControlFlow::Break(()),
         });
         // `Abandoned` means that the sink stopped the decoding. That is an error only if the receiver is gone.
@@ -120,15 +120,15 @@ impl Encoded {
             Ok(()) | Err(DecodeError::Abandoned) if !chunks.is_closed() => {}
             other => return other,
         }
-        self.decode(&mut |part| if part.is_of_group() { ControlFlow::Continue(()) } else { add(part) })?;
+        self.decode(&mut |timed| if timed.part.is_of_group() { ControlFlow::Continue(()) } else { add(timed) })?;
         if chunk.is_empty() { Ok(()) } else { chunks.blocking_send(chunk).map_err(|_| DecodeError::Abandoned) }
     }
 
     fn decode(&self, sink: PartSink<'_>) -> Result<(), DecodeError> {
         match self {
-            Self::Dump(dump) => read_dump(dump, 0, sink).map(drop),
+            Self::Dump(dump) => read_timed_dump(dump, 0, sink).map(drop),
             Self::InFile { file, offset, form } => {
-                RdbReader::new(OffsetReader::buffered(file, *offset)).read_object(*form, 0, sink).map(drop)
+                RdbReader::new(OffsetReader::buffered(file, *offset)).read_timed_object(*form, 0, sink).map(drop)
             }
         }
     }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger::collections::rdb::file::{EntryId, ValuePart};
+use outrigger::collections::rdb::file::{EntryId, TimedPart, ValuePart};
 
 use super::link::{Link, StepFailure};
 use super::server::{OWN_PREFIX, Server};
@@ -37,8 +37,8 @@ impl Staging {
     }
 
     /// Appends a chunk to the temporary key. A *part* is a string, one element of a collection, or one piece of a stream's state.
-    pub(super) async fn add(&mut self, link: &mut Link<'_>, parts: &[ValuePart]) -> Result<(), StepFailure> {
-        let has_pending = parts.iter().any(|part| matches!(part, ValuePart::Pending { .. }));
+    pub(super) async fn add(&mut self, link: &mut Link<'_>, parts: &[TimedPart]) -> Result<(), StepFailure> {
+        let has_pending = parts.iter().any(|timed| matches!(timed.part, ValuePart::Pending { .. }));
         let size = if has_pending { PENDING_PARTS_MAX } else { parts.len().max(1) };
         for parts in parts.chunks(size) {
             self.add_at_once(link, parts).await?;
@@ -47,7 +47,7 @@ impl Staging {
     }
 
     /// Appends `parts` in one transaction.
-    async fn add_at_once(&mut self, link: &mut Link<'_>, parts: &[ValuePart]) -> Result<(), StepFailure> {
+    async fn add_at_once(&mut self, link: &mut Link<'_>, parts: &[TimedPart]) -> Result<(), StepFailure> {
         let mut commands = Pipeline::of(&[b"MULTI"]);
         commands.push(&[b"EXISTS", &self.name]);
         self.commands(parts, &mut commands);
@@ -65,35 +65,36 @@ impl Staging {
     }
 
     /// Pushes the commands that add `parts` to the temporary key. They all belong to one value, so the first shows its type.
-    fn commands(&mut self, parts: &[ValuePart], out: &mut Pipeline) {
-        let command: &[u8] = match parts.first() {
+    fn commands(&mut self, parts: &[TimedPart], out: &mut Pipeline) {
+        let command: &[u8] = match parts.first().map(|timed| &timed.part) {
             Some(ValuePart::Text(_)) => b"SET",
             Some(ValuePart::Item(_)) => b"RPUSH",
             Some(ValuePart::Member(_)) => b"SADD",
-            Some(ValuePart::Field(..) | ValuePart::FieldExpiry(..)) => return self.field_commands(parts, out),
+            Some(ValuePart::Field(..)) => return self.field_commands(parts, out),
             Some(ValuePart::Scored(..)) => b"ZADD",
-            _ => return parts.iter().for_each(|part| self.stream.add(&self.name, part, out)),
+            _ => return parts.iter().for_each(|timed| self.stream.add(&self.name, &timed.part, out)),
         };
         // The shortest text that reads as the same number.
         let score =
             |part: &ValuePart| if let ValuePart::Scored(_, score) = part { Some(format!("{score:e}")) } else { None };
-        let scores: Vec<_> = parts.iter().map(score).collect();
+        let parts = parts.iter().map(|timed| &timed.part);
+        let scores: Vec<_> = parts.clone().map(score).collect();
         let mut words = vec![command, &self.name];
-        for (part, score) in parts.iter().zip(&scores) {
+        for (part, score) in parts.zip(&scores) {
             words.extend(score.iter().map(String::as_bytes).chain(part.strings()));
         }
         out.push(&words);
     }
 
-    fn field_commands(&mut self, parts: &[ValuePart], out: &mut Pipeline) {
+    fn field_commands(&mut self, parts: &[TimedPart], out: &mut Pipeline) {
         let mut names_by_time = BTreeMap::<_, Vec<&[u8]>>::new();
-        for part in parts {
-            if let ValuePart::FieldExpiry(name, time) = part {
+        for timed in parts {
+            if let TimedPart { part: ValuePart::Field(name, _), expires_at: Some(time) } = timed {
                 names_by_time.entry(time).or_default().push(name);
             }
         }
         let mut words = vec![&b"HSET"[..], &self.name];
-        words.extend(parts.iter().flat_map(ValuePart::strings));
+        words.extend(parts.iter().flat_map(|timed| timed.part.strings()));
         if !names_by_time.is_empty() {
             self.has_placeholder_field = true;
             words.extend([self.name.as_slice(), b""]);

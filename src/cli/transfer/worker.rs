@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use outrigger::clock::Clock;
-use outrigger::collections::rdb::file::read_dump;
+use outrigger::collections::rdb::file::read_timed_dump;
 
 use super::backlog::Backlog;
 use super::fetch::{DUMPS_BYTES_MAX, Fetched, Fetcher};
@@ -134,7 +134,7 @@ impl<'a> Worker<'a> {
                     Fetched::Refused(why) => self.writer.report_problem(key, &why),
                     Fetched::Dump { dump, expires_at } => {
                         let dump = Arc::new(dump);
-                        let read = |bytes_max, sink: PartSink<'_>| read_dump(&dump, bytes_max, sink);
+                        let read = |bytes_max, sink: PartSink<'_>| read_timed_dump(&dump, bytes_max, sink);
                         match Record::new(key.to_vec(), expires_at, read, Encoded::Dump(Arc::clone(&dump))) {
                             Ok(record) => {
                                 weight += record.approximate_bytes();

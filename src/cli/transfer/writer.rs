@@ -10,7 +10,7 @@
 //! A key that cannot be copied is reported as a *problem*, and the transfer goes on. Transient failures are retried. Only a fatal error or
 //! a long outage is returned as a `Failure`, which ends the transfer.
 
-use outrigger::collections::rdb::file::{UnsupportedPart, ValuePart};
+use outrigger::collections::rdb::file::{TimedPart, UnsupportedPart};
 use tokio::sync::mpsc::{self, Receiver, Sender};
 
 use super::link::{Backoff, Link, StepFailure};
@@ -70,10 +70,13 @@ impl<'a> Writer<'a> {
         Err(format!("the target has {} databases; {advice}", server.databases.unwrap_or(0)))
     }
 
-    /// Like `check_database`, and also checks that the target accepts the key, and an element of `longest` bytes.
-    fn check_limits(&self, key: &[u8], longest: usize) -> Result<(), String> {
+    /// Like `check_database`, and also checks that the target accepts the key, an element of `longest` bytes, and the times of fields.
+    fn check_limits(&self, key: &[u8], longest: usize, has_expiring_fields: bool) -> Result<(), String> {
         self.check_database()?;
         let server = &self.destination.server;
+        if has_expiring_fields && !server.has_expiring_fields {
+            return Err(reason(&UnsupportedPart::ExpiringFields));
+        }
         if let Some(max) = server.key_bytes_max {
             outrigger::api::encode_key(key, max).map_err(|why| why.to_string())?;
         }
@@ -93,16 +96,7 @@ impl<'a> Writer<'a> {
             &record.key,
             record.unsupported_part.as_ref(),
         )?;
-        self.check_field_expiry(record.has_expiring_fields)?;
-        self.check_limits(&record.key, record.longest)
-    }
-
-    fn check_field_expiry(&self, has_expiring_fields: bool) -> Result<(), String> {
-        if has_expiring_fields && !self.destination.server.has_expiring_fields {
-            Err(reason(&UnsupportedPart::ExpiringFields))
-        } else {
-            Ok(())
-        }
+        self.check_limits(&record.key, record.longest, record.has_expiring_fields)
     }
 
     /// Writes a batch of keys in one pipeline. Large values, and dumps that the target refuses, are then written in chunks.
@@ -243,7 +237,7 @@ impl<'a> Writer<'a> {
     pub(super) async fn write_chunks(
         &mut self,
         key: &[u8],
-        mut read: impl AsyncFnMut(Sender<Vec<ValuePart>>) -> Result<ValueMetadata, StepFailure>,
+        mut read: impl AsyncFnMut(Sender<Vec<TimedPart>>) -> Result<ValueMetadata, StepFailure>,
     ) -> Result<bool, Failure> {
         if let Err(why) = self.check_database() {
             self.report_problem(key, &why);
@@ -277,7 +271,7 @@ impl<'a> Writer<'a> {
         &mut self,
         key: &[u8],
         staging: &mut Staging,
-        read: &mut impl AsyncFnMut(Sender<Vec<ValuePart>>) -> Result<ValueMetadata, StepFailure>,
+        read: &mut impl AsyncFnMut(Sender<Vec<TimedPart>>) -> Result<ValueMetadata, StepFailure>,
     ) -> Result<ValueMetadata, StepFailure> {
         let (sender, receiver) = mpsc::channel(1);
         let (metadata, staged_bytes) =
@@ -295,20 +289,21 @@ impl<'a> Writer<'a> {
         &mut self,
         key: &[u8],
         staging: &mut Staging,
-        mut chunks: Receiver<Vec<ValuePart>>,
+        mut chunks: Receiver<Vec<TimedPart>>,
     ) -> Result<usize, StepFailure> {
-        let (mut bytes, mut longest) = (0, 0);
+        let (mut bytes, mut longest, mut has_expiring_fields) = (0, 0, false);
         while let Some(parts) = chunks.recv().await {
-            self.check_field_expiry(parts.iter().any(|part| matches!(part, ValuePart::FieldExpiry(..))))
-                .map_err(StepFailure::KeyError)?;
-            bytes += parts.iter().flat_map(ValuePart::strings).map(<[u8]>::len).sum::<usize>();
-            longest = parts.iter().map(ValuePart::element_bytes).fold(longest, usize::max);
-            if self.destination.gets_values() && self.check_limits(key, longest).is_ok() {
+            for TimedPart { part, expires_at } in &parts {
+                bytes += part.strings().map(<[u8]>::len).sum::<usize>();
+                longest = part.element_bytes().max(longest);
+                has_expiring_fields |= expires_at.is_some();
+            }
+            if self.destination.gets_values() && self.check_limits(key, longest, has_expiring_fields).is_ok() {
                 staging.add(&mut self.link, &parts).await?;
                 self.destination.report.chunks.add(1);
             }
         }
-        self.check_limits(key, longest).map(|()| bytes).map_err(StepFailure::KeyError)
+        self.check_limits(key, longest, has_expiring_fields).map(|()| bytes).map_err(StepFailure::KeyError)
     }
 
     /// Renames the staged value to `key`, or deletes `key` if the source had no value.

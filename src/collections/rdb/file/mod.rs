@@ -24,8 +24,8 @@ use crc::{CRC_64_REDIS, Crc, Table};
 
 pub use self::input::DecodeError;
 use self::input::FileInput;
-use self::object::ObjectReader;
-pub use self::parts::{EntryId, UnsupportedPart, ValuePart};
+use self::object::{ObjectReader, PartTimes};
+pub use self::parts::{EntryId, TimedPart, UnsupportedPart, ValuePart};
 
 /// The checksum of files and of dumps.
 pub static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
@@ -177,18 +177,28 @@ impl<R: Read> RdbReader<R> {
         }
     }
 
-    /// Passes the parts of the next object to `sink`. Also keeps the object as a dump, if it has at most `dump_bytes_max` bytes.
+    /// [`Self::read_timed_object`] for a `sink` that takes no times. If fields have any, that is an omission.
     pub fn read_object(
+        &mut self,
+        form: ObjectForm,
+        dump_bytes_max: usize,
+        sink: &mut dyn FnMut(ValuePart) -> ControlFlow<()>,
+    ) -> Result<DecodedObject, DecodeError> {
+        without_times(sink, |sink| self.read_timed_object(form, dump_bytes_max, sink))
+    }
+
+    /// Passes the parts of the next object to `sink`. Also keeps the object as a dump, if it has at most `dump_bytes_max` bytes.
+    pub fn read_timed_object(
         &mut self,
         ObjectForm { type_byte, version }: ObjectForm,
         dump_bytes_max: usize,
-        sink: &mut dyn FnMut(ValuePart) -> ControlFlow<()>,
+        sink: &mut dyn FnMut(TimedPart) -> ControlFlow<()>,
     ) -> Result<DecodedObject, DecodeError> {
         // For the dump, the input records the bytes that it reads. A newer stream is recorded in the format of Redis 7.2, with that type.
         self.input.recorded = (dump_bytes_max > 0).then(|| vec![streams::dump_type_byte(type_byte)]);
         self.input.recorded_bytes_max = dump_bytes_max;
         let omission = std::mem::take(&mut self.has_key_metadata).then_some(UnsupportedPart::KeyMetadata);
-        let sink = &mut |part, _| sink(part);
+        let sink = &mut |part, times: PartTimes| sink(TimedPart { part, expires_at: times.expires_at });
         let mut reader = ObjectReader { input: &mut self.input, sink, omission };
         if streams::is_stream(type_byte) {
             streams::read(&mut reader, type_byte)?;
@@ -209,11 +219,35 @@ impl<R: Read> RdbReader<R> {
     }
 }
 
+fn without_times(
+    sink: &mut dyn FnMut(ValuePart) -> ControlFlow<()>,
+    read: impl FnOnce(&mut dyn FnMut(TimedPart) -> ControlFlow<()>) -> Result<DecodedObject, DecodeError>,
+) -> Result<DecodedObject, DecodeError> {
+    let mut has_times = false;
+    let decoded = read(&mut |TimedPart { part, expires_at }| {
+        has_times |= expires_at.is_some();
+        sink(part)
+    })?;
+    Ok(DecodedObject {
+        omission: decoded.omission.max(has_times.then_some(UnsupportedPart::ExpiringFields)),
+        ..decoded
+    })
+}
+
 /// [`RdbReader::read_object`] for the output of `DUMP`.
 pub fn read_dump(
     dump: &[u8],
     dump_bytes_max: usize,
     sink: &mut dyn FnMut(ValuePart) -> ControlFlow<()>,
+) -> Result<DecodedObject, DecodeError> {
+    without_times(sink, |sink| read_timed_dump(dump, dump_bytes_max, sink))
+}
+
+/// [`RdbReader::read_timed_object`] for the output of `DUMP`.
+pub fn read_timed_dump(
+    dump: &[u8],
+    dump_bytes_max: usize,
+    sink: &mut dyn FnMut(TimedPart) -> ControlFlow<()>,
 ) -> Result<DecodedObject, DecodeError> {
     let (checksummed, checksum) = dump.split_last_chunk().ok_or(DecodeError::Truncated)?;
     let (object, version) = checksummed.split_last_chunk().ok_or(DecodeError::Truncated)?;
@@ -228,6 +262,6 @@ pub fn read_dump(
         [type_byte] = reader.input.array()?;
     }
     let form = ObjectForm { type_byte, version: u16::from_le_bytes(*version) };
-    let decoded = reader.read_object(form, dump_bytes_max, sink)?;
+    let decoded = reader.read_timed_object(form, dump_bytes_max, sink)?;
     if reader.offset() == object.len() as u64 { Ok(decoded) } else { Err(DecodeError::Malformed) }
 }

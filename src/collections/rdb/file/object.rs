@@ -21,26 +21,29 @@ const ARRAY: u8 = 28;
 /// Valkey's format versions start at this number. From type 22 on, its types differ from those of Redis.
 pub(super) const VALKEY_VERSION_MIN: u16 = 80;
 
-/// When a stream's consumer was last seen and last active, in Unix milliseconds. Only a [`ValuePart::Consumer`] comes with any.
+/// The times that come with a part, in Unix milliseconds.
 #[derive(Default, Clone, Copy)]
-pub(super) struct ConsumerTimes {
+pub(super) struct PartTimes {
+    /// When a [`ValuePart::Consumer`] was last seen and last active.
     pub(super) seen_at: i64,
     pub(super) active_at: Option<i64>,
+    /// When a [`ValuePart::Field`] expires.
+    pub(super) expires_at: Option<i64>,
 }
 
 /// Reads one object from `input`, and passes each part to `sink`. `omission` is what it found that a node cannot store.
 pub(super) struct ObjectReader<'a, R> {
     pub(super) input: &'a mut FileInput<R>,
-    pub(super) sink: &'a mut dyn FnMut(ValuePart, ConsumerTimes) -> ControlFlow<()>,
+    pub(super) sink: &'a mut dyn FnMut(ValuePart, PartTimes) -> ControlFlow<()>,
     pub(super) omission: Option<UnsupportedPart>,
 }
 
 impl<R: Read> ObjectReader<'_, R> {
     pub(super) fn emit(&mut self, part: ValuePart) -> Result<(), DecodeError> {
-        self.emit_with_times(part, ConsumerTimes::default())
+        self.emit_with_times(part, PartTimes::default())
     }
 
-    pub(super) fn emit_with_times(&mut self, part: ValuePart, times: ConsumerTimes) -> Result<(), DecodeError> {
+    pub(super) fn emit_with_times(&mut self, part: ValuePart, times: PartTimes) -> Result<(), DecodeError> {
         if let Some(omission) = part.exceeded_limit() {
             self.omit(omission);
         }
@@ -165,9 +168,8 @@ impl<R: Read> ObjectReader<'_, R> {
     }
 
     fn timed_field(&mut self, name: Vec<u8>, value: Vec<u8>, time: Option<i64>) -> Result<(), DecodeError> {
-        let expiry = time.map(|time| ValuePart::FieldExpiry(name.clone(), time.clamp(0, FIELD_EXPIRY_MILLIS_MAX)));
-        self.emit(ValuePart::Field(name, value))?;
-        expiry.map_or(Ok(()), |expiry| self.emit(expiry))
+        let expires_at = time.map(|time| time.clamp(0, FIELD_EXPIRY_MILLIS_MAX));
+        self.emit_with_times(ValuePart::Field(name, value), PartTimes { expires_at, ..PartTimes::default() })
     }
 
     /// Skips a value of a Redis module, and records its type's name. The value starts with a 64-bit id, whose top 54 bits are that name:

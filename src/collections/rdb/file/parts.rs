@@ -33,8 +33,6 @@ pub enum ValuePart {
     Member(Vec<u8>),
     /// A field of a hash, and its value.
     Field(Vec<u8>, Vec<u8>),
-    /// When an earlier field of this name expires, in Unix milliseconds.
-    FieldExpiry(Vec<u8>, i64),
     /// A member of a sorted set, and its score.
     Scored(Vec<u8>, f64),
     /// An entry of a stream, with its fields and values alternating.
@@ -67,7 +65,7 @@ impl ValuePart {
             Self::Group { name, .. } | Self::Consumer(name) | Self::Pending { consumer: name, .. } => (Some(name), &[]),
             Self::Field(name, value) => (Some(name), std::slice::from_ref(value)),
             Self::Entry(_, fields) => (None, fields),
-            Self::FieldExpiry(..) | Self::StreamEnd { .. } => (None, &[]),
+            Self::StreamEnd { .. } => (None, &[]),
         };
         first.into_iter().chain(rest).map(Vec::as_slice)
     }
@@ -80,8 +78,7 @@ impl ValuePart {
 
     /// The approximate size in memory.
     pub fn approximate_bytes(&self) -> usize {
-        let name_bytes = if let Self::FieldExpiry(name, _) = self { name.len() } else { 0 };
-        size_of::<Self>() + name_bytes + self.strings().map(|string| size_of::<Vec<u8>>() + string.len()).sum::<usize>()
+        size_of::<Self>() + self.strings().map(|string| size_of::<Vec<u8>>() + string.len()).sum::<usize>()
     }
 
     /// The fixed limit of a node's streams that this part exceeds, if any.
@@ -102,6 +99,13 @@ impl ValuePart {
     }
 }
 
+/// A part, and when it expires, in Unix milliseconds. Only a field of a hash does.
+#[derive(Debug, Clone, PartialEq)]
+pub struct TimedPart {
+    pub part: ValuePart,
+    pub expires_at: Option<i64>,
+}
+
 /// What a value has that a node cannot store. Later variants are more serious.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum UnsupportedPart {
@@ -117,7 +121,7 @@ pub enum UnsupportedPart {
     LongName(usize),
     /// An entry with more fields than this.
     ManyFields(usize),
-    /// Expiry times on single fields of a hash, for a server before Redis 7.4 or Outrigger 0.5.0.
+    /// Expiry times on single fields of a hash, where the target or the reader of the parts takes none.
     ExpiringFields,
     /// An element of this many bytes, which no node can be configured to accept.
     HugeElement(u64),

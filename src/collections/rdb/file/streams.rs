@@ -7,7 +7,7 @@
 use std::io::Read;
 
 use super::input::{DecodeError, FileInput};
-use super::object::{ConsumerTimes, ObjectReader, parsed};
+use super::object::{ObjectReader, PartTimes, parsed};
 use super::parts::{EntryId, UnsupportedPart, ValuePart};
 use crate::collections::rdb::packed::{PackedItems, Packing};
 use crate::collections::rdb::stream::{HAS_SAME_FIELDS, IS_DELETED, STREAM, STREAM_LISTPACKS_2, STREAM_LISTPACKS_3};
@@ -149,7 +149,7 @@ fn group<R: Read>(reader: &mut ObjectReader<'_, R>, type_byte: u8) -> Result<(),
             }
         }
         owners.extend((count > 0 && owners.len() < PENDING_MAX).then(|| name.clone()));
-        reader.emit_with_times(ValuePart::Consumer(name), ConsumerTimes { seen_at, active_at })?;
+        reader.emit_with_times(ValuePart::Consumer(name), PartTimes { seen_at, active_at, expires_at: None })?;
     }
     // Skip the ids of the pending entries that have no consumer.
     if type_byte >= STREAM_UNOWNED {

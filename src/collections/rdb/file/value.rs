@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::input::FileInput;
-use super::object::{ConsumerTimes, ObjectReader, VALKEY_VERSION_MIN};
+use super::object::{ObjectReader, PartTimes, VALKEY_VERSION_MIN};
 use super::parts::{EntryId, UnsupportedPart, ValuePart};
 use super::streams;
 use crate::collections::cells::CELL_OVERHEAD_BYTES;
@@ -69,10 +69,7 @@ impl DumpedObject<'_> {
     }
 
     /// Passes the parts to `add`, until that fails.
-    fn each_part(
-        &self,
-        mut add: impl FnMut(ValuePart, ConsumerTimes) -> Result<(), Unreadable>,
-    ) -> Result<(), Unreadable> {
+    fn each_part(&self, mut add: impl FnMut(ValuePart, PartTimes) -> Result<(), Unreadable>) -> Result<(), Unreadable> {
         let (mut input, mut added) = (FileInput::new(self.body), Ok(()));
         // This also bounds what yields no part, such as a stream's deleted entries.
         input.string_bytes_left =
@@ -113,15 +110,11 @@ impl DumpedObject<'_> {
     fn collection(&self, kind: ValueType, count_max: usize) -> Result<Bytes, Unreadable> {
         // All strings are in one buffer. `bounds` has the offset at which each begins, and at which the last one ends.
         let (mut text, mut bounds, mut scores, mut count) = (Vec::new(), vec![0_u32], Vec::new(), 0);
-        // The number of each field that expires, and its time.
         let mut expiries = Vec::new();
-        self.each_part(|part, _| {
+        self.each_part(|part, times| {
             match part {
                 ValuePart::Scored(_, score) => scores.push(score),
-                ValuePart::FieldExpiry(_, time) => {
-                    expiries.push((count - 1, time));
-                    return Ok(());
-                }
+                ValuePart::Field(..) => expiries.push(times.expires_at),
                 _ => {}
             }
             count += 1;
@@ -136,15 +129,13 @@ impl DumpedObject<'_> {
             }
             Ok(())
         })?;
-        let string = |&[start, end]: &[u32; 2]| text.get(start as usize..end as usize).unwrap_or_default();
-        let strings = bounds.array_windows().map(string);
+        let strings =
+            bounds.array_windows().map(|&[start, end]| text.get(start as usize..end as usize).unwrap_or_default());
         let bytes = match kind {
             ValueType::Hash => {
-                let name = |number: usize| bounds.array_windows().nth(2 * number).map(string).unwrap_or_default();
-                let hash = Hash::default().with(strings.clone().step_by(2).zip(strings.clone().skip(1).step_by(2)));
-                hash.with_expiries(expiries.into_iter().map(|(number, time)| (name(number), Some(time))))
-                    .bytes()
-                    .clone()
+                let names = strings.clone().step_by(2);
+                let hash = Hash::default().with(names.clone().zip(strings.skip(1).step_by(2)));
+                hash.with_expiries(names.zip(expiries).filter(|(_, time)| time.is_some())).bytes().clone()
             }
             ValueType::Set => Set::default().with(strings).bytes().clone(),
             ValueType::SortedSet => SortedSet::default().with(scores.into_iter().zip(strings)).bytes().clone(),
@@ -157,7 +148,7 @@ impl DumpedObject<'_> {
     fn stream(&self) -> Result<Bytes, Unreadable> {
         let (empty, id_of) = (Stream::default(), |EntryId(millis, sequence)| StreamId { millis, sequence });
         let (mut edit, mut group) = (empty.edit(), Vec::new());
-        self.each_part(|part, ConsumerTimes { seen_at, active_at }| {
+        self.each_part(|part, PartTimes { seen_at, active_at, .. }| {
             let is_new = match part {
                 ValuePart::Entry(id, fields) => edit.set_entry(id_of(id), fields.iter().map(Vec::as_slice)),
                 ValuePart::StreamEnd { last_id, counters } => {
