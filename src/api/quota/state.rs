@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytesize::ByteSize;
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
 
 use super::access_times::AccessTable;
 use super::account::Accounts;
@@ -28,6 +29,8 @@ pub(crate) struct ShardQuotas {
     pub(super) caches: Mutex<BTreeSet<ShardId>>,
     /// The caches that eviction does not bring within their limit, each with whether it has refused a write since it was last measured.
     exhausted_caches: Mutex<BTreeMap<ShardId, bool>>,
+    /// Wakes the writers that wait for an eviction, after each measurement of a cache.
+    pub(in crate::api) cache_measured: Notify,
     /// How much of each limit is used, as `report.rs` last measured it.
     pub(super) uses: Mutex<Vec<LimitUsage>>,
 }
@@ -77,10 +80,11 @@ impl ShardQuotas {
         self.exhausted_caches.lock().get_mut(shard).map(|has_refused| *has_refused = true).is_some()
     }
 
-    /// Returns whether the cache has refused a write since the last call.
+    /// Notes the result of a measurement. Returns whether the cache has refused a write since the last call.
     pub(super) fn set_exhausted(&self, shard: &ShardId, is_exhausted: bool) -> bool {
         let mut exhausted = self.exhausted_caches.lock();
         let has_refused = if is_exhausted { exhausted.insert(shard.clone(), false) } else { exhausted.remove(shard) };
+        self.cache_measured.notify_waiters();
         has_refused == Some(true)
     }
 

@@ -19,7 +19,6 @@ const MOVES_MARGIN_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// How long a write waits for the eviction of a cache that is over its limit and may refuse it, and how often it looks.
 const EVICTION_WAIT_MAX: Duration = Duration::from_secs(5);
-const EVICTION_POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// How strictly a quota applies to a write.
 #[derive(Clone, Copy)]
@@ -139,8 +138,17 @@ impl Caller {
     /// The write's own size does not count. Otherwise a large one could be refused by a cache that is not full enough to evict.
     async fn wait_for_room_in_cache(&self, shard: &ShardId, bytes: u64, limit: QuotaLimit) -> Result<(), ApiError> {
         let (quota, gives_up_at) = (Quota { is_of_org: false, bytes }, self.monotonic() + EVICTION_WAIT_MAX);
-        while let Err(used) = self.service.hold_bytes(shard, quota, limit.bytes_max(bytes), 0, None).await? {
-            if self.service.quotas.refuses_as_exhausted(shard) || self.monotonic() >= gives_up_at {
+        loop {
+            let measured = self.service.quotas.cache_measured.notified();
+            let Err(used) = self.service.hold_bytes(shard, quota, limit.bytes_max(bytes), 0, None).await? else {
+                return Ok(());
+            };
+            self.service.ensure_cache_task(shard);
+            let time_left = gives_up_at.saturating_sub(self.monotonic());
+            if self.service.quotas.refuses_as_exhausted(shard)
+                || time_left.is_zero()
+                || tokio::time::timeout(time_left, measured).await.is_err()
+            {
                 return Err(ApiError::QuotaExceeded(format!(
                     "shard {shard} has about {} and may have {}, and eviction makes no room: with evict = \"expiring\" it spares \
                      locks and the keys without a time to live. Delete some, give them a time to live, or raise bytes_max in limits.shards",
@@ -148,9 +156,7 @@ impl Caller {
                     ByteSize(bytes)
                 )));
             }
-            tokio::time::sleep(EVICTION_POLL_EVERY).await;
         }
-        Ok(())
     }
 
     fn quota_error(&self, shard: &ShardId, Quota { is_of_org, bytes: max }: Quota, used: u64) -> ApiError {
