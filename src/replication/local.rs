@@ -3,7 +3,7 @@
 //! `LocalReplicator` serves a whole store and has subscribers. `Unreplicated` stands in for one shard if no replicator is installed.
 //! Both use `update` and `transact` below. This has nothing to do with a cluster's *local writes*.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -170,14 +170,12 @@ fn transact(
         let upd = counters.version_above(floor, wall)?;
         let transacted = transaction.evaluate(&rows, upd, shard.config().value_bytes_max);
         let mut writes: Vec<_> = transaction.writes(&transacted).collect();
+        let written: BTreeSet<_> = writes.iter().map(|(key, _)| *key).collect();
         // The outcome names `upd` as the version of a hash whose fields have expired.
-        for (key, (row, _)) in &rows {
-            let left = row.as_ref().filter(|row| !row.value.has_expired(upd.nanos()));
-            let left = left.and_then(|row| expire_fields(&row.value, upd.nanos()));
-            writes.extend(
-                left.filter(|_| writes.iter().all(|(written, _)| *written != key)).map(|left| (key, Op::Put(left))),
-            );
-        }
+        writes.extend(rows.iter().filter_map(|(key, (row, _))| {
+            let value = &row.as_ref().filter(|row| !row.value.has_expired(upd.nanos()))?.value;
+            expire_fields(value, upd.nanos()).filter(|_| !written.contains(key)).map(|left| (key, Op::Put(left)))
+        }));
         let frames: Vec<_> = writes.into_iter().map(|(key, op)| counters.frame(shard, key, op, upd)).collect();
         if !frames.is_empty() {
             frames.iter().for_each(|frame| shard.report_expiry(&frame.key, &frame.op, upd));
