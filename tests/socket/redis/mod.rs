@@ -15,7 +15,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
 use self::grammar::{Grammar, bytes};
-use self::servers::{Answer, REDIS_7_2, REDIS_8_8, Release, Servers, shown};
+use self::servers::{Answer, REDIS_7_2, REDIS_8_8, Release, Servers, VALKEY_9_1, shown};
 use crate::socket::support::VALUE_BYTES_MAX;
 
 type Words = Vec<Vec<u8>>;
@@ -268,6 +268,25 @@ async fn random_deletions_from_streams_are_answered_as_redis_8_answers_them() {
 #[ignore = "needs redis-server 8.8"]
 async fn random_commands_on_fields_that_expire_are_answered_as_redis_8_answers_them() {
     compare_with_redis_8(&["fields-8.txt"], 1..6).await;
+}
+
+/// Alone and without mistakes, since Valkey has errors of its own.
+#[tokio::test]
+#[ignore = "needs valkey-server 9.1"]
+async fn random_commands_on_fields_that_expire_are_answered_as_valkey_answers_them() {
+    let (mut servers, mut draw) = (Servers::beside(VALKEY_9_1).await, Draw::new("commands.txt"));
+    ["fields-8.txt", "fields-valkey-9.txt"].iter().for_each(|file| draw.grammar.overrule(file));
+    for round in 0..from_environment("COUNT", 3_000) {
+        if round % ROUNDS == 0 {
+            servers.reset(draw.random.random_range(2..=3)).await;
+        }
+        let lines =
+            [if round % ROUNDS < 4 { "start" } else { "command" }, "look"].map(|rule| draw.text(rule)).join(", ");
+        let commands: Vec<_> = lines.split(", ").map(words).map(|words| (words[0].clone(), words)).collect();
+        if let Ended::Different(_, how) = compare(&mut servers, &commands).await {
+            panic!("round {round}: {how}");
+        }
+    }
 }
 
 /// The rules of each of the `files` take the place of those before it, beginning with commands.txt.

@@ -78,7 +78,7 @@ impl Drop for Process {
     }
 }
 
-/// A release of Redis to compare with, and the variable that names its `redis-server`.
+/// A release to compare with, by what its `INFO` says, and the variable that names its server.
 #[derive(Clone, Copy)]
 pub(super) struct Release {
     version: &'static str,
@@ -86,9 +86,10 @@ pub(super) struct Release {
 }
 
 /// For the commands that it has. Later releases have changed some of their replies.
-pub(super) const REDIS_7_2: Release = Release { version: "7.2", variable: "REDIS_SERVER" };
+pub(super) const REDIS_7_2: Release = Release { version: "redis_version:7.2", variable: "REDIS_SERVER" };
 /// For the commands and options that came after 7.2.
-pub(super) const REDIS_8_8: Release = Release { version: "8.8", variable: "REDIS_8_SERVER" };
+pub(super) const REDIS_8_8: Release = Release { version: "redis_version:8.8", variable: "REDIS_8_SERVER" };
+pub(super) const VALKEY_9_1: Release = Release { version: "valkey_version:9.1", variable: "VALKEY_SERVER" };
 
 pub(super) struct Servers {
     pub(super) ours: Connection,
@@ -114,8 +115,8 @@ impl Servers {
                 let [mut redis, ours] = [stream, node.connect().await.0].map(BufReader::new).map(Connection);
                 let info = redis.ask(&["INFO", "server"]).await;
                 assert!(
-                    shown(&info.bulk).contains(&format!("redis_version:{version}.")),
-                    "{variable} must name a {version}: {info:?}"
+                    shown(&info.bulk).contains(&format!("{version}.")),
+                    "{variable} must name a server with {version}: {info:?}"
                 );
                 return Self { ours, redis, _running: (process, node) };
             }
