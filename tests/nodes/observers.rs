@@ -100,3 +100,17 @@ async fn observers_that_end_leave_the_list_and_may_come_back() {
     assert_eq!((back.number("EXISTS session").await, back.number("INCR n").await), (0, 1));
     assert_eq!(status(&cluster.nodes[0]).await.epoch, 1, "no vote was touched");
 }
+
+/// It took three segments of 32 MiB, in a pod whose limit of 100Mi was meant for the application.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_observers_journal_stays_small() {
+    let mut cluster = Cluster::prepare_voters(2, 1);
+    start_all(&mut cluster.nodes).await;
+    let (observer, value) = (&cluster.nodes[1], vec![7; 256 * 1024]);
+    let journal_bytes = async || observer.metric("outrigger_journal_bytes").await.unwrap();
+    observer.client().get("key").await.unwrap();
+    for _ in 0..160 {
+        observer.client().put("key", value.clone()).await.unwrap();
+    }
+    until("old segments are dropped", async || journal_bytes().await <= f64::from(20 << 20)).await;
+}

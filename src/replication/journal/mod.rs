@@ -35,6 +35,7 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use header::Header;
 pub use outrigger_protocol::replication::journal::Recovered;
@@ -67,6 +68,8 @@ pub enum Durability {
 
 /// Bytes preallocated for each segment, by default.
 pub const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;
+/// An observer's segments are no larger than this, because its disk is its application's. Its shard files are synced more often for it.
+const OBSERVER_SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
 
 /// How a journal behaves.
 #[derive(Debug, Clone)]
@@ -171,6 +174,8 @@ pub struct Journal {
     /// Whether the journal contained the expiry marker when it was opened. The marker is an entry that versions from before key expiry
     /// cannot decode. It keeps them from starting on this data (`mark.rs`), so the driver must write it again before it drops old segments.
     had_expiry_marker: bool,
+    /// Set through the [`JournalWriter`].
+    is_of_observer: Arc<AtomicBool>,
     _lock: Lock,
 }
 
@@ -225,6 +230,7 @@ impl Journal {
             next_number: 1,
             poisoned: None,
             had_expiry_marker: false,
+            is_of_observer: Arc::default(),
             _lock: lock,
         }
     }
@@ -335,11 +341,13 @@ impl Journal {
         Ok(self.current.insert(next))
     }
 
-    /// Creates the next segment's file, with at least `bytes_min` bytes. It is smaller than configured if free space is short.
+    /// Creates the next segment's file, with at least `bytes_min` bytes. It is smaller than configured on an observer, or if free space is short.
     fn create_segment(&mut self, bytes_min: usize) -> Result<segment::Segment, JournalError> {
         let free_bytes = self.config.disk.free_bytes(&self.directory).unwrap_or(u64::MAX);
         let allowance = (free_bytes / FREE_SPACE_DIVISOR).max(SPACE_ALLOWANCE_BYTES_MIN);
-        let bytes = self.config.segment_bytes.min(allowance).max(bytes_min as u64);
+        let role_bytes_max =
+            if self.is_of_observer.load(Ordering::Relaxed) { OBSERVER_SEGMENT_BYTES } else { u64::MAX };
+        let bytes = self.config.segment_bytes.min(role_bytes_max).min(allowance).max(bytes_min as u64);
         let create = |bytes| segment::Segment::create(&*self.config.disk, &self.directory, self.next_number, bytes);
         let created = match create(bytes) {
             // A small segment lasts for a while, and leaves some of the remaining space to the shard files.

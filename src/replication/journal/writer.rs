@@ -1,6 +1,7 @@
 //! The journal's writer thread, which waits for the disk so that no other thread has to. While one sync runs, entries
 //! accumulate for the next (group commit).
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use metrics::{Gauge, Histogram};
@@ -71,6 +72,7 @@ pub struct JournalWriter {
     _thread: Worker,
     /// The journal had the marker of format 2 (`mark.rs`) when it was opened.
     pub(in crate::replication) had_expiry_marker: bool,
+    is_of_observer: std::sync::Arc<AtomicBool>,
 }
 
 struct WriterThread {
@@ -91,6 +93,7 @@ impl JournalWriter {
     ) -> Result<Self, JournalError> {
         let (submissions, inbox) = mpsc::unbounded_channel();
         let (directory, was_marked) = (journal.directory.clone(), journal.had_expiry_marker);
+        let is_of_observer = journal.is_of_observer.clone();
         let writer = WriterThread {
             journal,
             clock,
@@ -103,8 +106,14 @@ impl JournalWriter {
         Ok(Self {
             submissions,
             had_expiry_marker: was_marked,
+            is_of_observer,
             _thread: thread.map_err(super::io("start the thread of", &directory))?,
         })
+    }
+
+    /// Says whether the next segments are an observer's, and so small.
+    pub(in crate::replication) fn set_observer(&self, is_observer: bool) {
+        self.is_of_observer.store(is_observer, Ordering::Relaxed);
     }
 
     /// Submits work to the thread. Returns `false` if the thread has ended.

@@ -77,8 +77,7 @@ pub(crate) struct DiskBudget {
     credit_bytes: AtomicU64,
     /// The bytes of admitted writes that are still in flight.
     admitted_bytes: AtomicU64,
-    /// What copies have taken in since the last check, and in the period before. It may still be on its way to the disk.
-    copy_intake_bytes: [AtomicU64; 2],
+    copy_intake: Mutex<CopyIntake>,
     /// The last one that was the cause, or else the last one.
     refused_shard: Mutex<Option<RefusedShard>>,
     has_reserve: AtomicBool,
@@ -88,6 +87,16 @@ pub(crate) struct DiskBudget {
     is_request_waiting: AtomicBool,
     /// The number of consecutive checks that found the disk exhausted.
     exhausted_checks: AtomicU64,
+}
+
+/// The bytes that copies have taken in and that no measurement of the disk has seen yet, by how far they have come.
+#[derive(Debug, Default)]
+struct CopyIntake {
+    /// They wait for the journal's next batch.
+    queued: u64,
+    /// They are in the batch that is being written.
+    in_batch: u64,
+    written: u64,
 }
 
 /// A shard for which a write or a record has found no room.
@@ -126,7 +135,7 @@ impl DiskBudget {
             free_bytes: AtomicU64::new(u64::MAX),
             credit_bytes: AtomicU64::new(0),
             admitted_bytes: AtomicU64::new(0),
-            copy_intake_bytes: Default::default(),
+            copy_intake: Mutex::default(),
             refused_shard: Mutex::default(),
             has_reserve: AtomicBool::new(false),
             has_write_failed: AtomicBool::new(false),
@@ -168,11 +177,20 @@ impl DiskBudget {
         self.free_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Counts `bytes` towards the copies' recent intake, if all of that `fits`.
+    /// Counts `bytes` towards the copies' intake, if all of that `fits`.
     pub(crate) fn admit_to_copy(&self, bytes: u64, fits: impl Fn(u64) -> bool) -> bool {
-        let [current, previous] = &self.copy_intake_bytes;
-        let add = |taken: u64| Some(taken + bytes).filter(|taken| fits(taken + previous.load(Ordering::Relaxed)));
-        current.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
+        let mut intake = self.copy_intake.lock();
+        let is_admitted = fits(intake.queued + intake.in_batch + intake.written + bytes);
+        if is_admitted {
+            intake.queued += bytes;
+        }
+        is_admitted
+    }
+
+    /// Notes that the journal's last batch is written and its records are committed, and that the next takes all that is queued.
+    pub(crate) fn on_journal_batch(&self) {
+        let mut intake = self.copy_intake.lock();
+        *intake = CopyIntake { queued: 0, in_batch: intake.queued, written: intake.written + intake.in_batch };
     }
 
     pub(crate) fn on_refused(&self, id: &ShardId, is_cause: bool) {
@@ -255,9 +273,9 @@ impl DiskBudget {
     /// Measures the free space, and releases or recreates the reserve file. `is_stuck`: frames wait for space.
     /// `reusable_bytes`: the most free pages that any one file has. Blocking, and for one caller at a time.
     pub(crate) fn check(&self, is_stuck: bool, reusable_bytes: u64) {
+        let written_before = self.copy_intake.lock().written;
         let bytes_left = self.measure();
-        let [current, previous] = &self.copy_intake_bytes;
-        previous.store(current.swap(0, Ordering::Relaxed), Ordering::Relaxed);
+        self.copy_intake.lock().written -= written_before;
         let before = self.free_space();
         let has_write_failed = self.has_write_failed.swap(false, Ordering::Relaxed);
         let is_exhausted = has_write_failed || is_stuck || bytes_left < self.margin_bytes() / EXHAUSTED_MARGIN_DIVISOR;

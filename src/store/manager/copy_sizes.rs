@@ -51,6 +51,11 @@ impl Store {
         is_admitted
     }
 
+    /// To be called whenever the journal is free for another batch. What copies take in stays reserved until it is written.
+    pub(crate) fn on_journal_batch(&self) {
+        self.context.disk_budget.on_journal_batch();
+    }
+
     /// A shard that has found no room since the last call.
     pub(crate) fn take_shard_without_room(&self) -> Option<RefusedShard> {
         self.context.disk_budget.take_refused_shard()

@@ -268,3 +268,23 @@ fn the_copy_to_give_up_is_the_one_that_takes_the_room() {
     assert!(!store.admit_to_copy(large, [100_000].into_iter()) && !store.admit_to_copy(small, [1_000].into_iter()));
     assert_eq!(refused(), Some((large.clone(), true)));
 }
+
+/// It was forgotten after two measurements, even if a slow journal had written none of it.
+#[test]
+fn a_copys_intake_counts_until_it_is_written_and_measured() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::new(dir.path()).unwrap();
+    let shard = store.shard(&ShardId::parse("acme", "copy").unwrap());
+    let budget = &shard.state.context.disk_budget;
+    let holds_bytes = || !budget.admit_to_copy(0, |intake| intake == 0);
+    assert!(budget.admit_to_copy(1_000, |_| true));
+    // Before the batch begins, and while it is written.
+    for _ in 0..2 {
+        (0..3).for_each(|_| budget.check(false, 0));
+        assert!(holds_bytes());
+        store.on_journal_batch();
+    }
+    assert!(holds_bytes());
+    budget.check(false, 0);
+    assert!(!holds_bytes());
+}

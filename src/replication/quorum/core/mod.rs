@@ -423,6 +423,7 @@ impl Core {
         let Self { files, rounds, members, requests, handles, .. } = self;
         // Submit the new journal entries. The ceiling advances with the clock only if the clock is trusted.
         let trusted_now = (!handles.clock.is_in_doubt()).then_some(now);
+        files.set_observer(members.is_observer() || members.me().is_none());
         rounds.submit_to_journal(trusted_now, || requests.outbox().entries(), files);
         // A node that is leaving may get no later chance to send delayed messages.
         if requests.is_leaving() {

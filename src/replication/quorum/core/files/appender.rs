@@ -128,6 +128,15 @@ impl Appender {
         self.is_dead = true;
     }
 
+    /// Whether a batch is in flight.
+    pub(super) fn is_busy(&self) -> bool {
+        self.in_flight
+    }
+
+    pub(super) fn set_observer(&self, is_observer: bool) {
+        self.writer.set_observer(is_observer);
+    }
+
     /// Whether the next append begins a compaction.
     pub(super) fn is_about_to_rotate(&self) -> bool {
         self.compaction == Compaction::Due && !self.in_flight

@@ -24,6 +24,9 @@ impl Files {
     /// Submits the acceptor's entries to the journal. `to_keep` yields what the rest of the driver still needs from old segments. It is
     /// called only for a rotation. `now` is `None` while the node is unsure of the cluster's time.
     pub(crate) fn append(&mut self, now: Option<Now>, acceptor: &mut Acceptor, to_keep: impl FnOnce() -> Vec<Entry>) {
+        if !self.journal.is_busy() {
+            self.store.on_journal_batch();
+        }
         let mut kept = Vec::new();
         if self.journal.is_about_to_rotate() {
             self.journal.carried_shards = self.shards_to_carry();
@@ -38,6 +41,11 @@ impl Files {
         // The marker keeps older builds, which would serve expired values for ever, from starting on this data directory.
         self.journal.needs_expiry_marker = self.store.has_seen_ttl();
         self.journal.append(acceptor, kept, now);
+    }
+
+    /// Says whether this node is an observer, or yet to join as one. Its journal is then kept small.
+    pub(crate) fn set_observer(&self, is_observer: bool) {
+        self.journal.set_observer(is_observer);
     }
 
     /// Submits all that is left, before the journal is closed.
