@@ -282,6 +282,17 @@ pub struct Scaling {
     pub mismatch: Option<String>,
 }
 
+/// How the cluster's scheduled backups do.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct BackupStatus {
+    /// Seconds since the last backup ended. Absent if there is none yet.
+    pub last_backup_age_s: Option<u64>,
+    /// Why making or verifying a backup, or shipping changes, has failed and not succeeded since.
+    pub failure: Option<String>,
+}
+
 /// All of the answer to `GET /v1/cluster`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -301,13 +312,16 @@ pub struct ClusterReport {
     /// Absent unless the answering node follows a `StatefulSet`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scaling: Option<Scaling>,
+    /// Absent unless backups are configured on the answering node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backups: Option<BackupStatus>,
 }
 
 impl ClusterReport {
     #[doc(hidden)]
     #[must_use]
     pub fn new(status: ClusterStatus, versions: BTreeMap<NodeId, String>) -> Self {
-        Self { status, versions, protocol_level: None, vitals: BTreeMap::new(), scaling: None }
+        Self { status, versions, protocol_level: None, vitals: BTreeMap::new(), scaling: None, backups: None }
     }
 }
 

@@ -8,7 +8,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Most nodes of @JOB@ do not serve
-          description: Only {{ $value }} nodes are ready. Writes and quorum reads are refused; other reads go on, and may be stale.
+          description: Only {{ $value }} nodes are ready. Writes and quorum reads are refused. Other reads go on, and may be stale, only in pods that have a copy of the shard.
           runbook: docs/alerts.md#outriggernoquorum
       - alert: OutriggerNodeDown
         expr: up{job="@JOB@"} == 0

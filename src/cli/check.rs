@@ -82,13 +82,18 @@ async fn ask_voter(voter: &NodeStatus, port: u16) -> Result<(), Failure> {
 }
 
 /// Fails with the first thing that is wrong in one node's view.
-fn check_report(ClusterReport { status, scaling, .. }: &ClusterReport) -> Result<(), Failure> {
+fn check_report(ClusterReport { status, scaling, backups, .. }: &ClusterReport) -> Result<(), Failure> {
     let faults = [
         scaling.as_ref().and_then(|scaling| scaling.mismatch.as_deref()),
         scaling.as_ref().filter(|scaling| scaling.replicas.is_none()).map(|_| "its StatefulSet is yet to be read"),
         status.unready.as_deref(),
         status.degraded.as_deref(),
         status.joint.then_some("a change of voters is under way"),
+        backups.as_ref().and_then(|backups| backups.failure.as_deref()),
+        backups
+            .as_ref()
+            .filter(|backups| backups.last_backup_age_s.is_none())
+            .map(|_| "the first backup is yet to be made"),
     ];
     let first = faults.into_iter().flatten().next();
     first.map_or(Ok(()), |fault| Err(Failure::Unavailable(format!("{}: {fault}", status.node))))

@@ -33,7 +33,8 @@ COLUMNS
   PENDING  accepted frames it does not yet know to be chosen
   LAG      committed frames that it has not yet applied to its shard files
   SKEW     how far its clock is ahead of ours
-  IN STEP  in sync: the two nodes have compared all rows since they connected
+  IN STEP  in sync: since they connected, the two nodes have compared the shards
+           that both copy; `-` between observers, which do not compare
   VERSION  of its program; `-` if it is too old to report it, or has not yet")]
 pub(super) struct Status {}
 
@@ -126,10 +127,10 @@ pub(super) fn render_heading(
     out
 }
 
-fn render_status(report @ ClusterReport { status, versions, .. }: &ClusterReport, colours: bool) -> String {
+fn render_status(report @ ClusterReport { status, versions, backups, .. }: &ClusterReport, colours: bool) -> String {
     let mut out = render_heading(report, colours);
     let version = |node: &NodeStatus| if node.me { Some(&status.version) } else { versions.get(&node.node) };
-    let rows: Vec<_> = status.nodes.iter().map(|node| node_row(node, version(node), &status.voters)).collect();
+    let rows: Vec<_> = status.nodes.iter().map(|node| node_row(node, version(node), status)).collect();
     // A leading `>` aligns a column to the right.
     let heads = [
         "NODE",
@@ -154,6 +155,10 @@ fn render_status(report @ ClusterReport { status, versions, .. }: &ClusterReport
         status.open_shards, status.pending_frames, counts.accept, counts.reject, counts.timeout
     );
     out += &render_scrub(&status.scrub);
+    if let Some(backups) = backups {
+        let ago = |seconds| format!("{} ago", humantime::format_duration(std::time::Duration::from_secs(seconds)));
+        let _ = writeln!(out, "last backup: {}", backups.last_backup_age_s.map_or_else(|| "none yet".to_owned(), ago));
+    }
     let outbox = status.outbox;
     if let Some(oldest_ms) = outbox.oldest_ms {
         let oldest = humantime::format_duration(std::time::Duration::from_secs(oldest_ms / 1_000));
@@ -195,7 +200,9 @@ fn render_replicas(status: &ClusterStatus) -> String {
     out
 }
 
-fn node_row(node: &NodeStatus, version: Option<&String>, voters: &[NodeId]) -> (Vec<String>, Tone) {
+fn node_row(node: &NodeStatus, version: Option<&String>, status: &ClusterStatus) -> (Vec<String>, Tone) {
+    let voters = &status.voters;
+    let is_compared = !node.me && (voters.contains(&node.node) || voters.contains(&status.node));
     let tone = match (node.live, node.role) {
         (false, _) => Tone::Bad,
         (true, Role::Barred) => Tone::Warning,
@@ -221,7 +228,7 @@ fn node_row(node: &NodeStatus, version: Option<&String>, voters: &[NodeId]) -> (
         shown(node.pending_frames),
         shown(node.lag_frames),
         node.clock_skew_us.map_or_else(dash, |us| milliseconds(us as f64)),
-        if node.me { dash() } else { yes(node.in_step) },
+        if is_compared { yes(node.in_step) } else { dash() },
         shown(version),
     ];
     (cells, tone)

@@ -62,7 +62,13 @@ pub trait StatusSource: Send + Sync + 'static {
         report.protocol_level = self.protocol_level();
         report.vitals = self.vitals();
         report.scaling = self.scaling();
+        report.backups = self.backups();
         report
+    }
+
+    /// How the scheduled backups do, if this node takes part in them.
+    fn backups(&self) -> Option<BackupStatus> {
+        None
     }
 
     /// How the voters compare with the pods, if this node follows a `StatefulSet`.

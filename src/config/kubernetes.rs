@@ -5,6 +5,8 @@ use super::{ConfigError, Environment};
 
 /// A variable and not a configuration key, because an earlier image would refuse to start with an unknown key.
 const VARIABLE: &str = "OUTRIGGER_STATEFUL_SET";
+/// The kubelet passes it to every container.
+const API_HOST_VARIABLE: &str = "KUBERNETES_SERVICE_HOST";
 
 /// The `StatefulSet`, in this pod's namespace, whose pods are to be the voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,6 +14,10 @@ pub(crate) struct StatefulSet {
     pub(crate) name: String,
     /// The API server's host and port, which the kubelet passes to every container.
     pub(crate) api_server: Option<(String, u16)>,
+}
+
+pub(super) fn is_in_pod(environment: &Environment) -> bool {
+    environment.get(API_HOST_VARIABLE).is_some()
 }
 
 pub(super) fn stateful_set(environment: &Environment) -> Result<Option<StatefulSet>, ConfigError> {
@@ -24,7 +30,7 @@ pub(super) fn stateful_set(environment: &Environment) -> Result<Option<StatefulS
             want: "the name of a StatefulSet: up to 63 of a-z 0-9 -".to_owned(),
         });
     }
-    let host = environment.get("KUBERNETES_SERVICE_HOST").map(str::to_owned);
+    let host = environment.get(API_HOST_VARIABLE).map(str::to_owned);
     let port = environment.get("KUBERNETES_SERVICE_PORT").and_then(|port| port.parse().ok());
     Ok(Some(StatefulSet { name: name.to_owned(), api_server: host.zip(port) }))
 }

@@ -124,6 +124,8 @@ pub struct Setup {
     pub copy_shards: Vec<ShardPattern>,
     /// The Kubernetes StatefulSet that the environment variable `OUTRIGGER_STATEFUL_SET` names.
     pub(crate) stateful_set: Option<StatefulSet>,
+    /// Whether the environment is that of a container in Kubernetes.
+    pub(crate) is_in_pod: bool,
     /// `[traces]`, if tracing is enabled.
     pub(crate) traces: Option<TraceSettings>,
     /// `[backup]`, if it names a location: for `Node::builder`.
@@ -160,6 +162,7 @@ impl From<Config> for Setup {
             copy_size_max: None,
             copy_shards: Vec::new(),
             stateful_set: None,
+            is_in_pod: false,
             traces: None,
             backup: None,
         }
@@ -190,6 +193,7 @@ impl Setup {
             shard_limits: access::shard_limits(&layers)?,
             browser: validate::browser(&layers, &config.access)?,
             stateful_set: kubernetes::stateful_set(environment)?,
+            is_in_pod: kubernetes::is_in_pod(environment),
             tls: validate::port_identity(&layers, &config.access)?,
             traces: traces::settings(&layers, environment)?,
             org_metrics_max: validate::org_metrics_max(&layers)?,

@@ -11,7 +11,7 @@ use crate::api::access::{Grant, Rule};
 use crate::api::limits::{OrgLimit, ShardLimit};
 use crate::traces::{MILLION, TraceSettings};
 
-/// Renders a `Setup`: the `Config`, and the settings that are kept beside it. `stateful_set` is left out, as it comes from the environment.
+/// Renders a `Setup`: the `Config`, and the settings that are kept beside it. What Kubernetes says through the environment is left out.
 pub(super) fn to_toml(
     Setup {
         config,
@@ -30,6 +30,7 @@ pub(super) fn to_toml(
         traces,
         backup,
         stateful_set: _,
+        is_in_pod: _,
         older_value_size_max: _,
     }: &Setup,
 ) -> String {

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -30,6 +31,7 @@ pub(super) fn spawn_tasks(view: &Arc<NodeView>, service: &Arc<Service>, has_peer
         tasks.spawn(messages::serve_peers(service.clone(), &peers).boxed());
         tasks.spawn(messages::follow_peers(service.clone(), peers.clone(), view.handshake.connections()).boxed());
         service.set_peers(peers);
+        tasks.spawn(log_quorum_changes(view.clone()).boxed());
     }
     if let Some(gossip) = view.gossip.read().clone() {
         tasks.spawn(view.replicator.clone().ensure_founding_id().boxed());
@@ -53,6 +55,26 @@ pub(super) async fn watch_directory(view: Arc<NodeView>, disk: Arc<dyn Disk>, da
         misses = if is_gone.unwrap_or(false) { misses + 1 } else { 0 };
     }
     view.replicator.report_journal_lost(journal::GONE.to_owned()).await;
+}
+
+/// Logs a line when the quorum is lost, and one when it is back. The wait for the first quorum is part of the start, and gets none.
+async fn log_quorum_changes(view: Arc<NodeView>) {
+    let (mut status, mut was_lost) = (view.replicator.watch(), false);
+    while status.wait_for(|status| status.no_quorum.is_none() && status.not_joined.is_none()).await.is_ok() {
+        if was_lost {
+            tracing::info!("the quorum is back");
+        }
+        let Ok(Some(reason)) =
+            status.wait_for(|status| status.no_quorum.is_some()).await.map(|lost| lost.no_quorum.clone())
+        else {
+            return;
+        };
+        if view.draining.load(Ordering::Relaxed) {
+            return;
+        }
+        tracing::warn!(reason, "the quorum is lost: writes fail until it is back");
+        was_lost = true;
+    }
 }
 
 /// Reports to the driver which peers are leaving or silent, as soon as gossip knows.

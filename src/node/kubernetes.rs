@@ -1,5 +1,5 @@
 //! The two things that a node reads from Kubernetes' API: how many pods its `StatefulSet` should have (Kubernetes' `replicas`), and the
-//! address of one of those pods if DNS does not know it yet.
+//! address of one of those pods, which DNS may not know yet.
 
 use std::error::Error;
 use std::io;
@@ -45,8 +45,8 @@ fn denied(why: &str) -> ReadFailure {
     ReadFailure { why: why.to_owned(), cause: ReadFailureCause::Denied }
 }
 
-/// Resolves by DNS, and asks the Kubernetes API for a seed `POD.SERVICE:PORT` that DNS lacks. Pods that start together look each other up a
-/// moment too early, and most clusters cache "no such name" for 30 s.
+/// Resolves by DNS, and asks the Kubernetes API too for a seed `POD.SERVICE:PORT`. Pods that start together look each other up a moment too
+/// early, and most clusters cache "no such name", or the address of the pod before, for 30 s.
 pub(super) struct PodResolver {
     set: Option<StatefulSet>,
     status: watch::Receiver<QuorumStatus>,
@@ -55,9 +55,9 @@ pub(super) struct PodResolver {
 #[async_trait]
 impl Resolve for PodResolver {
     async fn resolve(&self, seed: &str) -> io::Result<Vec<SocketAddr>> {
-        match Dns.resolve(seed).await {
-            Err(error) => self.ask_api(seed).await.map(|address| vec![address]).ok_or(error),
-            found => found,
+        match tokio::join!(Dns.resolve(seed), self.ask_api(seed)) {
+            (by_dns, None) => by_dns,
+            (by_dns, Some(address)) => Ok(by_dns.into_iter().flatten().chain([address]).collect()),
         }
     }
 }

@@ -93,7 +93,8 @@ pub(super) enum StartKind {
 pub struct Member {
     pub(super) view: Arc<NodeView>,
     service: Arc<Service>,
-    disk: Arc<dyn Disk>,
+    /// Reports no more space than `node.disk_max` leaves.
+    pub(super) disk: Arc<dyn Disk>,
     /// Ends with the node.
     _housekeeping: JoinSet<()>,
 }

@@ -232,7 +232,7 @@ impl Node {
         };
 
         // 2. Configure the service, before any client can reach it.
-        log_access_rules(&authorizer, &config);
+        log_access_rules(&authorizer, &setup);
         member.service().set_serves_key_browser(browser);
         member.service().quotas.set_limits(shard_limits);
         let exporter = traces.and_then(|traces| start_tracing(traces, &config, &member));
@@ -258,7 +258,8 @@ impl Node {
 
         // 4. Start the background tasks.
         member.view.samples.lock().orgs_max = org_metrics_max;
-        let sampler = Sampler { view: member.view.clone(), disk: disk.clone(), metrics, admin: admin.local_addr() };
+        let sampler =
+            Sampler { view: member.view.clone(), disk: member.disk.clone(), metrics, admin: admin.local_addr() };
         let mut node = Self {
             member,
             server,
@@ -417,7 +418,7 @@ fn log_memory_bounds(memory: &MemoryBounds) {
 }
 
 /// Logs how well the data is protected from other processes.
-fn log_access_rules(authorizer: &Authorizer, config: &Config) {
+fn log_access_rules(authorizer: &Authorizer, Setup { config, is_in_pod, .. }: &Setup) {
     let rules = authorizer.rules();
     if rules == 0 {
         tracing::info!(
@@ -425,7 +426,8 @@ fn log_access_rules(authorizer: &Authorizer, config: &Config) {
         );
         return;
     }
-    if directory::is_open_to_others(&config.node.data_dir) {
+    // The kubelet makes a volume's mode, and only the containers that mount the volume reach it.
+    if !is_in_pod && directory::is_open_to_others(&config.node.data_dir) {
         let path = config.node.data_dir.display();
         tracing::warn!(%path, "other users of this machine may look into the data directory, which bypasses the rules of [access]; chmod o-rwx it");
     }

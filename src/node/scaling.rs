@@ -30,7 +30,10 @@ impl PodScaling {
         let reconciler = Reconciler::new(&set.name, node);
         if reconciler.is_none() {
             replicator.refuse_votes();
-            tracing::info!("{node} is no pod of StatefulSet {}: it is an observer, and needs those pods", set.name);
+            tracing::info!(
+                "{node} is an observer, without a vote. The voters are the pods of StatefulSet {}",
+                set.name
+            );
         }
         Arc::new(Self { set, reconciler })
     }

@@ -30,7 +30,8 @@ use crate::cluster::hello::PROTOCOL_VERSIONS;
 use crate::cluster::membership::Membership;
 use crate::cluster::recovery::format_names;
 use crate::cluster::status::{
-    ClusterAdmin, ClusterStatus, NodeStatus, OutboxFigures, Pin, Role, Scaling, StatusSource, ValueBound, Vitals,
+    BackupStatus, ClusterAdmin, ClusterStatus, NodeStatus, OutboxFigures, Pin, Role, Scaling, StatusSource, ValueBound,
+    Vitals,
 };
 use crate::config::Setup;
 use crate::replication::QuorumReplicator;
@@ -379,6 +380,10 @@ impl StatusSource for NodeView {
 
     fn scaling(&self) -> Option<Scaling> {
         self.scaling.as_ref()?.status()
+    }
+
+    fn backups(&self) -> Option<BackupStatus> {
+        self.backups.status.lock().clone()
     }
 
     fn measured_metrics(&self) -> String {

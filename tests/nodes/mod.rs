@@ -29,6 +29,7 @@ mod messages;
 mod monitoring;
 mod newer_node;
 mod observers;
+mod on_call;
 mod one_worker;
 mod outcomes;
 mod peer_queries;

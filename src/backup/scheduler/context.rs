@@ -11,7 +11,7 @@ use crate::backup::ancestry::BackupTemplate;
 use crate::backup::error::{BackupError, run_blocking};
 use crate::backup::location::BackupConfig;
 use crate::backup::repository::Repository;
-use crate::cluster::status::StatusSource;
+use crate::cluster::status::{BackupStatus, StatusSource};
 use crate::replication::QuorumReplicator;
 use crate::store::{OWN_DIRECTORY, Store};
 
@@ -25,6 +25,8 @@ pub(crate) struct BackupHealth {
     pub(crate) not_ready_reason: tokio::sync::watch::Sender<Option<String>>,
     /// Remarks on the backups, for `status`.
     pub(crate) notes: Mutex<Vec<String>>,
+    /// `None` on a node without a scheduler.
+    pub(crate) status: Mutex<Option<BackupStatus>>,
 }
 
 impl BackupHealth {

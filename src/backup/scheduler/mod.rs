@@ -41,7 +41,7 @@ use super::ancestry::{BackupKind, BackupTemplate};
 use super::error::BackupError;
 use super::format::BackupId;
 use super::repository::Repository;
-use crate::cluster::status::Role;
+use crate::cluster::status::{BackupStatus, Role};
 use crate::replication::Replicator as _;
 use crate::telemetry;
 
@@ -228,7 +228,12 @@ fn publish_status(context: &SchedulerContext, record: &LeaseRecord, may_be_new: 
         ("verifying backups", &record.verifying_failure),
     ];
     let note = |(what, why): (&str, &Option<String>)| Some(format!("{what}: {}", why.as_ref()?));
-    *context.health.notes.lock() = failures.into_iter().filter_map(note).collect();
+    let (notes, mut status) = (Vec::from_iter(failures.into_iter().filter_map(note)), BackupStatus::default());
+    status.failure = notes.first().cloned();
+    status.last_backup_age_s = (record.last_backup_date != 0)
+        .then(|| u64::try_from(context.date().saturating_sub(record.last_backup_date) / 1000).unwrap_or(0));
+    *context.health.notes.lock() = notes;
+    *context.health.status.lock() = Some(status);
     let (from, percent) = (&context.config.to, record.restored_percent);
     // Clients are refused during the initial restore, and while one may be needed.
     let not_ready_reason = match record.initial_restore {

@@ -15,8 +15,10 @@ use crate::transport::{Transport, canonical};
 
 /// How often the seeds' names are looked up: a pod that moved is found within this time.
 pub const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
-/// The pauses, in seconds, between the first lookups while one fails. Pods that start together get their DNS names within moments.
+/// The pauses, in seconds, between the first lookups while they leave a peer to find. Pods that start together get their DNS names within moments.
 pub(super) const EARLY_PAUSES: [u64; 8] = [1, 1, 1, 2, 2, 2, 4, 4];
+/// These take about a minute, twice as long as most clusters' DNS remembers that a name does not exist.
+pub(super) const LOOKUPS_BEFORE_WARNING: usize = EARLY_PAUSES.len() + 5;
 /// How long one lookup may take.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many addresses of one seed are dialled, the lowest first.
@@ -79,8 +81,21 @@ impl DialList {
         futures_util::future::join_all(lookups).await;
     }
 
-    pub(super) fn has_failing_seed(&self) -> bool {
-        !self.book.lock().failing.is_empty()
+    /// Whether another lookup may help soon: a seed has failed, or none of the addresses has answered, which DNS may have from a cache.
+    pub(super) fn wants_lookup(&self) -> bool {
+        !self.book.lock().failing.is_empty() || self.transport.links().is_empty()
+    }
+
+    /// Warns of the seeds that were never found, if this node is alone. A seed that fails beside a peer is a node that is away or gone.
+    pub(super) fn warn_of_unknown_seeds(&self) {
+        let (is_alone, book) = (self.transport.links().is_empty(), self.book.lock());
+        for (seed, reason) in book.failing.iter().filter(|(seed, _)| is_alone && !book.seeds.contains_key(*seed)) {
+            tracing::warn!(
+                seed,
+                reason,
+                "no peer is connected, and this seed was never found. If its node runs, check [peer] seeds"
+            );
+        }
     }
 
     fn resolved(&self, seed: &str, found: Vec<SocketAddr>) {
@@ -100,11 +115,7 @@ impl DialList {
     fn failed(&self, seed: &str, reason: String) {
         let mut book = self.book.lock();
         if book.failing.get(seed) != Some(&reason) {
-            tracing::warn!(
-                seed,
-                reason,
-                "could not look the seed up; it will be tried again. If its node has run for a minute, check [peer] seeds"
-            );
+            tracing::info!(seed, reason, "could not look the seed up; it will be tried again");
             book.failing.insert(seed.to_owned(), reason);
         }
     }

@@ -339,18 +339,22 @@ fn check(config: &Config) -> Result<(), Error> {
     Ok(())
 }
 
-/// Resolves the seeds at every lookup interval until stopped. At first, a failed lookup is retried sooner.
+/// Resolves the seeds at every lookup interval until stopped. At first, a lookup that has not helped is repeated sooner.
 async fn look_up_seeds(shared: Arc<GossipState>, resolver: Arc<dyn Resolve>, stop: CancellationToken) {
     let mut ticks = tokio::time::interval(shared.config.lookup_interval);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut early_pauses = dial::EARLY_PAUSES.into_iter();
+    let mut lookups = 0;
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let looked_up = stop.run_until_cancelled(shared.dialer.look_up(&shared.config.seeds, &*resolver)).await;
         if looked_up.is_none() {
             return;
         }
-        if let Some(pause) = early_pauses.next().filter(|_| shared.dialer.has_failing_seed()) {
+        if let Some(&pause) = dial::EARLY_PAUSES.get(lookups).filter(|_| shared.dialer.wants_lookup()) {
             ticks.reset_after(Duration::from_secs(pause).min(shared.config.lookup_interval));
+        }
+        lookups += 1;
+        if lookups == dial::LOOKUPS_BEFORE_WARNING {
+            shared.dialer.warn_of_unknown_seeds();
         }
     }
 }

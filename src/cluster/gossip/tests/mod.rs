@@ -301,6 +301,18 @@ async fn names_are_looked_up_again_as_they_change() {
     assert_eq!(dialled(), [loopback(3), loopback(4)]);
 }
 
+/// DNS may answer from its cache, with the addresses of pods that are gone.
+#[tokio::test(start_paused = true)]
+async fn a_name_is_soon_looked_up_again_while_none_of_its_addresses_answers() {
+    let (net, names) = (Arc::new(Net::default()), Arc::new(Names::default()));
+    let config = Config { lookup_interval: LOOKUP_INTERVAL, ..config("a", loopback(1), 1, &["pods:7117"]) };
+    let (transport, inbox) = net.join(&config.node, config.advertise);
+    names.known.lock().insert("pods:7117".to_owned(), vec![loopback(2)]);
+    let _a = Gossip::start_with_resolver(config, transport, inbox, card(loopback(1), 1), names.clone()).await.unwrap();
+    tokio::time::sleep(LOOKUP_INTERVAL / 2).await;
+    assert!(names.lookups.load(Ordering::SeqCst) > 1);
+}
+
 #[tokio::test(start_paused = true)]
 async fn one_address_in_two_forms_is_dialled_once() {
     let net = Arc::new(Net::default());
