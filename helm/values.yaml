@@ -6,8 +6,9 @@
 #   redisPort: 6379                                        its REDIS_URL
 #   access.protectVoters: true                             it cannot change the voters
 #   observers.copySizeMax: 0B                              its pods copy no data, so they cost the same however much there is
+#   observers.sidecar.emptyDirSizeLimit: 256Mi             and so they need little disk
 #   observers.sidecar.readyWithoutQuorum: true             they stay in the Service while there is no quorum
-# Without a preset these are off.
+# Without a preset these have the defaults below.
 preset: ""
 
 nameOverride: ""
@@ -116,13 +117,23 @@ observers:
     # Of sidecar.env, observers get only the settings of [access], [limits], [store], [timeouts] and [cluster].
     env: []
     volumeMounts: []
-    # For the copies of the shards that the pod uses. A shard that does not fit is used without a copy. Empty: no limit.
-    emptyDirSizeLimit: ""
+    # The sidecar's disk, which it also requests as ephemeral-storage. A shard that does not fit is used without a copy.
+    # Empty: the ephemeral-storage in resources.limits, or else 1Gi. "0": no limit.
+    emptyDirSizeLimit: null
+    # Whether that size is also its limit of ephemeral-storage, which adds to the application's. Beside an application without such a
+    # limit it would bind the whole pod. Empty: true, except where the chart sees that the application has none (README.md, An observer's disk).
+    declaresDiskLimit: null
 
 # Adds an observer to each new pod of this namespace that has the label `outrigger/inject: RELEASE`. The cluster needs
 # MutatingAdmissionPolicy, and you the right to make one.
 injection:
   enabled: false
+  # A chart that has this one as a dependency is installed before the policy is in force, so that is refused. true: none of its own
+  # pods has the label.
+  podsComeLater: false
+  # Without MutatingAdmissionPolicy: the names of containers in other charts' pods. For each, the ConfigMap FULLNAME-patch has a patch
+  # that adds the observer (README.md, A patch).
+  patchContainers: []
 
 cluster:
   # Nodes of clusters with different ids refuse each other. Empty: the release's full name at the installation; it stays.

@@ -49,6 +49,9 @@ immutable ConfigMap that the pods read and every later upgrade looks up.
 {{- range splitList "," (include "outrigger.voters" .) -}}
 {{- $seeds = append $seeds (printf "%s.%s:7117" . $service) -}}
 {{- end -}}
+{{- if .IsObserver -}}
+{{- $seeds = append $seeds (printf "%s:7117" (include "outrigger.seedServiceName" .)) -}}
+{{- end -}}
 {{- $cluster := dict -}}
 {{- if eq .Values.identity.type "certManager" -}}
 {{- $_ := set $cluster "tls" (dict "ca" "/etc/outrigger/identity/ca.crt" "cert" "/etc/outrigger/identity/tls.crt" "key" "/etc/outrigger/identity/tls.key") -}}

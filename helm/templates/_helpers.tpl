@@ -28,6 +28,11 @@
 {{- printf "%s-peers" (include "outrigger.fullname" .) -}}
 {{- end -}}
 
+{{/* The Service through which an observer finds its first voter. */}}
+{{- define "outrigger.seedServiceName" -}}
+{{- printf "%s-seed" (include "outrigger.fullname" .) -}}
+{{- end -}}
+
 {{- define "outrigger.foundingName" -}}
 {{- printf "%s-founding" (include "outrigger.fullname" .) -}}
 {{- end -}}

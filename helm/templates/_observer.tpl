@@ -57,7 +57,23 @@ app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{ include "outrigger.observerPodLabels" . }}
 {{- end -}}
 
-{{/* Takes a scope and the name of a template, and renders that with an observer's values. */}}
+{{/* The limit of ephemeral-storage that the user has given the observers' sidecar, or else the voters'. */}}
+{{- define "outrigger.givenDiskLimit" -}}
+{{- $limits := merge dict ((((.Values.observers).sidecar).resources).limits | default dict) ((.Values.sidecar.resources).limits | default dict) -}}
+{{- $limit := get $limits "ephemeral-storage" -}}
+{{- typeIs "string" $limit | ternary $limit (int64 $limit) -}}
+{{- end -}}
+
+{{/* The size of an observer's emptyDir. Empty: no limit. */}}
+{{- define "outrigger.observerDiskBound" -}}
+{{- $bound := coalesce ((.Values.observers).sidecar).emptyDirSizeLimit (include "outrigger.givenDiskLimit" .) "1Gi" -}}
+{{- if regexFind "^[0-9.]+" $bound | float64 }}{{ $bound }}{{ end -}}
+{{- end -}}
+
+{{/*
+Takes a scope and the name of a template, and renders that with an observer's values. The scope has `OthersHaveNoDiskLimit` if the pod
+has other containers, and none of them has a limit of ephemeral-storage.
+*/}}
 {{- define "outrigger.asObserver" -}}
 {{- $scope := first . -}}
 {{- include "outrigger.applyPreset" $scope -}}
@@ -90,7 +106,17 @@ has to wait as the voters do. The path is never opened. */ -}}
 {{- /* A resource that the user names has only what they say of it: a default limit could lie below their request. */ -}}
 {{- $resources := $own.resources | default dict -}}
 {{- $named := keys ($resources.requests | default dict) ($resources.limits | default dict) -}}
-{{- range $kind, $defaults := dict "requests" (dict "cpu" "50m" "memory" "64Mi") "limits" ($values.sidecar.resources).limits -}}
+{{- $diskBound := include "outrigger.observerDiskBound" $scope -}}
+{{- $requests := dict "cpu" "50m" "memory" "64Mi" -}}
+{{- $limits := ($values.sidecar.resources).limits | default dict -}}
+{{- if and $diskBound (not (hasKey $limits "ephemeral-storage")) -}}
+{{- $_ := set $requests "ephemeral-storage" $diskBound -}}
+{{- /* Once one container has a limit, the kubelet holds the whole pod to the sum of the limits. */ -}}
+{{- if kindIs "bool" $own.declaresDiskLimit | ternary $own.declaresDiskLimit (not $scope.OthersHaveNoDiskLimit) -}}
+{{- $_ := set $limits "ephemeral-storage" $diskBound -}}
+{{- end -}}
+{{- end -}}
+{{- range $kind, $defaults := dict "requests" $requests "limits" $limits -}}
 {{- $amounts := get $resources $kind | default dict -}}
 {{- range $name, $amount := $defaults }}{{ if not (has $name $named) }}{{ $_ := set $amounts $name $amount }}{{ end }}{{ end -}}
 {{- $_ := set $resources $kind $amounts -}}
@@ -101,7 +127,7 @@ has to wait as the voters do. The path is never opened. */ -}}
   "resources" $resources
   "env" (concat $env $ownEnv)
   "volumeMounts" $own.volumeMounts) -}}
-{{- $_ = set $values "persistence" (dict "emptyDirSizeLimit" $own.emptyDirSizeLimit) -}}
+{{- $_ = set $values "persistence" (dict "emptyDirSizeLimit" $diskBound) -}}
 {{- /* The pod's user is anybody's, and many images run as 65532:65532. A group of its own keeps the chart's rule of access to the sidecar. */ -}}
 {{- $context := mergeOverwrite (pick $values.podSecurityContext "runAsNonRoot" "runAsUser" "seccompProfile") $values.containerSecurityContext -}}
 {{- $_ = set $values "containerSecurityContext" (set $context "runAsGroup" 65531) -}}

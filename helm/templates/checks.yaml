@@ -14,7 +14,7 @@
 {{- if and $founding (ne $founding.data.voters (include "outrigger.voters" .)) }}
 {{- fail (printf "workload.name: got %q, want the name of the pods that founded this cluster: %s" $workload $founding.data.voters) }}
 {{- end }}
-{{- if and $usesHooks (or (.Values.observers).enabled (.Values.injection).enabled) }}
+{{- if and $usesHooks (or (.Values.observers).enabled (.Values.injection).enabled (.Values.injection).patchContainers) }}
 {{- fail (printf "image: got %s, which runs with scaling.hooks; observers and injection want one whose --version prints 0.2.0 or later. If this one does, set scaling.hooks=false" (include "outrigger.image" .)) }}
 {{- end }}
 
@@ -25,6 +25,12 @@
 {{- end }}
 {{- if and (not .Values.persistence.enabled) (eq $replicas 0) }}
 {{- fail (printf "replicas: got 0 without persistence, which deletes all data. %s" $override) }}
+{{- end }}
+
+{{- /* Helm makes the policy after all workloads, and shows no notes of a dependency. A list of pods is not empty if a cluster is at hand. */}}
+{{- $isNewDependency := and .Release.IsInstall (contains "/charts/" .Template.BasePath) }}
+{{- if and $isNewDependency (.Values.injection).enabled (not .Values.injection.podsComeLater) (lookup "v1" "Pod" $namespace "") }}
+{{- fail "injection.enabled: this chart is a dependency, so the pods of its own release would be made before the policy, and get no sidecar. Install it as a release of its own first. If only later pods have the label, set injection.podsComeLater=true" }}
 {{- end }}
 
 {{- if (.Values.backup).to }}

@@ -64,7 +64,8 @@ spec:
       {{- include "outrigger.scheduling" $scheduling | nindent 6 }}
       {{- if $hasApplication }}
       initContainers:
-        {{- include "outrigger.observerSidecar" . | nindent 8 }}
+        {{- $hasNoDiskLimit := not (get ((.Values.application.resources).limits | default dict) "ephemeral-storage") }}
+        {{- include "outrigger.observerSidecar" (set (pick . "Values" "Release" "Chart") "OthersHaveNoDiskLimit" $hasNoDiskLimit) | nindent 8 }}
       containers:
         {{- include "outrigger.application" . | nindent 8 }}
       {{- else }}

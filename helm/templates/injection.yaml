@@ -8,12 +8,14 @@
 {{- end }}
 {{- /* Without a cluster, Helm knows no kinds at all. */}}
 {{- if and (not $version) (.Capabilities.APIVersions.Has "apps/v1/StatefulSet") }}
-{{- fail "injection.enabled: this cluster has no MutatingAdmissionPolicy. It takes Kubernetes 1.36, or 1.34 with that feature gate and admissionregistration.k8s.io/v1beta1. Use observers.enabled or outrigger.observerSidecar instead" }}
+{{- fail "injection.enabled: this cluster has no MutatingAdmissionPolicy. It takes Kubernetes 1.36, or 1.34 with that feature gate and admissionregistration.k8s.io/v1beta1. Use injection.patchContainers, observers.enabled or outrigger.observerSidecar instead" }}
 {{- end }}
 {{- $version = $version | default (semverCompare ">=1.36.0-0" .Capabilities.KubeVersion.Version | ternary "v1" "v1beta1") }}
 {{- $name := printf "%s.%s" (include "outrigger.fullname" .) .Release.Namespace }}
 {{- /* Such a pod's service account has none of the chart's rights, so its sidecar gets no token. */}}
 {{- $scope := dict "Values" (set (omit .Values "scaling") "scaling" dict) "Release" .Release "Chart" .Chart }}
+{{- $sidecar := include "outrigger.observerSidecar" $scope | fromYamlArray | first }}
+{{- $besideNoDiskLimit := include "outrigger.observerSidecar" (set (pick $scope "Values" "Release" "Chart") "OthersHaveNoDiskLimit" true) | fromYamlArray | first }}
 apiVersion: admissionregistration.k8s.io/{{ $version }}
 kind: MutatingAdmissionPolicy
 metadata:
@@ -65,7 +67,9 @@ spec:
           + [JSONPatch{op: "add", path: "/spec/volumes/-", value: {{ $volume }}}]
           {{- end }}
           + [JSONPatch{op: "add", path: "/spec/initContainers/0",
-          value: {{ include "outrigger.cel" (include "outrigger.observerSidecar" $scope | fromYamlArray | first) }}}]
+          value: {{ include "outrigger.cel" $sidecar }}}]
+          + ((object.spec.containers + object.spec.?initContainers.orValue([])).exists(c, c.?resources.?limits[?"ephemeral-storage"].hasValue()) ? []
+          : [JSONPatch{op: "replace", path: "/spec/initContainers/0/resources", value: {{ include "outrigger.cel" $besideNoDiskLimit.resources }}}])
 ---
 apiVersion: admissionregistration.k8s.io/{{ $version }}
 kind: MutatingAdmissionPolicyBinding

@@ -13,3 +13,15 @@ spec:
   ports:
     - { name: peer, port: 7117, targetPort: 7117, protocol: UDP }
     - { name: admin, port: 9464, targetPort: 9464, protocol: TCP }
+---
+# DNS may give a new observer the voters' earlier addresses for half a minute. This one stays, and leads to a voter that is ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "outrigger.seedServiceName" . }}
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{- include "outrigger.labels" . | nindent 4 }}
+spec:
+  selector: {{- include "outrigger.selectorLabels" . | nindent 4 }}
+  ports:
+    - { name: peer, port: 7117, targetPort: 7117, protocol: UDP }

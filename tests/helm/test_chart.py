@@ -375,8 +375,8 @@ def test_machines_that_take_no_pod_do_not_count_for_the_spread() -> None:
 
 def test_the_service_has_the_ports_of_the_sidecar_by_number() -> None:
     manifests = render()
-    targets = [port["targetPort"] for port in manifests.one("Service")["spec"]["ports"]]
-    assert targets == [port["containerPort"] for port in manifests.sidecar()["ports"]]
+    peers, seed = ([port["targetPort"] for port in service["spec"]["ports"]] for service in manifests.of("Service"))
+    assert peers == [port["containerPort"] for port in manifests.sidecar()["ports"]] and seed == peers[:1]
 
 
 def test_kubectl_can_be_named_and_the_version_of_a_vendor_is_read() -> None:
@@ -440,9 +440,9 @@ def test_a_copy_size_that_the_program_cannot_read_is_refused(size):
     [("", []), ("0", []), ("0.0Gi", []), ("100Mi", ["100MiB"]), (".5G", [".5GB"]), ("99999999.5", ["99999999.5B"]), ("1288490188800m", ["1288490189B"])],
 )
 def test_a_node_is_told_the_limit_of_its_empty_dir(quantity, passed):
-    assert of_voters_and_observers(EMPTY_DIR_LIMIT, empty_dirs(quantity, "")) == (passed, [])
+    assert of_voters_and_observers(EMPTY_DIR_LIMIT, empty_dirs(quantity, "0")) == (passed, [])
     on_volumes = merged(empty_dirs("1Gi", quantity), {"persistence": {"enabled": True}})
-    assert of_voters_and_observers(EMPTY_DIR_LIMIT, on_volumes) == ([], passed)
+    assert of_voters_and_observers(EMPTY_DIR_LIMIT, on_volumes) == ([], passed if quantity else ["1GiB"])
 
 
 @pytest.mark.parametrize("variable", [COPY_SIZE_MAX, EMPTY_DIR_LIMIT])

@@ -15,7 +15,7 @@ FIXED = {"identity": {"secret": {"existingName": "key"}}, "cluster": {"initialRe
 FOR_ANY_POD = {
     "redisPort": 6379,
     "access": {"protectVoters": True},
-    "observers": {"copySizeMax": "0B", "sidecar": {"readyWithoutQuorum": True}},
+    "observers": {"copySizeMax": "0B", "sidecar": {"readyWithoutQuorum": True, "emptyDirSizeLimit": "256Mi"}},
 }
 DEPLOYMENT = {"observers": {"enabled": True}}
 SERVICE = {"application": {"service": {"enabled": True}}}
@@ -46,6 +46,7 @@ def test_it_stands_for_its_values(given: Values, implied: Values) -> None:
         {"access": {"protectVoters": False}},
         {"observers": {"copySizeMax": ""}},
         {"observers": {"sidecar": {"readyWithoutQuorum": False}}},
+        {"observers": {"sidecar": {"emptyDirSizeLimit": "0"}}},
     ],
 )
 def test_a_value_of_the_user_wins(own: Values) -> None:

@@ -6,10 +6,10 @@ import json
 import shutil
 
 import pytest
-from conftest import CHART, OLD_IMAGE, ROOT, render
+from conftest import CHART, HERE, OLD_IMAGE, ROOT, render
 from helm_python.config import Config
 from helm_python.errors import HelmError
-from kubernetes import Kubernetes, refusal
+from kubernetes import KINDS, Kubernetes, refusal
 
 STATEFUL_SET = ("StatefulSet", "app-outrigger")
 
@@ -317,3 +317,19 @@ def test_skipping_the_checks_installs_without_the_right_to_list_pods(helm, clust
         helm.install(CHART, "app", values)
     helm.install(CHART, "app", {**values, "skipChecks": True})
     assert STATEFUL_SET in cluster.objects
+
+
+def test_injection_that_would_miss_pods_does_not_end_in_silence(helm, cluster, tmp_path, monkeypatch):
+    policies = [(kind, f"{kind.lower()}s") for kind in ("MutatingAdmissionPolicy", "MutatingAdmissionPolicyBinding")]
+    monkeypatch.setitem(KINDS, "admissionregistration.k8s.io/v1", policies)
+    injecting = {"injection": {"enabled": True}}
+    parent = shutil.copytree(HERE / "observer-chart", tmp_path / "shop")
+    shutil.copytree(CHART, parent / "charts/outrigger")
+    with pytest.raises(HelmError, match="Install it as a release of its own first"):
+        helm.install(parent, "shop", {"outrigger": injecting})
+    assert not cluster.log
+
+    for name, labels in {"early": {}, "late": {"outrigger/observer-of": "app-outrigger"}}.items():
+        cluster.objects["Pod", name] = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"outrigger/inject": "app", **labels}}}
+    notes = str(helm.install(CHART, "app", injecting))
+    assert "Pod early has the label and NO SIDECAR" in notes and "Pod late" not in notes

@@ -8,11 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 from conftest import APPLICATION, CHART, HERE, MONITORED, OLD_IMAGE, merged, render
 from test_chart import check, pod_environment
 
 Values = dict[str, Any]
 OBSERVERS = {"observers": {"enabled": True}}
+LIMITED_DISK = {"application": {"resources": {"limits": {"ephemeral-storage": "100Mi"}}}}
 SKIP = "eks.amazonaws.com/skip-containers"
 
 
@@ -71,7 +73,7 @@ def test_a_chart_of_ones_own_adds_observers(tmp_path: Path) -> None:
     shutil.copytree(CHART, own / "charts/outrigger")
     manifests = render(chart=own)
     check(manifests)
-    ours = render(merged(OBSERVERS, APPLICATION)).one("Deployment")["spec"]["template"]["spec"]["initContainers"]
+    ours = render(merged(OBSERVERS, APPLICATION, LIMITED_DISK)).one("Deployment")["spec"]["template"]["spec"]["initContainers"]
     for kind in ("Job", "DaemonSet"):
         assert manifests.one(kind)["spec"]["template"]["spec"]["initContainers"] == ours
 
@@ -150,9 +152,49 @@ def test_every_observer_knows_that_it_takes_no_vote_and_may_stay_ready() -> None
             {"requests": {"cpu": "50m", "memory": "64Mi"}, "limits": {"memory": "1Gi", "ephemeral-storage": "1Gi"}},
         ),
         # The default limit would be below this request.
-        ({"requests": {"memory": "2Gi"}}, {"requests": {"cpu": "50m", "memory": "2Gi"}, "limits": {}}),
+        ({"requests": {"memory": "2Gi"}}, {"requests": {"cpu": "50m", "memory": "2Gi", "ephemeral-storage": "1Gi"}, "limits": {}}),
     ],
 )
 def test_setting_one_resource_of_observers_keeps_the_others(given: Values, expected: Values) -> None:
     deployment = render(merged(OBSERVERS, APPLICATION, {"observers": {"sidecar": {"resources": given}}})).one("Deployment")
     assert deployment["spec"]["template"]["spec"]["initContainers"][0]["resources"] == expected
+
+
+def of_sidecar(**values: object) -> Values:
+    return {"observers": {"sidecar": values}}
+
+
+@pytest.mark.parametrize(
+    ("values", "size", "requested", "limit"),
+    [
+        (LIMITED_DISK, "1Gi", "1Gi", "1Gi"),
+        # The sidecar's limit would be that of the whole pod.
+        ({}, "1Gi", "1Gi", None),
+        (of_sidecar(declaresDiskLimit=True, emptyDirSizeLimit="80Mi"), "80Mi", "80Mi", "80Mi"),
+        (merged(LIMITED_DISK, of_sidecar(declaresDiskLimit=False)), "1Gi", "1Gi", None),
+        (merged(LIMITED_DISK, of_sidecar(emptyDirSizeLimit="0")), None, None, None),
+        # As `--reuse-values` brings it along.
+        (of_sidecar(emptyDirSizeLimit=""), "1Gi", "1Gi", None),
+        ({"preset": "redis", **LIMITED_DISK}, "256Mi", "256Mi", "256Mi"),
+        ({"preset": "redis", **of_sidecar(resources={"limits": {"ephemeral-storage": "99Mi"}})}, "99Mi", None, "99Mi"),
+        ({"sidecar": {"resources": {"limits": {"ephemeral-storage": "99Mi"}}}}, "99Mi", None, "99Mi"),
+    ],
+)
+def test_an_observers_disk_is_bounded_and_declared(values: Values, size: str | None, requested: str | None, limit: str | None) -> None:
+    spec = render(merged(OBSERVERS, APPLICATION, values)).one("Deployment")["spec"]["template"]["spec"]
+    sidecar, volume = spec["initContainers"][0], next(one for one in spec["volumes"] if one["name"] == "outrigger-data")
+    assert volume["emptyDir"].get("sizeLimit") == size
+    assert {one["name"]: one.get("value") for one in sidecar["env"]}.get("OUTRIGGER_EMPTY_DIR_LIMIT") == (size and f"{size}B")
+    assert [sidecar["resources"][kind].get("ephemeral-storage") for kind in ("requests", "limits")] == [requested, limit]
+
+
+def test_a_patch_has_the_observer_of_the_charts_own_deployment() -> None:
+    manifests = render(merged(APPLICATION, LIMITED_DISK, {"preset": "redis", "injection": {"patchContainers": ["web", "worker"]}}))
+    ours, patches = manifests.one("Deployment")["spec"]["template"], manifests.one("ConfigMap", "app-outrigger-patch")["data"]
+    assert list(patches) == ["web", "worker"] and "jsonpath={.data.worker}" in manifests.notes
+    patch = yaml.safe_load(patches["worker"])["spec"]["template"]
+    assert patch["spec"]["containers"][0]["name"] == "worker"
+    assert patch["spec"]["containers"][0]["env"] == ours["spec"]["containers"][0]["env"]
+    assert patch["spec"]["initContainers"][0]["env"] == ours["spec"]["initContainers"][0]["env"]
+    for part in ("labels", "annotations"):
+        assert patch["metadata"][part].items() <= ours["metadata"][part].items()

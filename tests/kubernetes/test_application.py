@@ -26,6 +26,9 @@ def test_the_application_is_scaled_by_hand_and_cannot_touch_the_votes(app: Insta
 
     until("it writes", lambda: send(r"AUTH default~quorum any\r\nSET k v\r\nQUIT\r\n").count("+OK") == 3)
     app.no_log_shows_a_value()
+    for name in (pod, f"{SET}-0"):
+        start, ready, _ = app.kubectl("logs", name, "-c", "outrigger").partition('"ready"')
+        assert ready and '"WARN"' not in start and '"ERROR"' not in start, start
     for request in (f"DELETE /v1/cluster/voters/{SET}-0", "POST /v1/cluster/recover?force=true"):
         assert " 403 " in send(request + r" HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
     with pytest.raises(CommandFailed, match=r"(?s)only pods of StatefulSet.*exit code 1\b"):
@@ -33,6 +36,7 @@ def test_the_application_is_scaled_by_hand_and_cannot_touch_the_votes(app: Insta
 
     app.scale(0)
     until("the quorum is gone", lambda: "not ready" in app.outrigger("status", pod=pod))
+    until("the log says so", lambda: "the quorum is lost" in app.kubectl("logs", pod, "-c", "outrigger"))
     with pytest.raises(CommandFailed, match="only pods of the voters' StatefulSet"):
         app.outrigger("cluster", "recover", "--force", pod=pod)
     # Two probes would have failed by then.

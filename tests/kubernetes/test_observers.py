@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from installation import CHART, PATIENCE, PATIENT_TEST, ROOT, SET, CommandFailed, Installation, inside, until, writing
+from installation import CHART, PATIENCE, PATIENT_TEST, ROOT, SET, CommandFailed, Installation, Json, inside, until, writing
 
 DEPLOYMENT = f"deployment/{SET}-app"
 # Writes over TLS, and prints the answer.
@@ -48,7 +48,7 @@ def test_a_deployment_scales_and_rolls_out_and_no_vote_is_touched(app: Installat
     assert app.status()["epoch"] == 1
 
 
-def test_includes_a_label_and_tls_under_rules_of_access(app: Installation, tmp_path: Path) -> None:
+def test_includes_a_patch_a_label_and_tls_under_rules_of_access(app: Installation, tmp_path: Path) -> None:
     chart = shutil.copytree(ROOT / "tests/helm/observer-chart", tmp_path / "shop")
     shutil.copytree(CHART, chart / "charts/outrigger")
     token, name, cert, key = "a-token-for-this-test-alone", f"{SET}-redis", tmp_path / "cert", tmp_path / "key"
@@ -65,7 +65,7 @@ def test_includes_a_label_and_tls_under_rules_of_access(app: Installation, tmp_p
         "redisService": {"enabled": True, "tlsSecret": "tls"},
         "access": {"tokensSecret": "tokens", "rules": rules},
         "redisUrl": {"user": "acme/orders", "tokenKey": "acme"},
-        "injection": {"enabled": can_inject},
+        "injection": {"enabled": can_inject, "podsComeLater": True, "patchContainers": ["web"]},
         # Observers have to wait for it without access to the backups.
         "backup": {"to": "/records/backups", "restoreIfNew": True},
         "extraVolumes": writing()["extraVolumes"],
@@ -88,8 +88,6 @@ def test_includes_a_label_and_tls_under_rules_of_access(app: Installation, tmp_p
     assert read("remote") == "tls"
     app.no_log_shows_a_value()
 
-    if not can_inject:
-        pytest.skip("all passed but injection: this Kubernetes has no MutatingAdmissionPolicy")
     container = {
         "image": app.get("sts", SET)["spec"]["template"]["spec"]["containers"][0]["image"],
         "securityContext": {
@@ -100,6 +98,17 @@ def test_includes_a_label_and_tls_under_rules_of_access(app: Installation, tmp_p
             "seccompProfile": {"type": "RuntimeDefault"},
         },
     }
+    labels = {"app": "web"}
+    template = {"metadata": {"labels": labels}, "spec": {"containers": [{**container, "name": "web", "image": "app:local"}]}}
+    spec = {"selector": {"matchLabels": labels}, "template": template}
+    app.create({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": spec})
+    patch = app.kubectl("get", "configmap", f"{SET}-patch", "-o", "jsonpath={.data.web}")
+    app.kubectl("patch", "deployment", "web", "--patch", patch)
+    app.rolled_out(1, "deployment/web", "app=web")
+    assert token in app.kubectl("exec", "deployment/web", "-c", "web", "--", "sh", "-c", 'test -S "$OUTRIGGER_SOCKET" && echo "$REDIS_URL"')
+
+    if not can_inject:
+        pytest.skip("all passed but injection: this Kubernetes has no MutatingAdmissionPolicy")
     first, second = (
         {**container, "name": key, "args": ["--org=acme", "--ns=orders", "--timeout=60s", "put", key, "$(REDIS_URL)"]}
         for key in ("first", "second")
@@ -107,14 +116,20 @@ def test_includes_a_label_and_tls_under_rules_of_access(app: Installation, tmp_p
     second["env"] = [{"name": "REDIS_URL", "value": "its own"}]
     spec = {"restartPolicy": "Never", "initContainers": [first], "containers": [second]}
 
-    def create(release: str, *flags: str, **changed: object) -> list[str]:
+    def init_containers(release: str, *flags: str, **changed: object) -> list[Json]:
         pod = {"kind": "Pod", "metadata": {"name": "labelled", "labels": {"outrigger/inject": release}}}
         made = json.loads(app.create({**pod, "spec": {**spec, **changed}}, "-o", "json", *flags))
-        return [container["name"] for container in made["spec"].get("initContainers", [])]
+        return list(made["spec"].get("initContainers", []))
+
+    def create(release: str, *flags: str, **changed: object) -> list[str]:
+        return [container["name"] for container in init_containers(release, *flags, **changed)]
 
     bare = {"initContainers": [], "automountServiceAccountToken": False}
     until("the policy is in force", lambda: create("app", "--dry-run=server", **bare) == ["outrigger"])
     assert create("other", "--dry-run=server") == ["first"]
+    for limits, of_sidecar in (({}, None), ({"memory": "1Gi"}, None), ({"ephemeral-storage": "100Mi"}, "1Gi")):
+        sidecar = init_containers("app", "--dry-run=server", containers=[{**second, "resources": {"limits": limits}}])[0]
+        assert [sidecar["resources"][kind].get("ephemeral-storage") for kind in ("requests", "limits")] == ["1Gi", of_sidecar]
     assert create("app") == ["outrigger", "first"]
     until("the pod has ended well", lambda: app.get("pod/labelled")["status"]["phase"] == "Succeeded")
     assert (read("first"), read("second")) == (f"redis://acme%2Forders:{token}@127.0.0.1:6379", "its own")

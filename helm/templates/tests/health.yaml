@@ -38,7 +38,8 @@ spec:
   {{- end }}
   {{- $_ := unset $values.sidecar "env" }}
   {{- $_ = set $values.log "level" "error" }}
-  {{- $_ = set $values "observers" (dict "sidecar" (dict "startApplicationWhen" "live" "env" $env "resources" .Values.sidecar.resources)) }}
+  {{- $disk := dict "emptyDirSizeLimit" (include "outrigger.observerDiskBound" . | default "0") }}
+  {{- $_ = set $values "observers" (dict "sidecar" (merge (dict "startApplicationWhen" "live" "env" $env "resources" .Values.sidecar.resources) $disk)) }}
   {{- $scope := dict "Values" $values "Release" .Release "Chart" .Chart }}
   initContainers: {{- include "outrigger.observerSidecar" $scope | nindent 4 }}
   containers:

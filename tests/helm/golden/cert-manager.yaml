@@ -1,6 +1,6 @@
 apiVersion: v1
 data:
-  observer.toml: "[admin]\n  listen = \"[::]:9464\"\n\n[cluster]\n  [cluster.tls]\n    ca = \"/etc/outrigger/identity/ca.crt\"\n    cert = \"/etc/outrigger/identity/tls.crt\"\n    key = \"/etc/outrigger/identity/tls.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"[::]:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
+  observer.toml: "[admin]\n  listen = \"[::]:9464\"\n\n[cluster]\n  [cluster.tls]\n    ca = \"/etc/outrigger/identity/ca.crt\"\n    cert = \"/etc/outrigger/identity/tls.crt\"\n    key = \"/etc/outrigger/identity/tls.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"[::]:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\", \"app-outrigger-seed:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
   outrigger.toml: "[admin]\n  listen = \"[::]:9464\"\n\n[cluster]\n  [cluster.tls]\n    ca = \"/etc/outrigger/identity/ca.crt\"\n    cert = \"/etc/outrigger/identity/tls.crt\"\n    key = \"/etc/outrigger/identity/tls.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"[::]:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
 kind: ConfigMap
 metadata:
@@ -181,6 +181,29 @@ spec:
     protocol: TCP
     targetPort: 9464
   publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/instance: app
+    app.kubernetes.io/name: outrigger
+    outrigger/cluster: app-outrigger
+---
+apiVersion: v1
+kind: Service
+metadata:
+  labels:
+    app.kubernetes.io/instance: app
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: outrigger
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
+    outrigger/cluster: app-outrigger
+  name: app-outrigger-seed
+  namespace: prod
+spec:
+  ports:
+  - name: peer
+    port: 7117
+    protocol: UDP
+    targetPort: 7117
   selector:
     app.kubernetes.io/instance: app
     app.kubernetes.io/name: outrigger
@@ -484,6 +507,8 @@ spec:
           fieldPath: status.podIP
     - name: OUTRIGGER_SOCKET
       value: /run/outrigger/outrigger.sock
+    - name: OUTRIGGER_EMPTY_DIR_LIMIT
+      value: 1GiB
     - name: OUTRIGGER__ACCESS__RULES
       value: '[]'
     image: outrigger:0.5.0
@@ -512,9 +537,11 @@ spec:
       timeoutSeconds: 3
     resources:
       limits:
+        ephemeral-storage: 1Gi
         memory: 1Gi
       requests:
         cpu: 100m
+        ephemeral-storage: 1Gi
         memory: 128Mi
     restartPolicy: Always
     securityContext:
@@ -599,5 +626,6 @@ spec:
               apiVersion: v1
               fieldPath: metadata.namespace
             path: namespace
-  - emptyDir: {}
+  - emptyDir:
+      sizeLimit: 1Gi
     name: outrigger-data

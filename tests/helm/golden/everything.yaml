@@ -1,6 +1,6 @@
 apiVersion: v1
 data:
-  observer.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n  max_skew = \"5s\"\n  replication_factor = \"3\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"shop-peers:7117\", \"shop-0.shop-peers:7117\", \"shop-1.shop-peers:7117\", \"shop-2.shop-peers:7117\", \"shop-3.shop-peers:7117\", \"shop-4.shop-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n\n[store]\n  idle_evict_after = \"1h\"\n\n[timeouts]\n  propose = \"1s\"\n"
+  observer.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n  max_skew = \"5s\"\n  replication_factor = \"3\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"shop-peers:7117\", \"shop-0.shop-peers:7117\", \"shop-1.shop-peers:7117\", \"shop-2.shop-peers:7117\", \"shop-3.shop-peers:7117\", \"shop-4.shop-peers:7117\", \"shop-seed:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n\n[store]\n  idle_evict_after = \"1h\"\n\n[timeouts]\n  propose = \"1s\"\n"
   outrigger.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n  max_skew = \"5s\"\n  replication_factor = \"3\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"shop-peers:7117\", \"shop-0.shop-peers:7117\", \"shop-1.shop-peers:7117\", \"shop-2.shop-peers:7117\", \"shop-3.shop-peers:7117\", \"shop-4.shop-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n\n[store]\n  idle_evict_after = \"1h\"\n\n[timeouts]\n  propose = \"1s\"\n"
 kind: ConfigMap
 metadata:
@@ -192,7 +192,7 @@ spec:
     rules:
     - alert: OutriggerNoQuorum
       annotations:
-        description: Only {{ $value }} nodes are ready. Writes and quorum reads are refused; other reads go on, and may be stale.
+        description: Only {{ $value }} nodes are ready. Writes and quorum reads are refused. Other reads go on, and may be stale, only in pods that have a copy of the shard.
         runbook: docs/alerts.md#outriggernoquorum
         summary: Most nodes of prod/shop do not serve
       expr: (sum(outrigger_ready{job="prod/shop"}) or vector(0)) < floor((count(up{job="prod/shop"}) or vector(0)) / 2) + 1
@@ -609,6 +609,29 @@ spec:
     outrigger/cluster: shop
 ---
 apiVersion: v1
+kind: Service
+metadata:
+  labels:
+    app.kubernetes.io/instance: app
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: outrigger
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
+    outrigger/cluster: shop
+  name: shop-seed
+  namespace: prod
+spec:
+  ports:
+  - name: peer
+    port: 7117
+    protocol: UDP
+    targetPort: 7117
+  selector:
+    app.kubernetes.io/instance: app
+    app.kubernetes.io/name: outrigger
+    outrigger/cluster: shop
+---
+apiVersion: v1
 automountServiceAccountToken: false
 kind: ServiceAccount
 metadata:
@@ -996,6 +1019,8 @@ spec:
           fieldPath: status.podIP
     - name: OUTRIGGER_SOCKET
       value: /run/outrigger/outrigger.sock
+    - name: OUTRIGGER_EMPTY_DIR_LIMIT
+      value: 1GiB
     - name: OUTRIGGER__ACCESS__RULES
       value: '[]'
     image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
@@ -1024,9 +1049,11 @@ spec:
       timeoutSeconds: 3
     resources:
       limits:
+        ephemeral-storage: 1Gi
         memory: 1Gi
       requests:
         cpu: 100m
+        ephemeral-storage: 1Gi
         memory: 128Mi
     restartPolicy: Always
     securityContext:
@@ -1107,5 +1134,6 @@ spec:
               apiVersion: v1
               fieldPath: metadata.namespace
             path: namespace
-  - emptyDir: {}
+  - emptyDir:
+      sizeLimit: 1Gi
     name: outrigger-data

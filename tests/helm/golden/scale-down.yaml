@@ -1,6 +1,6 @@
 apiVersion: v1
 data:
-  observer.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\", \"app-outrigger-3.app-outrigger-peers:7117\", \"app-outrigger-4.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
+  observer.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\", \"app-outrigger-3.app-outrigger-peers:7117\", \"app-outrigger-4.app-outrigger-peers:7117\", \"app-outrigger-seed:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
   outrigger.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\", \"app-outrigger-3.app-outrigger-peers:7117\", \"app-outrigger-4.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
 kind: ConfigMap
 metadata:
@@ -286,6 +286,29 @@ spec:
     protocol: TCP
     targetPort: 9464
   publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/instance: app
+    app.kubernetes.io/name: outrigger
+    outrigger/cluster: app-outrigger
+---
+apiVersion: v1
+kind: Service
+metadata:
+  labels:
+    app.kubernetes.io/instance: app
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: outrigger
+    app.kubernetes.io/version: 0.5.0
+    helm.sh/chart: outrigger-0.5.0
+    outrigger/cluster: app-outrigger
+  name: app-outrigger-seed
+  namespace: prod
+spec:
+  ports:
+  - name: peer
+    port: 7117
+    protocol: UDP
+    targetPort: 7117
   selector:
     app.kubernetes.io/instance: app
     app.kubernetes.io/name: outrigger

@@ -1,0 +1,34 @@
+{{- include "outrigger.applyPreset" . -}}
+{{- with (.Values.injection).patchContainers }}
+{{- /* Such a pod's service account has none of the chart's rights, so its sidecar gets no token. */}}
+{{- $scope := dict "Values" (set (omit $.Values "scaling") "scaling" dict) "Release" $.Release "Chart" $.Chart }}
+# Strategic merge patches that add an observer to a workload's pods, each under the name of the container that gets the socket.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ include "outrigger.fullname" $ }}-patch
+  namespace: {{ quote $.Release.Namespace }}
+  labels: {{- include "outrigger.labels" $ | nindent 4 }}
+data:
+  {{- range . }}
+  {{ quote . }}: |
+    spec:
+      template:
+        metadata:
+          labels: {{- include "outrigger.observerPodLabels" $ | nindent 12 }}
+          annotations: {{- include "outrigger.observerPodAnnotations" $ | nindent 12 }}
+        spec:
+          securityContext:
+            # The sidecar needs one, of any number. Leave this out if the pod has its own.
+            fsGroup: {{ int $.Values.podSecurityContext.fsGroup }}
+          {{- with $.Values.imagePullSecrets }}
+          imagePullSecrets: {{- toYaml . | nindent 12 }}
+          {{- end }}
+          initContainers: {{- include "outrigger.observerSidecar" $scope | nindent 12 }}
+          containers:
+            - name: {{ quote . }}
+              env: {{- include "outrigger.applicationEnv" $ | nindent 16 }}
+              volumeMounts: {{- include "outrigger.applicationVolumeMounts" $ | nindent 16 }}
+          volumes: {{- include "outrigger.observerVolumes" $scope | nindent 12 }}
+  {{- end }}
+{{- end }}
