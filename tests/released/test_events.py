@@ -19,22 +19,23 @@ CACHE = "limits = { shards = [{ shard = 'acme/cache', bytes_max = '256KiB', evic
 
 
 def check_events(writer: Member, listeners: list[Member]) -> None:
-    client(writer).flushdb()
-    client(writer).set("b", 1, ex=3_600)
-    subscribers = [client(listener).pubsub() for listener in listeners]
+    # A shard without earlier writes, since a subscriber of 0.4.0 may hear of those at any time.
+    shard = f"acme/of-{writer.directory.name}"
+    subscribers = [client(listener, shard).pubsub() for listener in listeners]
     for subscriber in subscribers:
         subscriber.psubscribe("__keyspace@0__:*")
         subscriber.get_message(timeout=PATIENCE_SECONDS)
-    # A subscriber of 0.4.0 may still hear of earlier writes.
-    client(writer).set("begin", 1)
-    for subscriber in subscribers:
-        until(lambda one=subscriber: one.get_message(timeout=PATIENCE_SECONDS)["channel"].endswith(":begin"))
-    for command, *allowed in EVENTS:
-        client(writer).execute_command(*command.split())
+    # The second key's event follows all of the first's.
+    for key in ("b", "begin"):
+        client(writer, shard).set(key, 1, ex=3_600 if key == "b" else None)
         for subscriber in subscribers:
-            heard = [subscriber.get_message(timeout=PATIENCE_SECONDS)["data"] for _ in allowed[0]]
-            assert all(event in either for event, *either in zip(heard, *allowed, strict=True)), (command, heard)
-    assert all(client(listener).mget("a", "b", "c") == ["1"] * 3 for listener in listeners)
+            until(lambda one=subscriber, key=key: one.get_message(timeout=PATIENCE_SECONDS)["channel"].endswith(f":{key}"))
+    for command, *allowed in EVENTS:
+        client(writer, shard).execute_command(*command.split())
+        for subscriber in subscribers:
+            heard = [subscriber.get_message(timeout=PATIENCE_SECONDS) for _ in allowed[0]]
+            assert all(event["data"] in either for event, *either in zip(heard, *allowed, strict=True)), (command, heard)
+    assert all(client(listener, shard).mget("a", "b", "c") == ["1"] * 3 for listener in listeners)
 
 
 def check_noloop(tracker: Member, rival: Member) -> None:
