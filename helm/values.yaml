@@ -118,7 +118,7 @@ observers:
     env: []
     volumeMounts: []
     # The sidecar's disk, which it also requests as ephemeral-storage. A shard that does not fit is used without a copy.
-    # Empty: the ephemeral-storage in resources.limits, or else 1Gi. "0": no limit.
+    # Empty: the ephemeral-storage in `resources`, or else 1Gi. "0": no limit.
     emptyDirSizeLimit: null
     # Whether that size is also its limit of ephemeral-storage, which adds to the application's. Beside an application without such a
     # limit it would bind the whole pod. Empty: true, except where the chart sees that the application has none (README.md, An observer's disk).
@@ -132,7 +132,7 @@ injection:
   # pods has the label.
   podsComeLater: false
   # Without MutatingAdmissionPolicy: the names of containers in other charts' pods. For each, the ConfigMap FULLNAME-patch has a patch
-  # that adds the observer (README.md, A patch).
+  # that adds the observer (README.md, Deployments, Jobs and other workloads).
   patchContainers: []
 
 cluster:

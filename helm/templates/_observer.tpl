@@ -57,16 +57,18 @@ app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{ include "outrigger.observerPodLabels" . }}
 {{- end -}}
 
-{{/* The limit of ephemeral-storage that the user has given the observers' sidecar, or else the voters'. */}}
-{{- define "outrigger.givenDiskLimit" -}}
-{{- $limits := merge dict ((((.Values.observers).sidecar).resources).limits | default dict) ((.Values.sidecar.resources).limits | default dict) -}}
-{{- $limit := get $limits "ephemeral-storage" -}}
-{{- typeIs "string" $limit | ternary $limit (int64 $limit) -}}
+{{/* The ephemeral-storage that the user has given the observers' sidecar as a limit or a request, or else the voters' as a limit. */}}
+{{- define "outrigger.givenDiskSize" -}}
+{{- $own := ((.Values.observers).sidecar).resources | default dict -}}
+{{- $given := merge dict ($own.limits | default dict) ($own.requests | default dict) ((.Values.sidecar.resources).limits | default dict) -}}
+{{- $size := get $given "ephemeral-storage" | toString -}}
+{{- /* The node reads no exponent, and Helm writes a large number with one. */ -}}
+{{- regexMatch "[eE][-+0-9]" $size | ternary (float64 $size | int64) $size -}}
 {{- end -}}
 
 {{/* The size of an observer's emptyDir. Empty: no limit. */}}
 {{- define "outrigger.observerDiskBound" -}}
-{{- $bound := coalesce ((.Values.observers).sidecar).emptyDirSizeLimit (include "outrigger.givenDiskLimit" .) "1Gi" -}}
+{{- $bound := coalesce ((.Values.observers).sidecar).emptyDirSizeLimit (include "outrigger.givenDiskSize" .) "1Gi" -}}
 {{- if regexFind "^[0-9.]+" $bound | float64 }}{{ $bound }}{{ end -}}
 {{- end -}}
 
@@ -106,20 +108,23 @@ has to wait as the voters do. The path is never opened. */ -}}
 {{- /* A resource that the user names has only what they say of it: a default limit could lie below their request. */ -}}
 {{- $resources := $own.resources | default dict -}}
 {{- $named := keys ($resources.requests | default dict) ($resources.limits | default dict) -}}
-{{- $diskBound := include "outrigger.observerDiskBound" $scope -}}
-{{- $requests := dict "cpu" "50m" "memory" "64Mi" -}}
-{{- $limits := ($values.sidecar.resources).limits | default dict -}}
-{{- if and $diskBound (not (hasKey $limits "ephemeral-storage")) -}}
-{{- $_ := set $requests "ephemeral-storage" $diskBound -}}
-{{- /* Once one container has a limit, the kubelet holds the whole pod to the sum of the limits. */ -}}
-{{- if kindIs "bool" $own.declaresDiskLimit | ternary $own.declaresDiskLimit (not $scope.OthersHaveNoDiskLimit) -}}
-{{- $_ := set $limits "ephemeral-storage" $diskBound -}}
-{{- end -}}
-{{- end -}}
-{{- range $kind, $defaults := dict "requests" $requests "limits" $limits -}}
+{{- range $kind, $defaults := dict "requests" (dict "cpu" "50m" "memory" "64Mi") "limits" ($values.sidecar.resources).limits -}}
 {{- $amounts := get $resources $kind | default dict -}}
 {{- range $name, $amount := $defaults }}{{ if not (has $name $named) }}{{ $_ := set $amounts $name $amount }}{{ end }}{{ end -}}
 {{- $_ := set $resources $kind $amounts -}}
+{{- end -}}
+{{- $diskBound := include "outrigger.observerDiskBound" $scope -}}
+{{- $ownDiskRequest := get $resources.requests "ephemeral-storage" -}}
+{{- $hasOwnDiskLimit := and (has "ephemeral-storage" $named) (hasKey $resources.limits "ephemeral-storage") -}}
+{{- /* A request beside a size may lie above it, and no limit may be below its request. */ -}}
+{{- if and $diskBound (not $hasOwnDiskLimit) (or (not $ownDiskRequest) (not $own.emptyDirSizeLimit) (eq (toString $ownDiskRequest) $diskBound)) -}}
+{{- $_ := set $resources.requests "ephemeral-storage" $diskBound -}}
+{{- /* Once one container has a limit, the kubelet holds the whole pod to the sum of the limits. */ -}}
+{{- $byDefault := or (not $scope.OthersHaveNoDiskLimit) (hasKey $resources.limits "ephemeral-storage") -}}
+{{- $_ = unset $resources.limits "ephemeral-storage" -}}
+{{- if kindIs "bool" $own.declaresDiskLimit | ternary $own.declaresDiskLimit $byDefault -}}
+{{- $_ = set $resources.limits "ephemeral-storage" $diskBound -}}
+{{- end -}}
 {{- end -}}
 {{- $_ := set $values "sidecar" (dict
   "startApplicationWhen" ($own.startApplicationWhen | default "ready")

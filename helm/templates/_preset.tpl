@@ -13,7 +13,7 @@ The preset is cleared afterwards, or it would come back in a scope that has left
   "redisPort" 6379
   "access.protectVoters" true
   "observers.copySizeMax" "0B"
-  "observers.sidecar.emptyDirSizeLimit" (include "outrigger.givenDiskLimit" . | empty | ternary "256Mi" "")
+  "observers.sidecar.emptyDirSizeLimit" (include "outrigger.givenDiskSize" . | empty | ternary "256Mi" "")
   "observers.sidecar.readyWithoutQuorum" true -}}
 {{- $names := splitList "." $path -}}
 {{- $table := $.Values -}}

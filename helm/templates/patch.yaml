@@ -2,6 +2,15 @@
 {{- with (.Values.injection).patchContainers }}
 {{- /* Such a pod's service account has none of the chart's rights, so its sidecar gets no token. */}}
 {{- $scope := dict "Values" (set (omit $.Values "scaling") "scaling" dict) "Release" $.Release "Chart" $.Chart }}
+{{- /* A merge removes nothing by itself. So these parts replace those of an earlier patch, or the application's variable. */}}
+{{- $replace := dict "$patch" "replace" }}
+{{- $sidecar := include "outrigger.observerSidecar" $scope | fromYamlArray | first }}
+{{- $_ := merge $sidecar.resources $replace }}
+{{- range $list := list "env" "volumeMounts" }}{{ $_ := set $sidecar $list (append (get $sidecar $list) $replace) }}{{ end }}
+{{- $volumes := include "outrigger.observerVolumes" $scope | fromYamlArray }}
+{{- range $volumes }}{{ if hasKey . "emptyDir" }}{{ $_ := merge .emptyDir $replace }}{{ end }}{{ end }}
+{{- $env := include "outrigger.applicationEnv" $ | fromYamlArray }}
+{{- range $env }}{{ $_ := set . (hasKey . "value" | ternary "valueFrom" "value") nil }}{{ end }}
 # Strategic merge patches that add an observer to a workload's pods, each under the name of the container that gets the socket.
 apiVersion: v1
 kind: ConfigMap
@@ -24,11 +33,11 @@ data:
           {{- with $.Values.imagePullSecrets }}
           imagePullSecrets: {{- toYaml . | nindent 12 }}
           {{- end }}
-          initContainers: {{- include "outrigger.observerSidecar" $scope | nindent 12 }}
+          initContainers: {{- toYaml (list $sidecar) | nindent 12 }}
           containers:
             - name: {{ quote . }}
-              env: {{- include "outrigger.applicationEnv" $ | nindent 16 }}
+              env: {{- toYaml $env | nindent 16 }}
               volumeMounts: {{- include "outrigger.applicationVolumeMounts" $ | nindent 16 }}
-          volumes: {{- include "outrigger.observerVolumes" $scope | nindent 12 }}
+          volumes: {{- toYaml $volumes | nindent 12 }}
   {{- end }}
 {{- end }}

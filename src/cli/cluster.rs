@@ -98,7 +98,7 @@ EXAMPLES
     },
     /// Check that all voters are up, then write, read and delete a key
     ///
-    /// Backups, if they are configured, must work. In Kubernetes the voters must also match the pods. The key is in the namespace `outrigger-check`, unless --org and --ns name another
+    /// Backups must work, if this node or, with --admin-port, a voter has them configured. In Kubernetes the voters must also match the pods. The key is in the namespace `outrigger-check`, unless --org and --ns name another
     /// shard. On failure it prints the first problem, and the exit status is 69.
     Check(Check),
     /// Continue without disks or files that are permanently lost

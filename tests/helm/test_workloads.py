@@ -177,7 +177,10 @@ def of_sidecar(**values: object) -> Values:
         (of_sidecar(emptyDirSizeLimit=""), "1Gi", "1Gi", None),
         ({"preset": "redis", **LIMITED_DISK}, "256Mi", "256Mi", "256Mi"),
         ({"preset": "redis", **of_sidecar(resources={"limits": {"ephemeral-storage": "99Mi"}})}, "99Mi", None, "99Mi"),
-        ({"sidecar": {"resources": {"limits": {"ephemeral-storage": "99Mi"}}}}, "99Mi", None, "99Mi"),
+        ({"sidecar": {"resources": {"limits": {"ephemeral-storage": "99Mi"}}}}, "99Mi", "99Mi", "99Mi"),
+        ({"sidecar": {"resources": {"limits": {"ephemeral-storage": "99Mi"}}}, **of_sidecar(emptyDirSizeLimit="2Gi")}, "2Gi", "2Gi", "2Gi"),
+        (merged(LIMITED_DISK, of_sidecar(resources={"requests": {"ephemeral-storage": "10Gi"}})), "10Gi", "10Gi", "10Gi"),
+        (merged(LIMITED_DISK, of_sidecar(resources={"requests": {"ephemeral-storage": "2Gi"}}, emptyDirSizeLimit="1Gi")), "1Gi", "2Gi", None),
     ],
 )
 def test_an_observers_disk_is_bounded_and_declared(values: Values, size: str | None, requested: str | None, limit: str | None) -> None:
@@ -188,13 +191,24 @@ def test_an_observers_disk_is_bounded_and_declared(values: Values, size: str | N
     assert [sidecar["resources"][kind].get("ephemeral-storage") for kind in ("requests", "limits")] == [requested, limit]
 
 
+@pytest.mark.parametrize("limit", ["2e9", 2_000_000_000])
+def test_the_node_is_told_a_large_limit_without_an_exponent(limit: object) -> None:
+    values = merged(OBSERVERS, of_sidecar(resources={"limits": {"ephemeral-storage": limit}}))
+    sidecar = render(values).one("Deployment")["spec"]["template"]["spec"]["containers"][0]
+    assert {"name": "OUTRIGGER_EMPTY_DIR_LIMIT", "value": "2000000000B"} in sidecar["env"]
+
+
 def test_a_patch_has_the_observer_of_the_charts_own_deployment() -> None:
     manifests = render(merged(APPLICATION, LIMITED_DISK, {"preset": "redis", "injection": {"patchContainers": ["web", "worker"]}}))
     ours, patches = manifests.one("Deployment")["spec"]["template"], manifests.one("ConfigMap", "app-outrigger-patch")["data"]
     assert list(patches) == ["web", "worker"] and "jsonpath={.data.worker}" in manifests.notes
     patch = yaml.safe_load(patches["worker"])["spec"]["template"]
     assert patch["spec"]["containers"][0]["name"] == "worker"
-    assert patch["spec"]["containers"][0]["env"] == ours["spec"]["containers"][0]["env"]
-    assert patch["spec"]["initContainers"][0]["env"] == ours["spec"]["initContainers"][0]["env"]
+    assert patch["spec"]["containers"][0]["env"] == [{"valueFrom": None, **one} for one in ours["spec"]["containers"][0]["env"]]
+    # Patching again has to remove what the release no longer has.
+    sidecar, our_sidecar = patch["spec"]["initContainers"][0], ours["spec"]["initContainers"][0]
+    assert sidecar["env"] == [*our_sidecar["env"], {"$patch": "replace"}]
+    assert sidecar["resources"] == {**our_sidecar["resources"], "$patch": "replace"}
+    assert patch["spec"]["volumes"][-1]["emptyDir"] == {"sizeLimit": "256Mi", "$patch": "replace"}
     for part in ("labels", "annotations"):
         assert patch["metadata"][part].items() <= ours["metadata"][part].items()

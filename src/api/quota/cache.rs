@@ -229,7 +229,9 @@ impl CacheTask {
 
 impl Drop for CacheTask {
     fn drop(&mut self) {
+        // The writers that this wakes must find the task gone, and start another.
+        let mut caches = self.service.quotas.caches.lock();
         self.service.quotas.set_exhausted(&self.shard, false);
-        self.service.quotas.caches.lock().remove(&self.shard);
+        caches.remove(&self.shard);
     }
 }

@@ -29,7 +29,7 @@ pub(crate) struct ShardQuotas {
     pub(super) caches: Mutex<BTreeSet<ShardId>>,
     /// The caches that eviction does not bring within their limit, each with whether it has refused a write since it was last measured.
     exhausted_caches: Mutex<BTreeMap<ShardId, bool>>,
-    /// Wakes the writers that wait for an eviction, after each measurement of a cache.
+    /// Wakes the writers that wait for an eviction, after each measurement of a cache, and when its task ends.
     pub(in crate::api) cache_measured: Notify,
     /// How much of each limit is used, as `report.rs` last measured it.
     pub(super) uses: Mutex<Vec<LimitUsage>>,

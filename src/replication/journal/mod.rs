@@ -68,7 +68,7 @@ pub enum Durability {
 
 /// Bytes preallocated for each segment, by default.
 pub const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;
-/// An observer's segments are no larger than this, because its disk is its application's. Its shard files are synced more often for it.
+/// The usual size of an observer's segments. It is small because its disk is its application's. Its shard files are synced more often for it.
 const OBSERVER_SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
 
 /// How a journal behaves.
@@ -176,6 +176,8 @@ pub struct Journal {
     had_expiry_marker: bool,
     /// Set through the [`JournalWriter`].
     is_of_observer: Arc<AtomicBool>,
+    /// The size of the first batch after the last rotation, which repeats all that is still needed. `None` until that batch is written.
+    repeated_bytes: Option<u64>,
     _lock: Lock,
 }
 
@@ -231,6 +233,7 @@ impl Journal {
             poisoned: None,
             had_expiry_marker: false,
             is_of_observer: Arc::default(),
+            repeated_bytes: Some(0),
             _lock: lock,
         }
     }
@@ -313,12 +316,14 @@ impl Journal {
             }
         })?;
         self.next_number += 1;
+        self.repeated_bytes.get_or_insert(batch.len() as u64);
         #[expect(clippy::disallowed_methods, reason = "the one place where a sync has returned")]
         Ok(Durable::synced(lsn))
     }
 
     /// Begins a new segment with at least `bytes_min` bytes, so that the earlier segments can be deleted once nothing in them is needed.
     pub fn rotate(&mut self, bytes_min: usize) -> Result<(), JournalError> {
+        self.repeated_bytes = None;
         self.begin_segment(bytes_min).map(drop)
     }
 
@@ -345,8 +350,9 @@ impl Journal {
     fn create_segment(&mut self, bytes_min: usize) -> Result<segment::Segment, JournalError> {
         let free_bytes = self.config.disk.free_bytes(&self.directory).unwrap_or(u64::MAX);
         let allowance = (free_bytes / FREE_SPACE_DIVISOR).max(SPACE_ALLOWANCE_BYTES_MIN);
-        let role_bytes_max =
-            if self.is_of_observer.load(Ordering::Relaxed) { OBSERVER_SEGMENT_BYTES } else { u64::MAX };
+        // Small segments would have an observer repeat many waiting local writes for few new ones.
+        let observer_bytes = OBSERVER_SEGMENT_BYTES.max(self.repeated_bytes.unwrap_or(0));
+        let role_bytes_max = if self.is_of_observer.load(Ordering::Relaxed) { observer_bytes } else { u64::MAX };
         let bytes = self.config.segment_bytes.min(role_bytes_max).min(allowance).max(bytes_min as u64);
         let create = |bytes| segment::Segment::create(&*self.config.disk, &self.directory, self.next_number, bytes);
         let created = match create(bytes) {

@@ -67,3 +67,21 @@ impl NamedCauses {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::update::Op;
+    use crate::types::ShardId;
+
+    #[test]
+    fn a_clients_deletion_that_an_eviction_votes_on_again_is_no_eviction() {
+        let shard = ShardId::parse("acme", "cache").unwrap();
+        let deletion =
+            |key, upd| Frame { shard: shard.clone(), seq: 0, key, op: Op::Del, upd: Ballot(upd), ballot: Ballot(9) };
+        let key = |name| Key::parse(name).unwrap();
+        let frames = [deletion(key("evicted"), 9), deletion(key("deleted"), 5), deletion(eviction_marker(0), 0)];
+        let causes = NamedCauses::of(&frames);
+        assert_eq!([0, 1].map(|index| causes.of_deletion(&frames[index])), [Some(DeletionCause::Evicted), None]);
+    }
+}

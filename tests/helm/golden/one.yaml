@@ -96,6 +96,7 @@ spec:
     port: 7117
     protocol: UDP
     targetPort: 7117
+  publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/instance: app
     app.kubernetes.io/name: outrigger

@@ -17,7 +17,7 @@ use crate::types::{Key, ShardId};
 /// The least margin of `QuotaLimit::WithMargin`. Writes in flight alone can exceed a small quota by far more than a quarter.
 const MOVES_MARGIN_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
-/// How long a write waits for the eviction of a cache that is over its limit and may refuse it, and how often it looks.
+/// How long a write waits for the eviction of a cache that is over its limit and may refuse it.
 const EVICTION_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// How strictly a quota applies to a write.
@@ -138,17 +138,14 @@ impl Caller {
     /// The write's own size does not count. Otherwise a large one could be refused by a cache that is not full enough to evict.
     async fn wait_for_room_in_cache(&self, shard: &ShardId, bytes: u64, limit: QuotaLimit) -> Result<(), ApiError> {
         let (quota, gives_up_at) = (Quota { is_of_org: false, bytes }, self.monotonic() + EVICTION_WAIT_MAX);
-        loop {
+        while self.is_cache(shard) {
             let measured = self.service.quotas.cache_measured.notified();
             let Err(used) = self.service.hold_bytes(shard, quota, limit.bytes_max(bytes), 0, None).await? else {
-                return Ok(());
+                break;
             };
-            self.service.ensure_cache_task(shard);
             let time_left = gives_up_at.saturating_sub(self.monotonic());
-            if self.service.quotas.refuses_as_exhausted(shard)
-                || time_left.is_zero()
-                || tokio::time::timeout(time_left, measured).await.is_err()
-            {
+            // A node that drains evicts nothing.
+            if self.service.quotas.refuses_as_exhausted(shard) || time_left.is_zero() || self.service.is_draining() {
                 return Err(ApiError::QuotaExceeded(format!(
                     "shard {shard} has about {} and may have {}, and eviction makes no room: with evict = \"expiring\" it spares \
                      locks and the keys without a time to live. Delete some, give them a time to live, or raise bytes_max in limits.shards",
@@ -156,7 +153,10 @@ impl Caller {
                     ByteSize(bytes)
                 )));
             }
+            self.service.ensure_cache_task(shard);
+            drop(tokio::time::timeout(time_left, measured).await);
         }
+        Ok(())
     }
 
     fn quota_error(&self, shard: &ShardId, Quota { is_of_org, bytes: max }: Quota, used: u64) -> ApiError {

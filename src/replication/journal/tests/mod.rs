@@ -401,3 +401,18 @@ fn a_local_write_is_kept_until_an_equal_or_newer_version_is_chosen() {
     let (_, recovered) = reopen(journal);
     assert_eq!(recovered.outbox.len(), 1);
 }
+
+#[test]
+fn an_observers_segments_are_small_unless_a_rotation_repeats_more() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut journal, _) = Journal::open(JournalConfig::at(dir.path()), 1).unwrap();
+    journal.is_of_observer.store(true, Ordering::Relaxed);
+    let mut segment_after_repeating = |bytes| {
+        let write = LocalWrite { upd: Ballot(1), op: Op::Put(Value::from(vec![1; bytes])) };
+        journal.rotate(0).unwrap();
+        journal.append(&[Entry::Local(address("waits"), write)], Lsn(1)).unwrap();
+        journal.begin_segment(0).unwrap().bytes()
+    };
+    assert_eq!(segment_after_repeating(6 << 20) >> 20, 6);
+    assert_eq!(segment_after_repeating(100), OBSERVER_SEGMENT_BYTES);
+}
