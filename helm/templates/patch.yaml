@@ -27,9 +27,8 @@ data:
           labels: {{- include "outrigger.observerPodLabels" $ | nindent 12 }}
           annotations: {{- include "outrigger.observerPodAnnotations" $ | nindent 12 }}
         spec:
-          securityContext:
-            # The sidecar needs one, of any number. Leave this out if the pod has its own.
-            fsGroup: {{ int $.Values.podSecurityContext.fsGroup }}
+          # The sidecar needs an fsGroup, of any number. Delete the next line if the pod has its own.
+          securityContext: { fsGroup: {{ int $.Values.podSecurityContext.fsGroup }} }
           {{- with $.Values.imagePullSecrets }}
           imagePullSecrets: {{- toYaml . | nindent 12 }}
           {{- end }}
