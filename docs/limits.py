@@ -167,9 +167,10 @@ PAGE = """\
 
 # Limits
 
-A limit is fixed unless its row names a setting. Unless this page says otherwise, a request past a limit gets an error that names the limit, and writes nothing.
+This page lists how large and how many things can be. A limit is fixed unless its row names a setting.
+A request that exceeds a limit gets an error that names the limit, and writes nothing, unless this page says otherwise.
 
-Sizes are those of a node without a memory limit. [Memory](guide/memory.md) has the smaller ones, and the bounds of all buffers.
+The figures are those of a node without a memory limit. Some are lower on a node with a `memory_max`, above all below 1 GiB: [Memory](guide/memory.md) has those.
 See also [quotas that you set](guide/limits.md) and [known shortcomings](known-limits.md).
 
 ## Keys and values
@@ -179,31 +180,35 @@ See also [quotas that you set](guide/limits.md) and [known shortcomings](known-l
 | name of an org or namespace | {count types::NAME_BYTES_MAX} characters of `A-Z a-z 0-9 . _ @ -`, beginning with a letter or digit |
 | key | {size config::KEY_BYTES_MAX}; `store.key_size_max` raises it up to {size types::KEY_BYTES_LIMIT} |
 | string, element, stream entry or published message | {size config::VALUE_BYTES_MAX}; `store.value_size_max` raises it up to {size types::VALUE_BYTES_LIMIT} |
-| a shard, and all data | what fits on [a voter's disk](operations.md#size), or a [quota](guide/limits.md) |
+| a shard (the keys of one `org/namespace`), and all shards together | what fits on [a voter's disk](operations.md#size), or a [quota](guide/limits.md) |
 | elements of a collection | {count convert::ELEMENTS_MAX} |
-| the time at which a field expires | the year 4199, as in Redis |
+| the time at which a field of a hash expires | the year 4199, as in Redis |
 | fields of a stream entry | {count records::STREAM_FIELDS_MAX} |
-| name of a consumer or its group | {size records::STREAM_NAME_BYTES_MAX} |
+| name of a stream's consumer or consumer group | {size records::STREAM_NAME_BYTES_MAX} |
 
-Over the Redis protocol, a key that is too long is absent for commands that read it, delete it whole, or change its expiry. Over HTTP, any request for it is refused.
-A write gets one more second for each {size transact::BYTES_PER_SECOND}, unless you set a timeout.
-Elements may be slightly larger than strings, so that [a worker can move a job of that size](guide/collections.md#large-jobs).
+- Over HTTP, any request for a key that is too long is refused. Redis commands that read such a key, delete it whole or change its expiry treat it as absent.
+- A large value takes longer to write. So unless you set a timeout, a write gets one more second for each {size transact::BYTES_PER_SECOND}.
+- An element of a collection may be slightly larger than a string. That leaves room for [what a queue library adds to a job](guide/collections.md#large-jobs).
 
 ## Transactions
 
-These also apply to `MULTI`, scripts and other atomic commands on several keys. Each page that a command writes of a large collection counts as a key.
-Outside `MULTI`, an `MSET` or `DEL` of more than {count transaction::BASELINE_KEYS_MAX} keys is never refused: it runs as [separate writes](guide/redis.md#commands).
+These limits also apply to `MULTI`, scripts and other atomic commands on several keys.
+A large collection is [stored in *pages*](guide/collections.md#size-and-cost), and each page that a command writes counts as a key.
+
+Outside `MULTI`, an `MSET` or `DEL` of more than {count transaction::BASELINE_KEYS_MAX} keys is not refused for their number.
+It runs as [separate writes](guide/redis.md#commands), so it is not atomic.
 
 | what | at most |
 | --- | --- |
-| keys, also of `WATCH` | {count transaction::TRANSACTION_KEYS_MAX}, all in one shard. More than {count transaction::BASELINE_KEYS_MAX} [prevent a rollback](upgrading.md#what-prevents-a-rollback) |
-| keys and the values written or compared | {size transaction::TRANSACTION_BYTES_MAX}; {size heavy::BUNDLE_BYTES_MAX} with the values that are only read |
-| what the keys hold beforehand | {size transaction::FOUND_BYTES_MAX} |
-| entries in each of `if`, `then` and `else` | {count transaction::TRANSACTION_PARTS_MAX} |
+| keys, including those of `WATCH` | {count transaction::TRANSACTION_KEYS_MAX}, all in one shard. A transaction of more than {count transaction::BASELINE_KEYS_MAX} [prevents a rollback to an older release](upgrading.md#what-prevents-a-rollback) |
+| the size of its keys, and of the values that it writes or compares | {size transaction::TRANSACTION_BYTES_MAX} |
+| the same, together with the values that it only reads | {size heavy::BUNDLE_BYTES_MAX} |
+| the values that its keys hold when it begins | {size transaction::FOUND_BYTES_MAX} |
+| entries in each of `if`, `then` and `else` of an [HTTP transaction](guide/transactions.md#over-http) | {count transaction::TRANSACTION_PARTS_MAX} |
 | commands between `MULTI` and `EXEC` | {count admission::QUEUE_MAX}, of {size admission::QUEUE_BYTES_MAX} together |
-| time, unless you set a timeout | a second per {count transact::KEYS_PER_SECOND} keys and per {size transact::BYTES_PER_SECOND} for a large one, up to {time settings::TIMEOUT_MAX} |
-| messages that it publishes | {size transaction_buffer::MESSAGES_BYTES_MAX} more than `store.value_size_max` |
-| pending stream entries that one command changes | about 500,000; 16,000 with the longest names |
+| time, unless you set a timeout | `timeouts.propose`. A large transaction gets one more second for each {count transact::KEYS_PER_SECOND} keys and each {size transact::BYTES_PER_SECOND}, up to {time settings::TIMEOUT_MAX} in all |
+| all messages that it publishes, together | {size transaction_buffer::MESSAGES_BYTES_MAX} more than `store.value_size_max` |
+| pending stream entries that one command changes | about 500,000, or 16,000 if consumers and groups have the longest names |
 
 ## Redis commands
 
@@ -211,22 +216,25 @@ Outside `MULTI`, an `MSET` or `DEL` of more than {count transaction::BASELINE_KE
 | --- | --- |
 | databases | {count args::DATABASES} |
 | all arguments of a command | {size connection::COMMAND_BYTES_MAX}, or twice the largest value if that is more |
-| a reply, `DUMP` included; a union, with 64 bytes more for each member | {size reply::REPLY_BYTES_MAX} |
+| a reply, also that of `DUMP` | {size reply::REPLY_BYTES_MAX} |
+| the result of a union, in which each member counts 64 bytes more than its size | {size reply::REPLY_BYTES_MAX} |
 | pattern or channel | 4 × `store.key_size_max` + 64 bytes |
 | keys that one `SCAN` looks at, whatever `COUNT` says | {count rows::PAGE_ITEMS_MAX} |
-| elements in a page of `HSCAN`, `SSCAN` or `ZSCAN` | {count scans::COUNT_MAX} |
+| elements that one `HSCAN`, `SSCAN` or `ZSCAN` returns | {count scans::COUNT_MAX} |
 | keys of a blocking pop, or streams of one read | {count operation::WAITED_KEYS_MAX} |
-| time for `KEYS`, matching in `SCAN`, or `LCS` | {time settings::TIMEOUT_MAX} |
-| `LCS` | {count lcs::PAIRS_MAX} pairs of bytes, as in Redis |
+| time for `KEYS`, for `LCS`, or for matching the pattern of a `SCAN` | {time settings::TIMEOUT_MAX} |
+| the lengths of the two strings of `LCS`, multiplied | {count lcs::PAIRS_MAX}, as in Redis |
 | a number in `INCRBYFLOAT` | {count float::TEXT_BYTES_MAX} characters, as in Redis |
 | names in `COMMAND`, `CONFIG GET` or `INFO` | {count args::TOPICS_MAX}, of {size args::TOPICS_BYTES_MAX} together |
-| `MONITOR` | {count monitor_feeds::MONITORS_MAX} connections; it shows {size monitor::ARGUMENT_BYTES_MAX} of an argument, and about {size monitor::LINE_BYTES_MAX} of a command |
-| `CLIENT SETNAME`, `CLIENT SETINFO` | {size client::CLIENT_NAME_BYTES_MAX} |
+| `MONITOR` | {count monitor_feeds::MONITORS_MAX} connections at once. It shows {size monitor::ARGUMENT_BYTES_MAX} of an argument, and about {size monitor::LINE_BYTES_MAX} of a command |
+| a value of `CLIENT SETNAME` or `CLIENT SETINFO` | {size client::CLIENT_NAME_BYTES_MAX} |
 | `CLIENT TRACKING` | {count tracking::PREFIXES_MAX} prefixes and {count tracking::SHARDS_MAX} namespaces per connection; {count tracker::PREFIXES_MAX} prefixes per namespace |
 
-`SLOWLOG` keeps the last {count slow_log::ENTRIES_MAX} commands that took {time slow_log::SLOW_LOG_THRESHOLD} or more.
-A tracking client is told to drop its whole cache once {size invalidations::BYTES_MAX} of invalidations wait for it, or after one read of more than {count tracking::KEYS_MAX} keys.
-With `NOLOOP`, a connection's last {count own_writes::REMEMBERED_WRITES_MAX} writes of keys are recognised, and none of a command that names more than {count own_writes::COMMAND_KEYS_MAX} keys.
+- `SLOWLOG` keeps the last {count slow_log::ENTRIES_MAX} commands that took {time slow_log::SLOW_LOG_THRESHOLD} or more.
+- A client that uses `CLIENT TRACKING` is told to drop its whole cache once {size invalidations::BYTES_MAX} of invalidations wait for it.
+  The same happens after one read of more than {count tracking::KEYS_MAX} keys.
+- With `NOLOOP`, a client gets no invalidations for its own writes. The node remembers a connection's last {count own_writes::REMEMBERED_WRITES_MAX} writes of keys for that.
+  The client still gets invalidations for older ones, and for a command that names more than {count own_writes::COMMAND_KEYS_MAX} keys.
 
 The node closes a connection that exceeds one of these:
 
@@ -234,21 +242,21 @@ The node closes a connection that exceeds one of these:
 | --- | --- |
 | a command | {count parse::ARGS_MAX} arguments of {size parse::BULK_BYTES_LIMIT} each, or a line of {size parse::INLINE_BYTES_MAX} |
 | time to send the rest of a command | {time serve::HALF_SENT_TIMEOUT} |
-| unread replies | {size backlog::REPLIES_BYTES_MAX} (`socket.replies_size_max`); {size backlog::REPLIES_TOTAL_BYTES_MAX} for all clients (`socket.replies_total_size_max`) |
-| lines that wait for a monitor, beside {size connection::OUTPUT_BYTES_MAX} of unread replies | {size monitor_feeds::WAITING_BYTES_MAX} |
-| matching a key against a subscribed pattern | {count notifications::MATCH_STEPS_MAX} steps |
+| replies that the client has not read | {size backlog::REPLIES_BYTES_MAX} for one client (`socket.replies_size_max`), and {size backlog::REPLIES_TOTAL_BYTES_MAX} for all clients (`socket.replies_total_size_max`) |
+| lines that wait for a `MONITOR` client that already has {size connection::OUTPUT_BYTES_MAX} of unread replies | {size monitor_feeds::WAITING_BYTES_MAX} |
+| work to match one key against a subscribed pattern of keyspace notifications | {count notifications::MATCH_STEPS_MAX} steps |
 
 ## Scripts
 
 | what | at most |
 | --- | --- |
-| one run | {count meter::INSTRUCTIONS_MAX} instructions, within `timeouts.propose` and its [memory](guide/memory.md#large-commands) |
+| one run | {count meter::INSTRUCTIONS_MAX} Lua instructions. It must also end within `timeouts.propose`, and fit in its [memory](guide/memory.md#large-commands) |
 | nesting of a reply | {count values::DEPTH_MAX} levels |
-| values from `unpack` | 7,980 |
-| values from a library | {count native::RESULTS_MAX} |
+| values that `unpack` returns | 7,980 |
+| values that one call of a library function returns | {count native::RESULTS_MAX} |
 | elements that `table.insert` or `table.remove` moves | about 4 million |
 | Lua patterns | {count patterns::CAPTURES_MAX} captures, {count patterns::DEPTH_MAX} levels |
-| `cjson`, `cmsgpack`, `struct` | {size native::TEXT_BYTES_MAX} of output, {count native::DEPTH_MAX} levels. As in Redis, `cmsgpack.pack` writes nil below {count cmsgpack::PACKED_DEPTH_MAX} levels |
+| `cjson`, `cmsgpack`, `struct` | {size native::TEXT_BYTES_MAX} of output, and {count native::DEPTH_MAX} levels of nesting. As in Redis, `cmsgpack.pack` writes nil for a table nested more than {count cmsgpack::PACKED_DEPTH_MAX} levels deep |
 | a line of `redis.log` | cut at {size host_functions::LOG_BYTES_MAX} |
 
 ## Messages and watches
@@ -256,71 +264,81 @@ The node closes a connection that exceeds one of these:
 | what | at most |
 | --- | --- |
 | subscriptions of a node | as [memory](guide/memory.md) allows |
-| subscriptions of a connection | {count pubsub::SUBSCRIPTIONS_MAX}. Of these, {count notifications::SUBSCRIPTIONS_MAX} may match keyspace notifications, as any pattern with a leading wildcard does |
+| subscriptions of a connection | {count pubsub::SUBSCRIPTIONS_MAX}. Of these, {count notifications::SUBSCRIPTIONS_MAX} may match [keyspace notifications](guide/watch.md#over-the-redis-protocol). Any pattern that begins with a wildcard counts as one of those |
 | patterns of a namespace that are equal up to their first wildcard | {count hub::PATTERNS_ALIKE_MAX} |
-| matching all patterns against one message | {count routes::MATCH_STEPS_MAX} steps, about one per byte |
+| work to match one message against all patterns | {count routes::MATCH_STEPS_MAX} steps, about one per byte |
 | messages that wait for another node before their publishers pause | {size send_queue::CONGESTED_BYTES}, or {count send_queue::CONGESTED_DELIVERIES} deliveries |
-| watchers on a node | {count feed::WATCHERS_MAX}, with {count feed::WATCHED_PREFIXES_MAX} prefixes in all. A connection that subscribes to keyspace notifications is one |
-| changes kept for resuming a watch | {count feed::FEED_EVENTS_MAX} or {size feed::FEED_BYTES_MAX}, until {time feed::KEPT_FOR} after a shard's last watcher |
+| [watches](guide/watch.md) on a node | {count feed::WATCHERS_MAX}, with {count feed::WATCHED_PREFIXES_MAX} prefixes in all. A connection that subscribes to keyspace notifications counts as one watch |
+| changes kept for resuming a watch | {count feed::FEED_EVENTS_MAX} changes or {size feed::FEED_BYTES_MAX}. A shard's changes are kept until {time feed::KEPT_FOR} after its last watch has ended |
 
 ## HTTP
 
 | what | at most |
 | --- | --- |
-| request head | {size http::HEAD_BYTES_MAX}, {count http::HEADERS_MAX} headers, a target of {size http::TARGET_BYTES_MAX}, {count update::VERSIONS_MAX} versions in a condition |
-| idle connection | {time http::HEAD_TIMEOUT} |
+| request line and headers | {size http::HEAD_BYTES_MAX}, with {count http::HEADERS_MAX} headers |
+| path and query | {size http::TARGET_BYTES_MAX} |
+| versions in one condition, such as `If-Match` | {count update::VERSIONS_MAX} |
+| time that a connection may be idle | {time http::HEAD_TIMEOUT} |
 | time to send a body | {time request::BODY_WITHIN}, with no pause of {time request::BODY_TIMEOUT} |
 | `?timeout=` | {time settings::TIMEOUT_MAX} |
 | batch | {count batch::OPS_MAX} operations, a body of {size batch::BODY_BYTES_MAX} |
 | body of a transaction | {size txn::BODY_BYTES_MAX} |
-| values that a batch or transaction returns | {size batch::BATCH_REPLY_BYTES_MAX}; further gets have 413 as their result |
+| values that a batch or transaction returns | {size batch::BATCH_REPLY_BYTES_MAX}. Each further get has 413 as its result |
 | a collection as JSON | {size assemble::ASSEMBLED_BYTES_MAX}; {count typed::STRINGS_MAX} strings in a `PUT` |
-| idle upload | {time upload::UPLOAD_IDLE_MAX} |
-| page of a list | {count list::PAGE_KEYS_MAX} keys, {size list::PAGE_BYTES_MAX} |
-| whole list of an org | {size list::ORG_LIST_BYTES_MAX} |
-| time to read a whole list | {time list::LIST_WAIT_MAX}, with no pause of {time list::LIST_STALL_MAX} |
-| lock | a `wait` of {time locks::WAIT_MAX}, a `ttl` from {time locks::TTL_MIN} to {time locks::TTL_MAX}, a holder's name of {size locks::HOLDER_BYTES_MAX} |
+| time that an [upload](guide/http.md#uploads) may be idle | {time upload::UPLOAD_IDLE_MAX} |
+| one page of a [list of keys](guide/http.md#lists) | {count list::PAGE_KEYS_MAX} keys, {size list::PAGE_BYTES_MAX} |
+| a list of an org's keys that comes whole, without pages | {size list::ORG_LIST_BYTES_MAX} |
+| time to read a list that comes whole | {time list::LIST_WAIT_MAX}, with no pause of {time list::LIST_STALL_MAX} |
+| a [lock](guide/locks.md#over-http) | a `wait` of {time locks::WAIT_MAX}, a `ttl` from {time locks::TTL_MIN} to {time locks::TTL_MAX}, a holder's name of {size locks::HOLDER_BYTES_MAX} |
 
 ## Load on one node
 
-Past these a request waits, or gets `BUSY` (503). A retry can succeed.
+These limits bound how much a node does at once. A request that exceeds one waits, or gets `BUSY` (503), and a retry can succeed.
+"Half for one org" means that a single org can take only half, so that others still get their turn.
 
 | what | at most |
 | --- | --- |
-| connections | {count listener::CONNECTIONS_MAX} (`socket.connections_max`), half of them for clients that have yet to show a token |
+| connections | {count listener::CONNECTIONS_MAX} (`socket.connections_max`). Clients that have yet to show a token can take half |
 | shards in use at one moment | {count config::OPEN_SHARDS_MAX} |
 | writes and quorum reads in flight | {count clients::CLIENTS_MAX}, of which {count quorum::INPUTS_MAX} may be queued |
-| committed changes that wait for their files | {count context::APPLY_BACKLOG_FRAMES_MAX} |
-| commands in flight on a Redis connection | {count connection_in_flight::COMMANDS_MAX}; far fewer while its org has {count org_in_flight::ORG_COMMANDS_MAX} in flight, or the node {count org_in_flight::NODE_COMMANDS_MAX} |
-| scripts and long transactions; other long computations; changes of thousands of elements | {count service::COMPUTATIONS_MAX} of each kind at once, half for one org |
+| committed changes that are not yet in their shards' files | {count context::APPLY_BACKLOG_FRAMES_MAX} |
+| commands in flight on a Redis connection | {count connection_in_flight::COMMANDS_MAX}. A connection gets far fewer while its org has {count org_in_flight::ORG_COMMANDS_MAX} in flight, or the node {count org_in_flight::NODE_COMMANDS_MAX} |
+| scripts and long transactions | {count service::COMPUTATIONS_MAX} at once, half for one org |
+| other long computations | {count service::COMPUTATIONS_MAX} at once, half for one org |
+| commands that change thousands of elements | {count service::COMPUTATIONS_MAX} at once, half for one org |
 | reads of many keys, such as `KEYS` | {count service::BLOCKING_JOBS_MAX} at once, half for one org |
 | keys that blocked clients wait for | {count feed::KEY_WATCHES_MAX}, half for one org |
-| the reply of a write that a replica runs for a node without a copy, with the names of its keys | {size transaction::TRANSACTION_BYTES_MAX / 4}, less under a [`memory_max`](guide/memory.md). With a longer one the node runs the command itself, which is slower |
-| blocked pops that wait at a home | {count standing::GROUPS_MAX} different commands in each of {count standing::SHARDS_MAX} shards, for any number of clients. Others wait on their own node, which is slower |
-| requests with reads that a node without a copy has at replicas | {count service::REMOTE_READS_MAX} at once, half for one org |
-| whole lists of shards, and snapshots of watches | {count config::OPEN_SHARDS_MAX} at once, half for one org, {count readers::LIST_READERS_MAX} of one shard. Another waits {time list::SNAPSHOT_PERMIT_TIMEOUT} |
-| whole lists of orgs | {count service::ORG_LISTS_MAX} at once |
-| shards being copied for backups | {count service::COPIES_MAX} at once. Another waits {time backup::COPY_PERMIT_TIMEOUT} |
+| lists of a shard's keys that come whole, and the snapshots with which watches begin | {count config::OPEN_SHARDS_MAX} at once, half for one org, and {count readers::LIST_READERS_MAX} of one shard. A further one waits up to {time list::SNAPSHOT_PERMIT_TIMEOUT} |
+| lists of an org's keys that come whole | {count service::ORG_LISTS_MAX} at once |
+| shards being copied for backups | {count service::COPIES_MAX} at once. A further one waits up to {time backup::COPY_PERMIT_TIMEOUT} |
 
-A low limit of open files lowers the first two.
+If the process may open only [few files](operations.md#size), the node allows fewer connections and fewer shards in use.
+
+A [pod without a copy](guide/observers.md#copy-or-not) of a shard has its commands run by a voter that stores the shard. These limits apply to that:
+
+| what | at most |
+| --- | --- |
+| requests with reads that the pod has under way at voters | {count service::REMOTE_READS_MAX} at once, half for one org |
+| the reply of a write that a voter runs for the pod, together with the names of its keys | {size transaction::TRANSACTION_BYTES_MAX / 4}, or less under a [`memory_max`](guide/memory.md). If the reply is longer, the pod runs the command itself, which is slower |
+| an observer's blocked pops that wait at the voter that runs the pushes | {count standing::GROUPS_MAX} different commands in each of {count standing::SHARDS_MAX} shards, for any number of clients. Further ones wait on their own node, which is slower |
 
 ## Cluster and configuration
 
 | what | at most |
 | --- | --- |
-| voters | {count membership::VOTERS_MAX} |
-| observers | {count membership::OBSERVERS_MAX} |
-| seeds | {count settings::SEEDS_MAX} |
-| pinned shards | {count quorums::PINS_MAX} |
-| shards whose [flushed](guide/promises.md#delete-a-whole-shard) rows are being removed, which ends only while all their replicas run | {count flushes::FLUSHED_SHARDS_MAX}. The keys of a further one are deleted one by one |
+| [voters](guide/voters.md), the nodes that vote on writes | {count membership::VOTERS_MAX} |
+| [observers](guide/observers.md), the nodes that do not | {count membership::OBSERVERS_MAX} |
+| addresses in `peer.seeds` | {count settings::SEEDS_MAX} |
+| shards that you have pinned to certain voters with `outrigger migrate` | {count quorums::PINS_MAX} |
+| [flushed shards](guide/promises.md#delete-a-whole-shard) whose old rows are still being removed | {count flushes::FLUSHED_SHARDS_MAX}. The keys of a further shard are deleted one by one. Removal can end only while all voters that store the shard are running |
 | keys in the cluster's key file | {count identity::KEYS_MAX} |
 | configuration file | {size config::FILE_BYTES_MAX} |
 | access rules | {count rules::RULES_MAX}, each with {count rules::RULE_ITEMS_MAX} uids, gids, orgs or namespaces |
 | tokens in a file | {count token::FILE_TOKENS_MAX}, of {count token::TOKEN_BYTES_MIN} to {count token::TOKEN_BYTES_MAX} characters |
 | quotas | {count limits::LIMITS_MAX} entries for orgs, and as many for shards |
 | shards in a scheduled backup | {count format::SAVED_SHARDS_MAX} |
-| log lines that wait for a reader | {size stderr::QUEUE_BYTES_MAX}; more are dropped |
-| traces | {count span::QUEUED_SPANS_MAX} queued spans, {count traced::UPDATES_MAX} writes followed at once, a `tracestate` of {size context::STATE_BYTES_MAX}, {size settings::RESOURCE_BYTES_MAX} of resource attributes |
+| log lines that wait because standard error is read too slowly | {size stderr::QUEUE_BYTES_MAX}. Further lines are dropped |
+| [traces](guide/traces.md) | {count span::QUEUED_SPANS_MAX} queued spans, {count traced::UPDATES_MAX} writes followed at once, a `tracestate` of {size context::STATE_BYTES_MAX}, {size settings::RESOURCE_BYTES_MAX} of resource attributes |
 """
 
 if __name__ == "__main__":
