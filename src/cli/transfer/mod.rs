@@ -103,7 +103,7 @@ pub(super) struct Export {
 
 #[derive(Debug, Args)]
 struct TransferOptions {
-    /// Write nothing; rehearse the run on both sides, list what would not fit, and count what --delete would remove
+    /// Copy nothing; rehearse the run on both sides, list what would not fit, and count what --delete would remove
     #[arg(long)]
     check: bool,
     /// Keep copying what changes until Ctrl-C or SIGTERM; then compare both sides, and copy what differs
@@ -112,7 +112,7 @@ struct TransferOptions {
     /// Delete the keys that only the target has
     #[arg(long)]
     delete: bool,
-    /// Let --delete empty a database of the target because the source has no keys in it
+    /// Let --delete empty a database of the target because the source has no keys in it, even if the source has lost them in a restart
     #[arg(long, requires = "delete")]
     allow_empty: bool,
     /// Copy from a source that is out of date, such as a replica that has lost its primary

@@ -1,4 +1,4 @@
-//! The commands of Redis 7.2 that are not supported, and the explanations that are appended to Redis' error for them. Pure.
+//! The commands of Redis that are not supported, and the explanations that are appended to Redis' error for them. Pure.
 
 const FUNCTIONS: &str = "\
     fcall fcall_ro function";

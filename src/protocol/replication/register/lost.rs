@@ -5,7 +5,7 @@
 //!
 //! 1. `mark_file_lost` durably [refuses](super::refusals) every ballot of the shard. It returns C, the highest ballot at which the acceptor
 //!    may have voted.
-//! 2. A quorum of the other replicas refuses all ballots up to C and settles its open votes. This node then fetches their rows.
+//! 2. A quorum of the other replicas settles its open votes. This node then fetches their rows, and so has all that the file held.
 //! 3. `mark_file_restored` lowers the refusal to C, so the acceptor votes again above C.
 
 use std::collections::BTreeSet;
@@ -41,7 +41,7 @@ impl Acceptor {
             .collect()
     }
 
-    /// Resumes voting above this ballot. No replica votes up to it any more, and everything chosen up to it has been restored here.
+    /// Resumes voting above this ballot. Every chosen record that the file held has been restored here, or a later one of its key.
     pub fn mark_file_restored(&mut self, shard: &ShardId, upto: Ballot) {
         if self.has_lost(shard) {
             self.refused_upto_by_shard.insert(shard.clone(), upto);
