@@ -8,6 +8,7 @@ Clients run in four pods. With Outrigger each pod has a sidecar without a copy, 
 Valkey is a primary and a replica with their default settings. The durable Valkey syncs every write on both, and its
 clients send WAIT and WAITAOF in one piece with each write.
 
+    reads          six GETs, one after another, of 20 keys that nobody writes
     session        GET of one of 100 sessions, then EXPIRE
     lock           SET NX PX, then the script that frees the lock
     limit          the script that counts a request of one of 100 users
@@ -17,7 +18,7 @@ clients send WAIT and WAITAOF in one piece with each write.
     sidekiq-rate   jobs a second, from 24 producers in two pods to the other two, whose workers run 16 at a time
     bullmq-rate
 
-Runs all rows unless some are named. The first four make one request at a time, each in any pod. Prints the medians of the
+Runs all rows unless some are named. The first five make one request at a time, each in any pod. Prints the medians of the
 rounds as Markdown, and what the network and the disk really took. Ends with status 1 after an error or a wrong answer.
 All processes share this machine's processors: with few of them, these bound the jobs a second, and the links do not.
 Needs Linux, cc and Valkey; for Sidekiq, Debian's ruby-sidekiq 6; for BullMQ, node and npm. These may be set:
@@ -51,7 +52,7 @@ from statistics import median
 from typing import Any, NoReturn
 
 from cloud_systems import DURABLE_SECONDS_MIN, PARTS, PODS, Cloud, System, timed
-from headline import shown
+from full_load import shown
 from queues import (
     BENCHES,
     BINARY,
@@ -75,6 +76,7 @@ from usage import p99
 COPIES = chosen("COPIES", "0", ["0", "1"]) == ["1"]
 WORKERS_WAIT = chosen("WAITERS", "all", ["all", "producers"]) == ["all"]
 USERS, PLAYERS, PRODUCERS, CONCURRENCY, PROBES = 100, 10_000, 24, 16, 300
+READS, READ_KEYS = 6, 20
 # What begins in this time does not count: it opens connections and loads scripts.
 WARM_UP_SECONDS = 0.5
 # Means. One request or job is over before the next begins.
@@ -119,6 +121,20 @@ class Requests:
 
     def check(self) -> None:
         raise NotImplementedError
+
+
+class Reads(Requests):
+    def prepare(self) -> None:
+        self.clients[0].write(*(f"SET {self.prefix}{n} {n}{JOB}" for n in range(READ_KEYS)))
+
+    def request(self, client: Client) -> None:
+        for n in random.sample(range(READ_KEYS), READS):
+            expect("GET", client.ask(f"GET {self.prefix}{n}"), [f"{n}{JOB}"])
+
+    def check(self) -> None:
+        self.clients[0].write(*(f"SET {self.prefix}{n} new" for n in range(READ_KEYS)))
+        for client in self.clients:
+            expect("after a write", set(client.ask(*(f"GET {self.prefix}{n}" for n in range(READ_KEYS)))), {"new"})
 
 
 class Sessions(Requests):
@@ -287,6 +303,7 @@ def job_rate(library: Library, system: System, name: str) -> float:
 
 # The title, the unit, and what measures it on a system, with a name for its keys.
 ROWS: dict[str, tuple[str, str, Callable[[System, str], float]]] = {
+    "reads": ("six reads of keys that are read often", "ms", partial(request_ms, Reads)),
     "session": ("a session is read and extended", "ms", partial(request_ms, Sessions)),
     "lock": ("a lock is taken and freed", "ms", partial(request_ms, Locks)),
     "limit": ("a rate limit", "ms", partial(request_ms, Limits)),

@@ -1,253 +1,227 @@
 #!/usr/bin/env python3
-"""One writer's latency while another of three nodes gets SIGKILL, beside three nodes of etcd with default settings.
+"""One program on Outrigger and on Valkey with Sentinel, while a voter or the primary is killed, paused and cut off.
 
     cargo build --release && benches/failover.py docs/images/failover.svg
 
-Prints a table, and draws a plot if a file is named. Takes about half a minute. Each run has a new cluster.
-Outrigger runs twice, once for each of the writer's two peers, and the plot shows the run with the longer wait.
-etcd's writer is on a follower. One run kills the leader, and one the other follower.
+Three machines each have a server and a pod. Each pod appends a job to one shared list, waits 10 ms, and goes on with the next
+job, also after an error. Its client is redis-py, with a timeout of one second and no retries.
 
-The writer uses HTTP on both sides, and sends a write again if it has no answer within 0.1 s: without that, a write
-that etcd has forwarded to its dead leader waits for the server's timeout. Latency counts from the first attempt.
+    killed    the server gets SIGKILL, and stays dead
+    paused    the server gets SIGSTOP, and ten seconds later SIGCONT
+    cut off   the server's machine, with its pod, loses all packets for ten seconds
 
-    BINARY  target/release/outrigger
-    ETCD    etcd
+    Outrigger       three voters, and a sidecar without a copy in each pod. Default settings
+    Valkey          a primary, two replicas and three Sentinels. The servers have their default settings.
+                    Sentinel has down-after-milliseconds 5000, where its default is 30000, and failover-timeout 2000
+    durable Valkey  the same with down-after-milliseconds 1000, appendfsync always and min-replicas-to-write 1.
+                    The program sends WAIT and WAITAOF with each write
+
+Each run has new clusters, and the three systems run side by side. The rounds take the voters in turn, so one of them hits
+the voter at which the list's commands run. Prints the worst figures of the rounds as Markdown, and draws the rounds with the
+longest pauses if a file is named. A pause is the time between two acknowledged writes of a pod that is not cut off itself.
+Ends with status 1 if Outrigger lost an acknowledged job or has one twice. Takes about five minutes.
+
+Needs root, Linux with ip, unshare and nsenter, Valkey, and redis-py (pip install redis). These may be set:
+
+    BINARY         target/release/outrigger
+    VALKEY_SERVER  valkey-server, from PATH
+    ROUNDS         3
 """
 
-import base64
 import json
-import math
 import os
-import shutil
 import signal
-import socket
 import subprocess
 import sys
-import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import dataclass
-from http.client import HTTPConnection, HTTPException
+from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from statistics import median
+from typing import NamedTuple
 
-from queues import BINARY, folder, outrigger, soon
+from cloud import first_line, install
+from failover_systems import HOSTS, SETTLE_SECONDS, Machines, Running, outrigger, valkey
+from plots import heading, text
+from queues import BENCHES, BINARY, ROUNDS
 
-ETCD = os.environ.get("ETCD") or "etcd"
-KEYS, VALUE = 100, b"x" * 256
-WARM_UP_SECONDS, BEFORE_SECONDS, AFTER_SECONDS = 1, 1, 3
-ATTEMPT_SECONDS, GIVE_UP_SECONDS = 0.1, 10
-# The plot: a bar for each interval, on a logarithmic axis from 0.1 ms to 10 s.
-BAR_SECONDS = 0.02
-TICKS = ["0.1 ms", "1 ms", "10 ms", "100 ms", "1 s", "10 s"]
-WIDTH, LEFT, RIGHT, TOP, PANEL_HEIGHT, PANEL_STEP = 760, 70, 736, 92, 110, 152
+BEFORE_SECONDS, FAULT_SECONDS, AFTER_SECONDS = 3, 10, 4
+FAULTS = ["killed", "paused", "cut off"]
+# The plot has a row for each system, a column for each fault, and in each of these panels a lane for each pod.
+LEFT, TOP, COLUMN_STEP, PANEL_WIDTH, ROW_STEP, LANE_STEP = 132, 92, 208, 192, 62, 9
+KEPT, LOST, FAILED = "#54aeff", "#cf222e", "#d4a72c"
+SUBTITLES = {"Outrigger": "default settings", "Valkey": "with Sentinel", "durable Valkey": "syncs, and WAIT"}
 
-Request = tuple[str, str, bytes]
+Starter = Callable[[Machines, str], Running]
+
+
+class Call(NamedTuple):
+    job: str
+    # In seconds from the fault.
+    began: float
+    ended: float
+    error: str
 
 
 @dataclass
 class Run:
-    title: str
-    colour: str
-    # Of each write, in seconds: when it began, counted from the kill, and how long it took.
-    writes: list[tuple[float, float]]
+    fault: str
+    # Of each pod, first the one on the server's machine.
+    pods: list[list[Call]]
+    stored: Counter[str]
 
-    def median_before(self) -> float:
-        return median(took for began, took in self.writes if began < 0)
+    def calls(self) -> Iterator[Call]:
+        return (call for pod in self.pods for call in pod)
 
-    def longest_after(self) -> float:
-        return max(took for began, took in self.writes if began + took >= 0)
+    def is_lost(self, call: Call) -> bool:
+        return not call.error and not self.stored[call.job]
 
+    def lost(self) -> int:
+        return sum(map(self.is_lost, self.calls()))
 
-class UnixConnection(HTTPConnection):
-    def __init__(self, path: str) -> None:
-        super().__init__("outrigger")
-        self.path = path
+    def errors(self, pods: slice = slice(None)) -> int:
+        return sum(bool(call.error) for pod in self.pods[pods] for call in pod)
 
-    def connect(self) -> None:
-        self.sock = socket.socket(socket.AF_UNIX)
-        self.sock.settimeout(ATTEMPT_SECONDS)
-        self.sock.connect(self.path)
+    def pause(self) -> float:
+        # A pod that has not recovered in the end has waited until then.
+        pods = self.pods[self.fault == "cut off" :]
+        ends = ([call.ended for call in pod if not call.error] + [pod[-1].ended] for pod in pods)
+        return max(later - earlier for pod in ends for earlier, later in pairwise(pod) if later > 0)
 
-
-def write(connection: HTTPConnection, request: Request) -> None:
-    """Sends the request until it succeeds."""
-    give_up, failure = time.monotonic() + GIVE_UP_SECONDS, ""
-    while time.monotonic() < give_up:
-        try:
-            connection.request(*request)
-            response = connection.getresponse()
-            body = response.read()
-            if response.status < 300:
-                return
-            failure = f"{response.status} {body!r}"
-        except (OSError, HTTPException) as error:
-            failure = repr(error)
-            connection.close()
-    sys.exit(f"{request[1]} took no write for {GIVE_UP_SECONDS} s: {failure}")
+    def usual_ms(self) -> float:
+        return 1000 * median(call.ended - call.began for call in self.calls() if call.ended < 0)
 
 
-def measure(connection: HTTPConnection, request: Callable[[int], Request], victim: int) -> list[tuple[float, float]]:
-    """Writes one key after the other. A timer kills the victim, so that a write can be under way at that moment."""
-    killed_at: list[float] = []
-
-    def kill() -> None:
-        killed_at.append(time.monotonic())
-        os.kill(victim, signal.SIGKILL)
-
-    timer = threading.Timer(WARM_UP_SECONDS + BEFORE_SECONDS, kill)
-    writes: list[tuple[float, float]] = []
-    with closing(connection), ExitStack() as stack:
-        write(connection, request(0))
-        timer.start()
-        stack.callback(timer.cancel)
-        while not killed_at or time.monotonic() < killed_at[0] + AFTER_SECONDS:
-            began = time.monotonic()
-            write(connection, request(len(writes) % KEYS))
-            writes.append((began, time.monotonic() - began))
-    return [(began - killed_at[0], took) for began, took in writes if began >= killed_at[0] - BEFORE_SECONDS]
+def tell(program: subprocess.Popen[str]) -> None:
+    print(file=program.stdin, flush=True)
 
 
-def run_outrigger(victim: int) -> Run:
-    def request(key: int) -> Request:
-        return "PUT", f"/v1/kv/bench/failover/{key}", VALUE
-
-    with outrigger() as nodes:
-        writes = measure(UnixConnection(next(iter(nodes))), request, list(nodes.values())[victim])
-    return Run(f"Outrigger, node {'abc'[victim]} is killed", "#0969da", writes)
-
-
-def etcd_role(port: int) -> str | None:
-    """None while the node does not answer, or knows no leader."""
-    with suppress(OSError, HTTPException), closing(HTTPConnection("127.0.0.1", port, timeout=1)) as connection:
-        connection.request("POST", "/v3/maintenance/status", b"{}")
-        response = connection.getresponse()
-        if response.status == 200 and (status := json.load(response)).get("leader"):
-            return "leader" if status["leader"] == status["header"]["member_id"] else "follower"
-    return None
+def disturb(fault: str, machines: Machines, host: str, server: int) -> None:
+    if fault == "cut off":
+        machines.plug(host, False)
+    else:
+        os.kill(server, signal.SIGKILL if fault == "killed" else signal.SIGSTOP)
+    time.sleep(FAULT_SECONDS)
+    if fault == "cut off":
+        machines.plug(host, True)
+    elif fault == "paused":
+        os.kill(server, signal.SIGCONT)
 
 
-@contextmanager
-def etcd() -> Iterator[dict[int, int]]:
-    """Three nodes that have a leader: the process id of each client port."""
+def measure(fault: str, victim: str, start: Starter) -> Run:
+    hosts = sorted(HOSTS, key=lambda host: host != victim)
     with ExitStack() as stack:
-        ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(6)]
-    urls = [f"http://127.0.0.1:{port}" for port in ports]
-    with folder() as path, ExitStack() as stack:
-        nodes, log = {}, stack.enter_context(Path(path, "log").open("w"))
-        for n in range(3):
-            flags = {
-                "name": f"e{n}",
-                "data-dir": f"{path}/e{n}",
-                "initial-cluster": ",".join(f"e{peer}={urls[3 + peer]}" for peer in range(3)),
-                "listen-client-urls": urls[n],
-                "advertise-client-urls": urls[n],
-                "listen-peer-urls": urls[3 + n],
-                "initial-advertise-peer-urls": urls[3 + n],
-            }
-            command = [ETCD, *(f"--{flag}={value}" for flag, value in flags.items())]
-            node = stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log))
-            stack.callback(node.kill)
-            nodes[ports[n]] = node.pid
-        if not soon(lambda: all(map(etcd_role, nodes)), GIVE_UP_SECONDS):
-            sys.exit("etcd elected no leader:\n" + Path(path, "log").read_text())
-        yield nodes
+        machines = Machines(stack)
+        system, programs = start(machines, victim), []
+        for host in hosts:
+            settings = json.dumps({"name": host, "sentinels": system.sentinels, "waits": system.waits})
+            programs.append(machines.start(host, sys.executable, BENCHES / "failover_program.py", settings))
+        for program in programs:
+            first_line(program, SETTLE_SECONDS)
+        for program in programs:
+            tell(program)
+        time.sleep(BEFORE_SECONDS)
+        zero = time.monotonic()
+        disturb(fault, machines, victim, system.servers[victim])
+        time.sleep(AFTER_SECONDS)
+        for program in programs:
+            tell(program)
+        reports = [json.loads(first_line(program, SETTLE_SECONDS)) for program in programs]
+        system.settle(hosts[fault == "killed" :])
+        tell(programs[-1])
+        stored = Counter(json.loads(first_line(programs[-1], SETTLE_SECONDS)))
+    pods = [[Call(job, began - zero, ended - zero, error) for job, began, ended, error in pod] for pod in reports]
+    return Run(fault, pods, stored)
 
 
-def run_etcd(role: str, colour: str) -> Run:
-    def request(key: int) -> Request:
-        put = {"key": base64.b64encode(b"%d" % key).decode(), "value": base64.b64encode(VALUE).decode()}
-        return "POST", "/v3/kv/put", json.dumps(put).encode()
-
-    with etcd() as nodes:
-        roles = {port: etcd_role(port) for port in nodes}
-        if sorted(map(str, roles.values())) != ["follower", "follower", "leader"]:
-            sys.exit(f"etcd changed its leader before the run ({roles}): try a quieter machine")
-        own = next(port for port in nodes if roles[port] == "follower")
-        victim = next(pid for port, pid in nodes.items() if port != own and roles[port] == role)
-        writes = measure(HTTPConnection("127.0.0.1", own, timeout=ATTEMPT_SECONDS), request, victim)
-    killed = "leader" if role == "leader" else "other follower"
-    return Run(f"etcd, writer on a follower, the {killed} is killed", colour, writes)
+def worst(runs: list[Run]) -> tuple[str, str, str]:
+    """The lost writes, the errors and the pause."""
+    pause = max(map(Run.pause, runs))
+    return f"{max(map(Run.lost, runs)):,}", f"{max(map(Run.errors, runs)):,}", f"{pause:.{2 if pause < 1 else 1}f} s"
 
 
-def milliseconds(seconds: float) -> str:
-    return f"{seconds * 1000:,.{1 if seconds < 0.01 else 0}f} ms"
+def panel(runs: list[Run], left: int, top: int) -> Iterator[str]:
+    scale = PANEL_WIDTH / (BEFORE_SECONDS + FAULT_SECONDS + AFTER_SECONDS)
+
+    def column(seconds: float) -> int:
+        return min(max(int((seconds + BEFORE_SECONDS) * scale), 0), PANEL_WIDTH - 1)
+
+    run = max(runs, key=Run.pause)
+    for lane, pod in enumerate(run.pods):
+        y = top + lane * LANE_STEP + 4
+        yield f'<path d="M{left} {y}h{PANEL_WIDTH}" stroke="#eaeef2" stroke-width="7"/>'
+        ends = [(FAILED if call.error else LOST if run.is_lost(call) else KEPT, column(call.ended)) for call in pod]
+        for colour in KEPT, FAILED, LOST:
+            if marks := "".join(f"M{left + x} {y}h1.2" for x in sorted({x for own, x in ends if own == colour})):
+                yield f'<path d="{marks}" stroke="{colour}" stroke-width="7"/>'
+    for seconds in [0] if run.fault == "killed" else [0, FAULT_SECONDS]:
+        yield f'<path d="M{left + column(seconds)} {top - 3}v{3 * LANE_STEP + 5}" stroke="#1f2328"/>'
+    lost, errors, pause = worst(runs)
+    emphasis = f'font-weight="bold" fill="{LOST}"' if lost != "0" else 'font-weight="bold"'
+    figures = f"<tspan {emphasis}>{lost} lost</tspan>, {errors} error{'s' * (errors != '1')}, {pause} pause"
+    yield text(left, top + 3 * LANE_STEP + 15, figures, 'font-size="11"')
 
 
-def x_of(seconds: float) -> float:
-    return round(LEFT + (RIGHT - LEFT) * (seconds + BEFORE_SECONDS) / (BEFORE_SECONDS + AFTER_SECONDS), 1)
+def plot(results: dict[str, dict[str, list[Run]]], version: str) -> str:
+    bottom = TOP + len(results) * ROW_STEP
+    colours = {KEPT: "acknowledged", LOST: "acknowledged, and lost", FAILED: "error", "#eaeef2": "waiting"}
+    legend = "&#160;&#160; ".join(f'<tspan fill="{colour}">&#9632;</tspan> {words}' for colour, words in colours.items())
+    lines = heading(bottom + 32, "Three pods write while a voter, or the primary, fails", f"A lane for each pod: {legend}")
+    titles = "it is killed", f"it is paused for {FAULT_SECONDS} s", f"it is cut off for {FAULT_SECONDS} s, with a pod"
+    lines += (text(LEFT + n * COLUMN_STEP, TOP - 12, title, 'font-weight="bold"') for n, title in enumerate(titles))
+    for row, (name, faults) in enumerate(results.items()):
+        top = TOP + row * ROW_STEP
+        lines.append(text(20, top + 11, name, 'font-size="13" font-weight="bold"'))
+        lines.append(text(20, top + 26, SUBTITLES[name], 'font-size="11" fill="#57606a"'))
+        for n, fault in enumerate(FAULTS):
+            lines += panel(faults[fault], LEFT + n * COLUMN_STEP, top)
+    method = f"The worst figures of {ROUNDS} rounds, beside Valkey {version}. The pause is that of pods that are not cut off."
+    return "\n".join([*lines, text(20, bottom + 14, method, 'font-size="11" fill="#57606a"'), "</svg>\n"])
 
 
-def text(x: float, y: float, words: str, attributes: str = "") -> str:
-    return f'<text x="{x}" y="{y}" {attributes}>{words}</text>'
-
-
-def heading(height: int, title: str, legend: str) -> list[str]:
-    return [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}"'
-        ' font-family="Helvetica, Arial, sans-serif" font-size="12" fill="#1f2328">',
-        f'<rect x=".5" y=".5" width="{WIDTH - 1}" height="{height - 1}" rx="8" fill="#fff" stroke="#d0d7de"/>',
-        text(20, 30, title, 'font-size="16" font-weight="bold"'),
-        text(20, 50, legend),
-    ]
-
-
-def panel(run: Run, top: int) -> Iterator[str]:
-    bottom, decade = top + PANEL_HEIGHT, PANEL_HEIGHT / (len(TICKS) - 1)
-    yield text(LEFT, top - 10, run.title, f'font-size="13" font-weight="bold" fill="{run.colour}"')
-    longest = f"longest wait: {milliseconds(run.longest_after())}"
-    yield text(RIGHT, top - 10, longest, 'font-size="13" font-weight="bold" text-anchor="end"')
-    for n, tick in enumerate(TICKS):
-        yield f'<path d="M{LEFT} {bottom - n * decade}H{RIGHT}" stroke="#d8dee4"/>'
-        yield text(LEFT - 8, bottom - n * decade + 4, tick, 'text-anchor="end" fill="#57606a"')
-    slowest: dict[int, float] = {}
-    for began, took in run.writes:
-        interval = math.floor(began / BAR_SECONDS)
-        slowest[interval] = max(took, slowest.get(interval, 0))
-    bars = "".join(
-        f"M{x_of((interval + 0.5) * BAR_SECONDS)} {bottom}v-{max(1, decade * math.log10(took / 0.0001)):.0f}"
-        for interval, took in slowest.items()
-    )
-    yield f'<path d="{bars}" stroke="{run.colour}" stroke-width="2.4"/>'
-    yield f'<path d="M{x_of(0)} {top}V{bottom + 5}" stroke="#1f2328" stroke-dasharray="3 3"/>'
-
-
-def plot(runs: list[Run]) -> str:
-    axis = TOP + (len(runs) - 1) * PANEL_STEP + PANEL_HEIGHT + 20
-    height = axis + 40
-    version = subprocess.run([ETCD, "--version"], capture_output=True, text=True, check=True).stdout.split()[2]
-    legend = f"Each bar is the slowest write of a {milliseconds(BAR_SECONDS)} interval. In a gap, the writer waits."
-    method = f"Outrigger: the worse of two runs. etcd {version}, default settings. All nodes on one machine."
-    lines = [
-        *heading(height, "A writer's latency while another of three nodes is killed", legend),
-        *(line for n, run in enumerate(runs) for line in panel(run, TOP + n * PANEL_STEP)),
-        *(
-            text(x_of(second), axis, f"{second:+} s" if second else "SIGKILL", 'text-anchor="middle"')
-            for second in range(-BEFORE_SECONDS, AFTER_SECONDS + 1)
-        ),
-        text(20, axis + 26, method, 'fill="#57606a"'),
-        "</svg>\n",
-    ]
-    return "\n".join(lines)
+def show(results: dict[str, dict[str, list[Run]]]) -> None:
+    print("| the server is | | acknowledged writes lost | errors | of these, in the other machines' pods | longest pause |")
+    print("| --- " * 6 + "|")
+    for fault in FAULTS:
+        for name, faults in results.items():
+            lost, errors, pause = worst(faults[fault])
+            elsewhere = max(run.errors(slice(1, None)) for run in faults[fault])
+            print(f"| {fault} | {name} | {lost} | {errors} | {elsewhere:,} | {pause} |")
+    usual = (f"{name} {median(run.usual_ms() for run in faults['killed']):.2f} ms" for name, faults in results.items())
+    print(f"\nThe median write before the fault: {', '.join(usual)}.")
 
 
 def main() -> None:
     if sys.argv[2:] or not all(name.endswith(".svg") for name in sys.argv[1:]):
         sys.exit(__doc__)
-    if not os.access(BINARY, os.X_OK):
-        sys.exit(f"{BINARY} is no program: build it, or set BINARY")
-    if not shutil.which(ETCD):
-        sys.exit(f"{ETCD} is no program: install etcd, or set ETCD")
+    program = Path(install([]))
     for ending in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
         signal.signal(ending, lambda number, _: sys.exit(128 + number))
-    ours = [run_outrigger(1), run_outrigger(2)]
-    theirs = [run_etcd("leader", "#bc4c00"), run_etcd("follower", "#6e7781")]
-    print("| | median before | longest wait |\n| --- | --- | --- |")
-    for run in ours + theirs:
-        print(f"| {run.title} | {milliseconds(run.median_before())} | {milliseconds(run.longest_after())} |")
+    systems: dict[str, Starter] = {"Outrigger": outrigger}
+    systems |= {"Valkey": partial(valkey, program, False), "durable Valkey": partial(valkey, program, True)}
+    results = {name: {fault: list[Run]() for fault in FAULTS} for name in systems}
+    with ThreadPoolExecutor() as pool:
+        for turn in range(ROUNDS):
+            for fault in FAULTS:
+                runs = pool.map(partial(measure, fault, HOSTS[turn % len(HOSTS)]), systems.values())
+                for name, run in zip(systems, runs, strict=True):
+                    results[name][fault].append(run)
+                    errors = Counter(call.error[:60] for call in run.calls() if call.error).most_common(3)
+                    figures = f"{run.lost()} lost, pause {run.pause():.2f} s, errors {errors}"
+                    print(f"round {turn + 1} of {ROUNDS}, {fault}, {name}: {figures}", file=sys.stderr)
+    show(results)
+    ours, theirs = (subprocess.check_output([each, "--version"], text=True).split() for each in (BINARY, program))
+    version = next(word for word in theirs if word.startswith("v=")).removeprefix("v=")
+    print(f"Outrigger {ours[1]}; Valkey {version}.")
     for name in sys.argv[1:]:
-        Path(name).write_text(plot([max(ours, key=Run.longest_after), *theirs]))
+        Path(name).write_text(plot(results, version))
+    if any(run.lost() or max(run.stored.values()) > 1 for runs in results["Outrigger"].values() for run in runs):
+        sys.exit("FAILED: Outrigger lost an acknowledged job, or has one twice")
 
 
 if __name__ == "__main__":

@@ -32,8 +32,8 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from statistics import mean
 
-from failover import LEFT, PANEL_HEIGHT, PANEL_STEP, RIGHT, TOP, heading, text
 from fleet import processor_seconds
+from plots import heading, text
 from pods import deploy
 from queues import BENCHES, JOB, ask, install_libraries, positive, process, soon
 from usage import begin, files_mib, memory_mib, p99, say
@@ -45,6 +45,7 @@ CALLS = {"job": "job, until done", "add": "adding a job", "set": "SET", "get": "
 ROLES = ["voter", "observer"]
 COLOURS = ["#0969da", "#bc4c00", "#1a7f37", "#6e7781"]
 # The label of each column that a panel shows.
+LEFT, RIGHT, TOP, PANEL_HEIGHT, PANEL_STEP = 70, 736, 92, 110, 152
 PANELS = {
     "Resident memory, MiB": {f"{role}_memory_mib": role for role in ROLES},
     "All files, MiB": {f"{role}_files_mib": role for role in ROLES},

@@ -7,7 +7,19 @@ import sys
 from pathlib import Path
 
 import pytest
-from installation import CHART, PATIENCE, PATIENT_TEST, ROOT, SET, CommandFailed, Installation, Json, inside, until, writing
+from installation import (
+    CHART,
+    PATIENCE,
+    PATIENT_TEST,
+    ROOT,
+    SET,
+    CommandFailed,
+    Installation,
+    Json,
+    inside,
+    until,
+    writing,
+)
 
 DEPLOYMENT = f"deployment/{SET}-app"
 # Writes over TLS, and prints the answer.

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""README's table of speed, from one run of one build: plain reads and writes by peers.sh, a job queue by queues.py, and web.py.
+"""The manual's table of full loads, from one run: plain reads and writes by peers.sh, a job queue by queues.py, and web.py.
 
-    cargo build --release && SECONDS_EACH=2 benches/headline.py
+    cargo build --release && SECONDS_EACH=2 benches/full_load.py
 
 Prints it as Markdown, and then the tables of writers beside a Redis that syncs, and of web requests.
 Needs what those benchmarks need, and passes BINARY, ROUNDS and SECONDS_EACH on to them.
@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 
 BENCHES = Path(__file__).resolve().parent
-# README's title, the row of peers.sh, and README's name for the peer.
+# The manual's title, the row of peers.sh, and the manual's name for the peer.
 PLAIN_ROWS = [
     ("writes, 64 clients", "SET, 64 clients", "etcd, three nodes"),
     ("one writer, median (lower is better)", "SET, 1 client, median", "etcd"),
