@@ -198,12 +198,14 @@ A large collection is [stored in *pages*](guide/collections.md#size-and-cost), a
 Outside `MULTI`, an `MSET` or `DEL` of more than {count transaction::BASELINE_KEYS_MAX} keys is not refused for their number.
 It runs as [separate writes](guide/redis.md#commands), so it is not atomic.
 
+A transaction has to stay within all three limits on bytes below.
+
 | what | at most |
 | --- | --- |
 | keys, including those of `WATCH` | {count transaction::TRANSACTION_KEYS_MAX}, all in one shard. A transaction of more than {count transaction::BASELINE_KEYS_MAX} [prevents a rollback to an older release](upgrading.md#what-prevents-a-rollback) |
-| the size of its keys, and of the values that it writes or compares | {size transaction::TRANSACTION_BYTES_MAX} |
-| the same, together with the values that it only reads | {size heavy::BUNDLE_BYTES_MAX} |
-| the values that its keys hold when it begins | {size transaction::FOUND_BYTES_MAX} |
+| bytes that it sends: the names of its keys, and the values that it writes or compares | {size transaction::TRANSACTION_BYTES_MAX} |
+| its keys and new values, plus the stored values that it reads and leaves unchanged | {size heavy::BUNDLE_BYTES_MAX}. This does not apply to a transaction that only reads |
+| the stored values of all its keys when it begins, whether it reads, replaces or deletes them | {size transaction::FOUND_BYTES_MAX} |
 | entries in each of `if`, `then` and `else` of an [HTTP transaction](guide/transactions.md#over-http) | {count transaction::TRANSACTION_PARTS_MAX} |
 | commands between `MULTI` and `EXEC` | {count admission::QUEUE_MAX}, of {size admission::QUEUE_BYTES_MAX} together |
 | time, unless you set a timeout | `timeouts.propose`. A large transaction gets one more second for each {count transact::KEYS_PER_SECOND} keys and each {size transact::BYTES_PER_SECOND}, up to {time settings::TIMEOUT_MAX} in all |
@@ -215,7 +217,7 @@ It runs as [separate writes](guide/redis.md#commands), so it is not atomic.
 | what | at most |
 | --- | --- |
 | databases | {count args::DATABASES} |
-| all arguments of a command | {size connection::COMMAND_BYTES_MAX}, or twice the largest value if that is more |
+| all arguments of a command | {size connection::COMMAND_BYTES_MAX}, or twice the largest value if that is more. A longer command gets an error, and the connection stays open |
 | a reply, also that of `DUMP` | {size reply::REPLY_BYTES_MAX} |
 | the result of a union, in which each member counts 64 bytes more than its size | {size reply::REPLY_BYTES_MAX} |
 | pattern or channel | 4 × `store.key_size_max` + 64 bytes |
@@ -240,7 +242,7 @@ The node closes a connection that exceeds one of these:
 
 | what | at most |
 | --- | --- |
-| a command | {count parse::ARGS_MAX} arguments of {size parse::BULK_BYTES_LIMIT} each, or a line of {size parse::INLINE_BYTES_MAX} |
+| a command, even one that would be refused for its size anyway | {count parse::ARGS_MAX} arguments, {size parse::BULK_BYTES_LIMIT} in one argument, or a line of {size parse::INLINE_BYTES_MAX} |
 | time to send the rest of a command | {time serve::HALF_SENT_TIMEOUT} |
 | replies that the client has not read | {size backlog::REPLIES_BYTES_MAX} for one client (`socket.replies_size_max`), and {size backlog::REPLIES_TOTAL_BYTES_MAX} for all clients (`socket.replies_total_size_max`) |
 | lines that wait for a `MONITOR` client that already has {size connection::OUTPUT_BYTES_MAX} of unread replies | {size monitor_feeds::WAITING_BYTES_MAX} |
@@ -299,10 +301,10 @@ These limits bound how much a node does at once. A request that exceeds one wait
 | what | at most |
 | --- | --- |
 | connections | {count listener::CONNECTIONS_MAX} (`socket.connections_max`). Clients that have yet to show a token can take half |
-| shards in use at one moment | {count config::OPEN_SHARDS_MAX} |
+| shards whose files are open at one moment | {count config::OPEN_SHARDS_MAX}. This is no limit on the number of shards: the node closes the least recently used file to open another |
 | writes and quorum reads in flight | {count clients::CLIENTS_MAX}, of which {count quorum::INPUTS_MAX} may be queued |
 | committed changes that are not yet in their shards' files | {count context::APPLY_BACKLOG_FRAMES_MAX} |
-| commands in flight on a Redis connection | {count connection_in_flight::COMMANDS_MAX}. A connection gets far fewer while its org has {count org_in_flight::ORG_COMMANDS_MAX} in flight, or the node {count org_in_flight::NODE_COMMANDS_MAX} |
+| commands in flight on a Redis connection | {count connection_in_flight::COMMANDS_MAX}. Further ones wait unread. While an org has {count org_in_flight::ORG_COMMANDS_MAX} in flight, or the node {count org_in_flight::NODE_COMMANDS_MAX}, a connection may start only a few at a time |
 | scripts and long transactions | {count service::COMPUTATIONS_MAX} at once, half for one org |
 | other long computations | {count service::COMPUTATIONS_MAX} at once, half for one org |
 | commands that change thousands of elements | {count service::COMPUTATIONS_MAX} at once, half for one org |
@@ -312,7 +314,7 @@ These limits bound how much a node does at once. A request that exceeds one wait
 | lists of an org's keys that come whole | {count service::ORG_LISTS_MAX} at once |
 | shards being copied for backups | {count service::COPIES_MAX} at once. A further one waits up to {time backup::COPY_PERMIT_TIMEOUT} |
 
-If the process may open only [few files](operations.md#size), the node allows fewer connections and fewer shards in use.
+If the process may open only [few files](operations.md#size), the node allows fewer connections and fewer open shards.
 
 A [pod without a copy](guide/observers.md#copy-or-not) of a shard has its commands run by a voter that stores the shard. These limits apply to that:
 
@@ -320,7 +322,7 @@ A [pod without a copy](guide/observers.md#copy-or-not) of a shard has its comman
 | --- | --- |
 | requests with reads that the pod has under way at voters | {count service::REMOTE_READS_MAX} at once, half for one org |
 | the reply of a write that a voter runs for the pod, together with the names of its keys | {size transaction::TRANSACTION_BYTES_MAX / 4}, or less under a [`memory_max`](guide/memory.md). If the reply is longer, the pod runs the command itself, which is slower |
-| an observer's blocked pops that wait at the voter that runs the pushes | {count standing::GROUPS_MAX} different commands in each of {count standing::SHARDS_MAX} shards, for any number of clients. Further ones wait on their own node, which is slower |
+| an observer's blocked pops that wait at a shard's [home](guide/promises.md#keys-that-several-nodes-write), the voter that runs its writes | {count standing::GROUPS_MAX} in each of {count standing::SHARDS_MAX} shards. Clients that have sent the very same command count as one. Further pops wait on the observer, and get their elements a little later |
 
 ## Cluster and configuration
 
