@@ -88,19 +88,20 @@ impl Context {
             // The condition makes the verdict say whether there was a value. A local write can have none.
             let condition = if is_deletion && !is_local { Condition::Present } else { Condition::Always };
             let outcome = self.update(self.keyspace.address(key)?, Update { condition, change }).await?;
-            Ok::<_, ApiError>(if is_deletion && is_local {
-                outcome.before.is_some()
-            } else {
-                outcome.verdict == Verdict::Written
-            })
+            // A local deletion is written even if this node knows of no value: another node may have one.
+            let is_written = outcome.verdict == Verdict::Written;
+            Ok::<_, ApiError>((is_written, if is_deletion && is_local { outcome.before.is_some() } else { is_written }))
         };
         let mut waiting = changes.map(write);
         let mut writes: FuturesUnordered<_> = waiting.by_ref().take(FAN_OUT_MAX).collect();
         let deadline = self.caller.deadline(self.caller.timeout(None));
-        let (mut changed, mut error, mut slice) = (0, None, TimeSlice::default());
+        let (mut written, mut changed, mut error, mut slice) = (0, 0, None, TimeSlice::default());
         while let Some(result) = writes.next().await {
             match result {
-                Ok(has_changed) => changed += usize::from(has_changed),
+                Ok((is_written, has_changed)) => {
+                    written += usize::from(is_written);
+                    changed += usize::from(has_changed);
+                }
                 // An unknown outcome must not hide behind a refusal.
                 Err(why) if why.row().written == Written::Unknown => error = Some(why),
                 Err(why) => error = error.or(Some(why)),
@@ -112,11 +113,11 @@ impl Context {
         }
         match error {
             None => Ok(changed),
-            Some(why) if changed == 0 => Err(why),
+            Some(why) if written == 0 => Err(why),
             // The cause's own text would say that nothing was written.
             Some(why) => Err(ApiError::Internal {
                 detail: format!(
-                    "the command does not fit into one transaction, and was carried out in part: it changed at least {changed} keys, \
+                    "the command runs as one write for each key, and was carried out in part: it changed at least {written} keys, \
                      and others failed with {} ({}). Send it again",
                     why.row().resp,
                     why.row().title
