@@ -165,9 +165,9 @@ impl Member {
             recovered,
             installed,
         };
-        let (size_max, named) = (*copy_size_max, copy_shards.clone());
+        let named = copy_shards.clone();
         let copy_limit =
-            CopyLimit::new(move |shard| size_max.filter(|_| !named.iter().any(|pattern| pattern.matches(shard))));
+            CopyLimit::new(*copy_size_max, move |shard| named.iter().any(|pattern| pattern.matches(shard)));
         let replicator =
             QuorumReplicator::start_with_copy_limit(driver_config(config), driver_parts, copy_limit).await?;
 

@@ -211,6 +211,39 @@ def test_only_named_shards_are_copied(tmp_path_factory):
         assert cluster.client("flags").get("key:00007")
 
 
+def test_a_named_copy_stays_while_it_is_unused(tmp_path_factory):
+    """Flags that were read once at the start were gone in the outage for which they had been copied."""
+    settings = {"OUTRIGGER__STORE__COPY_SHARDS": "*/flags", "OUTRIGGER__STORE__UNUSED_DROP_AFTER": "2s"}
+    with deployed(tmp_path_factory, PATIENT | settings) as (cluster, nodes):
+
+        def copy(namespace):
+            cluster.client(namespace, "voter-0").set("k", "on")
+            until(lambda: cluster.client(namespace).get("k") and has_file(cluster, namespace))
+
+        copy("flags")
+        # Two other copies come and go, one after the other, so the flags have long been unused.
+        copy("first")
+        until(lambda: not has_file(cluster, "first"))
+        copy("second")
+        until(lambda: not has_file(cluster, "second"))
+        nodes[3].kill()
+        nodes[4].kill()
+        assert cluster.client("flags").get("k") == b"on"
+
+
+def test_a_local_deletion_that_fails_halfway_says_so(tmp_path_factory):
+    """It answered BUSY, which promises that nothing was written, if the node knew no value of the keys that it had deleted."""
+    with deployed(tmp_path_factory, PATIENT | {"OUTRIGGER__STORE__OUTBOX_ENTRIES_MAX": "2"}) as (cluster, nodes):
+        client = cluster.client("partial", single_connection_client=True)
+        client.set("k", 1)
+        until(lambda: client.get("k") and has_file(cluster, "partial"))
+        client.execute_command("CLIENT WRITES LOCAL")
+        nodes[3].kill()
+        nodes[4].kill()
+        with pytest.raises(redis.ResponseError, match="in part: it changed at least 2 keys"):
+            client.delete(*"abcde")
+
+
 def test_a_copy_that_outgrows_the_bound_is_given_up(tmp_path_factory):
     bound = {"OUTRIGGER__STORE__COPY_SIZE_MAX": "1MiB"}
     with deployed(tmp_path_factory, PATIENT | bound) as (cluster, _), ThreadPoolExecutor() as pool:

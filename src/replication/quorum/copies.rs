@@ -71,24 +71,27 @@ struct Followed {
 }
 
 /// How large a copy of each shard may be, by `store.copy_size_max` and `store.copy_shards`.
-pub(crate) struct CopyLimit(Box<BytesMaxOf>);
+pub(crate) struct CopyLimit {
+    size_max: Option<u64>,
+    is_named: Box<IsNamed>,
+}
 
-type BytesMaxOf = dyn Fn(&ShardId) -> Option<u64> + Send + Sync;
+type IsNamed = dyn Fn(&ShardId) -> bool + Send + Sync;
 
 impl CopyLimit {
-    pub(crate) fn new(bytes_max_of: impl Fn(&ShardId) -> Option<u64> + Send + Sync + 'static) -> Self {
-        Self(Box::new(bytes_max_of))
+    pub(crate) fn new(size_max: Option<u64>, is_named: impl Fn(&ShardId) -> bool + Send + Sync + 'static) -> Self {
+        Self { size_max, is_named: Box::new(is_named) }
     }
 
     /// `None` if only the disk limits it.
     pub(super) fn bytes_max(&self, shard: &ShardId) -> Option<u64> {
-        self.0(shard)
+        self.size_max.filter(|_| !(self.is_named)(shard))
     }
 }
 
 impl Default for CopyLimit {
     fn default() -> Self {
-        Self::new(|_| None)
+        Self::new(None, |_| false)
     }
 }
 
@@ -341,9 +344,14 @@ impl Copies {
         }
     }
 
-    /// Unmarks the shards that have not been used since the last call and are not watched.
+    /// Unmarks the shards that have not been used since the last call and are not watched. A copy that `store.copy_shards` names
+    /// stays: it is there for an outage, in which it could not be fetched again.
     pub(super) fn release_unused(&self, is_watched: impl Fn(&ShardId) -> bool) {
-        self.used.write().retain(|shard, copy| copy.recently_used.swap(false, Ordering::Relaxed) || is_watched(shard));
+        self.used.write().retain(|shard, copy| {
+            copy.recently_used.swap(false, Ordering::Relaxed)
+                || (copy.state.is_held() && (self.limit.is_named)(shard))
+                || is_watched(shard)
+        });
     }
 }
 
