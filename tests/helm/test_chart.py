@@ -282,7 +282,7 @@ def test_a_chart_of_ones_own_adds_the_sidecar(tmp_path):
     assert [container["name"] for container in spec["initContainers"]] == ["outrigger"]
     assert spec["initContainers"] == ours["initContainers"] and spec["volumes"] == ours["volumes"]
     assert manifests.one("ConfigMap", "app-outrigger-founding")["data"]["voters"] == "shop-0,shop-1,shop-2"
-    assert manifests.one("Service")["metadata"]["name"] == manifests.one("StatefulSet")["spec"]["serviceName"]
+    assert manifests.one("Service", manifests.one("StatefulSet")["spec"]["serviceName"])["spec"]["clusterIP"] == "None"
 
 
 def test_an_application_of_ones_own_gets_no_arguments_of_ours():
