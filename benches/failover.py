@@ -172,11 +172,11 @@ def plot(results: dict[str, dict[str, list[Run]]], version: str) -> str:
     colours = {KEPT: "acknowledged", LOST: "acknowledged, and lost", FAILED: "error", "#eaeef2": "waiting"}
     legend = "&#160;&#160; ".join(f'<tspan fill="{colour}">&#9632;</tspan> {words}' for colour, words in colours.items())
     lines = heading(bottom + 32, "Three pods write while a voter, or the primary, fails", f"A lane for each pod: {legend}")
-    titles = "it is killed", f"it is paused for {FAULT_SECONDS} s", f"it is cut off for {FAULT_SECONDS} s, with a pod"
+    titles = "killed", f"paused for {FAULT_SECONDS} s", f"cut off for {FAULT_SECONDS} s, with a pod"
     lines += (text(LEFT + n * COLUMN_STEP, TOP - 12, title, 'font-weight="bold"') for n, title in enumerate(titles))
     for row, (name, faults) in enumerate(results.items()):
         top = TOP + row * ROW_STEP
-        lines.append(text(20, top + 11, name, 'font-size="13" font-weight="bold"'))
+        lines.append(text(20, top + 11, name, 'font-weight="bold"'))
         lines.append(text(20, top + 26, SUBTITLES[name], 'font-size="11" fill="#57606a"'))
         for n, fault in enumerate(FAULTS):
             lines += panel(faults[fault], LEFT + n * COLUMN_STEP, top)

@@ -47,7 +47,8 @@ def append(client: Redis, key: str, job: str, waits: list[str]) -> str:
     try:
         pipeline.execute()
     except RedisError as error:
-        return f"{type(error).__name__}: {error}"
+        # A pipeline puts the command before the server's error.
+        return f"{type(error).__name__}: {str(error).rpartition('caused error: ')[2]}"
     return ""
 
 
