@@ -22,7 +22,7 @@ pub(super) struct Check {
     /// Retry for this long, such as 2m, until the check passes
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, default_value = "0s", hide_default_value = true)]
     within: Duration,
-    /// Also ask each voter, at this admin port, whether it is ready and whether the voters match the pods
+    /// Also ask each voter, at this admin port, whether it is ready, whether the voters match the pods, and whether the first backup is made
     #[arg(long, value_name = "PORT")]
     admin_port: Option<u16>,
 }
@@ -62,7 +62,7 @@ impl Check {
                 ask_voter(voter, port).await?;
             }
         }
-        check_report(&report)?;
+        check_report(&report, self.admin_port.is_some())?;
         let key = format!("check-{:016x}", rand::random::<u64>());
         client.put(&key, "written").await?;
         let read = client.get(&key).await;
@@ -78,11 +78,13 @@ async fn ask_voter(voter: &NodeStatus, port: u16) -> Result<(), Failure> {
     };
     let json = ask_port(&SocketAddr::new(peer.ip(), port).to_string(), "/status.json").await;
     let report = json.and_then(|json| serde_json::from_str(&json).map_err(Failure::other));
-    check_report(&report.map_err(|failure| failure.map(|why| format!("{}: {why}", voter.node)))?)
+    check_report(&report.map_err(|failure| failure.map(|why| format!("{}: {why}", voter.node)))?, true)
 }
 
-/// Fails with the first thing that is wrong in one node's view.
-fn check_report(ClusterReport { status, scaling, backups, .. }: &ClusterReport) -> Result<(), Failure> {
+/// Fails with the first thing that is wrong in one node's view. A first backup that is still under way is no fault in itself, but only
+/// its end shows that backups work.
+fn check_report(report: &ClusterReport, needs_first_backup: bool) -> Result<(), Failure> {
+    let ClusterReport { status, scaling, backups, .. } = report;
     let faults = [
         scaling.as_ref().and_then(|scaling| scaling.mismatch.as_deref()),
         scaling.as_ref().filter(|scaling| scaling.replicas.is_none()).map(|_| "its StatefulSet is yet to be read"),
@@ -92,9 +94,38 @@ fn check_report(ClusterReport { status, scaling, backups, .. }: &ClusterReport) 
         backups.as_ref().and_then(|backups| backups.failure.as_deref()),
         backups
             .as_ref()
-            .filter(|backups| backups.last_backup_age_s.is_none())
+            .filter(|backups| needs_first_backup && backups.last_backup_age_s.is_none())
             .map(|_| "the first backup is yet to be made"),
     ];
     let first = faults.into_iter().flatten().next();
     first.map_or(Ok(()), |fault| Err(Failure::Unavailable(format!("{}: {fault}", status.node))))
+}
+
+#[cfg(test)]
+mod tests {
+    use outrigger::cluster::status::DecisionCounts;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn passes(backups: &Value, needs_first_backup: bool) -> bool {
+        let report = json!({
+            "cluster": "c", "node": "a", "version": "0.5.0", "epoch": 1, "voters": ["a"], "nodes": [], "open_shards": 0,
+            "decisions": DecisionCounts::default(), "pending_frames": 0, "backups": backups,
+        });
+        check_report(&serde_json::from_value(report).unwrap(), needs_first_backup).is_ok()
+    }
+
+    /// A script that checked a node right after its start failed if the first backup had not ended yet.
+    #[test]
+    fn only_the_check_of_all_voters_waits_for_the_first_backup() {
+        for (backups, plain, of_all_voters) in [
+            (Value::Null, true, true),
+            (json!({}), true, false),
+            (json!({"last_backup_age_s": 1}), true, true),
+            (json!({"last_backup_age_s": 1, "failure": "denied"}), false, false),
+        ] {
+            assert_eq!((passes(&backups, false), passes(&backups, true)), (plain, of_all_voters), "{backups}");
+        }
+    }
 }

@@ -30,8 +30,9 @@ async fn the_check_fails_until_backups_work_and_the_status_gives_their_age() {
     let place = obstacle.join("backups");
     let cluster = Cluster::start_with(1, &format!("[backup]\nto = \"file://{}\"\n", place.display())).await;
     let node = &cluster.nodes[0];
+    let admin_port = format!("--admin-port={}", node.admin_port);
     until("the check names the place", async || {
-        let check = outrigger(node, &["cluster", "check"]);
+        let check = outrigger(node, &["cluster", "check", &admin_port]);
         assert!(!check.status.success(), "{}", out(&check));
         err(&check).contains("not-mounted")
     })
@@ -39,7 +40,7 @@ async fn the_check_fails_until_backups_work_and_the_status_gives_their_age() {
     assert!(done(&outrigger(node, &["status"])).contains("\nlast backup: none yet\n"));
 
     fs::remove_file(obstacle).unwrap();
-    done(&outrigger(node, &["cluster", "check", "--within=2m"]));
+    done(&outrigger(node, &["cluster", "check", &admin_port, "--within=2m"]));
     let status = done(&outrigger(node, &["status"]));
     assert!(status.lines().any(|line| line.starts_with("last backup: ") && line.ends_with("s ago")), "{status}");
 }
