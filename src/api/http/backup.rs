@@ -3,7 +3,7 @@
 //! `GET /v1/backup?org=&consistency=` returns `{"cluster","node","version","shards":[{"org","namespace"}]}`, for all orgs if none is given.
 //! `GET /v1/backup/{org}/{ns}?consistency=` returns a complete SQLite database, or 404.
 //!
-//! `consistency` is `quorum` by default: the copy has every write that any node acknowledged before the request. `local` takes this node's
+//! `consistency` is `quorum` by default: the copy has every write that a quorum acknowledged before the request. `local` takes this node's
 //! copy, if that is undamaged and complete. With `salvage=true` in addition, the response is whatever the node has, and the header
 //! `Outrigger-Flaw` says what is wrong with it. `format` is the newest format of shard files that the caller knows. A copy with
 //! large (paged) collections requires `format=3` or higher, one with streams `format=4`, and one with fields that expire `format=5`.

@@ -32,8 +32,8 @@ pub trait Subscriber: Send + Sync + 'static {
         frames.iter().for_each(|frame| self.on_commit(frame));
     }
 
-    /// Takes frames that this node's rounds have chosen or found in a shard of which it has no copy. They are not all of the shard's
-    /// frames, and may repeat.
+    /// Takes frames that this node's rounds have chosen or found in a shard of which it has no copy, or whose file has failed. They
+    /// are not all of the shard's frames, and may repeat.
     fn on_commit_without_copy(&self, _frames: &[Frame]) {}
 
     /// All clients' keys of the shard were deleted by a flush of this version. Frames up to that version that still come do not count.

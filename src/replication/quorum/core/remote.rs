@@ -2,11 +2,11 @@
 //! is remembered in memory, and goes to neither the journal nor a file.
 
 use super::Core;
-use super::files::Task;
+use super::files::{Task, commits_of};
 use crate::clock::Now;
 use crate::replication::Decision;
 use crate::replication::quorum::copies::CopyState;
-use crate::replication::register::{Address, Body, Commit, Message, Vote};
+use crate::replication::register::{Body, Commit, Message, Vote};
 use crate::store::Stored;
 use crate::types::ShardId;
 
@@ -48,8 +48,7 @@ impl Core {
                 if self.rounds.unsettled_bundle(&bundle.shard, bundle.id).is_none() =>
             {
                 self.rounds.release_claim(bundle.ballot);
-                let commit = |(key, record)| Commit { address: Address { shard: bundle.shard.clone(), key }, record };
-                self.commit_in_memory(now, &bundle.records.into_iter().map(commit).collect::<Vec<_>>());
+                self.commit_in_memory(now, &commits_of(bundle));
                 if let Some((id, outcome)) = completed {
                     self.requests.reply_to_transaction(now, id, Decision::Accept(outcome));
                 }

@@ -1,11 +1,11 @@
 //! Runs *tasks*: work that needs a key's stored row. A task runs at once if the row is in memory or in an open file. If the file is
 //! closed or slow, another thread reads it while the task is parked.
 
-use super::files::BundleHandling;
+use super::files::{BundleHandling, commits_of};
 use super::{Core, Task};
 use crate::blocking::in_place_if_long;
 use crate::clock::Now;
-use crate::replication::register::{Address, OpId, Record};
+use crate::replication::register::{Address, Commit, OpId, Record};
 use crate::replication::{Decision, journal};
 use crate::store::{self, Rejection, Stored};
 use crate::types::{Ballot, ShardId};
@@ -207,12 +207,16 @@ impl Core {
     }
 
     /// Ends a task whose shard file has failed. A chosen record stays chosen whatever this disk holds, so its clients are answered.
+    /// Subscribers hear of it first, or a message that such a client publishes next would overtake its write.
     fn end_without_file(&mut self, now: Now, task: Task) {
         match task {
-            Task::Chosen { record, decisions, .. } => {
-                decisions.into_iter().for_each(|(id, decision)| self.reply_to_update(now, id, decision, record.ballot));
+            Task::Chosen { address, record, decisions } => {
+                let ballot = record.ballot;
+                self.files.report_without_storing(&[Commit { address, record }]);
+                decisions.into_iter().for_each(|(id, decision)| self.reply_to_update(now, id, decision, ballot));
             }
-            Task::CommitBundle { completed, .. } => {
+            Task::CommitBundle { bundle, completed, .. } => {
+                self.files.report_without_storing(&commits_of(bundle));
                 if let Some((id, transacted)) = completed {
                     self.requests.reply_to_transaction(now, id, Decision::Accept(transacted));
                 }

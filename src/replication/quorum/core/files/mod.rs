@@ -18,7 +18,7 @@ pub(super) use self::parked::{BundleHandling, Task};
 use super::BOOT_SHIFT;
 use crate::replication::quorum::handles::{Handles, Subscribers};
 use crate::replication::quorum::input::Input;
-use crate::replication::register::{Address, Commit, LocalWrite, Record};
+use crate::replication::register::{Address, Bundle, Commit, LocalWrite, Record};
 use crate::store::transaction::{FOUND_BYTES_MAX, SMALL_KEYS_MAX};
 use crate::store::{self, BoundedRows, Frame, InconsistencyFlag, LargeValues, Store, Stored, StoredRow};
 use crate::telemetry;
@@ -51,6 +51,12 @@ pub(super) struct Files {
     lost_gauge: Gauge,
     /// The node's readiness may have changed, so its status has to be published again.
     readiness_changed: bool,
+}
+
+/// The records of a chosen bundle.
+pub(crate) fn commits_of(bundle: Bundle) -> Vec<Commit> {
+    let commit = |(key, record)| Commit { address: Address { shard: bundle.shard.clone(), key }, record };
+    bundle.records.into_iter().map(commit).collect()
 }
 
 impl Files {
@@ -190,6 +196,12 @@ impl Files {
     pub(crate) fn remember_remote_rows(&mut self, commits: &[Commit]) {
         let frames: Vec<_> = commits.iter().map(|commit| self.frame(commit)).collect();
         let frames = self.store.remember_remote_rows(frames);
+        self.subscribers.read().iter().for_each(|subscriber| subscriber.on_commit_without_copy(&frames));
+    }
+
+    /// Tells the subscribers of chosen records of one shard whose file has failed.
+    pub(crate) fn report_without_storing(&mut self, commits: &[Commit]) {
+        let frames: Vec<_> = commits.iter().map(|commit| self.frame(commit)).collect();
         self.subscribers.read().iter().for_each(|subscriber| subscriber.on_commit_without_copy(&frames));
     }
 
