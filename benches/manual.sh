@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The figures of README.md and docs/guide/performance.md, from one run of one build. Takes about 20 minutes on a quiet machine.
+# The figures of README.md and docs/guide/performance.md, from one run of one build. Takes about 50 minutes on a quiet machine.
 #
 #   cargo build --release && benches/manual.sh
 #
@@ -23,7 +23,6 @@ run SECONDS_EACH=2 benches/cloud.py
 run SECONDS_EACH=1 benches/full_load.py
 run benches/reads.py
 run ROWS=hot,xadd,pipelines TARGETS=redis,three SECONDS_EACH=1 benches/queues.py
-run ROWS=limiter DISTURB=kill:each ROUNDS=1 benches/queues.py
 run benches/messages.py "$BINARY"
 run benches/caches.py
 run OUTRIGGER__NODE__MEMORY_MAX=1GiB benches/sessions.py "$BINARY"
