@@ -44,8 +44,8 @@ PODS = ["observer-0", "observer-1"]
 CALLS = {"job": "job, until done", "add": "adding a job", "set": "SET", "get": "GET"}
 ROLES = ["voter", "observer"]
 COLOURS = ["#0969da", "#bc4c00", "#1a7f37", "#6e7781"]
-# The label of each column that a panel shows.
 LEFT, RIGHT, TOP, PANEL_HEIGHT, PANEL_STEP = 70, 736, 92, 110, 152
+# The label of each column that a panel shows.
 PANELS = {
     "Resident memory, MiB": {f"{role}_memory_mib": role for role in ROLES},
     "All files, MiB": {f"{role}_files_mib": role for role in ROLES},
