@@ -16,7 +16,7 @@ use crate::story::{self, tell};
 const DATABASE: &str = "SELECT 1";
 const THINK_MS_MAX: u64 = 400;
 /// A message waits a second for its writes. One that came sooner has not given up.
-const PROMISED_WITHIN: Duration = Duration::from_millis(950);
+pub(crate) const PROMISED_WITHIN: Duration = Duration::from_millis(950);
 
 /// Raises a price of its own, for as long as its node runs.
 pub(crate) async fn publish(number: u32, node: RespInMemory, log: Log, mut random: StdRng) {

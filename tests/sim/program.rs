@@ -136,7 +136,9 @@ pub(crate) fn config(
     Config::load(None, &Environment::default(), overrides).expect("a configuration")
 }
 
-fn put_ahead(disk: &Arc<dyn Disk>, ceiling: Ballot) -> Result<(), JournalError> {
+/// Makes a stopped node's journal say that it has issued ballots up to an hour after this wall time.
+pub(crate) fn put_ahead(disk: &Arc<dyn Disk>, wall: i64) -> Result<(), JournalError> {
+    let ceiling = Ballot(wall + HOUR_NANOS);
     let config =
         JournalConfig { disk: disk.clone(), segment_bytes: SEGMENT_BYTES, ..JournalConfig::at(Path::new(DATA_DIR)) };
     Journal::open(config, 0)?.0.append(&[Entry::Ceiling(ceiling)], Lsn(1)).map(drop)
@@ -160,7 +162,7 @@ impl Program {
             random,
         } = self;
         if is_ahead {
-            let is_done = put_ahead(&disk, Ballot(clock.now().wall + HOUR_NANOS)).is_ok();
+            let is_done = put_ahead(&disk, clock.now().wall).is_ok();
             sometimes!(is_done, "a disk was ahead of time beside one that forgot");
         }
         let environment = NodeEnvironment {

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// One turn of the world. The grain of tokio's timers: nothing can fall due in between.
 pub(crate) const TICK: Duration = Duration::from_millis(1);
 /// The Unix time, in nanoseconds, at which every world begins.
-const EPOCH: i64 = 1_800_000_000_000_000_000;
+pub(crate) const EPOCH: i64 = 1_800_000_000_000_000_000;
 
 /// The wall clock of a machine: it goes on while the machine is down, and may be set.
 #[derive(Debug, Clone, Default)]

@@ -36,6 +36,10 @@ pub trait Subscriber: Send + Sync + 'static {
     /// are not all of the shard's frames, and may repeat.
     fn on_commit_without_copy(&self, _frames: &[Frame]) {}
 
+    /// Another node has written this key for a client of this node, which has no copy of the shard and so gets no frame of the write.
+    /// The client is answered after this returns.
+    fn on_forwarded_write(&self, _shard: &ShardId, _key: &Key, _version: Ballot) {}
+
     /// All clients' keys of the shard were deleted by a flush of this version. Frames up to that version that still come do not count.
     /// Each key's deletion follows later, as a frame of its own.
     fn on_flush(&self, _shard: &ShardId, _version: Ballot) {}

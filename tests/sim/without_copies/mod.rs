@@ -11,6 +11,7 @@ mod flushes;
 mod garbage;
 mod large_values;
 mod long_commands;
+mod messages;
 mod outage;
 mod queues;
 mod tracking;
@@ -34,7 +35,7 @@ const WRITE_TRIPS: u128 = 2;
 type Episode = (&'static str, fn(&mut Pods));
 
 /// These count, and nothing in them depends on the seed.
-const COSTS: [Episode; 38] = [
+const COSTS: [Episode; 39] = [
     ("every read takes two round trips", costs::every_read),
     ("many keys take two round trips", costs::many_keys),
     ("reads spread over the replicas", costs::reads_spread),
@@ -66,6 +67,7 @@ const COSTS: [Episode; 38] = [
     ("idle workers share their tries", queues::idle_workers_share_tries),
     ("no worker times out beside a job", queues::no_timeout_beside_jobs),
     ("a tracked script misses no change", tracking::script_misses_no_change),
+    ("a message follows the write of a pod that is ahead", messages::follow_forwarded_writes),
     ("a mass expiry is told in time", garbage::expiry_is_told_in_time),
     ("the expiry of large values is told in time", garbage::large_values_expire_in_time),
     ("a flush hides all keys at once", flushes::hide_all_keys_at_once),
@@ -75,7 +77,7 @@ const COSTS: [Episode; 38] = [
     ("an outage leaves leased keys readable", outage::leased_keys_are_answered),
 ];
 
-const COSTS_WITH_COPIES: [Episode; 11] = [
+const COSTS_WITH_COPIES: [Episode; 12] = [
     ("with copies, every write takes two round trips", writes::take_two_round_trips),
     ("with copies, every write takes two syncs", copies::writes_take_two_syncs),
     ("with copies, a voter's write of a hot key takes two round trips", copies::voters_learn_early),
@@ -86,6 +88,7 @@ const COSTS_WITH_COPIES: [Episode; 11] = [
     ("with copies, a mass expiry is told in time", garbage::expiry_is_told_in_time),
     ("with copies, a flush hides all keys at once", flushes::hide_all_keys_at_once),
     ("with copies, a write that has failed holds nothing up", copies::failed_writes_are_dropped),
+    ("with copies, a message follows the write of a node that lost its file", messages::follow_writes_without_a_file),
     ("with copies, an old receipt prolongs no wait", outage::old_receipt_prolongs_no_wait),
 ];
 

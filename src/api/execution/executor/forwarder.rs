@@ -384,14 +384,8 @@ impl Forwarder {
         let Self { service, shard, .. } = self;
         // Without a copy, reads ask a majority. Only leases, caches and later messages need to know of the write.
         if service.replicator.is_remote(shard) {
-            let remembered = service.store().shard(shard);
-            remembered.note_remote_write(version);
-            for key in keys.into_iter().filter(|key| !key.is_internal()) {
-                remembered.forget_remote_row(&key);
-                service.peers.get().inspect(|peers| peers.leases().give_up(shard, &key));
-                service.on_own_remote_write(shard, &key, version);
-                service.messages.note_commit(shard, key, version);
-            }
+            service.store().shard(shard).note_remote_write(version);
+            keys.into_iter().for_each(|key| service.on_forwarded_write(shard, key, version));
             return true;
         }
         let copy = service.store().loaded_shard(shard);

@@ -170,8 +170,19 @@ impl Service {
         self.replicator.subscribe(Arc::new(OwnRemoteWrites(Weak::clone(&self.this))));
     }
 
+    /// Tells leases, caches and later messages of a write that another node has made for this one, which has no copy of the shard.
+    pub(in crate::api) fn on_forwarded_write(&self, shard: &ShardId, key: Key, version: Ballot) {
+        if key.is_internal() {
+            return;
+        }
+        self.store().shard(shard).forget_remote_row(&key);
+        self.peers.get().inspect(|peers| peers.leases().give_up(shard, &key));
+        self.on_own_remote_write(shard, &key, version);
+        self.messages.note_commit(shard, key, version);
+    }
+
     /// Tells of a write of this node at once, so that its client's cache is invalidated with the reply.
-    pub(in crate::api) fn on_own_remote_write(&self, shard: &ShardId, key: &Key, upd: Ballot) {
+    fn on_own_remote_write(&self, shard: &ShardId, key: &Key, upd: Ballot) {
         if let Some(follower) = self.follower(shard).filter(|_| !key.is_internal())
             && follower.interest.lock().on_change(key, upd) != Some(false)
         {
@@ -242,7 +253,7 @@ pub(super) fn start_follower(
     follower
 }
 
-/// Hears of what this node's own rounds write in remote shards.
+/// Hears of this node's writes in remote shards: those of its own rounds, and the single updates that it has forwarded.
 struct OwnRemoteWrites(Weak<Service>);
 
 impl Subscriber for OwnRemoteWrites {
@@ -253,6 +264,10 @@ impl Subscriber for OwnRemoteWrites {
         for frame in frames.iter().filter(|frame| service.peers.get().is_some_and(|peers| peers.is_own(frame.upd))) {
             service.on_own_remote_write(&frame.shard, &frame.key, frame.upd);
         }
+    }
+
+    fn on_forwarded_write(&self, shard: &ShardId, key: &Key, version: Ballot) {
+        self.0.upgrade().inspect(|service| service.on_forwarded_write(shard, key.clone(), version));
     }
 }
 

@@ -15,12 +15,12 @@ use bytes::Bytes;
 use super::{Arrival, Core, Effect, Task, dispatch};
 use crate::clock::Now;
 use crate::cluster::hello::VERSION_WITH_NAMED_MESSAGES;
-use crate::replication::patch;
 use crate::replication::peer_protocol::{PeerBatch, PeerMessage};
 use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Body, Learned, Message, OpId, Record, Refusal};
+use crate::replication::{Decision, patch};
 use crate::store::Stored;
-use crate::store::update::Op;
+use crate::store::update::{Op, Verdict};
 use crate::transport::Event;
 use crate::types::{Ballot, NodeId, RoundKind, ShardId};
 
@@ -251,6 +251,9 @@ impl Core {
                 let is_remote = self.is_remote(&address.shard);
                 if is_remote {
                     self.handles.store.shard(&address.shard).note_remote_write(ballot);
+                    if matches!(&decision, Decision::Accept(outcome) if outcome.verdict == Verdict::Written) {
+                        self.files.report_forwarded_write(&address, ballot);
+                    }
                 }
                 let is_visible = is_visible || is_remote;
                 if !is_visible && !self.gets_all_commits(&address.shard) {

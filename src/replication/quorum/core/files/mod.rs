@@ -205,6 +205,11 @@ impl Files {
         self.subscribers.read().iter().for_each(|subscriber| subscriber.on_commit_without_copy(&frames));
     }
 
+    /// Tells the subscribers of a write that the key's home has made for this node, in a remote shard.
+    pub(crate) fn report_forwarded_write(&self, Address { shard, key }: &Address, version: Ballot) {
+        self.subscribers.read().iter().for_each(|subscriber| subscriber.on_forwarded_write(shard, key, version));
+    }
+
     fn report_expiry(&self, Commit { address, record }: &Commit) {
         if record.op.value().is_some() {
             self.store.report_expiry(&address.shard, &address.key, record.upd, |ballot| record.successor_of(ballot));
