@@ -10,7 +10,7 @@ job, also after an error. Its client is redis-py, with a timeout of one second a
     paused    the server gets SIGSTOP, and ten seconds later SIGCONT
     cut off   the server's machine, with its pod, loses all packets for ten seconds
 
-    Outrigger       three voters, and a sidecar without a copy in each pod. Default settings
+    Outrigger       three voters, and a sidecar without a copy in each pod, as with preset: redis
     Valkey          a primary, two replicas and three Sentinels. The servers have their default settings.
                     Sentinel has down-after-milliseconds 5000, where its default is 30000, and failover-timeout 2000
     durable Valkey  the same with down-after-milliseconds 1000, appendfsync always and min-replicas-to-write 1.
@@ -55,7 +55,7 @@ FAULTS = ["killed", "paused", "cut off"]
 # The plot has a row for each system, a column for each fault, and in each of these panels a lane for each pod.
 LEFT, TOP, COLUMN_STEP, PANEL_WIDTH, ROW_STEP, LANE_STEP = 132, 92, 208, 192, 62, 9
 KEPT, LOST, FAILED = "#54aeff", "#cf222e", "#d4a72c"
-SUBTITLES = {"Outrigger": "default settings", "Valkey": "with Sentinel", "durable Valkey": "syncs, and WAIT"}
+SUBTITLES = {"Outrigger": "as the chart has it", "Valkey": "Sentinel waits 5 s", "durable Valkey": "Sentinel waits 1 s"}
 
 Starter = Callable[[Machines, str], Running]
 

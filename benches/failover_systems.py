@@ -83,7 +83,7 @@ class Running:
 
 
 def outrigger(machines: Machines, _first: str) -> Running:
-    """A voter on each machine, and a pod's sidecar without a copy, as `preset: redis` has them. Default settings."""
+    """A voter on each machine, and a pod's sidecar without a copy, as `preset: redis` has them."""
     key = machines.home / "cluster.key"
     key.touch(0o600)
     key.write_text(os.urandom(32).hex())
