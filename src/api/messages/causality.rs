@@ -26,6 +26,11 @@ const AGE_MAX: Duration = Duration::from_secs(70);
 /// The longest that a message waits, from its arrival on.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(1);
 
+/// Stands for all keys of a shard, in the commit of a flush. No row has it.
+fn flush_key() -> Key {
+    Key::internal(format_args!("flush"))
+}
+
 /// One commit: the shard, the key, and the version that was written.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct KeyVersion(pub(super) ShardId, pub(super) Key, pub(super) Ballot);
@@ -45,6 +50,9 @@ impl KeyVersion {
     /// Whether local reads see this version. A failing file counts as yes, because reads will not be answered from it.
     async fn is_visible_in(&self, store: &Store) -> bool {
         let Self(shard, key, version) = self;
+        if *key == flush_key() {
+            return store.flush_version(shard) >= *version;
+        }
         // `Ok(None)` means that the stored version is not known without waiting for the file. Then the row is read ahead first.
         let would_block = store.would_block(shard, || vec![key.clone()]);
         let mut stored = if would_block { Ok(None) } else { store.committed_row_without_opening(shard, key) };
@@ -124,6 +132,11 @@ impl Subscriber for RecentCommits {
     fn on_commit_without_copy(&self, frames: &[Frame]) {
         self.on_commit_together(frames);
     }
+
+    fn on_flush(&self, shard: &ShardId, version: Ballot) {
+        self.add(KeyVersion(shard.clone(), flush_key(), version));
+        self.committed.notify_waiters();
+    }
 }
 
 impl RecentCommits {
@@ -161,12 +174,12 @@ impl RecentCommits {
     }
 
     /// Records a peer's commits, for a voter that forwards that peer's messages to other observers. Commits of shards that this node holds
-    /// are skipped: it has waited for them, and so has recorded them already.
-    pub(super) fn add_from_peer(&self, versions: &[KeyVersion], replicator: &dyn Replicator) {
+    /// in a sound file are skipped: it has waited for them, and so has recorded them already.
+    pub(super) fn add_from_peer(&self, versions: &[KeyVersion], store: &Store, replicator: &dyn Replicator) {
         // The store may show a commit before `on_commit` has been called with it. Wait until it has been.
         replicator.wait_for_subscribers();
-        for version in versions.iter().rev().filter(|KeyVersion(shard, ..)| !replicator.has_or_is_fetching_copy(shard))
-        {
+        let is_recorded = |shard: &ShardId| replicator.has_or_is_fetching_copy(shard) && !store.is_missing_rows(shard);
+        for version in versions.iter().rev().filter(|KeyVersion(shard, ..)| !is_recorded(shard)) {
             self.add(version.clone());
         }
     }

@@ -219,7 +219,7 @@ async fn wait_for_commits(service: &Service, peer: &NodeId, wait: CommitWait) ->
     }
     // This voter forwards the peer's messages to other observers, which must wait for the same commits.
     if service.messages.forwards_for(peer) {
-        service.messages.commits.add_from_peer(&wait.versions, &*service.replicator);
+        service.messages.commits.add_from_peer(&wait.versions, service.store(), &*service.replicator);
     }
     wait
 }

@@ -11,6 +11,7 @@ use rand::RngExt;
 use super::{OTHER_POD, POD, VOTERS, ask, check, expect, set_links, words};
 use crate::network::IDLE_LIMIT;
 use crate::pods::{Client, Pods, Url};
+use crate::prices::PROMISED_WITHIN;
 use crate::redis::Said;
 use crate::story;
 
@@ -81,6 +82,21 @@ fn until_swept(world: &mut Pods) {
     for voter in 0..VOTERS {
         world.until("its rows are gone", |world| values_in_file(world, voter) == 0);
     }
+}
+
+/// The subscriber's node takes long to store the configuration that has the flush.
+pub(super) fn come_before_later_messages(world: &mut Pods) {
+    const SYNC: Duration = Duration::from_millis(100);
+    fill(world);
+    let (mut flusher, mut listener) = (world.connect(0), world.connect(POD));
+    ask(world, &mut listener, "SUBSCRIBE cache");
+    world.pods[POD].disk.set_sync_takes(SYNC, SYNC);
+    expect(world, &mut flusher, "FLUSHDB", &["OK"]);
+    let sent = story::now();
+    expect(world, &mut flusher, "PUBLISH cache flushed", &["1"]);
+    let took = world.hear(&mut listener, 1, "the message").0 - sent;
+    check(took < PROMISED_WITHIN, || format!("the message came after {took:?}"));
+    world.expect(POD, "EXISTS k0", &["0"]);
 }
 
 pub(super) fn hide_all_keys_at_once(world: &mut Pods) {

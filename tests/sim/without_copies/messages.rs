@@ -4,13 +4,16 @@ use std::time::Duration;
 
 use outrigger::types::ShardId;
 
-use super::{LAG, POD, VOTERS, ask, check, expect, slow_links};
+use super::{LAG, OTHER_POD, POD, VOTERS, ask, check, expect, slow_links};
 use crate::pods::{Pods, Url};
 use crate::prices::PROMISED_WITHIN;
 use crate::program::put_ahead;
 use crate::redis::Said;
 use crate::story;
 use crate::time::EPOCH;
+
+/// Longer than a message and a read take.
+const SYNC: Duration = LAG.saturating_mul(10);
 
 /// The voters refuse the rounds of a pod whose clock has been ahead, so one of them proposes its writes.
 pub(super) fn follow_forwarded_writes(world: &mut Pods) {
@@ -28,16 +31,64 @@ pub(super) fn follow_forwarded_writes(world: &mut Pods) {
     }
 }
 
-/// A single key and a transaction, each on a node of its own, since a lost file is soon replaced.
+/// Each voter loses its file once in a write of a single key, and once in a transaction.
 pub(super) fn follow_writes_without_a_file(world: &mut Pods) {
-    let shard = ShardId::parse("_", "default").unwrap();
-    slow_links(world);
-    for (voter, write, key) in [(0, "SET price 1", "price"), (1, "MSET bid 1 ask 1", "bid")] {
-        write_and_publish(world, voter, POD, write, key, |world| {
-            world.pods[voter].handle().unwrap().manager.poison_as_damaged(&shard, "a bad page".to_owned());
-        });
-        world.pass(Duration::from_secs(10));
+    for (voter, write) in (0..VOTERS).flat_map(|voter| ["SET {} 1", "MSET other 1 {} 1"].map(|write| (voter, write))) {
+        rest(world);
+        let key = format!("price:{}", story::now().as_secs());
+        write_and_publish(world, voter, OTHER_POD, &write.replace("{}", &key), &key, |world| lose_file(world, voter));
     }
+}
+
+/// The voters pass a pod's messages on to the other pods.
+pub(super) fn pass_a_voter_without_a_file(world: &mut Pods) {
+    for voter in 0..VOTERS {
+        rest(world);
+        let key = format!("price:{voter}");
+        write_and_publish(world, POD, OTHER_POD, &format!("SET {key} 1"), &key, |world| lose_file(world, voter));
+    }
+}
+
+/// The script's home answers, but the pod can neither store the write nor ask a majority for it. Each voter is taken for the home once.
+pub(super) fn are_dropped_if_unknown(world: &mut Pods) {
+    // With two keys, it is forwarded.
+    const SCRIPT: &str = "redis.call('MSET', KEYS[1], 1, KEYS[2], 1) redis.call('PUBLISH', 'prices', KEYS[1])";
+    let mut unknown_but_written = 0;
+    for home in 0..VOTERS {
+        rest(world);
+        let (mut writer, mut listener, key) = (world.connect(POD), world.connect(POD), format!("price:{home}"));
+        ask(world, &mut listener, "SUBSCRIBE prices");
+        writer.send(&format!("EVAL \"{SCRIPT}\" 2 {key} other"));
+        world.pass(LAG);
+        lose_file(world, POD);
+        for voter in (0..VOTERS).filter(|voter| *voter != home) {
+            world.weather.cut(&world.name(POD), &world.name(voter));
+        }
+        if let [Said::Unknown(_)] = world.hear(&mut writer, 1, "the script").1[..] {
+            let heard = listener.heard();
+            check(heard.is_empty(), || format!("the outcome is unknown, but the subscriber has heard {heard:?}"));
+            unknown_but_written += usize::from(world.ask(0, Url::Plain, &format!("GET {key}")) == Some(said("1")));
+        }
+    }
+    check(unknown_but_written > 0, || "no script with an unknown outcome has taken effect".to_owned());
+}
+
+/// Lets lost files be replaced. From then on, `OTHER_POD` takes long to store a write.
+fn rest(world: &mut Pods) {
+    slow_links(world);
+    world.pass(Duration::from_secs(10));
+    world.pods[OTHER_POD].disk.set_sync_takes(SYNC, SYNC);
+}
+
+/// The file is replaced once its loss is on disk, which takes longer here than a write and a message do.
+fn lose_file(world: &Pods, place: usize) {
+    let shard = ShardId::parse("_", "default").unwrap();
+    world.pods[place].disk.set_sync_takes(2 * SYNC, 2 * SYNC);
+    world.pods[place].handle().unwrap().manager.poison_as_damaged(&shard, "a bad page".to_owned());
+}
+
+fn said(word: &str) -> Said {
+    Said::Words(vec![word.to_owned()])
 }
 
 /// `befall` happens while the write's first messages are on their way.
@@ -55,12 +106,12 @@ fn write_and_publish(
     world.pass(LAG);
     befall(world);
     let replies = world.hear(&mut writer, 1, write).1;
-    check(replies == [Said::Words(vec!["OK".to_owned()])], || format!("{write}: {replies:?}"));
+    check(replies == [said("OK")], || format!("{write}: {replies:?}"));
     let sent = story::now();
     expect(world, &mut writer, &format!("PUBLISH {key} changed"), &["1"]);
     let took = world.hear(&mut listener, 1, "the message").0 - sent;
     let read = world.ask(subscriber, Url::Local, &format!("GET {key}"));
-    check(took >= PROMISED_WITHIN || read == Some(Said::Words(vec!["1".to_owned()])), || {
+    check(took >= PROMISED_WITHIN || read == Some(said("1")), || {
         format!("a message has overtaken {write}: it came after {took:?}, and the read said {read:?}")
     });
 }

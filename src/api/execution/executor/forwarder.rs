@@ -392,7 +392,10 @@ impl Forwarder {
         let is_behind = |key: &Key| {
             copy.as_ref().and_then(|copy| copy.committed_in_memory(key)).is_none_or(|row| row.ballot() < version)
         };
-        self.read_by_quorum(keys.into_iter().filter(is_behind).collect()).await
+        let is_visible = self.read_by_quorum(keys.into_iter().filter(is_behind).collect()).await;
+        // The copy shows a commit a moment before later messages know of it.
+        service.replicator.wait_for_subscribers();
+        is_visible
     }
 
     /// Makes this node's copy show at least the versions that the home has read. False if it cannot.
@@ -447,12 +450,12 @@ impl Forwarder {
         let (caller, org) = (&command.caller, &self.shard.org);
         counter!(telemetry::SHIPPED_COMMANDS).increment(1);
         caller.charge_forwarded_usage(&self.shard, reply.operations, reply.growth);
-        if !reply.messages.is_empty() {
-            caller.messages().publish_all(reply.messages).await;
-        }
         // If the local copy cannot be brought up to date, a client could miss its own write. So the outcome is reported as unknown.
         if !is_visible {
             return Err(ApiError::Timeout(Written::Unknown));
+        }
+        if !reply.messages.is_empty() {
+            caller.messages().publish_all(reply.messages).await;
         }
         // Only a pop that has found nothing has no reply.
         let Some(encoded_reply) = reply.out else { return Ok(None) };

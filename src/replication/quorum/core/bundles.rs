@@ -396,11 +396,13 @@ impl Core {
                     None => self.reply_after_pending_commits(now, completed),
                 }
             }
-            // There is no space, or the rows cannot be read. The bundle arrives later, with the next comparison of rows.
-            _ => {
-                self.files.mark_record_dropped();
-                self.reply_after_pending_commits(now, completed);
+            Err(error) if completed.is_some() => {
+                if let Some(task) = commit_task(bundle, completed) {
+                    self.on_read_failed(now, task, &error);
+                }
             }
+            // There is no space, or the rows cannot be read. The bundle arrives later, with the next comparison of rows.
+            _ => self.files.mark_record_dropped(),
         }
     }
 

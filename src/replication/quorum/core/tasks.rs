@@ -25,12 +25,17 @@ impl Core {
         match self.files.stored_for(&task) {
             Ok(Some(stored)) => self.run_task_with_row(now, task, &stored),
             Ok(None) => self.park(now, task),
-            Err(error) if self.files.is_transient(&error) => self.retry_later(now, task, &error),
-            Err(error) => {
-                self.on_file_failed(&task.address().shard, &error);
-                self.end_without_file(now, task);
-            }
+            Err(error) => self.on_read_failed(now, task, &error),
         }
+    }
+
+    /// Handles a task of which a row cannot be read.
+    pub(super) fn on_read_failed(&mut self, now: Now, task: Task, error: &store::Error) {
+        if self.files.is_transient(error) {
+            return self.retry_later(now, task, error);
+        }
+        self.on_file_failed(&task.address().shard, error);
+        self.end_without_file(now, task);
     }
 
     /// Carries out a task, given its key's row. Votes and requests for votes are valid only in one epoch, so they are dropped if that has
