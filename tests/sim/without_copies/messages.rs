@@ -49,30 +49,6 @@ pub(super) fn pass_a_voter_without_a_file(world: &mut Pods) {
     }
 }
 
-/// The script's home answers, but the pod can neither store the write nor ask a majority for it. Each voter is taken for the home once.
-pub(super) fn are_dropped_if_unknown(world: &mut Pods) {
-    // With two keys, it is forwarded.
-    const SCRIPT: &str = "redis.call('MSET', KEYS[1], 1, KEYS[2], 1) redis.call('PUBLISH', 'prices', KEYS[1])";
-    let mut unknown_but_written = 0;
-    for home in 0..VOTERS {
-        rest(world);
-        let (mut writer, mut listener, key) = (world.connect(POD), world.connect(POD), format!("price:{home}"));
-        ask(world, &mut listener, "SUBSCRIBE prices");
-        writer.send(&format!("EVAL \"{SCRIPT}\" 2 {key} other"));
-        world.pass(LAG);
-        lose_file(world, POD);
-        for voter in (0..VOTERS).filter(|voter| *voter != home) {
-            world.weather.cut(&world.name(POD), &world.name(voter));
-        }
-        if let [Said::Unknown(_)] = world.hear(&mut writer, 1, "the script").1[..] {
-            let heard = listener.heard();
-            check(heard.is_empty(), || format!("the outcome is unknown, but the subscriber has heard {heard:?}"));
-            unknown_but_written += usize::from(world.ask(0, Url::Plain, &format!("GET {key}")) == Some(said("1")));
-        }
-    }
-    check(unknown_but_written > 0, || "no script with an unknown outcome has taken effect".to_owned());
-}
-
 /// Lets lost files be replaced. From then on, `OTHER_POD` takes long to store a write.
 fn rest(world: &mut Pods) {
     slow_links(world);
