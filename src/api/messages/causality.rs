@@ -47,11 +47,12 @@ impl KeyVersion {
         size_of::<Self>() + key.as_str().len()
     }
 
-    /// Whether local reads see this version. A failing file counts as yes, because reads will not be answered from it.
+    /// Whether local reads see this version. A file that has failed for good counts as yes, because reads will not be answered from it.
     async fn is_visible_in(&self, store: &Store) -> bool {
         let Self(shard, key, version) = self;
-        if *key == flush_key() {
-            return store.flush_version(shard) >= *version;
+        // The store forgets a flush once its rows are deleted. Then the GC floor is above it, which the lookup below finds.
+        if *key == flush_key() && store.flush_version(shard) >= *version {
+            return true;
         }
         // `Ok(None)` means that the stored version is not known without waiting for the file. Then the row is read ahead first.
         let would_block = store.would_block(shard, || vec![key.clone()]);
@@ -64,7 +65,8 @@ impl KeyVersion {
         }
         match stored {
             Ok(Some(stored)) => stored.ballot() >= *version,
-            Ok(None) | Err(_) => true,
+            Ok(None) => true,
+            Err(error) => !store.is_transient(&error),
         }
     }
 }
@@ -74,7 +76,7 @@ impl KeyVersion {
 pub(super) struct RecentCommits {
     clock: Arc<dyn Clock>,
     ring: Mutex<CommitRing>,
-    committed: Notify,
+    committed: Arc<CommitSignal>,
 }
 
 /// The last `REMEMBERED_MAX` commits of all orgs. A commit's *position* is the number of commits before it.
@@ -126,7 +128,6 @@ impl Subscriber for RecentCommits {
             return;
         }
         self.add(KeyVersion(frame.shard.clone(), frame.key.clone(), frame.upd));
-        self.committed.notify_waiters();
     }
 
     fn on_commit_without_copy(&self, frames: &[Frame]) {
@@ -135,13 +136,41 @@ impl Subscriber for RecentCommits {
 
     fn on_flush(&self, shard: &ShardId, version: Ballot) {
         self.add(KeyVersion(shard.clone(), flush_key(), version));
-        self.committed.notify_waiters();
+    }
+}
+
+/// Wakes the messages that wait for commits.
+#[derive(Debug, Default)]
+struct CommitSignal(Notify);
+
+impl Subscriber for CommitSignal {
+    fn on_commit(&self, _: &Frame) {
+        self.0.notify_waiters();
+    }
+
+    fn on_commit_together(&self, _: &[Frame]) {
+        self.0.notify_waiters();
+    }
+
+    fn on_commit_without_copy(&self, _: &[Frame]) {
+        self.0.notify_waiters();
+    }
+
+    fn on_flush(&self, _: &ShardId, _: Ballot) {
+        self.0.notify_waiters();
     }
 }
 
 impl RecentCommits {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
-        Self { clock, ring: Mutex::default(), committed: Notify::new() }
+        Self { clock, ring: Mutex::default(), committed: Arc::default() }
+    }
+
+    /// Records each commit before the store shows it, so whoever has seen it there can rely on a later message to list it.
+    /// Waiting messages are woken after the store shows it.
+    pub(super) fn follow(self: &Arc<Self>, replicator: &dyn Replicator) {
+        replicator.subscribe_first(Arc::clone(self) as _);
+        replicator.subscribe(Arc::clone(&self.committed) as _);
     }
 
     pub(super) fn add(&self, version: KeyVersion) {
@@ -174,10 +203,8 @@ impl RecentCommits {
     }
 
     /// Records a peer's commits, for a voter that forwards that peer's messages to other observers. Commits of shards that this node holds
-    /// in a sound file are skipped: it has waited for them, and so has recorded them already.
+    /// in a sound file are skipped: it has recorded them already, unless the message has used up its time to wait for them.
     pub(super) fn add_from_peer(&self, versions: &[KeyVersion], store: &Store, replicator: &dyn Replicator) {
-        // The store may show a commit before `on_commit` has been called with it. Wait until it has been.
-        replicator.wait_for_subscribers();
         let is_recorded = |shard: &ShardId| replicator.has_or_is_fetching_copy(shard) && !store.is_missing_rows(shard);
         for version in versions.iter().rev().filter(|KeyVersion(shard, ..)| !is_recorded(shard)) {
             self.add(version.clone());
@@ -189,7 +216,7 @@ impl RecentCommits {
         // Wait only for shards that this node holds. The first read of any other shard fetches it from a majority.
         for version in versions.iter().filter(|KeyVersion(shard, ..)| replicator.has_or_is_fetching_copy(shard)) {
             loop {
-                let committed = self.committed.notified();
+                let committed = self.committed.0.notified();
                 if version.is_visible_in(store).await {
                     break;
                 }
@@ -210,6 +237,30 @@ mod tests {
     fn commit(recent: &RecentCommits, org: &str, key: &str) {
         let (shard, key, upd) = (ShardId::parse(org, "n").unwrap(), Key::parse(key).unwrap(), Ballot(2));
         recent.on_commit(&Frame { shard, seq: 0, key, op: Op::Del, upd, ballot: upd });
+    }
+
+    #[tokio::test]
+    async fn a_flush_that_the_store_has_forgotten_is_visible() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, shard) = (Store::new(dir.path()).unwrap(), ShardId::parse("acme", "n").unwrap());
+        let (file, flush) = (store.get(&shard).await.unwrap(), KeyVersion(shard, flush_key(), Ballot(2)));
+        assert!(!flush.is_visible_in(&store).await);
+        file.raise_floor(Ballot(3), &[]).unwrap();
+        assert!(flush.is_visible_in(&store).await);
+    }
+
+    #[tokio::test]
+    async fn a_transient_error_does_not_end_the_wait() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, shard) = (Store::new(dir.path()).unwrap(), ShardId::parse("acme", "n").unwrap());
+        let file = store.get(&shard).await.unwrap();
+        file.put("other", "v").await.unwrap();
+        store.close_shard(&file).await.unwrap();
+        // A file of a newer format gives such an error at once.
+        let other_program = rusqlite::Connection::open(file.path()).unwrap();
+        other_program.execute_batch("REPLACE INTO outrigger_meta VALUES ('format', 999)").unwrap();
+        assert!(store.read_ahead(&shard, Vec::new()).await.is_err_and(|error| store.is_transient(&error)));
+        assert!(!KeyVersion(shard, Key::parse("price").unwrap(), Ballot(2)).is_visible_in(&store).await);
     }
 
     #[test]

@@ -77,7 +77,7 @@ const COSTS: [Episode; 39] = [
     ("an outage leaves leased keys readable", outage::leased_keys_are_answered),
 ];
 
-const COSTS_WITH_COPIES: [Episode; 14] = [
+const COSTS_WITH_COPIES: [Episode; 15] = [
     ("with copies, every write takes two round trips", writes::take_two_round_trips),
     ("with copies, every write takes two syncs", copies::writes_take_two_syncs),
     ("with copies, a voter's write of a hot key takes two round trips", copies::voters_learn_early),
@@ -90,6 +90,7 @@ const COSTS_WITH_COPIES: [Episode; 14] = [
     ("with copies, a write that has failed holds nothing up", copies::failed_writes_are_dropped),
     ("with copies, a message follows the write of a node that lost its file", messages::follow_writes_without_a_file),
     ("with copies, a message follows its write past a voter that lost its file", messages::pass_a_voter_without_a_file),
+    ("with copies, a message of a script with an unknown outcome is not sent", messages::are_dropped_if_unknown),
     ("with copies, a message follows a flush", flushes::come_before_later_messages),
     ("with copies, an old receipt prolongs no wait", outage::old_receipt_prolongs_no_wait),
 ];

@@ -392,10 +392,7 @@ impl Forwarder {
         let is_behind = |key: &Key| {
             copy.as_ref().and_then(|copy| copy.committed_in_memory(key)).is_none_or(|row| row.ballot() < version)
         };
-        let is_visible = self.read_by_quorum(keys.into_iter().filter(is_behind).collect()).await;
-        // The copy shows a commit a moment before later messages know of it.
-        service.replicator.wait_for_subscribers();
-        is_visible
+        self.read_by_quorum(keys.into_iter().filter(is_behind).collect()).await
     }
 
     /// Makes this node's copy show at least the versions that the home has read. False if it cannot.

@@ -135,3 +135,58 @@ async fn a_closed_file_is_opened_for_any_key_of_a_transaction() {
         wait_until("it is everywhere", is_there).await;
     }
 }
+
+/// Regression: if a row other than the first could not be read, the client was answered, and the subscribers never heard of the write.
+/// A later message could then overtake it.
+#[tokio::test(start_paused = true)]
+async fn subscribers_hear_of_a_transaction_whose_second_row_is_unreadable() {
+    #[derive(Default)]
+    struct Unstored(parking_lot::Mutex<Vec<Key>>);
+    impl Subscriber for Unstored {
+        fn on_commit(&self, frame: &Frame) {
+            assert_ne!(frame.key, key("l"), "the row was to be unreadable");
+        }
+
+        fn on_commit_without_copy(&self, frames: &[Frame]) {
+            self.0.lock().extend(frames.iter().map(|frame| frame.key.clone()));
+        }
+    }
+    let cluster = Cluster::start_with_latency_ms(50).await;
+    let (proposer, unstored) = (&cluster.nodes[0], Arc::new(Unstored::default()));
+    // The first transaction tells how long one takes in simulated time.
+    let began = tokio::time::Instant::now();
+    assert!(matches!(proposer.put_both(["i", "j"], "v", TEST_TIMEOUT).await, Decision::Accept(_)));
+    let until_last_votes_leave = began.elapsed().saturating_sub(Duration::from_millis(50));
+    cluster.put_everywhere("k", "v").await;
+    cluster.put_everywhere("l", "v").await;
+    proposer.open_shard().await.checkpoint().await.unwrap();
+    proposer.replicator.subscribe(unstored.clone());
+    let (decision, ()) = tokio::join!(proposer.put_both(["k", "l"], "w", TEST_TIMEOUT), async {
+        tokio::time::sleep(until_last_votes_leave).await;
+        let file = rusqlite::Connection::open(proposer.store.shard_path(&shard())).unwrap();
+        assert_eq!(file.execute("REPLACE INTO outrigger_ballot VALUES ('l', 'garbage')", []), Ok(1));
+        proposer.store.forget_cached(&shard());
+    });
+    assert!(matches!(decision, Decision::Accept(_)), "{decision:?}");
+    assert_eq!(*unstored.0.lock(), [key("k"), key("l")]);
+}
+
+/// Regression: messages learnt of a commit after the store, so their senders had to block a thread until the commit was over.
+#[tokio::test(start_paused = true)]
+async fn the_first_subscriber_hears_of_a_transaction_before_the_store_shows_it() {
+    struct Probe(Arc<Store>, parking_lot::Mutex<Vec<bool>>);
+    impl Subscriber for Probe {
+        fn on_commit(&self, frame: &Frame) {
+            let stored = self.0.committed_row_without_opening(&frame.shard, &frame.key).unwrap();
+            self.1.lock().push(stored.unwrap().row.is_some());
+        }
+    }
+    let cluster = Cluster::start().await;
+    let node = &cluster.nodes[0];
+    let [first, last] = [(); 2].map(|()| Arc::new(Probe(Arc::clone(&node.store), parking_lot::Mutex::default())));
+    node.replicator.subscribe(last.clone());
+    node.replicator.subscribe_first(first.clone());
+    let decision = node.put_both(["k", "l"], "w", TEST_TIMEOUT).await;
+    assert!(matches!(decision, Decision::Accept(_)), "{decision:?}");
+    assert_eq!((first.1.lock().clone(), last.1.lock().clone()), (vec![false; 2], vec![true; 2]));
+}
