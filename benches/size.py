@@ -18,7 +18,7 @@ the logs; sessions last a week. Needs Linux, and disk for four copies, 2.3 KB a 
     BINARY  target/release/outrigger
     KEYS    10000000, or what DIRECTORY was last run with. Raise it to load more
     PHASES  all, or some of the above, parted by commas
-    FILL    1 puts the sessions straight into the files of a new DIRECTORY, which saves the hour of loading
+    FILL    1 puts the sessions straight into the files of a new DIRECTORY, which saves the time of loading
 """
 
 import base64
