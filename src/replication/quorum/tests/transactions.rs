@@ -154,9 +154,9 @@ async fn subscribers_hear_of_a_transaction_whose_second_row_is_unreadable() {
     let cluster = Cluster::start_with_latency_ms(50).await;
     let (proposer, unstored) = (&cluster.nodes[0], Arc::new(Unstored::default()));
     // The first transaction tells how long one takes in simulated time.
-    let began = tokio::time::Instant::now();
+    let began = proposer.clock.monotonic();
     assert!(matches!(proposer.put_both(["i", "j"], "v", TEST_TIMEOUT).await, Decision::Accept(_)));
-    let until_last_votes_leave = began.elapsed().saturating_sub(Duration::from_millis(50));
+    let until_last_votes_leave = proposer.clock.monotonic().saturating_sub(began + Duration::from_millis(50));
     cluster.put_everywhere("k", "v").await;
     cluster.put_everywhere("l", "v").await;
     proposer.open_shard().await.checkpoint().await.unwrap();
