@@ -24,7 +24,7 @@ impl Peers {
         Arc::new(Self { driver })
     }
 
-    pub(super) fn driver(&self) -> &dyn DriverAccess {
+    pub(in crate::api) fn driver(&self) -> &dyn DriverAccess {
         &*self.driver
     }
 

@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 
 use crate::clock::Clock;
 use crate::replication::Replicator;
+use crate::replication::quorum::DriverAccess;
 use crate::store::{Frame, Store, Subscriber};
 use crate::types::{Ballot, Key, KeyMap, Org, ShardId};
 
@@ -168,8 +169,8 @@ impl RecentCommits {
 
     /// Records each commit before the store shows it, so whoever has seen it there can rely on a later message to list it.
     /// Waiting messages are woken after the store shows it.
-    pub(super) fn follow(self: &Arc<Self>, replicator: &dyn Replicator) {
-        replicator.subscribe_first(Arc::clone(self) as _);
+    pub(super) fn follow(self: &Arc<Self>, driver: &dyn DriverAccess, replicator: &dyn Replicator) {
+        driver.subscribe_first(Arc::clone(self) as _);
         replicator.subscribe(Arc::clone(&self.committed) as _);
     }
 

@@ -36,7 +36,7 @@ const CHECK_PAUSE: Duration = Duration::from_millis(5);
 
 /// Answers the calls of peers. It takes them and subscribes to this node's commits at once, before the future is polled.
 pub(crate) fn serve_peers(service: Arc<Service>, peers: &Peers) -> impl Future<Output = ()> + use<> {
-    service.messages.commits.follow(&*service.replicator);
+    service.messages.commits.follow(peers.driver(), &*service.replicator);
     let (accepted, calls) = mpsc::channel(PEERS_MAX);
     // A peer whose call is dropped calls again.
     peers.handlers().publications.set(move |call| drop(accepted.try_send(call)));

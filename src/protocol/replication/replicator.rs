@@ -150,12 +150,6 @@ pub trait Replicator: Send + Sync + 'static {
     /// Adds a receiver of committed frames, from the next commit on.
     fn subscribe(&self, subscriber: Arc<dyn Subscriber>);
 
-    /// Adds a receiver that gets each commit before the earlier subscribers do, and so before the store shows it. The default only
-    /// subscribes. A replicator that has peers has to override it, or a published message can overtake a write.
-    fn subscribe_first(&self, subscriber: Arc<dyn Subscriber>) {
-        self.subscribe(subscriber);
-    }
-
     /// Whether an accepted frame is on stable storage before [`Replicator::propose`] returns. If not, the store makes
     /// its own file durable before it answers.
     fn is_durable(&self) -> bool;
@@ -208,7 +202,7 @@ pub trait Replicator: Send + Sync + 'static {
 
     /// Returns once every subscriber has been given the commits that the store shows.
     #[doc(hidden)]
-    #[deprecated = "it blocks the thread for as long as a commit takes: use `subscribe_first`"]
+    #[deprecated = "an internal method of an earlier release, which blocks the thread for as long as a commit takes"]
     fn wait_for_subscribers(&self) {}
 
     /// Starts collecting the shard's tombstones that are older than `grace`, if this node is responsible for that. Does not wait.

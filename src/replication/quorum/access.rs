@@ -18,8 +18,8 @@ use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::register::{LeaseHolder, OnConflict};
 use crate::replication::{Decision, Replicator as _};
-use crate::store::Rejection;
 use crate::store::transaction::{Transaction, TransactionOutcome};
+use crate::store::{Rejection, Subscriber};
 use crate::transport::{CallError, Link};
 use crate::types::{NodeId, ShardId};
 
@@ -41,6 +41,9 @@ pub(crate) trait DriverAccess: Send + Sync {
 
     /// Whether so many of the shard's replicas are silent that fresh reads fall back.
     fn lacks_majority(&self, shard: &ShardId) -> bool;
+
+    /// Adds a subscriber that gets each commit before the others do, and so before the store shows it.
+    fn subscribe_first(&self, subscriber: Arc<dyn Subscriber>);
 
     /// The leases that this node holds.
     fn leases(&self) -> &Mutex<LeaseHolder>;
@@ -83,6 +86,10 @@ impl DriverAccess for QuorumReplicator {
 
     fn lacks_majority(&self, shard: &ShardId) -> bool {
         self.fresh.lacks_majority(shard)
+    }
+
+    fn subscribe_first(&self, subscriber: Arc<dyn Subscriber>) {
+        self.subscribers.write().insert(0, subscriber);
     }
 
     fn leases(&self) -> &Mutex<LeaseHolder> {

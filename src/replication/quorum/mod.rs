@@ -416,10 +416,6 @@ impl Replicator for QuorumReplicator {
         self.subscribers.write().push(subscriber);
     }
 
-    fn subscribe_first(&self, subscriber: Arc<dyn Subscriber>) {
-        self.subscribers.write().insert(0, subscriber);
-    }
-
     fn is_durable(&self) -> bool {
         true
     }

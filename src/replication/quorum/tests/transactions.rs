@@ -5,6 +5,7 @@
 //! undoes that. `add_two_unconnected_observers` (`changes.rs`) adds two observers that are not connected to each other, and returns their indexes.
 
 use super::*;
+use crate::replication::quorum::DriverAccess;
 
 impl Node {
     pub(super) async fn transact(&self, transaction: Transaction, timeout: Duration) -> Decision<TransactionOutcome> {
