@@ -418,6 +418,8 @@ fn no_file_knows_the_machine_it_was_written_on() {
         // What is not text is not ours.
         let Ok(text) = fs::read_to_string(&path) else { continue };
         for (number, line) in text.lines().enumerate() {
+            // Every container has this path, which leads to the files of its first process.
+            let line = line.replace("/proc/1/root", "");
             if machine.iter().any(|folder| line.contains(folder.as_str())) {
                 wrong.push(format!("{}:{}: {}", relative(&path), number + 1, line.trim()));
             }
