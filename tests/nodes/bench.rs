@@ -162,7 +162,8 @@ fn nothing_begins_without_a_node_or_with_bad_flags() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_short_run_writes_no_more_keys_than_it_has_time_for() {
     let cluster = Cluster::start(1).await;
-    let args = ["--seconds", "1", "--size", "8KiB", "--reads", "1", "--clients", "1", "--json"];
+    // All keys would take 5 GB, far more than a node stores in a second.
+    let args = ["--seconds", "1", "--size", "512KiB", "--reads", "1", "--clients", "1", "--json"];
     let output = bench(&cluster.nodes[0].socket(), &args).output().unwrap();
     let summary = ended(&output, 0);
     assert!((1..10_000).contains(&number(&summary["keys"])), "{summary}");
