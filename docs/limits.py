@@ -189,6 +189,7 @@ See also [quotas that you set](guide/limits.md) and [known shortcomings](known-l
 - Over HTTP, any request for a key that is too long is refused. Redis commands that read such a key, delete it whole or change its expiry treat it as absent.
 - A large value takes longer to write. So unless you set a timeout, a write gets one more second for each {size transact::BYTES_PER_SECOND}.
 - An element of a collection may be slightly larger than a string. That leaves room for [what a queue library adds to a job](guide/collections.md#large-jobs).
+  A published message may also be up to an eighth larger.
 
 ## Transactions
 
