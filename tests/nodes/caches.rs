@@ -305,14 +305,16 @@ async fn a_full_shard_takes_back_what_was_popped_for_nobody() {
         pod.stop().await;
         drop(worker);
         assert_eq!(pusher.ask("RENAME staged jobs").await, ["OK"]);
+        // The pop is a write of its own, after the rename. This one queues behind it.
+        assert_eq!(pusher.number("LREM jobs 1 none").await, 0);
         pod.signal(signal);
         if signal == Signal::CONT {
             until("it has left", async || onlooker.ask("INFO clients").await.concat().contains("blocked_clients:0"))
                 .await;
+            assert_eq!(pusher.number("LLEN jobs").await, 1);
         } else {
-            until("the job is back", async || pusher.number("LLEN jobs").await > 0).await;
+            until("the job is back", async || pusher.number("LLEN jobs").await == 1).await;
         }
-        assert_eq!(pusher.number("LLEN jobs").await, 1);
     }
 }
 
