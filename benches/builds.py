@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares builds of the program: rows of queues.py on a cluster of each, in turns.
+"""Compares builds of the program: rows of queues.py on each in turns, with a new cluster for every run.
 
     ROWS=set,get,hot TARGETS=three SECONDS_EACH=1 ROUNDS=5 benches/builds.py BEFORE target/release/outrigger
 
@@ -7,7 +7,6 @@ Prints each build's median rate, and the median of its ratios to the first build
 """
 
 import sys
-from contextlib import ExitStack
 from operator import truediv
 from pathlib import Path
 from statistics import median
@@ -15,11 +14,12 @@ from statistics import median
 import queues
 
 
-def rate(row: str, target: str, nodes: dict[str, int]) -> float:
-    result, wrong = queues.measure(row, target, f"{row}-{target}:", nodes)
+def rate(row: str, target: str, program: Path) -> float:
+    # Two clusters of one build differ too, and one that stayed would write its files during the next run.
+    with queues.outrigger(program) as nodes:
+        result, wrong = queues.measure(row, target, f"{row}-{target}:", nodes)
     if wrong or result.errors:
         sys.exit(f"FAILED: {row}, {target}: {wrong}; errors: {result.errors}")
-    queues.rest(nodes)
     return result.done / result.seconds
 
 
@@ -33,12 +33,9 @@ def main() -> None:
     rates: dict[tuple[str, str], list[list[float]]] = {row: [[] for _ in programs] for row in rows}
     for turn in range(queues.ROUNDS):
         print(f"round {turn + 1} of {queues.ROUNDS}", file=sys.stderr)
-        # Two clusters of one build differ too, so each round has new ones, and the other order.
-        with ExitStack() as servers:
-            clusters = list(enumerate(servers.enter_context(queues.outrigger(program)) for program in programs))
-            for row in rows:
-                for build, nodes in clusters[:: -1 if turn % 2 else 1]:
-                    rates[row][build].append(rate(*row, nodes))
+        for row in rows:
+            for build, program in list(enumerate(programs))[:: -1 if turn % 2 else 1]:
+                rates[row][build].append(rate(*row, program))
     for (name, target), builds in rates.items():
         cells = (f"{median(own):10.0f} {median(map(truediv, own, builds[0])):.2f}" for own in builds)
         print(f"{name:12}{target:6}", *cells)

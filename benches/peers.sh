@@ -95,6 +95,7 @@ run() { # round row command...: notes what came of it
 }
 rest() { # until our nodes have done what a load left them to do: nobody else's figures pay for that
   local before now
+  sleep 5 # only then does a node write its last commits into the shard's file
   before=$(cpu)
   for _ in $(seq 50); do
     sleep 0.2

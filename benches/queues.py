@@ -46,6 +46,8 @@ KEYS = 10_000
 LIST_LENGTH = 2_000
 JOB = "x" * 200
 PATIENCE_SECONDS = 30
+# A node lets commits gather for this long, and only then writes them into the shard's file (src/store/shard/queue.rs).
+APPLY_DELAY_SECONDS = 5
 SIGNALS = {"kill": signal.SIGKILL, "pause": signal.SIGSTOP}
 
 # The window outlasts any run, so that the counters can be checked.
@@ -254,6 +256,7 @@ def rest(nodes: dict[str, int]) -> None:
         time.sleep(0.2)
         return cpu_seconds() - before < 0.03
 
+    time.sleep(APPLY_DELAY_SECONDS)
     soon(is_quiet, 10)
 
 
