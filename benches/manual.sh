@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The figures of README.md and docs/guide/performance.md, from one run of one build. Takes about 50 minutes on a quiet machine.
+# The figures of README.md and docs/guide/performance.md, from one run of one build. Takes over an hour on a quiet machine.
 #
 #   cargo build --release && benches/manual.sh
 #
