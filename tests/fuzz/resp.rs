@@ -119,9 +119,9 @@ fn how_the_bytes_arrive_makes_no_difference() {
     let node = Node::with_timeout(std::time::Duration::from_secs(30));
     let mut cases = 0_u32;
     Target { name: "resp", mutations: 100, seeds: Vec::new(), words: WORDS }.run(|input, _| {
-        let told = ["INFO", "CLIENT", "HELLO", "AUTH", "SCAN", "SLOWLOG"];
+        let told = ["INFO", "CLIENT", "HELLO", "AUTH", "RESET", "SCAN", "SLOWLOG"];
         let upper = String::from_utf8_lossy(input).to_ascii_uppercase();
-        // What counts connections, or names a shard or its file, differs from one to the next.
+        // What counts connections, or names a shard or its file, differs from one to the next. After `RESET`, all share the default shard.
         if told.iter().any(|word| upper.contains(word)) || input.len() > 2_048 || input.first() != Some(&b'*') {
             return 0;
         }
