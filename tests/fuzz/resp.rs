@@ -119,14 +119,16 @@ fn how_the_bytes_arrive_makes_no_difference() {
     let node = Node::with_timeout(std::time::Duration::from_secs(30));
     let mut cases = 0_u32;
     Target { name: "resp", mutations: 100, seeds: Vec::new(), words: WORDS }.run(|input, _| {
-        let told = ["INFO", "CLIENT", "HELLO", "AUTH", "RESET", "SCAN", "SLOWLOG"];
+        let told = ["INFO", "CLIENT", "HELLO", "AUTH", "SCAN", "SLOWLOG"];
         let upper = String::from_utf8_lossy(input).to_ascii_uppercase();
-        // What counts connections, or names a shard or its file, differs from one to the next. After `RESET`, all share the default shard.
+        // What counts connections, or names a shard or its file, differs from one to the next.
         if told.iter().any(|word| upper.contains(word)) || input.len() > 2_048 || input.first() != Some(&b'*') {
             return 0;
         }
         cases += 1;
         let [whole, bytes] = [true, false].map(|whole| {
+            // `RESET` leads back to the default shard, which all runs share.
+            assert_eq!(node.send(&[b"*1\r\n$8\r\nFLUSHALL\r\n"]), b"+OK\r\n");
             let shard = format!("o{cases}{}/n", if whole { "w" } else { "b" });
             let auth = format!("*3\r\n$4\r\nAUTH\r\n${}\r\n{shard}\r\n$1\r\nx\r\n", shard.len());
             let bytes = input.chunks(if whole { input.len() } else { 1 });
