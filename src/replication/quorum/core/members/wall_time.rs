@@ -95,6 +95,15 @@ impl Members {
         cluster_clock.at(reading.monotonic)
     }
 
+    /// Called for every batch of a peer. A reading that agrees with an uncorrected clock cannot complete a majority against it.
+    pub(super) fn correct_wall_time_by_peer(&mut self, now: Now, from: usize, rounds: &mut Rounds) {
+        let skew = self.peers.get(&from).and_then(|peer| peer.clock.recent_system_skew(now.monotonic));
+        let disagrees = skew.is_some_and(|skew| Duration::from_nanos(skew.unsigned_abs()) > self.config.max_skew);
+        if disagrees || self.clock_correction() != 0 {
+            self.correct_wall_time(now, rounds);
+        }
+    }
+
     /// Sets or drops the correction, by what the other voters' clocks show. Their uncorrected system clocks count. Otherwise nodes that
     /// were wrong together would stay wrong together.
     pub(super) fn correct_wall_time(&mut self, now: Now, rounds: &mut Rounds) {
