@@ -9,33 +9,31 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::future::{Either, select};
-use futures_util::task::AtomicWaker;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// Ready once its token is cancelled.
 pub(in crate::api) struct Cancellation {
     wait: Pin<Box<WaitForCancellationFutureOwned>>,
-    relay: Arc<Relay>,
+    /// The waker of the token's last poll, if that was pending.
+    relay: Option<Arc<Relay>>,
 }
 
 /// Passes a wake-up on to the task, and remembers it.
 struct Relay {
-    /// The token has to be polled: it never was, or it has woken the task since.
-    is_due: AtomicBool,
-    task: AtomicWaker,
+    has_woken: AtomicBool,
+    task: Waker,
 }
 
 impl Wake for Relay {
     fn wake(self: Arc<Self>) {
-        self.is_due.store(true, Ordering::SeqCst);
-        self.task.wake();
+        self.has_woken.store(true, Ordering::SeqCst);
+        self.task.wake_by_ref();
     }
 }
 
 impl Cancellation {
     pub(in crate::api) fn new(token: CancellationToken) -> Self {
-        let relay = Arc::new(Relay { is_due: AtomicBool::new(true), task: AtomicWaker::new() });
-        Self { wait: Box::pin(token.cancelled_owned()), relay }
+        Self { wait: Box::pin(token.cancelled_owned()), relay: None }
     }
 
     /// The output of `work`, or `None` if the token is cancelled first.
@@ -50,17 +48,15 @@ impl Cancellation {
 impl Future for Cancellation {
     type Output = ();
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        let Self { wait, relay } = self.get_mut();
-        relay.task.register(context.waker());
-        if !relay.is_due.load(Ordering::SeqCst) {
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let will_wake =
+            |relay: &Relay| !relay.has_woken.load(Ordering::SeqCst) && relay.task.will_wake(context.waker());
+        if self.relay.as_deref().is_some_and(will_wake) {
             return Poll::Pending;
         }
-        relay.is_due.store(false, Ordering::SeqCst);
-        // Poll with the relay as the waker, so that a cancellation sets `is_due`. Once cancelled it stays set, so later polls are ready
-        // too.
-        let polled = wait.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(relay))));
-        relay.is_due.fetch_or(polled.is_ready(), Ordering::SeqCst);
+        let relay = Arc::new(Relay { has_woken: AtomicBool::new(false), task: context.waker().clone() });
+        let polled = self.wait.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&relay))));
+        self.relay = polled.is_pending().then_some(relay);
         polled
     }
 }
