@@ -12,7 +12,7 @@ use crate::types::{NodeId, ShardId, StorageId};
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A node with a fixed status, whose readiness the test sets.
-struct Observed(Mutex<Result<(), String>>);
+pub(crate) struct Observed(pub(crate) Mutex<Result<(), String>>);
 
 impl StatusSource for Observed {
     fn cluster(&self) -> ClusterStatus {

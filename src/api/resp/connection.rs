@@ -5,7 +5,7 @@
 //!
 //! [`Connection::dispatch`] starts commands and never waits. The rest of the connection's work is in other files:
 //!
-//! - `serve.rs` waits for input, output and timers.
+//! - `serve.rs` waits for input, output and timers, and `transfer.rs` moves the bytes.
 //! - `next_request.rs` parses the input.
 //! - `way.rs` decides when and how a request starts, and `dispatch.rs` starts it.
 //! - `running.rs` starts asynchronous commands, and collects their replies.
@@ -129,6 +129,8 @@ pub(super) struct Connection {
     pub(super) sequence: Sequence,
 
     // ---- CPU time and memory ----
+    /// When the current turn of the connection's loop began.
+    turn_began: Duration,
     /// Counts the work done since the connection last yielded to other tasks.
     pub(super) time_slice: TimeSlice,
     /// The memory that is reserved for `input` and the commands in flight.
@@ -195,6 +197,7 @@ impl Connection {
             shared,
             session: client.session(),
             client,
+            turn_began: now,
             last_command_at: now,
             value_bytes_max,
             parser,
@@ -237,16 +240,21 @@ impl Connection {
         &self.caller.metrics().resp
     }
 
+    /// Reads the clock, once for all the statistics of a turn of the connection's loop.
+    pub(super) fn begin_turn(&mut self) {
+        self.turn_began = self.caller.monotonic();
+        self.shared.sample_rates(self.turn_began);
+    }
+
     pub(super) fn count_commands(&self, count: u64) {
         self.metrics().requests.increment(count);
-        self.shared.sample_rates(self.caller.monotonic());
         self.shared.commands.fetch_add(count, Ordering::Relaxed);
     }
 
     /// Updates this connection's entry in the table of clients. If a command `has_begun`, the connection's idle time starts over.
     pub(super) fn update_client_entry(&mut self, has_begun: bool) {
         if has_begun {
-            self.last_command_at = self.caller.monotonic();
+            self.last_command_at = self.turn_began;
         }
         let count = |kind| self.subscriptions.as_ref().map_or(0, |subscriptions| subscriptions.count(kind));
         let (held_replies, held_bytes) = self.replies.held();
@@ -271,6 +279,13 @@ impl Connection {
         let is_input_done =
             self.session.is_closing || self.has_protocol_error || (self.input_ended && self.needs_input);
         is_input_done && self.waiting_request.is_none() && self.running.is_empty() && self.replies.output.is_empty()
+    }
+
+    /// True if a few replies are all that is left to do. Sending them lets no other work go on, so no further turn has to follow it.
+    pub(super) fn has_only_replies_left(&self) -> bool {
+        let has_commands = !self.needs_input || self.waiting_request.is_some() || !self.running.is_empty();
+        let may_have_messages = self.subscriptions.is_some() || self.monitoring.is_some();
+        !has_commands && !may_have_messages && !self.must_pause_replies()
     }
 
     /// True if no further command may start for now.
@@ -328,14 +343,13 @@ impl Connection {
 
     /// Starts commands until one has to wait, the input is used up, or the connection is full.
     pub(super) fn start_buffered_commands(&mut self) {
-        while !self.must_pause_commands() {
-            let (request, bytes) = match self.waiting_request.take() {
-                Some(held_back) => held_back,
-                None => match self.next_request() {
-                    Some(next) => next,
-                    None => return,
-                },
+        loop {
+            let next = match self.waiting_request {
+                Some(_) if self.must_pause_commands() => None,
+                Some(_) => self.waiting_request.take(),
+                None => self.next_request(),
             };
+            let Some((request, bytes)) = next else { return };
             if let StartResult::Deferred(request) = self.begin(request, bytes) {
                 self.waiting_request = Some((request, bytes));
                 return;

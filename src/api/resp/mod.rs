@@ -70,6 +70,7 @@ mod statistics;
 mod timed;
 mod tracking;
 mod transaction;
+mod transfer;
 mod views;
 mod wait;
 mod watched;

@@ -115,7 +115,8 @@ impl Parser {
     pub(super) fn next(&mut self, buf: &[u8]) -> Result<Step, ProtocolError> {
         let mut args_left = match self.args_left {
             Some(args_left) => args_left,
-            None if buf.first().is_some_and(|first| *first != b'*') => return self.inline(buf),
+            None if buf.is_empty() => return Ok(Step::Incomplete),
+            None if !buf.starts_with(b"*") => return self.inline(buf),
             None => match self.head(buf)? {
                 Some(count) => count,
                 None => return Ok(Step::Incomplete),

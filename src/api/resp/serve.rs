@@ -5,17 +5,15 @@
 //! work that the connection does before it yields to other tasks. *Messages* are those of pub/sub, and *invalidations* tell a client to
 //! drop keys from its own cache.
 
-use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
+use bytes::BytesMut;
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, poll_immediate};
 use futures_util::stream::StreamExt;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Sleep;
 
@@ -24,17 +22,14 @@ use super::args::Refusal;
 use super::connection::{Connection, Ended};
 use super::monitor_feeds::Monitoring;
 use super::pubsub::Subscriptions;
+use super::transfer::transfer;
 use crate::api::access::caller::{Caller, UNAUTHENTICATED_TIMEOUT};
 use crate::api::admission::backlog::Backlog;
-use crate::api::admission::budget::copy_steps;
 use crate::api::error::ApiError;
-use crate::api::listening::buffered_stream::is_closed_by_client;
 use crate::api::listening::cancel::Cancellation;
 
 /// How long a client may take to send the rest of a command.
 const HALF_SENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The most bytes that are handed to the stream before other tasks may run. The stream copies what the client does not read at once.
-const WRITE_BYTES_MAX: usize = 1024 * 1024;
 
 /// A timer that may be off.
 type OptionalTimer = Pin<Box<Option<Sleep>>>;
@@ -60,39 +55,52 @@ pub(in crate::api) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
         .unwrap_or(Ended::Killed)
 }
 
-/// Repeats three steps until the connection is finished: do all the work that needs no waiting, set the timers, wait for one event.
+/// Takes *turns* until the connection is finished. Each does all the work that needs no waiting, sets the timers, and waits for one event.
 async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     mut connection: Connection,
     backlog: &Arc<Backlog>,
     mut unauthenticated: Option<OwnedSemaphorePermit>,
 ) -> Ended {
-    let (mut reader, mut writer) = tokio::io::split(stream);
     let mut partial_command_timer: OptionalTimer = Box::pin(None);
     let mut login_timer: OptionalTimer = Box::pin(None);
     // Set while the backlog is at its limit. Resolves once the client has read enough, or fails if the client is stuck.
     let mut backlog_drained: Option<BoxFuture<'static, Result<(), ApiError>>> = None;
+    let mut last_transfer = None;
     loop {
+        connection.begin_turn();
+        if last_transfer.take().is_some_and(|moved| connection.on_transfer(moved).is_err()) {
+            return connection.finish_writes().await;
+        }
         let commands_before = connection.session.command_count;
         let mut has_more_work = dispatch_and_deliver(&mut connection).await;
         let begun = connection.session.command_count - commands_before;
         if begun > 0 {
             connection.count_commands(begun);
         }
-        connection.update_reply_accounting();
         connection.update_client_entry(begun > 0);
-        if connection.is_finished() {
-            break;
-        }
-        if backlog_drained.is_none() && backlog.reached_limit().is_some() && !backlog.is_abandoned() {
-            backlog_drained = Some(Arc::clone(backlog).wait_below_limit().boxed());
-        }
         // The timer of an unauthenticated client keeps running, whatever the client sends.
         if !connection.caller.is_unauthenticated() {
             login_timer.set(None);
             drop(unauthenticated.take());
         } else if login_timer.is_none() {
             login_timer.set(Some(tokio::time::sleep(UNAUTHENTICATED_TIMEOUT)));
+        }
+        // A client may act on a reply at once, so other connections have to see all of the above first.
+        if connection.has_only_replies_left() {
+            let send = transfer(stream, &mut connection.replies.output, None, backlog, connection.is_client_gone);
+            if poll_immediate(send).await.is_some_and(|moved| connection.on_transfer(moved).is_err()) {
+                return connection.finish_writes().await;
+            }
+            let has_begun = false;
+            connection.update_client_entry(has_begun);
+        }
+        connection.update_reply_accounting();
+        if connection.is_finished() {
+            break;
+        }
+        if backlog_drained.is_none() && backlog.reached_limit().is_some() && !backlog.is_abandoned() {
+            backlog_drained = Some(Arc::clone(backlog).wait_below_limit().boxed());
         }
         // Each command that has only partly arrived gets its own timeout.
         if !connection.has_partial_command() {
@@ -108,33 +116,13 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
                 connection.finish(finished);
                 connection.finish_all_ready();
             }
-            written = send_replies(&mut writer, &mut connection.replies.output, backlog, connection.is_client_gone),
-                if !connection.replies.output.is_empty() || backlog.queued() > 0 => {
-                match written {
-                    Ok(bytes) => {
-                        connection.time_slice.spend(copy_steps(bytes));
-                        connection.shared.sample_rates(connection.caller.monotonic());
-                        connection.shared.statistics.output_bytes.add(bytes);
-                        connection.shrink_output();
-                    }
-                    Err(why) if is_closed_by_client(&why) && !connection.is_client_gone => connection.is_client_gone = true,
-                    Err(_) => return connection.finish_writes().await,
-                }
-            }
-            read = async { reader.read_buf(connection.input.compact()).await }, if may_read => match read {
-                Ok(0) => connection.input_ended = true,
-                Ok(bytes) => {
-                    // The input may now hold a complete command.
-                    connection.needs_input = false;
-                    connection.shared.sample_rates(connection.caller.monotonic());
-                    connection.shared.statistics.input_bytes.add(bytes);
-                }
-                // The stream sends before it reads, so input may remain after its first error.
-                Err(why) if is_closed_by_client(&why) => {
-                    connection.input_ended = std::mem::replace(&mut connection.is_client_gone, true);
-                }
-                Err(_) => return connection.finish_writes().await,
-            },
+            moved = transfer(
+                stream,
+                &mut connection.replies.output,
+                may_read.then_some(&mut connection.input),
+                backlog,
+                connection.is_client_gone,
+            ) => last_transfer = Some(moved),
             drained = or_never(backlog_drained.as_mut()) => {
                 backlog_drained = None;
                 if let Err(why) = drained {
@@ -142,7 +130,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
                 }
             }
             () = or_never(connection.script_search.running.as_mut()) => connection.script_search.running = None,
-            // Invalidations or messages have arrived. The next iteration delivers them.
+            // Invalidations or messages have arrived. The next turn delivers them.
             () = connection.client.invalidations.wait_pending(), if takes_invalidations => {}
             () = or_never(connection.subscriptions.as_deref_mut().map(Subscriptions::notified)) => {}
             () = or_never(connection.monitoring.as_ref().map(Monitoring::changed)) => {}
@@ -161,7 +149,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
             () = std::future::ready(()), if has_more_work => {}
         }
     }
-    let _ = writer.flush().await;
+    let _ = stream.flush().await;
     connection.ended()
 }
 
@@ -188,38 +176,6 @@ async fn dispatch_and_deliver(connection: &mut Connection) -> bool {
     has_more_work
 }
 
-/// Hands replies to the stream, and returns how many bytes. If there are no replies, waits until the client has read some of those that
-/// are buffered in the stream.
-async fn send_replies(
-    writer: &mut (impl AsyncWrite + Unpin),
-    output: &mut BytesMut,
-    backlog: &Backlog,
-    is_client_gone: bool,
-) -> std::io::Result<usize> {
-    if output.is_empty() {
-        return wait_for_drain(writer, backlog).await.map(|()| 0);
-    }
-    if is_client_gone {
-        output.clear();
-        return Ok(0);
-    }
-    // `write_buf` is avoided because it calls `writev`, which takes a longer path through the kernel.
-    let count = writer.write(output.get(..WRITE_BYTES_MAX).unwrap_or(output)).await?;
-    output.advance(count);
-    if count == 0 { Err(std::io::ErrorKind::WriteZero.into()) } else { Ok(count) }
-}
-
-/// Waits until the stream has sent some of its buffered replies on to the client.
-async fn wait_for_drain(writer: &mut (impl AsyncWrite + Unpin), backlog: &Backlog) -> std::io::Result<()> {
-    let sent_before = backlog.sent_bytes();
-    poll_fn(|context| {
-        // This stream's flush sends what it can, and is ready even if bytes remain. The socket then wakes the task once it takes more.
-        ready!(Pin::new(&mut *writer).poll_flush(context))?;
-        if backlog.sent_bytes() == sent_before { Poll::Pending } else { Poll::Ready(Ok(())) }
-    })
-    .await
-}
-
 /// Waits for the event, or for ever if there is none.
 async fn or_never<F: Future>(event: Option<F>) -> F::Output {
     match event {
@@ -230,15 +186,94 @@ async fn or_never<F: Future>(event: Option<F>) -> F::Output {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::api::admission::backlog::WaitingReplies;
+    use std::path::Path;
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
-    /// Regression test: a reply of 64 MiB was copied without yielding.
-    #[tokio::test]
-    async fn a_long_reply_is_handed_on_in_parts() {
-        let (backlog, mut output) = (WaitingReplies::standalone(1, 1).backlog(), BytesMut::zeroed(WRITE_BYTES_MAX + 7));
-        for part in [WRITE_BYTES_MAX, 7] {
-            assert_eq!(send_replies(&mut Vec::new(), &mut output, &backlog, false).await.unwrap(), part);
+    use tokio::io::{AsyncReadExt, DuplexStream};
+
+    use super::*;
+    use crate::admin::tests::Observed;
+    use crate::api::access::authorizer::Authorizer;
+    use crate::api::admission::backlog::WaitingReplies;
+    use crate::api::listening::presence::ClientProbe;
+    use crate::api::resp::connection::OUTPUT_BYTES_MAX;
+    use crate::api::{INPUT_BYTES_MAX, Service, ServiceConfig};
+    use crate::clock::{Clock, Now};
+    use crate::memory::MemoryBounds;
+    use crate::store::{Store, StoreConfig};
+
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    /// A clock that stands still, and counts how often it is read.
+    #[derive(Debug, Default)]
+    struct CountingClock(AtomicUsize);
+
+    impl Clock for CountingClock {
+        fn now(&self) -> Now {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            Now { wall: 0, monotonic: Duration::ZERO }
         }
+    }
+
+    /// A client of a node without peers. The stream between them holds as many bytes as make a connection pause.
+    fn connect(directory: &Path, clock: Arc<dyn Clock>, backlog: Arc<Backlog>) -> DuplexStream {
+        let store = Store::without_evictor(StoreConfig::at(directory), clock, MemoryBounds::UNLIMITED).unwrap();
+        let config = ServiceConfig {
+            key_bytes_max: 1024,
+            value_bytes_max: OUTPUT_BYTES_MAX,
+            input_bytes_max: INPUT_BYTES_MAX,
+            timeout_default: TIMEOUT,
+            timeout_max: TIMEOUT,
+            max_skew: TIMEOUT,
+        };
+        let service = Service::new(config, store, Arc::new(Observed(Ok(()).into())), None);
+        let shared = Shared::new(directory, 1, &service);
+        let caller = Caller::new(service, Authorizer::open(), None, ClientProbe::InMemory);
+        let (client, mut stream) = tokio::io::duplex(OUTPUT_BYTES_MAX);
+        tokio::spawn(async move { serve(&mut stream, BytesMut::new(), caller, shared, backlog, None).await });
+        client
+    }
+
+    async fn expect(client: &mut DuplexStream, reply: &str) {
+        let mut read = vec![0; reply.len()];
+        tokio::time::timeout(TIMEOUT, client.read_exact(&mut read)).await.expect("no reply has come").unwrap();
+        assert!(read == reply.as_bytes());
+    }
+
+    /// The paused clock advances only once every task waits.
+    async fn until_idle() {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+
+    /// Regression test: it took two turns, and read the clock four times.
+    #[tokio::test(start_paused = true)]
+    async fn a_command_that_is_answered_at_once_takes_one_turn() {
+        let (directory, clock) = (tempfile::tempdir().unwrap(), Arc::new(CountingClock::default()));
+        let backlog = WaitingReplies::standalone(usize::MAX, usize::MAX).backlog();
+        let mut client = connect(directory.path(), clock.clone(), backlog);
+        until_idle().await;
+        let before = clock.0.load(Ordering::Relaxed);
+        for _ in 0..100 {
+            client.write_all(b"PING\r\n").await.unwrap();
+            expect(&mut client, "+PONG\r\n").await;
+        }
+        assert_eq!(clock.0.load(Ordering::Relaxed) - before, 100);
+    }
+
+    /// Regression test: the replies that it had just sent still counted as unread. So it paused, with no event left to wait for.
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_goes_on_after_its_replies_while_others_have_used_up_the_limit() {
+        let (directory, limit) = (tempfile::tempdir().unwrap(), 8 * OUTPUT_BYTES_MAX);
+        let replies = WaitingReplies::standalone(limit, limit);
+        let mut client = connect(directory.path(), Arc::new(CountingClock::default()), replies.backlog());
+        // One such reply fills the stream, and the next makes the connection pause.
+        let length = OUTPUT_BYTES_MAX - "$1234567\r\n\r\n".len();
+        let text = format!("${length}\r\n{}\r\n", "x".repeat(length));
+        let echo = format!("*2\r\n$4\r\nECHO\r\n{text}");
+        client.write_all(format!("{echo}{echo}PING\r\n").as_bytes()).await.unwrap();
+        until_idle().await;
+        let other = replies.backlog();
+        other.hold(limit);
+        expect(&mut client, &format!("{text}{text}+PONG\r\n")).await;
     }
 }
