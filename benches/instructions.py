@@ -19,7 +19,7 @@ from pathlib import Path
 import queues
 
 PROFILES = queues.BENCHES.parent / "target/instructions"
-# The nodes' periodic work happens a whole number of times in so many seconds, so that it can be subtracted.
+# Most of the nodes' periodic work happens a whole number of times in so many seconds, so that it can be subtracted.
 SECONDS = 10
 # Each has a client of its own.
 KEYS = [f"key:{n:04}" for n in range(16)]
@@ -47,6 +47,8 @@ def take_count(nodes: dict[str, int], profiles: Path) -> int:
     control(nodes, "--dump")
     profiles.mkdir()
     dumps = [dump.rename(profiles / dump.name) for dump in list(profiles.parent.glob("node.*.*"))]
+    if len(dumps) != len(nodes):
+        sys.exit(f"FAILED: only {len(dumps)} nodes have written a profile. Their logs are in {profiles.parent}")
     lines = (line for dump in dumps for line in dump.read_text().splitlines())
     return sum(int(line.split()[1]) for line in lines if line.startswith("totals:"))
 
@@ -81,7 +83,7 @@ def measure(program: Path, profiles: Path) -> list[float]:
 
 def main() -> None:
     programs = [Path(argument).resolve() for argument in sys.argv[1:]]
-    if not programs or not all(shutil.which(program) for program in [*programs, "valgrind"]):
+    if not programs or not all(program.is_file() for program in programs) or not shutil.which("valgrind"):
         sys.exit(__doc__)
     shutil.rmtree(PROFILES, ignore_errors=True)
     print(*(f"{name:>10}" for name in USERS))
