@@ -1,7 +1,7 @@
 //! A cheap way to wait for a rare cancellation in a task that is woken very often.
 //!
-//! A `CancellationToken` takes two locks whenever it is polled, and all connections share one. So it is polled only after it has
-//! woken its task.
+//! A `CancellationToken` takes two locks whenever it is polled, and all connections share one. So it is polled again only after
+//! it has woken its task, or for another task.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -120,6 +120,8 @@ pub(super) struct Connection {
     pub(super) is_client_gone: bool,
     /// Counts the bytes of replies that the client has not read yet, against a limit.
     pub(super) backlog: Arc<Backlog>,
+    /// What `check_backlog` has last found. Other connections affect that limit, so two readings of it may differ.
+    pub(super) is_backlog_full: bool,
 
     // ---- Commands in flight, and their order ----
     pub(super) running: FuturesUnordered<BoxFuture<'static, FinishedCommand>>,
@@ -205,6 +207,7 @@ impl Connection {
             time_slice: TimeSlice::default(),
             replies: Replies::default(),
             backlog,
+            is_backlog_full: false,
             running: FuturesUnordered::new(),
             input_memory,
             reply_memory: None,
@@ -296,9 +299,13 @@ impl Connection {
 
     /// True if no more replies should be produced for now: too many wait for the client, or the time slice is used up.
     pub(super) fn must_pause_replies(&self) -> bool {
-        self.replies.bytes() >= OUTPUT_BYTES_MAX
-            || self.time_slice.is_overdrawn()
-            || self.backlog.reached_limit().is_some()
+        self.replies.bytes() >= OUTPUT_BYTES_MAX || self.time_slice.is_overdrawn() || self.is_backlog_full
+    }
+
+    /// Notes and returns whether the backlog is at its limit.
+    pub(super) fn check_backlog(&mut self) -> bool {
+        self.is_backlog_full = self.backlog.reached_limit().is_some();
+        self.is_backlog_full
     }
 
     /// Counts the buffered replies in the backlog, and releases the memory that was reserved for replies which the client has read.
@@ -306,6 +313,7 @@ impl Connection {
         let is_all_sent = || self.replies.bytes() + self.backlog.queued() == 0;
         self.reply_memory.take_if(|_| is_all_sent());
         self.backlog.hold(self.replies.bytes());
+        self.check_backlog();
         // The replies of the sequence keep their own reservations only while the output is paused.
         if !self.unread_reservations.is_empty() && !self.must_pause_replies() {
             self.unread_reservations.clear();

@@ -94,8 +94,7 @@ impl Connection {
 
     /// Whether there is space for invalidations. They get twice the limit of replies, so that replies do not crowd them out.
     pub(super) fn has_space_for_invalidations(&self) -> bool {
-        let has_too_many_unread_replies = self.backlog.reached_limit().is_some();
-        self.replies.bytes() < 2 * OUTPUT_BYTES_MAX && !has_too_many_unread_replies && !self.session.is_closing
+        self.replies.bytes() < 2 * OUTPUT_BYTES_MAX && !self.is_backlog_full && !self.session.is_closing
     }
 
     /// Writes one chunk of the subscriptions' messages.

@@ -72,6 +72,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
         if last_transfer.take().is_some_and(|moved| connection.on_transfer(moved).is_err()) {
             return connection.finish_writes().await;
         }
+        let was_backlog_full = connection.check_backlog();
         let commands_before = connection.session.command_count;
         let mut has_more_work = dispatch_and_deliver(&mut connection).await;
         let begun = connection.session.command_count - commands_before;
@@ -87,7 +88,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
             login_timer.set(Some(tokio::time::sleep(UNAUTHENTICATED_TIMEOUT)));
         }
         // A client may act on a reply at once, so other connections have to see all of the above first.
-        if connection.has_only_replies_left() {
+        if !has_more_work && connection.has_only_replies_left() {
             let send = transfer(stream, &mut connection.replies.output, None, backlog, connection.is_client_gone);
             if poll_immediate(send).await.is_some_and(|moved| connection.on_transfer(moved).is_err()) {
                 return connection.finish_writes().await;
@@ -99,7 +100,8 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
         if connection.is_finished() {
             break;
         }
-        if backlog_drained.is_none() && backlog.reached_limit().is_some() && !backlog.is_abandoned() {
+        // A limit that has paused this turn's work may have ended since. The wait then ends at once, and the work goes on.
+        if backlog_drained.is_none() && (was_backlog_full || connection.is_backlog_full) && !backlog.is_abandoned() {
             backlog_drained = Some(Arc::clone(backlog).wait_below_limit().boxed());
         }
         // Each command that has only partly arrived gets its own timeout.
@@ -260,7 +262,7 @@ mod tests {
         assert_eq!(clock.0.load(Ordering::Relaxed) - before, 100);
     }
 
-    /// Regression test: the replies that it had just sent still counted as unread. So it paused, with no event left to wait for.
+    /// Regression test: it paused at a limit that had ended when it chose what to wait for, so nothing ended the pause.
     #[tokio::test(start_paused = true)]
     async fn a_connection_goes_on_after_its_replies_while_others_have_used_up_the_limit() {
         let (directory, limit) = (tempfile::tempdir().unwrap(), 8 * OUTPUT_BYTES_MAX);

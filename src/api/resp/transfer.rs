@@ -32,8 +32,6 @@ impl Connection {
             Transfer::Sent(Ok(bytes)) => {
                 self.time_slice.spend(copy_steps(bytes));
                 self.shared.statistics.output_bytes.add(bytes);
-                // Bytes that still counted as unread would pause the next commands, and no event would end that pause.
-                self.backlog.hold(self.replies.bytes());
                 self.shrink_output();
             }
             Transfer::Received(Ok(0)) => self.input_ended = true,
