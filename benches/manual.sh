@@ -25,7 +25,7 @@ run benches/reads.py
 run ROWS=hot,xadd,pipelines TARGETS=redis,three SECONDS_EACH=1 benches/queues.py
 run benches/messages.py "$BINARY"
 run benches/caches.py
-run OUTRIGGER__NODE__MEMORY_MAX=1GiB benches/sessions.py "$BINARY"
+run benches/sessions.py "$BINARY"
 run benches/large_writes.py
 run RESTORE=1 benches/snapshot.py
 run benches/restart.py
