@@ -31,7 +31,7 @@ def read(clients: list[queues.Connection], seconds: float) -> int:
     reads, end = 0, time.monotonic() + seconds
     while time.monotonic() < end:
         for client, key in zip(clients, KEYS, strict=True):
-            client.client.sendall(f"*2\r\n$3\r\nGET\r\n${len(key)}\r\n{key}\r\n".encode())
+            client.send(["GET", key])
         if any(client.read() != queues.JOB for client in clients):
             sys.exit("FAILED: a GET has not returned its value")
         reads += len(clients)

@@ -160,13 +160,17 @@ class Connection(ExitStack):
             return self.replies.read(int(text) + 2)[:-2].decode()
         return [self.read() for _ in range(int(text))] if kind == "*" else text
 
+    def send(self, *commands: str | list[str]) -> None:
+        batch = (each.split() if isinstance(each, str) else each for each in commands)
+        texts = (f"*{len(words)}\r\n" + "".join(f"${len(w)}\r\n{w}\r\n" for w in words) for words in batch)
+        self.client.sendall("".join(texts).encode())
+
     def ask(self, *commands: str | list[str]) -> list[Any]:
         """The replies to commands, which are sent a thousand at a time."""
         answers = []
         for start in range(0, len(commands), 1000):
-            batch = [each.split() if isinstance(each, str) else each for each in commands[start : start + 1000]]
-            texts = (f"*{len(words)}\r\n" + "".join(f"${len(w)}\r\n{w}\r\n" for w in words) for words in batch)
-            self.client.sendall("".join(texts).encode())
+            batch = commands[start : start + 1000]
+            self.send(*batch)
             answers += [self.read() for _ in batch]
         return answers
 
