@@ -131,8 +131,8 @@ pub(super) struct Connection {
     pub(super) sequence: Sequence,
 
     // ---- CPU time and memory ----
-    /// When the current turn of the connection's loop began.
-    turn_began: Duration,
+    /// When the current iteration of the connection's loop began.
+    iteration_began: Duration,
     /// Counts the work done since the connection last yielded to other tasks.
     pub(super) time_slice: TimeSlice,
     /// The memory that is reserved for `input` and the commands in flight.
@@ -199,7 +199,7 @@ impl Connection {
             shared,
             session: client.session(),
             client,
-            turn_began: now,
+            iteration_began: now,
             last_command_at: now,
             value_bytes_max,
             parser,
@@ -243,10 +243,10 @@ impl Connection {
         &self.caller.metrics().resp
     }
 
-    /// Reads the clock, once for all the statistics of a turn of the connection's loop.
-    pub(super) fn begin_turn(&mut self) {
-        self.turn_began = self.caller.monotonic();
-        self.shared.sample_rates(self.turn_began);
+    /// Reads the clock, once for all the statistics of an iteration of the connection's loop.
+    pub(super) fn begin_iteration(&mut self) {
+        self.iteration_began = self.caller.monotonic();
+        self.shared.sample_rates(self.iteration_began);
     }
 
     pub(super) fn count_commands(&self, count: u64) {
@@ -257,7 +257,7 @@ impl Connection {
     /// Updates this connection's entry in the table of clients. If a command `has_begun`, the connection's idle time starts over.
     pub(super) fn update_client_entry(&mut self, has_begun: bool) {
         if has_begun {
-            self.last_command_at = self.turn_began;
+            self.last_command_at = self.iteration_began;
         }
         let count = |kind| self.subscriptions.as_ref().map_or(0, |subscriptions| subscriptions.count(kind));
         let (held_replies, held_bytes) = self.replies.held();
@@ -284,7 +284,7 @@ impl Connection {
         is_input_done && self.waiting_request.is_none() && self.running.is_empty() && self.replies.output.is_empty()
     }
 
-    /// True if a few replies are all that is left to do. Sending them lets no other work go on, so no further turn has to follow it.
+    /// True if a few replies are all that is left to do. Sending them lets no other work go on, so no further iteration has to follow it.
     pub(super) fn has_only_replies_left(&self) -> bool {
         let has_commands = !self.needs_input || self.waiting_request.is_some() || !self.running.is_empty();
         let may_have_messages = self.subscriptions.is_some() || self.monitoring.is_some();

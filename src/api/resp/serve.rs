@@ -55,7 +55,7 @@ pub(in crate::api) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
         .unwrap_or(Ended::Killed)
 }
 
-/// Takes *turns* until the connection is finished. Each does all the work that needs no waiting, sets the timers, and waits for one event.
+/// Runs until the connection is finished. Each iteration does all the work that needs no waiting, sets the timers, and waits for one event.
 async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     mut connection: Connection,
@@ -68,7 +68,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
     let mut backlog_drained: Option<BoxFuture<'static, Result<(), ApiError>>> = None;
     let mut last_transfer = None;
     loop {
-        connection.begin_turn();
+        connection.begin_iteration();
         if last_transfer.take().is_some_and(|moved| connection.on_transfer(moved).is_err()) {
             return connection.finish_writes().await;
         }
@@ -100,7 +100,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
         if connection.is_finished() {
             break;
         }
-        // A limit that has paused this turn's work may have ended since. The wait then ends at once, and the work goes on.
+        // A limit that has paused this iteration's work may have ended since. The wait then ends at once, and the work goes on.
         if backlog_drained.is_none() && (was_backlog_full || connection.is_backlog_full) && !backlog.is_abandoned() {
             backlog_drained = Some(Arc::clone(backlog).wait_below_limit().boxed());
         }
@@ -132,7 +132,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
                 }
             }
             () = or_never(connection.script_search.running.as_mut()) => connection.script_search.running = None,
-            // Invalidations or messages have arrived. The next turn delivers them.
+            // Invalidations or messages have arrived. The next iteration delivers them.
             () = connection.client.invalidations.wait_pending(), if takes_invalidations => {}
             () = or_never(connection.subscriptions.as_deref_mut().map(Subscriptions::notified)) => {}
             () = or_never(connection.monitoring.as_ref().map(Monitoring::changed)) => {}
@@ -188,17 +188,23 @@ async fn or_never<F: Future>(event: Option<F>) -> F::Output {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
     use std::path::Path;
     use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::task::{Context, Poll};
 
-    use tokio::io::{AsyncReadExt, DuplexStream};
+    use tokio::io::{AsyncReadExt, DuplexStream, ReadBuf};
 
     use super::*;
     use crate::admin::tests::Observed;
     use crate::api::access::authorizer::Authorizer;
-    use crate::api::admission::backlog::WaitingReplies;
+    use crate::api::admission::backlog::{ALLOWANCE_BYTES, WaitingReplies};
+    use crate::api::admission::budget::{SLICE_STEPS, copy_steps};
+    use crate::api::error::Written;
     use crate::api::listening::presence::ClientProbe;
+    use crate::api::metrics::Class;
     use crate::api::resp::connection::OUTPUT_BYTES_MAX;
+    use crate::api::resp::order::Order;
     use crate::api::{INPUT_BYTES_MAX, Service, ServiceConfig};
     use crate::clock::{Clock, Now};
     use crate::memory::MemoryBounds;
@@ -217,8 +223,38 @@ mod tests {
         }
     }
 
-    /// A client of a node without peers. The stream between them holds as many bytes as make a connection pause.
-    fn connect(directory: &Path, clock: Arc<dyn Clock>, backlog: Arc<Backlog>) -> DuplexStream {
+    /// A client that sends its next command in the very moment in which it gets a reply.
+    struct InstantClient {
+        next_command: &'static [u8],
+        replies: Vec<u8>,
+    }
+
+    impl AsyncRead for InstantClient {
+        fn poll_read(mut self: Pin<&mut Self>, context: &mut Context, into: &mut ReadBuf) -> Poll<io::Result<()>> {
+            if self.replies.is_empty() {
+                Poll::Pending
+            } else {
+                Pin::new(&mut self.next_command).poll_read(context, into)
+            }
+        }
+    }
+
+    impl AsyncWrite for InstantClient {
+        fn poll_write(mut self: Pin<&mut Self>, context: &mut Context, bytes: &[u8]) -> Poll<io::Result<usize>> {
+            Pin::new(&mut self.replies).poll_write(context, bytes)
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, _: &mut Context) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+    }
+
+    /// A connection to a node without peers.
+    fn new_connection(directory: &Path, clock: Arc<dyn Clock>, backlog: &Arc<Backlog>) -> Connection {
         let store = Store::without_evictor(StoreConfig::at(directory), clock, MemoryBounds::UNLIMITED).unwrap();
         let config = ServiceConfig {
             key_bytes_max: 1024,
@@ -231,8 +267,14 @@ mod tests {
         let service = Service::new(config, store, Arc::new(Observed(Ok(()).into())), None);
         let shared = Shared::new(directory, 1, &service);
         let caller = Caller::new(service, Authorizer::open(), None, ClientProbe::InMemory);
+        Connection::new(caller, shared, BytesMut::new(), Arc::clone(backlog))
+    }
+
+    /// A client of such a node. The stream between them holds as many bytes as make a connection pause.
+    fn connect(directory: &Path, clock: Arc<dyn Clock>, backlog: Arc<Backlog>) -> DuplexStream {
+        let connection = new_connection(directory, clock, &backlog);
         let (client, mut stream) = tokio::io::duplex(OUTPUT_BYTES_MAX);
-        tokio::spawn(async move { serve(&mut stream, BytesMut::new(), caller, shared, backlog, None).await });
+        tokio::spawn(async move { run_loop(&mut stream, connection, &backlog, None).await });
         client
     }
 
@@ -247,9 +289,9 @@ mod tests {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 
-    /// Regression test: it took two turns, and read the clock four times.
+    /// Regression test: it took two iterations, and read the clock four times.
     #[tokio::test(start_paused = true)]
-    async fn a_command_that_is_answered_at_once_takes_one_turn() {
+    async fn a_command_that_is_answered_at_once_takes_one_iteration() {
         let (directory, clock) = (tempfile::tempdir().unwrap(), Arc::new(CountingClock::default()));
         let backlog = WaitingReplies::standalone(usize::MAX, usize::MAX).backlog();
         let mut client = connect(directory.path(), clock.clone(), backlog);
@@ -277,5 +319,43 @@ mod tests {
         let other = replies.backlog();
         other.hold(limit);
         expect(&mut client, &format!("{text}{text}+PONG\r\n")).await;
+    }
+
+    /// The limit is reached when the iteration begins, and has ended when the connection chooses what to wait for.
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_goes_on_if_others_have_ended_the_limit_while_it_yielded() {
+        let (directory, limit) = (tempfile::tempdir().unwrap(), 8 * ALLOWANCE_BYTES);
+        let replies = WaitingReplies::standalone(limit, limit);
+        let (backlog, other) = (replies.backlog(), replies.backlog());
+        backlog.queue(ALLOWANCE_BYTES);
+        other.hold(limit);
+        let mut connection = new_connection(directory.path(), Arc::new(CountingClock::default()), &backlog);
+        // The first iteration yields.
+        connection.time_slice.spend(SLICE_STEPS);
+        let (mut client, mut stream) = tokio::io::duplex(OUTPUT_BYTES_MAX);
+        client.write_all(b"PING\r\n").await.unwrap();
+        let mut serving = Box::pin(async move { run_loop(&mut stream, connection, &backlog, None).await });
+        assert_eq!(poll_immediate(&mut serving).await, None);
+        drop(other);
+        tokio::spawn(serving);
+        expect(&mut client, "+PONG\r\n").await;
+    }
+
+    /// An unknown outcome refuses the later writes of its pipeline. A command that follows the reply is no part of that pipeline.
+    #[tokio::test(start_paused = true)]
+    async fn a_retry_is_not_refused_although_the_failed_write_has_overdrawn_the_time_slice() {
+        let directory = tempfile::tempdir().unwrap();
+        let backlog = WaitingReplies::standalone(usize::MAX, usize::MAX).backlog();
+        let mut connection = new_connection(directory.path(), Arc::new(CountingClock::default()), &backlog);
+        // It waits for input, while a write is in flight whose bytes take two slices to copy.
+        connection.dispatch();
+        let (bytes, timeout) = (16 * SLICE_STEPS, ApiError::from_store(crate::store::Error::Timeout, Written::Unknown));
+        assert_eq!(copy_steps(bytes), 2 * SLICE_STEPS);
+        connection.start(Order::Exclusive, Class::Write, bytes, std::future::ready(Err(timeout)));
+        let mut client = InstantClient { next_command: b"SET k v\r\n", replies: Vec::new() };
+        run_loop(&mut client, connection, &backlog, None).await;
+        let replies = String::from_utf8(client.replies).unwrap();
+        // This node has no replicator, so the retry times out too. A refusal would be `BUSY`.
+        assert_eq!(replies.lines().map(|line| line.split(' ').next()).collect::<Vec<_>>(), [Some("-TIMEOUT"); 2]);
     }
 }
