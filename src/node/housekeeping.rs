@@ -112,7 +112,7 @@ fn update_voter_gauges(view: &NodeView) {
     metrics::gauge!(telemetry::JOINT).set(f64::from(u8::from(membership.is_joint())));
     metrics::gauge!(telemetry::VOTES).set(f64::from(u8::from(role == Role::Voter)));
     metrics::gauge!(telemetry::MEMBERS).set(membership.members().len() as f64);
-    metrics::gauge!(telemetry::VOTERS).set(membership.voters().count() as f64);
+    metrics::gauge!(telemetry::VOTERS).set(membership.voter_count() as f64);
     let live_peers = view.replicator.watch().borrow().peers.iter().filter(|peer| peer.live && peer.is_voter).count();
     metrics::gauge!(telemetry::VOTERS_LIVE).set((live_peers + usize::from(role == Role::Voter)) as f64);
 }

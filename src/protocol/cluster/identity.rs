@@ -218,7 +218,7 @@ mod tests {
     impl Contact {
         fn hello(&self, to: &Self) -> IdentifiedHello {
             let (membership, disk) = (&self.membership, StorageId(self.founding));
-            let is_new = !membership.is_stored() && membership.has_vote(&self.name) && membership.voters().count() > 1;
+            let is_new = !membership.is_stored() && membership.has_vote(&self.name) && membership.voter_count() > 1;
             // The worst case: an observer remembers a stranger from an attempt that only the stranger refused.
             let seen = (!membership.has_vote(&self.name)).then_some(StorageId(to.founding));
             let seen = membership.newest_disk(&to.name).or(seen);

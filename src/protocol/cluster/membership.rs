@@ -288,7 +288,20 @@ impl Membership {
 
     /// The members that have a vote, in the order of their slots. In a joint configuration these are both the old and the new voters.
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
-        self.old_voters().union(self.new_voters()).filter_map(|slot| self.member(*slot))
+        self.voter_slots().filter_map(|slot| self.member(slot))
+    }
+
+    /// The slots of [`Membership::voters`]. Cheap unless the configuration is joint, as it is used for every batch of a peer.
+    pub fn voter_slots(&self) -> impl Iterator<Item = usize> {
+        let joint = self.next.as_ref().map(|next| self.current.voters.union(&next.voters));
+        let plain = self.next.is_none().then(|| self.current.voters.iter());
+        joint.into_iter().flatten().chain(plain.unwrap_or_default()).copied()
+    }
+
+    /// The number of [`Membership::voters`].
+    #[must_use]
+    pub fn voter_count(&self) -> usize {
+        if self.is_joint() { self.voter_slots().count() } else { self.current.voters.len() }
     }
 
     /// The members of this name: a node that has come with another disk may have several.
@@ -308,7 +321,7 @@ impl Membership {
 
     /// How many members have no vote. Unlike `observers`, this includes the new disk of a voter that is yet to be replaced.
     pub fn observer_count(&self) -> usize {
-        self.members.len() - self.voters().count()
+        self.members.len() - self.voter_count()
     }
 
     /// The names of the members that have a vote, sorted, each once.

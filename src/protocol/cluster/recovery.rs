@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use super::membership::{Member, Membership, Quorums};
+use super::membership::{Membership, Quorums};
 use crate::types::ShardId;
 
 /// The most names listed in one message.
@@ -68,7 +68,7 @@ impl Membership {
         if !has_majority_of_voters || self.has_majority_of_every_shard(&is_reachable) {
             return None;
         }
-        let unreachable = self.voters().map(Member::slot_index).filter(|slot| !is_reachable(*slot)).collect();
+        let unreachable = self.voter_slots().filter(|slot| !is_reachable(*slot)).collect();
         Some(format!(
             "without the disks of {} some shards have no majority, and voters cannot change: bring them back, or see \
              `outrigger cluster recover --help`",

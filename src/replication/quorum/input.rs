@@ -172,7 +172,7 @@ impl AvailableVoters {
     /// The voters that cannot vote now.
     pub(super) fn unavailable(&self) -> BTreeSet<usize> {
         let can_vote = |slot: usize| self.me == Some(slot) || self.peers.iter().any(|(peer, _)| *peer == slot);
-        self.membership.voters().map(|voter| voter.slot_index()).filter(|slot| !can_vote(*slot)).collect()
+        self.membership.voter_slots().filter(|slot| !can_vote(*slot)).collect()
     }
 }
 

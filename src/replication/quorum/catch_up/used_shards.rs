@@ -49,7 +49,7 @@ pub(in crate::replication::quorum) struct CopyRequest {
 /// Registers the shards that are on disk at startup. The node keeps holding them until they turn out to be unused.
 pub(in crate::replication::quorum) async fn load_at_start(handles: &Handles) {
     handles.copies.update_replicates_all(&handles.shard_holders());
-    if !handles.handshake.was_caught_up() && handles.membership.borrow().voters().count() > 1 {
+    if !handles.handshake.was_caught_up() && handles.membership.borrow().voter_count() > 1 {
         // This disk has not caught up in the current epoch, so it may lack most rows. For example, it has got its vote just before the
         // restart, or it is an empty disk that has taken a voter's place.
         handles.copies.mark_new_shards_incomplete();

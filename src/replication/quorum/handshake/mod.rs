@@ -169,7 +169,7 @@ impl HandshakeState {
     /// Whether this is one of several initial voters, and knows of neither an existing cluster nor an earlier disk of its own.
     fn is_new_founder(&self) -> bool {
         let LocalNode { node, membership, .. } = &self.local;
-        let is_one_of_several = membership.voters().count() > 1 && membership.voters().any(|voter| voter.node == *node);
+        let is_one_of_several = membership.voter_count() > 1 && membership.voters().any(|voter| voter.node == *node);
         self.needs_written_membership
             && self.replaces_earlier_disk.is_none()
             && is_one_of_several

@@ -13,7 +13,7 @@ use super::scan;
 use crate::clock::Clock as _;
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::founding::Founding;
-use crate::cluster::membership::{FIRST_EPOCH, Member, Membership};
+use crate::cluster::membership::{FIRST_EPOCH, Membership};
 use crate::cluster::status::RECOVER;
 use crate::replication::quorum::handles::{Handles, connected};
 
@@ -94,15 +94,14 @@ fn due_task(membership: &Membership, connected: &BTreeSet<usize>) -> Option<Main
         return Some(MaintenanceTask::ReplaceDisk(change));
     }
     let lacks_disk_ids = membership.voters().any(|voter| voter.storage_id.is_none());
-    let all_are_connected = membership.voters().map(Member::slot_index).all(|slot| connected.contains(&slot));
+    let all_are_connected = membership.voter_slots().all(|slot| connected.contains(&slot));
     let is_cluster = membership.members().len() > 1 && membership.epoch() >= FIRST_EPOCH;
     (lacks_disk_ids && all_are_connected && is_cluster).then_some(MaintenanceTask::RecordDiskIds)
 }
 
 /// How long a task must have been due before the voter in slot `me` runs it.
 fn delay_before(task: &MaintenanceTask, me: usize, membership: &Membership, connected: &BTreeSet<usize>) -> Duration {
-    let voter_slots = membership.voters().map(Member::slot_index);
-    let voters_ahead = voter_slots.filter(|slot| *slot < me && connected.contains(slot)).count();
+    let voters_ahead = membership.voter_slots().filter(|slot| *slot < me && connected.contains(slot)).count();
     let minimum = match task {
         MaintenanceTask::FinishJointEpoch(_) => Duration::ZERO,
         MaintenanceTask::ReplaceDisk(_) | MaintenanceTask::RecordDiskIds => DISKS_STABLE_FOR,

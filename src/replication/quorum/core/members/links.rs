@@ -193,7 +193,7 @@ impl Members {
             peer.epoch = batch.header.epoch;
         }
         self.note_writes(now, from, batch);
-        self.correct_wall_time_by_peer(now, from, rounds);
+        self.correct_wall_time(now, rounds);
     }
 
     /// Records a member's answer to a round, and returns whether it counts. If it is a peer's vote, `voted_ballot` is kept for the

@@ -41,7 +41,7 @@ impl Members {
 
     /// The other voters, in reach or not.
     pub(super) fn other_voters(&self) -> impl Iterator<Item = (usize, &PeerState)> {
-        self.membership().voters().filter_map(|voter| Some((voter.slot_index(), self.peers.get(&voter.slot_index())?)))
+        self.membership().voter_slots().filter_map(|slot| Some((slot, self.peers.get(&slot)?)))
     }
 
     /// Whether this slot is a peer that can vote now.

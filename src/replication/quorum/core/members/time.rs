@@ -161,7 +161,7 @@ impl Members {
         let is_voter = |slot: Option<usize>| slot.is_some_and(|slot| self.membership().is_voter(slot));
         let mut evidence = PeerClocks {
             is_voter: is_voter(self.me),
-            majority: majority(self.membership().voters().count()),
+            majority: majority(self.membership().voter_count()),
             // A ceiling is `ceiling_lead` ahead of the ballots in use. The timekeeper needs the ballots, so subtract that.
             horizon: horizon.nanos().saturating_sub(nanos(self.config.ceiling_lead)),
             ..PeerClocks::default()

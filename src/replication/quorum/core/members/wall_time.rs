@@ -95,15 +95,6 @@ impl Members {
         cluster_clock.at(reading.monotonic)
     }
 
-    /// Called for every batch of a peer. A reading that agrees with an uncorrected clock cannot complete a majority against it.
-    pub(super) fn correct_wall_time_by_peer(&mut self, now: Now, from: usize, rounds: &mut Rounds) {
-        let skew = self.peers.get(&from).and_then(|peer| peer.clock.recent_system_skew(now.monotonic));
-        let disagrees = skew.is_some_and(|skew| Duration::from_nanos(skew.unsigned_abs()) > self.config.max_skew);
-        if disagrees || self.clock_correction() != 0 {
-            self.correct_wall_time(now, rounds);
-        }
-    }
-
     /// Sets or drops the correction, by what the other voters' clocks show. Their uncorrected system clocks count. Otherwise nodes that
     /// were wrong together would stay wrong together.
     pub(super) fn correct_wall_time(&mut self, now: Now, rounds: &mut Rounds) {
@@ -112,7 +103,7 @@ impl Members {
         // How far each voter's system clock is ahead of this node's wall time.
         let peer_skews: Vec<i64> =
             voters.filter_map(|(_, peer)| peer.clock.recent_system_skew(now.monotonic)).collect();
-        let quorum = majority(self.membership().voters().count());
+        let quorum = majority(self.membership().voter_count());
         let is_voter = self.me.is_some_and(|me| self.membership().is_voter(me));
         let current_correction = self.time.wall_clock.correction();
         if is_system_clock_right(&peer_skews, current_correction, is_voter, quorum, max_skew) {
