@@ -14,8 +14,8 @@ impl Acceptor {
     /// Drops the open votes in all shards but those that are kept, and returns their keys and ballots. Records that are known to be chosen
     /// stay until they are applied. It is for the shards that this node no longer replicates, or has only just begun to.
     ///
-    /// The new replicas know what became of those votes. If one were still here when this node becomes a replica again, it might outrank
-    /// what was chosen meanwhile.
+    /// The replicas know what became of those votes. One that stays does no harm to agreement (rule 28 of docs/protocol.md), but it takes
+    /// a round to decide it.
     pub fn drop_votes_of_former_shards(&mut self, is_kept: impl Fn(&ShardId) -> bool) -> Vec<(Address, Ballot)> {
         self.drop_votes(|shard, _| !is_kept(shard))
     }

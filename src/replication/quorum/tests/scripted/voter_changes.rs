@@ -8,6 +8,8 @@
 
 use super::*;
 use crate::replication::register::Refusal;
+use crate::store;
+use crate::timers::VOTE_STALE_AFTER;
 
 const REAL_NODE_SLOT: usize = 0;
 
@@ -86,6 +88,29 @@ async fn an_old_voter_confirms_its_votes_only_once_they_are_settled() {
         // The request is made at once, but must not be answered before the commit.
         tokio::join!(request, commit);
     }
+}
+
+/// Regression: the node dropped the record along with its role, so a local read lacked a write that it had acknowledged before its crash.
+#[tokio::test(start_paused = true)]
+async fn reads_wait_for_a_record_from_before_a_restart_although_the_node_has_lost_or_gained_its_vote() {
+    let leaving = epoch_one().begin(&VoterChange::Remove(node("a"))).unwrap().unwrap();
+    let observing = leaving.finish().unwrap();
+    let returning = observing.begin(&VoterChange::Add(node("a"))).unwrap().unwrap();
+    let undecided = record(old_ballot(1), "v");
+    let real = RealNode::start(epoch_one(), vec![Entry::Accepted(address_of("k"), undecided.clone())]).await;
+    // The application uses the shard, so the node goes on reading its copy.
+    assert!(real.node.replicator.has_copy(&shard()));
+    let copy = real.node.open_shard().await;
+    let (mut b, _c) = (ScriptedPeer::join(&real, B).await, ScriptedPeer::join(&real, C).await);
+    for membership in [leaving, observing, returning] {
+        b.install_config(&real, &membership).await;
+        tokio::time::sleep(2 * VOTE_STALE_AFTER).await;
+        assert!(real.node.replicator.has_copy(&shard()));
+        assert!(matches!(copy.read(&key("k")), Err(store::Error::Unsettled)), "epoch {}", membership.epoch());
+    }
+    b.send(address_of("k"), Body::Chosen { record: undecided.clone() });
+    let shows_record = async || copy.read(&key("k")).is_ok_and(|row| row.unwrap().upd == undecided.upd);
+    wait_until("the read shows the record", shows_record).await;
 }
 
 /// A new voter must use only ballots above the old voters' ceilings. Regression: an absent old voter held an undecided vote with a high
