@@ -14,7 +14,7 @@ use super::round::{Round, RoundStatus};
 use super::updates::{OpId, PendingUpdate};
 use crate::clock::Now;
 use crate::store::update::Update;
-use crate::types::{Ballot, RoundKind};
+use crate::types::{Ballot, Key, RoundKind, ShardId};
 
 impl Proposer {
     /// Finds out what became of a record that this node accepted and never heard of again. No client waits for
@@ -53,10 +53,21 @@ impl Proposer {
         self.read_above(Some(voter), (address, ballot), id, deadline);
     }
 
-    /// Settles this node's tentative record at `ballot` (rule 28 of docs/protocol.md). The replicas may never have heard of it, so the
-    /// key's record is chosen once more if it is lower.
-    pub fn settle_tentative(&mut self, address: Address, ballot: Ballot, id: OpId, deadline: Duration) {
-        self.read_above(None, (address, ballot), id, deadline);
+    /// Settles this node's tentative record or bundle at `ballot`, by its keys (rule 28 of docs/protocol.md). The replicas may never have
+    /// heard of it, so each key's record is chosen once more if it is lower.
+    pub fn settle_tentative(
+        &mut self,
+        now: Now,
+        shard: &ShardId,
+        keys: Vec<Key>,
+        ballot: Ballot,
+        id: OpId,
+        deadline: Duration,
+    ) {
+        match keys.first().filter(|_| ballot.kind() == RoundKind::Single).cloned() {
+            Some(key) => self.read_above(None, (Address { shard: shard.clone(), key }, ballot), id, deadline),
+            None => self.settle_tentative_bundle(now, shard, keys, ballot, deadline),
+        }
     }
 
     fn read_above(

@@ -88,7 +88,7 @@ impl Proposer {
     }
 
     /// [`Proposer::settle_tentative`] for the bundle at `ballot`, which has intents on these keys.
-    pub fn settle_tentative_bundle(
+    pub(in crate::replication::register) fn settle_tentative_bundle(
         &mut self,
         now: Now,
         shard: &ShardId,

@@ -16,7 +16,7 @@ use crate::store::StoredRow;
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Row, Update};
 use crate::store::{Rejection, Stored};
-use crate::types::{Ballot, Key, RoundKind, ShardId, Slot};
+use crate::types::{Ballot, Key, ShardId, Slot};
 
 /// The most bundles that `stale_bundles` returns, to be settled in the background.
 const BUNDLES_AT_ONCE: usize = 64;
@@ -88,10 +88,7 @@ impl Rounds {
         id: OpId,
         deadline: Duration,
     ) {
-        match keys.first().filter(|_| ballot.kind() == RoundKind::Single).cloned() {
-            Some(key) => self.proposer.settle_tentative(Address { shard: shard.clone(), key }, ballot, id, deadline),
-            None => self.proposer.settle_tentative_bundle(now, shard, keys, ballot, deadline),
-        }
+        self.proposer.settle_tentative(now, shard, keys, ballot, id, deadline);
     }
 
     /// The shards and keys of some bundles that this node voted for earlier than `before`, and that no round is settling. Shards whose

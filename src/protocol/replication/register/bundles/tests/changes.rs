@@ -92,27 +92,25 @@ impl World {
     pub(super) fn install_latest_epoch(&mut self, n: usize) {
         let latest = self.voter_change.voters;
         if self.nodes[n].voters != latest {
-            self.nodes[n].voters = latest;
+            let has_same_role = std::mem::replace(&mut self.nodes[n].voters, latest).has(n) == latest.has(n);
             let now = self.now(n);
             self.nodes[n].proposer.set_electorate(now, latest.quorums());
-            self.inherit_or_drop_open_votes(n);
+            // Votes count no longer, and tentative records are not to count. But rounds decide those from before a restart.
+            let is_kept = has_same_role || (self.holds_reads(n) && self.fault != Some(Fault::HeldRecordDropped));
+            let dropped = self.nodes[n].acceptor.drop_votes_of_former_shards(|_shard| is_kept);
+            self.release_reads(n, &dropped);
+            self.inherit_open_votes(n);
             self.run_node(n);
         }
     }
 
-    /// In a joint epoch, records the node's open votes as `inherited`: they must be decided before another node compares with it. Drops
-    /// the open votes if the node no longer votes.
-    pub(super) fn inherit_or_drop_open_votes(&mut self, n: usize) {
+    /// In a joint epoch, records the node's open votes as `inherited`: they must be decided before another node compares with it.
+    pub(super) fn inherit_open_votes(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         let voters = node.voters;
         node.learner = Learner::default();
         let open = node.acceptor.all_pending().filter(|_| voters.is_joint());
         node.inherited = open.map(|(address, ballot)| (address.key, ballot)).collect();
-        let keeps_votes = voters.has(n);
-        let dropped_votes = node.acceptor.drop_votes_of_former_shards(|_shard| keeps_votes);
-        for (address, _) in dropped_votes {
-            node.inherited.remove(&address.key);
-        }
     }
 
     /// Node `n` has crashed. It loses its comparisons, finished or not, since they are kept in memory only.

@@ -77,6 +77,9 @@ impl World {
             let sealed = self.nodes[n].acceptor.seal(ballot, now, Effect::Send(packet));
             self.run_when_durable(n, sealed);
         }
+        if let Payload::Key(Message { address, body: Body::Accept { record, .. } }) = payload {
+            self.journal_tentative_record(n, address, record.clone());
+        }
     }
 
     /// Sends `payload(to)` to each other replica or learner `to`, without waiting for a sync. Used to announce what is chosen.
@@ -143,6 +146,7 @@ impl World {
         if self.stored(n, &address.key).ballot() >= record.ballot {
             self.nodes[n].acceptor.on_stored(address, record.ballot);
         }
+        self.commit_tentative_record(n, address, record.ballot);
         // Even then, a bundle that the record was built on may be left to settle.
         self.install(n, address, record);
     }

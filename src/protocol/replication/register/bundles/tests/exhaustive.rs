@@ -28,6 +28,8 @@ const TICK: Duration = Duration::from_secs(60);
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(1_000_000);
 const HOUR_NANOS: i64 = 3_600_000_000_000;
 const VALUE_BYTES_MAX: usize = 1 << 20;
+const UNSAFE_VOTE: &str = "a vote contradicts another, or a chosen record";
+const READ_GONE_BACK: &str = "a crash has taken a record from local reads";
 
 /// A client's request: an update of one key, a transaction, or a local write.
 #[derive(Debug, Clone)]
@@ -48,6 +50,10 @@ struct Budget {
     /// Crashes after which node 0's ceiling is an hour ahead of the clock. Its ballots are then above that ceiling, and the others refuse
     /// them. So it cannot settle its own write intent, and node 2 does that for it.
     crashes_with_ceiling_ahead: u8,
+    /// Crashes of the learner. Until the last of them, each sync of its disk is a step.
+    learner_crashes: u8,
+    /// Times that the learner stops waiting for the outcome of its tentative records.
+    tentative_timeouts: u8,
     /// Messages that overtake others on their way between two nodes.
     overtaking: u8,
 }
@@ -83,6 +89,10 @@ enum Step {
     Tick,
     Crash,
     CrashWithCeilingAhead,
+    /// The learner, which is this node, syncs its disk.
+    SyncLearner(usize),
+    CrashLearner(usize),
+    TentativeTimeout(usize),
 }
 
 /// A request that a client has made, and its answer once that has come.
@@ -109,6 +119,7 @@ impl State {
         let nodes = scenario.learner.map_or(VOTERS, |learner| VOTERS.max(learner + 1));
         let mut world = World { on_conflict: scenario.on_conflict, ..World::new(nodes, scenario.fault) };
         world.learners = scenario.learner.map(|learner| [learner].into());
+        world.slow_disk = scenario.learner.filter(|_| scenario.budget.learner_crashes > 0);
         world.has_conditional_accepts = scenario.has_conditional_accepts;
         world.early_answers = Some(Vec::new());
         if !scenario.may_widen {
@@ -129,6 +140,13 @@ impl State {
         }
         if self.budget.ticks > 0 && self.world.nodes.iter().any(|node| node.proposer.is_busy()) {
             steps.push(Step::Tick);
+        }
+        for &n in self.world.learners.iter().flatten() {
+            let node = &self.world.nodes[n];
+            let has_tentative = node.acceptor.all_pending().next().is_some();
+            steps.extend((!node.disk.is_idle()).then_some(Step::SyncLearner(n)));
+            steps.extend((self.budget.learner_crashes > 0).then_some(Step::CrashLearner(n)));
+            steps.extend((self.budget.tentative_timeouts > 0 && has_tentative).then_some(Step::TentativeTimeout(n)));
         }
         for index in 0..self.world.network.len() {
             if self.queue_position(index) == 0 {
@@ -174,6 +192,16 @@ impl State {
                 next.world.crash_with_ceiling_ahead(crashed, HOUR_NANOS);
                 next.world.settle_for(helper, crashed, CLIENT_TIMEOUT);
             }
+            Step::SyncLearner(n) => next.world.sync(n),
+            Step::CrashLearner(n) => {
+                next.budget.learner_crashes -= 1;
+                next.world.slow_disk.take_if(|_| next.budget.learner_crashes == 0);
+                next.world.crash(n);
+            }
+            Step::TentativeTimeout(n) => {
+                next.budget.tentative_timeouts -= 1;
+                next.world.end_tentative(n, CLIENT_TIMEOUT);
+            }
         }
         // Sync all disks, and deliver the messages that nodes send to themselves. These are not separate steps of the search.
         next.world.flush_local();
@@ -182,10 +210,13 @@ impl State {
         }
         next.drop_obsolete_messages();
         if scenario.has_conditional_accepts && next.has_unsafe_vote() {
-            return Err("a vote contradicts another, or a chosen record".to_owned());
+            return Err(UNSAFE_VOTE.to_owned());
         }
         if scenario.has_conditional_accepts && next.world.builds_on_unsettled_bundle() {
             return Err("a row or a vote rests on a bundle that is not settled".to_owned());
+        }
+        if next.world.has_local_read_gone_back() {
+            return Err(READ_GONE_BACK.to_owned());
         }
         if let Some(harm) = next.world.sent_reports.harm {
             return Err(harm.to_owned());
@@ -306,6 +337,12 @@ impl State {
             }
             if self.budget.crashes + self.budget.crashes_with_ceiling_ahead > 0 {
                 node.disk.hash_state(&mut hasher);
+            }
+        }
+        for learner in self.world.learners.iter().flatten().map(|n| &self.world.nodes[*n]) {
+            (&learner.local_reads, learner.disk.is_idle()).hash(&mut hasher);
+            if self.budget.learner_crashes > 0 {
+                learner.disk.hash_state(&mut hasher);
             }
         }
         // The packets' hashes are summed, so that their order matters only within a link. Likewise the rejected clients are a set of bits.
@@ -604,6 +641,52 @@ fn a_learner_acts_on_the_reports_of_a_majority_and_on_no_fewer() {
 #[ignore = "long"]
 fn the_other_scenarios_of_learners_hold_in_every_state() {
     check_scenarios(learner_scenarios(), |index| index > 0);
+}
+
+/// The scenarios of rule 28. Node 3 has a copy, and is no replica.
+fn tentative_scenarios() -> Vec<Scenario> {
+    let above = conditional_scenarios().remove(0);
+    let scenario = |name, clients: &[(usize, ClientRequest)], budget| Scenario {
+        name,
+        clients: clients.to_vec(),
+        budget,
+        learner: Some(VOTERS),
+        drops_messages_to_node_2: true,
+        ..above.clone()
+    };
+    let (transaction, add) = (above.clients[0].clone(), above.clients[1].1.clone());
+    let crash = Budget { learner_crashes: 1, tentative_timeouts: 1, ..Budget::default() };
+    vec![
+        scenario("a tentative bundle, and a crash", &[transaction], crash),
+        scenario("a tentative record, and a crash", &[(VOTERS, add.clone())], crash),
+        Scenario { name: "a tentative bundle above a single write", learner: Some(VOTERS), ..above.clone() },
+        scenario("a tentative bundle, a single write and a crash", &above.clients, crash),
+        scenario("a tentative record, a rival and a crash", &[(VOTERS, add.clone()), (0, add)], crash),
+    ]
+}
+
+#[test]
+fn a_crash_takes_no_tentative_record_from_local_reads() {
+    check_scenarios(tentative_scenarios(), |index| index < 2);
+}
+
+#[test]
+#[ignore = "long"]
+fn the_other_scenarios_of_tentative_records_hold_in_every_state() {
+    check_scenarios(tentative_scenarios(), |index| index >= 2);
+}
+
+#[test]
+fn faults_in_the_rule_of_tentative_records_are_caught() {
+    let harm = |fault, index: usize| {
+        explore(&Scenario { fault: Some(fault), ..tentative_scenarios().remove(index) }, STATES_MAX).err()
+    };
+    for fault in [Fault::TentativeNotJournalled, Fault::ReadsNotHeld, Fault::HeldRecordDropped] {
+        for index in [0, 1] {
+            assert_eq!(harm(fault, index).as_deref(), Some(READ_GONE_BACK), "{fault:?} in scenario {index}");
+        }
+    }
+    assert_eq!(harm(Fault::LearnerToldTooEarly, 2).as_deref(), Some(UNSAFE_VOTE));
 }
 
 /// The scenarios of rule 29. One node has two transactions with a common key. The third client uses the first one's other key.

@@ -33,7 +33,7 @@ impl World {
         node.acceptor.refuse_flushed_ballots(configuration.flushes());
         node.proposer.set_electorate(now, ReplicaLookup::of(configuration));
         node.proposer.on_tick(now);
-        self.inherit_or_drop_open_votes(n);
+        self.inherit_open_votes(n);
         self.run_node(n);
     }
 

@@ -54,7 +54,13 @@ impl World {
         let (Some(learners), now) = (self.learners.clone(), self.now.monotonic) else { return };
         let replicas = self.nodes[n].proposer.electors(&shard()).replicas.clone();
         match &request.body {
-            body if body.as_conditional_accept().is_some() => {
+            body if let Some(bundle) = body.as_conditional_accept() => {
+                if self.fault == Some(Fault::LearnerToldTooEarly) {
+                    let accept = Payload::of_bundle(BundleBody::Accept(bundle.clone()));
+                    for learner in learners.difference(&replicas) {
+                        self.network.push(self.packet(n, *learner, accept.clone()));
+                    }
+                }
                 for replica in replicas {
                     self.nodes[replica].learner.set_learners(now, request.ballot(), learners.clone());
                 }
@@ -105,15 +111,7 @@ impl World {
         self.advance_learner(n, ballot);
     }
 
-    /// Node `n`, which is no replica, journals a bundle tentatively (rule 28).
-    pub(super) fn journal_tentatively(&mut self, n: usize, bundle: Bundle) {
-        let (now, ballot) = (self.now(n), bundle.ballot);
-        let stored: Vec<_> = bundle.keys().map(|key| self.stored(n, key)).collect();
-        drop(self.nodes[n].acceptor.on_accept_all(now, bundle, &stored).unwrap());
-        self.advance_learner(n, ballot);
-    }
-
-    fn advance_learner(&mut self, n: usize, ballot: Ballot) {
+    pub(super) fn advance_learner(&mut self, n: usize, ballot: Ballot) {
         let node = &self.nodes[n];
         let replica_set = node.proposer.electors(&shard());
         match node.learner.next_step(n, &node.acceptor, (&shard(), ballot), &replica_set) {

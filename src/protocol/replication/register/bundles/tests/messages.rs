@@ -124,7 +124,7 @@ impl World {
         self.network.push(self.packet(from, to, payload));
     }
 
-    fn is_voter(&self, n: usize) -> bool {
+    pub(super) fn is_voter(&self, n: usize) -> bool {
         self.nodes[n].voters.has(n)
     }
 
@@ -212,10 +212,9 @@ impl World {
         let asks_for_vote =
             matches!(message.body, BundleBody::Prepare { .. } | BundleBody::Accept(_) | BundleBody::Learn(_));
         if let BundleBody::Accept(bundle) = &message.body
-            && !self.is_voter(to)
-            && self.learners.as_ref().is_some_and(|learners| learners.contains(&to))
+            && self.is_only_learner(to)
         {
-            return self.journal_tentatively(to, bundle.clone());
+            return self.journal_tentative_bundle(to, bundle.clone());
         }
         if asks_for_vote && !self.is_voter(to) {
             let refusal = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Barred };

@@ -4,6 +4,7 @@
 //!   the cluster   world, driver, messages   nodes, disks and network      table        a node's shard file
 //!                 changes                   changes of voters             gc, outbox   garbage collection, local writes
 //!                 learners                  nodes that hear the replicas' reports
+//!                 tentative                 nodes that journal a write before it is chosen
 //!                 pipeline                  bundles that follow an unsettled one
 //!   the clients   bank                      a workload, and the checks of its answers
 //!   the tests     random                    random orders of events       exhaustive   every order, in small scenarios
@@ -27,6 +28,7 @@ mod pipeline;
 mod random;
 mod scripted;
 mod table;
+mod tentative;
 mod withheld;
 mod world;
 mod yielding;

@@ -187,6 +187,7 @@ pub(super) fn apply(bank: &mut Bank, event: &Event) {
         Event::AdvanceGc => bank.world.advance_gc(),
     }
     bank.process_answers();
+    assert!(!bank.world.has_local_read_gone_back(), "a crash has taken a record from local reads");
 }
 
 /// Runs these events on a new cluster. Panics if a check fails.

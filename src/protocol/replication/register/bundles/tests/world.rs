@@ -15,6 +15,7 @@ use super::gc::GcProgress;
 use super::learners::SentReports;
 use super::messages::Packet;
 use super::table::Table;
+use super::tentative::LocalReads;
 use crate::clock::{HybridClock, Now};
 use crate::replication::journal::Recovered;
 use crate::replication::outbox::Outbox;
@@ -35,6 +36,8 @@ pub(super) const START_NANOS: i64 = 1 << 40;
 const BUSY_TICK: Duration = Duration::from_millis(1);
 /// The request id of rounds that only settle open votes. No client waits for them.
 pub(super) const SETTLING_OP: OpId = OpId(0);
+/// How long such a round may take.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most open votes, and the most bundles, that a node begins to settle at a time.
 pub(super) const SETTLE_BATCH_MAX: usize = 9;
 
@@ -75,6 +78,7 @@ pub(super) struct Node {
     pub(super) voters: Voters,
     /// The ballots of the votes that were pending when it installed a joint epoch. They must be decided before its rows are compared.
     pub(super) inherited: BTreeMap<Key, Ballot>,
+    pub(super) local_reads: LocalReads,
 }
 
 /// The acceptor and the proposer of node `slot`, in a world of this many `nodes`, started from what its journal held.
@@ -114,6 +118,14 @@ pub(super) enum Fault {
     NotedOnOwnVote,
     /// Rule 27: a learner settles a bundle once a single replica has noted it.
     SettledOnOneNote,
+    /// Rule 28: a learner gets the bundle along with the replicas.
+    LearnerToldTooEarly,
+    /// Rule 28: a tentative record is kept in memory only.
+    TentativeNotJournalled,
+    /// Rule 28: after a restart, local reads do not wait for the open records.
+    ReadsNotHeld,
+    /// Rule 28: a record from before a restart is dropped like any other.
+    HeldRecordDropped,
     /// Rule 29: a replica that has missed the predecessor accepts its successor.
     MissedPredecessorIgnored,
     /// Rule 29: a replica settles the predecessor although it has refused to note it.
@@ -164,6 +176,8 @@ pub(super) struct World {
     pub(super) sent_reports: SentReports,
     /// The loads of withheld values, each with its node, which end at that node's next sync (rule 30). `None` if none are withheld.
     pub(super) value_loads: Option<Vec<(usize, WantedValues)>>,
+    /// The node whose disk `flush_local` does not sync.
+    pub(super) slow_disk: Option<usize>,
     pub(super) next_op: u64,
     /// The latest voters, and how far a change of them is.
     pub(super) voter_change: VoterChangeProgress,
@@ -196,6 +210,7 @@ impl World {
                 outbox: Outbox::default(),
                 voters,
                 inherited: BTreeMap::new(),
+                local_reads: LocalReads::default(),
             }
         };
         Self {
@@ -212,6 +227,7 @@ impl World {
             learners: None,
             sent_reports: SentReports::default(),
             value_loads: None,
+            slow_disk: None,
             next_op: 0,
             voter_change: VoterChangeProgress::new(voters, nodes),
             gc: None,
@@ -254,7 +270,9 @@ impl World {
     /// Syncs all disks and delivers the messages that nodes send to themselves, until neither is left. Other messages stay in the network.
     pub(super) fn flush_local(&mut self) {
         loop {
-            while let Some(n) = self.nodes.iter().position(|node| !node.disk.is_idle()) {
+            while let Some(n) =
+                (0..self.nodes.len()).find(|n| Some(*n) != self.slow_disk && !self.nodes[*n].disk.is_idle())
+            {
                 self.sync(n);
             }
             match self.network.iter().position(|packet| packet.from == packet.to) {
@@ -271,6 +289,7 @@ impl World {
 
     /// Like `crash`. If `ahead` is positive, the node restarts with a ceiling that is this many nanoseconds ahead of the clock.
     pub(super) fn crash_with_ceiling_ahead(&mut self, n: usize, ahead: i64) {
+        self.remember_shown_rows(n);
         let (nodes, node) = (self.nodes.len(), &mut self.nodes[n]);
         let Recovered { mut restored, chosen, outbox, .. } = node.disk.crash();
         // Restart: the table is the synced file plus the journal's chosen records, and the clock moves up to the old ceiling.
@@ -288,7 +307,8 @@ impl World {
                 node.outbox.restore(&address, write);
             }
         }
-        self.inherit_or_drop_open_votes(n);
+        self.hold_reads(n);
+        self.inherit_open_votes(n);
         self.forget_comparisons(n);
     }
 
@@ -306,10 +326,12 @@ impl World {
     /// Begins rounds that settle each node's open votes and bundles, as a node does with stale ones.
     pub(super) fn settle_open_votes(&mut self) {
         for n in 0..self.nodes.len() {
+            if !self.is_voter(n) {
+                self.end_tentative(n, SETTLE_TIMEOUT);
+                continue;
+            }
             let (now, node) = (self.now(n), &mut self.nodes[n]);
-            let deadline = now.monotonic + Duration::from_secs(2);
-            // What a learner has journalled tentatively (rule 28).
-            node.acceptor.drop_votes_of_former_shards(|_| node.voters.has(n));
+            let deadline = now.monotonic + SETTLE_TIMEOUT;
             for (address, _) in node.acceptor.stale_votes(now.monotonic, SETTLE_BATCH_MAX) {
                 node.proposer.settle(address, SETTLING_OP, deadline);
             }
