@@ -51,9 +51,8 @@ impl Connection {
                     (bytes, Some(inline_args))
                 }
                 Ok(Step::Incomplete) => {
-                    // After `LOADING` or an unknown outcome, the rest of the client's pipeline is refused. It ends here, if the
-                    // input is used up outside a transaction.
-                    if self.input.is_empty() && !self.multi_and_login.is_in_multi() {
+                    // After `LOADING` or an unknown outcome, the rest of the client's pipeline is refused.
+                    if self.is_between_pipelines() {
                         (self.is_loading, self.is_after_unknown) = (false, false);
                         self.script_search.sought.clear();
                     }
@@ -80,6 +79,11 @@ impl Connection {
             }
         }
         None
+    }
+
+    /// Whether the input is used up outside a transaction, which ends the client's pipeline.
+    pub(super) fn is_between_pipelines(&self) -> bool {
+        self.input.is_empty() && !self.multi_and_login.is_in_multi()
     }
 
     /// Consumes the complete command in the first `bytes` of the input, and returns its request and estimated size. `None` if the command

@@ -99,7 +99,8 @@ impl Connection {
         self.order.remove(&finished.order, finished.response.encoded_reply.len());
         self.sequence.on_reply(finished.started + took);
         if finished.is_unknown {
-            self.is_after_unknown = !self.is_ordered_by_key();
+            // If the pipeline has ended already, the next command may be the client's retry.
+            self.is_after_unknown = !self.is_ordered_by_key() && !(self.needs_input && self.is_between_pipelines());
             self.sequence.resume();
         }
         // If the command was a blocking pop, the connection has been reading ahead to notice a client that leaves.

@@ -88,7 +88,7 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
             login_timer.set(Some(tokio::time::sleep(UNAUTHENTICATED_TIMEOUT)));
         }
         // A client may act on a reply at once, so other connections have to see all of the above first.
-        if !has_more_work && connection.has_only_replies_left() {
+        if connection.has_only_replies_left() {
             let send = transfer(stream, &mut connection.replies.output, None, backlog, connection.is_client_gone);
             if poll_immediate(send).await.is_some_and(|moved| connection.on_transfer(moved).is_err()) {
                 return connection.finish_writes().await;
@@ -188,9 +188,9 @@ async fn or_never<F: Future>(event: Option<F>) -> F::Output {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
     use std::io;
     use std::path::Path;
-    use std::sync::atomic::{AtomicUsize, Ordering};
     use std::task::{Context, Poll};
 
     use tokio::io::{AsyncReadExt, DuplexStream, ReadBuf};
@@ -212,13 +212,18 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(10);
 
+    thread_local! {
+        /// How often this thread has read a `CountingClock`. The store's threads read it too, whenever they happen to start.
+        static CLOCK_READINGS: Cell<usize> = const { Cell::new(0) };
+    }
+
     /// A clock that stands still, and counts how often it is read.
-    #[derive(Debug, Default)]
-    struct CountingClock(AtomicUsize);
+    #[derive(Debug)]
+    struct CountingClock;
 
     impl Clock for CountingClock {
         fn now(&self) -> Now {
-            self.0.fetch_add(1, Ordering::Relaxed);
+            CLOCK_READINGS.set(CLOCK_READINGS.get() + 1);
             Now { wall: 0, monotonic: Duration::ZERO }
         }
     }
@@ -254,8 +259,10 @@ mod tests {
     }
 
     /// A connection to a node without peers.
-    fn new_connection(directory: &Path, clock: Arc<dyn Clock>, backlog: &Arc<Backlog>) -> Connection {
-        let store = Store::without_evictor(StoreConfig::at(directory), clock, MemoryBounds::UNLIMITED).unwrap();
+    fn new_connection(directory: &Path, backlog: &Arc<Backlog>) -> Connection {
+        let store =
+            Store::without_evictor(StoreConfig::at(directory), Arc::new(CountingClock), MemoryBounds::UNLIMITED)
+                .unwrap();
         let config = ServiceConfig {
             key_bytes_max: 1024,
             value_bytes_max: OUTPUT_BYTES_MAX,
@@ -271,8 +278,8 @@ mod tests {
     }
 
     /// A client of such a node. The stream between them holds as many bytes as make a connection pause.
-    fn connect(directory: &Path, clock: Arc<dyn Clock>, backlog: Arc<Backlog>) -> DuplexStream {
-        let connection = new_connection(directory, clock, &backlog);
+    fn connect(directory: &Path, backlog: Arc<Backlog>) -> DuplexStream {
+        let connection = new_connection(directory, &backlog);
         let (client, mut stream) = tokio::io::duplex(OUTPUT_BYTES_MAX);
         tokio::spawn(async move { run_loop(&mut stream, connection, &backlog, None).await });
         client
@@ -292,16 +299,16 @@ mod tests {
     /// Regression test: it took two iterations, and read the clock four times.
     #[tokio::test(start_paused = true)]
     async fn a_command_that_is_answered_at_once_takes_one_iteration() {
-        let (directory, clock) = (tempfile::tempdir().unwrap(), Arc::new(CountingClock::default()));
+        let directory = tempfile::tempdir().unwrap();
         let backlog = WaitingReplies::standalone(usize::MAX, usize::MAX).backlog();
-        let mut client = connect(directory.path(), clock.clone(), backlog);
+        let mut client = connect(directory.path(), backlog);
         until_idle().await;
-        let before = clock.0.load(Ordering::Relaxed);
+        let before = CLOCK_READINGS.get();
         for _ in 0..100 {
             client.write_all(b"PING\r\n").await.unwrap();
             expect(&mut client, "+PONG\r\n").await;
         }
-        assert_eq!(clock.0.load(Ordering::Relaxed) - before, 100);
+        assert_eq!(CLOCK_READINGS.get() - before, 100);
     }
 
     /// Regression test: it paused at a limit that had ended when it chose what to wait for, so nothing ended the pause.
@@ -309,7 +316,7 @@ mod tests {
     async fn a_connection_goes_on_after_its_replies_while_others_have_used_up_the_limit() {
         let (directory, limit) = (tempfile::tempdir().unwrap(), 8 * OUTPUT_BYTES_MAX);
         let replies = WaitingReplies::standalone(limit, limit);
-        let mut client = connect(directory.path(), Arc::new(CountingClock::default()), replies.backlog());
+        let mut client = connect(directory.path(), replies.backlog());
         // One such reply fills the stream, and the next makes the connection pause.
         let length = OUTPUT_BYTES_MAX - "$1234567\r\n\r\n".len();
         let text = format!("${length}\r\n{}\r\n", "x".repeat(length));
@@ -329,7 +336,7 @@ mod tests {
         let (backlog, other) = (replies.backlog(), replies.backlog());
         backlog.queue(ALLOWANCE_BYTES);
         other.hold(limit);
-        let mut connection = new_connection(directory.path(), Arc::new(CountingClock::default()), &backlog);
+        let mut connection = new_connection(directory.path(), &backlog);
         // The first iteration yields.
         connection.time_slice.spend(SLICE_STEPS);
         let (mut client, mut stream) = tokio::io::duplex(OUTPUT_BYTES_MAX);
@@ -342,11 +349,11 @@ mod tests {
     }
 
     /// An unknown outcome refuses the later writes of its pipeline. A command that follows the reply is no part of that pipeline.
-    #[tokio::test(start_paused = true)]
+    #[tokio::test]
     async fn a_retry_is_not_refused_although_the_failed_write_has_overdrawn_the_time_slice() {
         let directory = tempfile::tempdir().unwrap();
         let backlog = WaitingReplies::standalone(usize::MAX, usize::MAX).backlog();
-        let mut connection = new_connection(directory.path(), Arc::new(CountingClock::default()), &backlog);
+        let mut connection = new_connection(directory.path(), &backlog);
         // It waits for input, while a write is in flight whose bytes take two slices to copy.
         connection.dispatch();
         let (bytes, timeout) = (16 * SLICE_STEPS, ApiError::from_store(crate::store::Error::Timeout, Written::Unknown));
@@ -355,7 +362,6 @@ mod tests {
         let mut client = InstantClient { next_command: b"SET k v\r\n", replies: Vec::new() };
         run_loop(&mut client, connection, &backlog, None).await;
         let replies = String::from_utf8(client.replies).unwrap();
-        // This node has no replicator, so the retry times out too. A refusal would be `BUSY`.
-        assert_eq!(replies.lines().map(|line| line.split(' ').next()).collect::<Vec<_>>(), [Some("-TIMEOUT"); 2]);
+        assert!(replies.starts_with("-TIMEOUT") && replies.ends_with("\r\n+OK\r\n"), "{replies}");
     }
 }

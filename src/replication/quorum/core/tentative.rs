@@ -63,11 +63,11 @@ impl Core {
 
     /// Ends a tentative record or bundle whose outcome has not been heard for too long. It has this `ballot`, and these `keys`.
     ///
-    /// One from before a restart may have been acknowledged, so a round finds out, if reads may use this copy without fetching it first.
-    /// Any other is dropped: if it is chosen after all, it arrives like another node's write.
+    /// One from before a restart may have been acknowledged, so a round finds out. Any other is dropped: if it is chosen after all,
+    /// it arrives like another node's write.
     pub(super) fn end_tentative(&mut self, now: Now, shard: &ShardId, keys: Vec<Key>, ballot: Ballot) {
         let address = |key: &Key| Address { shard: shard.clone(), key: key.clone() };
-        if self.files.unsettled_keys() > 0 && self.handles.copies.replicates_all_or_holds(shard) {
+        if self.files.unsettled_keys() > 0 && !self.is_remote(shard) {
             // The round commits nothing for a key whose tombstone is collected.
             keys.iter().for_each(|key| self.run_task(now, Task::CloseVotes(address(key))));
             let deadline = now.monotonic + SETTLE_ROUND_TIMEOUT;

@@ -219,9 +219,8 @@ impl Members {
         self.find_own_slot(rounds);
         if is_new_epoch {
             rounds.set_voters(now, self.membership());
-            // A former replica's votes count no longer, and a new replica's tentative records are not to count. But this node may have
-            // acknowledged those from before a restart, so they stay, and end like any that have waited too long.
-            if let Some(me) = self.me.filter(|_| files.unsettled_keys() == 0) {
+            // A former replica's votes count no longer, and a new replica's tentative records are not to count.
+            if let Some(me) = self.me {
                 let was_replica =
                     |shard: &ShardId| former_slot.is_some_and(|slot| former.membership.is_replica(shard, slot));
                 let has_same_role = |shard: &ShardId| was_replica(shard) == self.membership().is_replica(shard, me);
