@@ -48,8 +48,6 @@ impl Rounds {
     pub(crate) fn on_visible(&mut self, commit: &Commit) {
         self.acceptor.on_applied(commit);
         self.proposer.on_chosen(&commit.address, &commit.record);
-        // A change of voters waits for the votes from before its joint epoch. The caller wakes all other waiters, with `mark_settled`.
-        self.mark_pre_joint_vote_settled(&commit.address, commit.record.ballot);
     }
 
     /// Learns of a chosen record of a remote shard.

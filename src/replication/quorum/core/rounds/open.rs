@@ -78,6 +78,9 @@ impl Rounds {
 
     /// Records that the key is settled up to this ballot. Notifies the tasks that waited only for that, and releases local reads.
     pub(crate) fn mark_settled(&mut self, address: &Address, ballot: Ballot, files: &mut Files) {
+        if self.pre_joint_votes.get(address).is_some_and(|vote| *vote <= ballot) {
+            self.pre_joint_votes.remove(address);
+        }
         for done in self.waiters.on_settled(address, ballot) {
             self.notify_when_durable(done);
         }
@@ -94,13 +97,6 @@ impl Rounds {
     pub(crate) fn notify_when_pre_joint_votes_settled(&mut self, done: oneshot::Sender<()>) {
         let votes = self.pre_joint_votes.iter().map(|(address, ballot)| (address.clone(), *ballot)).collect();
         self.notify_when_settled(votes, done);
-    }
-
-    /// Stops waiting for the key's pre-joint vote, if this ballot covers it.
-    pub(super) fn mark_pre_joint_vote_settled(&mut self, address: &Address, ballot: Ballot) {
-        if self.pre_joint_votes.get(address).is_some_and(|vote| *vote <= ballot) {
-            self.pre_joint_votes.remove(address);
-        }
     }
 
     /// Stops waiting for the votes that are *stuck* because their shard has lost its majority. They stay undecided, and the new replicas
@@ -129,7 +125,6 @@ impl Rounds {
 
     fn on_votes_dropped(&mut self, dropped: Vec<(Address, Ballot)>, files: &mut Files) {
         for (address, ballot) in dropped {
-            self.mark_pre_joint_vote_settled(&address, ballot);
             self.mark_settled(&address, ballot, files);
         }
     }

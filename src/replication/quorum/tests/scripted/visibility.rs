@@ -7,10 +7,12 @@ use crate::replication::register::Vote;
 use crate::store::Subscriber;
 
 impl ScriptedPeer {
-    /// Answers the real node's next `Prepare` with `vote`.
-    async fn promise(&mut self, vote: Vote) {
-        let is_prepare =
-            |message: &Message| if let Body::Prepare { ballot, .. } = message.body { Some(ballot) } else { None };
+    /// Answers the real node's next `Prepare` of `k` with `vote`.
+    pub(super) async fn promise(&mut self, vote: Vote) {
+        let is_prepare = |message: &Message| match message.body {
+            Body::Prepare { ballot, .. } if message.address == address_of("k") => Some(ballot),
+            _ => None,
+        };
         let ballot = self.receive("a Prepare", is_prepare).await;
         self.send(address_of("k"), Body::Promised { ballot, vote });
     }

@@ -7,7 +7,7 @@
 //! `b.obtain_vote` leaves an undecided vote on the real node. `b.behavior` records what the real node has requested of `b`.
 
 use super::*;
-use crate::replication::register::Refusal;
+use crate::replication::register::{Refusal, Vote};
 use crate::store;
 use crate::timers::VOTE_STALE_AFTER;
 
@@ -88,6 +88,22 @@ async fn an_old_voter_confirms_its_votes_only_once_they_are_settled() {
         // The request is made at once, but must not be answered before the commit.
         tokio::join!(request, commit);
     }
+}
+
+/// Regression: the change waited for ever for a vote whose row had reached the file before a crash, but whose commit was not journalled.
+#[tokio::test(start_paused = true)]
+async fn an_old_voter_confirms_a_vote_that_its_file_shows_to_be_settled() {
+    let vote = record(old_ballot(1), "v");
+    let real = RealNode::start(joint_epoch_two(), vec![Entry::Accepted(address_of("k"), vote.clone())]).await;
+    real.node.store.on_commit(&frame("k", vote.op.clone(), vote.ballot));
+    let (mut b, mut c) = (ScriptedPeer::join(&real, B).await, ScriptedPeer::join(&real, C).await);
+    // The round that settles the vote finds it chosen on the other voters.
+    for peer in [&mut b, &mut c] {
+        let Record { ballot, upd, op, lineage } = vote.clone();
+        peer.promise(Vote::Record { ballot, upd, op: Some(op), lineage, chosen: true }).await;
+    }
+    real.node.wait_for_status("settled", |status| status.unsettled == 0).await;
+    assert!(matches!(b.call(settle_old_votes(2)).await.unwrap()[..], [Answer::Ceiling(_)]));
 }
 
 /// Regression: the node dropped the record along with its role, so a local read lacked a write that it had acknowledged before its crash.
