@@ -221,6 +221,12 @@ impl Copies {
         has_capacity
     }
 
+    /// Holds the shard as if it had just been used, unless it is in use. A read still has to fetch the copy first.
+    pub(super) fn hold_if_unused(&self, shard: &ShardId) {
+        let copy = UsedCopy { state: CopyState::Fetching, recently_used: AtomicBool::new(true), is_for_salvage: false };
+        self.used.write().entry(shard.clone()).or_insert(copy);
+    }
+
     /// Whether the shard is among those that the application uses. Does not count as a use.
     pub(super) fn is_in_use(&self, shard: &ShardId) -> bool {
         self.used.read().contains_key(shard)

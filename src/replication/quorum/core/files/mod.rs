@@ -266,6 +266,11 @@ impl Files {
         self.unsettled.len()
     }
 
+    /// The shards in which local reads are held.
+    pub(crate) fn unsettled_shards(&self) -> BTreeSet<ShardId> {
+        self.unsettled.keys().map(|address| address.shard.clone()).collect()
+    }
+
     /// Whether this error is transient, so that the file may be usable again later.
     pub(crate) fn is_transient(&self, error: &store::Error) -> bool {
         self.store.is_transient(error)

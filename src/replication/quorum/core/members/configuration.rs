@@ -219,13 +219,7 @@ impl Members {
         self.find_own_slot(rounds);
         if is_new_epoch {
             rounds.set_voters(now, self.membership());
-            // A former replica's votes count no longer, and a new replica's tentative records are not to count.
-            if let Some(me) = self.me {
-                let was_replica =
-                    |shard: &ShardId| former_slot.is_some_and(|slot| former.membership.is_replica(shard, slot));
-                let has_same_role = |shard: &ShardId| was_replica(shard) == self.membership().is_replica(shard, me);
-                rounds.drop_votes_unless(has_same_role, files);
-            }
+            self.drop_votes_of_former_roles(&former.membership, former_slot, rounds, files);
             // An observer has refused a voter's new disk until now.
             self.handles.transport.redial();
         }
@@ -246,6 +240,26 @@ impl Members {
         // A lone node has no peer to compare with.
         self.check_caught_up(files);
         self.configuration.early.extract_if(.., |(_, batch)| batch.header.epoch <= epoch).collect()
+    }
+
+    /// A former replica's votes count no longer, and a new replica's tentative records are not to count (rule 28 of docs/protocol.md).
+    /// But this node may have acknowledged those from before a restart. So their shards keep all records, for rounds to decide.
+    fn drop_votes_of_former_roles(
+        &self,
+        former: &Membership,
+        former_slot: Option<usize>,
+        rounds: &mut Rounds,
+        files: &mut Files,
+    ) {
+        let Some(me) = self.me else { return };
+        let was_replica = |shard: &ShardId| former_slot.is_some_and(|slot| former.is_replica(shard, slot));
+        let is_replica = |shard: &ShardId| self.membership().is_replica(shard, me);
+        let unsettled = files.unsettled_shards();
+        // Only a copy that is held gets the GC floor, which alone settles a record whose key was deleted long ago.
+        for shard in unsettled.iter().filter(|shard| !shard.is_system() && was_replica(shard) && !is_replica(shard)) {
+            self.handles.copies.hold_if_unused(shard);
+        }
+        rounds.drop_votes_unless(|shard| was_replica(shard) == is_replica(shard) || unsettled.contains(shard), files);
     }
 
     /// Finds out whether this node may have gained shards. If so, it no longer counts as caught up, until it has compared rows again. A

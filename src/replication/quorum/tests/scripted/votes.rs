@@ -15,6 +15,7 @@ use crate::cluster::memory::DiskReport;
 use crate::replication::journal::Recovered;
 use crate::replication::register::{Refusal, Vote};
 use crate::store;
+use crate::timers::VOTE_STALE_AFTER;
 
 /// Whether this is the answer of a node that may not vote: it is fenced, or no replica of the shard.
 fn is_refusal_to_vote(answer: &Body) -> bool {
@@ -187,21 +188,34 @@ async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
     let joint = fully_replicated.begin(&VoterChange::Factor(Some(1))).unwrap().unwrap();
     let one_replica_each = joint.finish().unwrap();
     let shards = (0..).map(|n| ShardId::parse("acme", &format!("s{n}")).unwrap());
-    // Find a shard that the real node loses when the replication factor drops to 1, and give it an undecided vote there. Outside a
-    // joint epoch, `old_replicas` are simply the replicas.
-    let elsewhere = shards.take(100).find(|shard| !one_replica_each.old_replicas(shard).contains(&0)).unwrap();
-    let address = Address { shard: elsewhere, key: key("k") };
-    let vote = Entry::Accepted(address.clone(), record(old_ballot(1), "v"));
-    let real = RealNode::start(fully_replicated, vec![vote]).await;
-    let mut b = ScriptedPeer::join(&real, B).await;
-    real.node
-        .wait_for_status("holding the undecided vote", |status| status.unsettled == 1 && status.pending == 1)
-        .await;
-    // Once the node is no longer a replica, it refuses to vote in that shard, and drops its undecided vote.
-    b.install_config(&real, &one_replica_each).await;
-    b.send(address, prepare(b.ballot()));
-    assert!(is_refusal_to_vote(&b.next_answer().await.1));
-    real.node.wait_for_status("settled", |status| status.unsettled == 0 && status.pending == 0).await;
+    // Find a shard that only b keeps when the replication factor drops to 1. Outside a joint epoch, `old_replicas` are simply the replicas.
+    let elsewhere = shards.take(100).find(|shard| one_replica_each.old_replicas(shard).contains(&B)).unwrap();
+    let address = Address { shard: elsewhere.clone(), key: key("k") };
+    // The real node has an undecided vote there, which it has cast before or after its start.
+    for is_restarted in [false, true] {
+        let mut vote = record(old_ballot(1), "v");
+        let entries = is_restarted.then(|| Entry::Accepted(address.clone(), vote.clone()));
+        let real = RealNode::start(fully_replicated.clone(), entries.into_iter().collect()).await;
+        let mut b = ScriptedPeer::join(&real, B).await;
+        if !is_restarted {
+            vote = record(b.ballot(), "v");
+            b.send(address.clone(), accept(vote.clone()));
+            assert!(matches!(b.next_answer().await.1, Body::Accepted { .. }));
+        }
+        b.install_config(&real, &joint).await;
+        b.install_config(&real, &one_replica_each).await;
+        // Once the node is no longer a replica, it refuses to vote in that shard.
+        b.send(address.clone(), prepare(b.ballot()));
+        assert!(is_refusal_to_vote(&b.next_answer().await.1));
+        if is_restarted {
+            // It may have acknowledged that write. So it goes on holding the shard, although nobody uses it, and asks the replica.
+            tokio::time::sleep(2 * VOTE_STALE_AFTER).await;
+            assert_eq!(real.node.replicator.status().unsettled, 1);
+            b.receive("a round on the key", |message| (message.address == address).then_some(())).await;
+            b.send(address.clone(), Body::Chosen { record: vote });
+        }
+        real.node.wait_for_status("settled", |status| status.unsettled == 0 && status.pending == 0).await;
+    }
 }
 
 /// Regression: a node that was asked for a record a moment before that was committed never answered: the peer that had asked had to compare

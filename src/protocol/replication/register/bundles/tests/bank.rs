@@ -317,6 +317,7 @@ impl Bank {
             self.run_until_idle();
         }
         assert_eq!(self.unanswered.len(), unanswered, "every read must be answered once nothing fails");
+        assert!((0..self.world.nodes.len()).all(|n| !self.world.holds_reads(n)), "no local read may wait any more");
         for voter in nodes(self.world.voter_change.voters.new) {
             self.check_rows(voter);
         }

@@ -11,6 +11,7 @@ use std::hash::Hash;
 use std::time::Duration;
 
 use super::messages::{Packet, Payload};
+use super::tentative::READ_GONE_BACK;
 use super::world::{Answer, Fault, VOTERS, World, address, key};
 use crate::cluster::membership::Quorums;
 use crate::replication::register::checks::model::{KeyOnNode, Shortcut, Writers, search};
@@ -29,7 +30,6 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(1_000_000);
 const HOUR_NANOS: i64 = 3_600_000_000_000;
 const VALUE_BYTES_MAX: usize = 1 << 20;
 const UNSAFE_VOTE: &str = "a vote contradicts another, or a chosen record";
-const READ_GONE_BACK: &str = "a crash has taken a record from local reads";
 
 /// A client's request: an update of one key, a transaction, or a local write.
 #[derive(Debug, Clone)]
@@ -329,7 +329,7 @@ impl State {
         let mut hasher = Fingerprint::default();
         for node in &self.world.nodes {
             fingerprint::hash_acceptor_and_proposer(&node.acceptor, &node.proposer, &mut hasher);
-            node.learner.hash(&mut hasher);
+            (&node.learner, &node.local_reads).hash(&mut hasher);
             node.outbox.hash_state(&mut hasher);
             node.table.rows.len().hash(&mut hasher);
             for (key, row) in &node.table.rows {
@@ -340,7 +340,7 @@ impl State {
             }
         }
         for learner in self.world.learners.iter().flatten().map(|n| &self.world.nodes[*n]) {
-            (&learner.local_reads, learner.disk.is_idle()).hash(&mut hasher);
+            learner.disk.is_idle().hash(&mut hasher);
             if self.budget.learner_crashes > 0 {
                 learner.disk.hash_state(&mut hasher);
             }

@@ -15,6 +15,7 @@ use proptest::prelude::*;
 use proptest::test_runner::{RngAlgorithm, TestError, TestRng, TestRunner};
 
 use super::bank::{ACCOUNTS, Bank, EXCLUSIVE_KEYS, EXTENDED_NODES};
+use super::tentative::READ_GONE_BACK;
 use super::world::{Fault, MILLI_NANOS, VOTERS};
 use crate::replication::register::OnConflict;
 
@@ -187,7 +188,7 @@ pub(super) fn apply(bank: &mut Bank, event: &Event) {
         Event::AdvanceGc => bank.world.advance_gc(),
     }
     bank.process_answers();
-    assert!(!bank.world.has_local_read_gone_back(), "a crash has taken a record from local reads");
+    assert!(!bank.world.has_local_read_gone_back(), "{READ_GONE_BACK}");
 }
 
 /// Runs these events on a new cluster. Panics if a check fails.

@@ -11,6 +11,8 @@ use super::{TEST_TIMEOUT, adds_to};
 use crate::replication::register::{Address, Bundle, Learned, OnConflict, Record};
 use crate::types::{Ballot, Key};
 
+pub(super) const READ_GONE_BACK: &str = "a crash has taken a record from local reads";
+
 /// What a node's crashes mean for its local reads.
 #[derive(Clone, Default, Hash)]
 pub(super) struct LocalReads {
@@ -133,7 +135,7 @@ fn raise(ballots: &mut BTreeMap<Key, Ballot>, key: &Key, ballot: Ballot) {
     *highest = ballot.max(*highest);
 }
 
-/// Node 3 shows a transaction, and crashes before its journal says that this is settled. While it is down, it becomes a voter.
+/// Node 3 shows a transaction, and crashes before its journal says that this is settled. Right after its restart, it becomes a voter.
 fn restart_as_voter(fault: Option<Fault>) -> World {
     let learner = VOTERS;
     let mut world = World {
