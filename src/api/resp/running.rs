@@ -99,8 +99,9 @@ impl Connection {
         self.order.remove(&finished.order, finished.response.encoded_reply.len());
         self.sequence.on_reply(finished.started + took);
         if finished.is_unknown {
-            // If the pipeline has ended already, the next command may be the client's retry.
-            self.is_after_unknown = !self.is_ordered_by_key() && !(self.needs_input && self.is_between_pipelines());
+            // The command that follows the end of a pipeline may be the client's retry.
+            let has_pipeline_ended = self.needs_input && self.is_between_pipelines();
+            self.is_after_unknown = !self.is_ordered_by_key() && !has_pipeline_ended;
             self.sequence.resume();
         }
         // If the command was a blocking pop, the connection has been reading ahead to notice a client that leaves.

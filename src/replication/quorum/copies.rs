@@ -35,6 +35,7 @@ pub(super) enum CopyState {
     #[default]
     Undecided,
     Remote,
+    /// The copy is held, but is incomplete. If no fetch is running, the next read begins one.
     Fetching,
     /// The initial fetch has finished. It began after the shard was followed, so no write fell between the two.
     Complete,
@@ -54,6 +55,13 @@ pub(super) struct UsedCopy {
     pub(super) is_for_salvage: bool,
     /// The shard was used since the last check for unused copies.
     pub(super) recently_used: AtomicBool,
+}
+
+impl UsedCopy {
+    /// A shard that has just been used.
+    pub(super) fn new(state: CopyState) -> Self {
+        Self { state, is_for_salvage: false, recently_used: AtomicBool::new(true) }
+    }
 }
 
 /// What a list of followed shards does to the earlier lists of the same node.
@@ -147,14 +155,7 @@ impl Copies {
         if is_complete {
             let mut used = self.used.write();
             if used.len() < USED_MAX {
-                used.insert(
-                    shard.clone(),
-                    UsedCopy {
-                        state: CopyState::Complete,
-                        recently_used: AtomicBool::new(true),
-                        is_for_salvage: false,
-                    },
-                );
+                used.insert(shard.clone(), UsedCopy::new(CopyState::Complete));
             }
         }
         is_complete
@@ -221,10 +222,11 @@ impl Copies {
         has_capacity
     }
 
-    /// Holds the shard as if it had just been used, unless it is in use. A read still has to fetch the copy first.
+    /// Holds an incomplete copy of the shard, unless the shard is in use. A read still has to fetch the copy first.
     pub(super) fn hold_if_unused(&self, shard: &ShardId) {
-        let copy = UsedCopy { state: CopyState::Fetching, recently_used: AtomicBool::new(true), is_for_salvage: false };
-        self.used.write().entry(shard.clone()).or_insert(copy);
+        if !shard.is_system() {
+            self.used.write().entry(shard.clone()).or_insert(UsedCopy::new(CopyState::Fetching));
+        }
     }
 
     /// Whether the shard is among those that the application uses. Does not count as a use.

@@ -6,7 +6,7 @@
 //!   `maintain_copies` asks again when the epoch changes, and drops the copies that are no longer needed.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -80,8 +80,7 @@ async fn mark_stored_as_used(handles: &Handles, was_voter: bool) {
             false
         });
         let state = if is_complete { CopyState::Complete } else { CopyState::Fetching };
-        let copy = UsedCopy { state, recently_used: AtomicBool::new(true), is_for_salvage: false };
-        handles.copies.used.write().entry(shard).or_insert(copy).is_for_salvage |= was_voter;
+        handles.copies.used.write().entry(shard).or_insert(UsedCopy::new(state)).is_for_salvage |= was_voter;
     }
 }
 

@@ -63,12 +63,13 @@ impl Core {
 
     /// Ends a tentative record or bundle whose outcome has not been heard for too long. It has this `ballot`, and these `keys`.
     ///
-    /// One from before a restart may have been acknowledged, so a round finds out. Any other is dropped: if it is chosen after all,
-    /// it arrives like another node's write.
+    /// One from before a restart may have been acknowledged, so a round finds out, unless the copy has been given up. Any other is
+    /// dropped: if it is chosen after all, it arrives like another node's write.
     pub(super) fn end_tentative(&mut self, now: Now, shard: &ShardId, keys: Vec<Key>, ballot: Ballot) {
         let address = |key: &Key| Address { shard: shard.clone(), key: key.clone() };
-        if self.files.unsettled_keys() > 0 && !self.is_remote(shard) {
-            // The round commits nothing for a key whose tombstone is collected.
+        if self.files.unsettled_keys() > 0 && !self.handles.copies.is_remote(shard) {
+            // The round commits nothing for a key whose tombstone is collected. The GC floor settles that, and only a held copy gets it.
+            self.handles.copies.hold_if_unused(shard);
             keys.iter().for_each(|key| self.run_task(now, Task::CloseVotes(address(key))));
             let deadline = now.monotonic + SETTLE_ROUND_TIMEOUT;
             self.rounds.settle_tentative(now, shard, keys, ballot, self.requests.next_op_id(), deadline);

@@ -266,7 +266,7 @@ impl Files {
         self.unsettled.len()
     }
 
-    /// The shards in which local reads are held.
+    /// The shards with keys whose last write before the restart is undecided.
     pub(crate) fn unsettled_shards(&self) -> BTreeSet<ShardId> {
         self.unsettled.keys().map(|address| address.shard.clone()).collect()
     }

@@ -243,7 +243,7 @@ impl Members {
     }
 
     /// A former replica's votes count no longer, and a new replica's tentative records are not to count (rule 28 of docs/protocol.md).
-    /// But this node may have acknowledged those from before a restart. So their shards keep all records, for rounds to decide.
+    /// But a shard with undecided records from before a restart keeps all its records, because this node may have acknowledged them.
     fn drop_votes_of_former_roles(
         &self,
         former: &Membership,
@@ -255,10 +255,6 @@ impl Members {
         let was_replica = |shard: &ShardId| former_slot.is_some_and(|slot| former.is_replica(shard, slot));
         let is_replica = |shard: &ShardId| self.membership().is_replica(shard, me);
         let unsettled = files.unsettled_shards();
-        // Only a copy that is held gets the GC floor, which alone settles a record whose key was deleted long ago.
-        for shard in unsettled.iter().filter(|shard| !shard.is_system() && was_replica(shard) && !is_replica(shard)) {
-            self.handles.copies.hold_if_unused(shard);
-        }
         rounds.drop_votes_unless(|shard| was_replica(shard) == is_replica(shard) || unsettled.contains(shard), files);
     }
 

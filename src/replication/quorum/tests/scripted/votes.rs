@@ -209,8 +209,11 @@ async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
         assert!(is_refusal_to_vote(&b.next_answer().await.1));
         if is_restarted {
             // It may have acknowledged that write. So it goes on holding the shard, although nobody uses it, and asks the replica.
+            // That lasts beyond the two checks that release an unused shard.
+            let copies = &real.node.replicator.copies;
+            (0..2).for_each(|_| copies.release_unused(|_| false));
             tokio::time::sleep(2 * VOTE_STALE_AFTER).await;
-            assert_eq!(real.node.replicator.status().unsettled, 1);
+            assert!(copies.is_held(&elsewhere) && real.node.replicator.status().unsettled == 1);
             b.receive("a round on the key", |message| (message.address == address).then_some(())).await;
             b.send(address.clone(), Body::Chosen { record: vote });
         }
