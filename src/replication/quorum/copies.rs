@@ -11,17 +11,22 @@
 //!                                  └─► remote ◄─────────────────── it has grown ──────────────────┘
 //! ```
 //!
+//! A complete copy's file has a mark, which a restart trusts. A write does not reach the file while the shard is remote or its size is
+//! unknown. So a shard that has a file is held from its first use on, and it becomes remote only after the mark is removed.
+//!
 //! A copy is dropped if it has not been used for a long time. The copy of a shard that this node no longer replicates is
 //! dropped once a majority of the shard's replicas knows of that change.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
+use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
 use crate::cluster::membership::Membership;
+use crate::store::Store;
 use crate::types::{KeyMap, NodeId, ShardId};
 
 /// Shards that an application may use at a time.
@@ -29,10 +34,9 @@ pub(super) const USED_MAX: usize = 1 << 18;
 /// Maximum number of shards that a peer follows individually. A peer that follows more gets the commits of all shards.
 const FOLLOWED_MAX: usize = 65_536;
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CopyState {
     /// The shard's size is not known yet.
-    #[default]
     Undecided,
     Remote,
     /// The copy is held, but is incomplete. If no fetch is running, the next read begins one.
@@ -48,11 +52,13 @@ impl CopyState {
 }
 
 /// One shard that the application uses.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct UsedCopy {
     pub(super) state: CopyState,
     /// It may have records that a forced recovery has lost.
     pub(super) is_for_salvage: bool,
+    /// It is about to be remote, so its file must not be marked as complete again.
+    is_being_given_up: bool,
     /// The shard was used since the last check for unused copies.
     pub(super) recently_used: AtomicBool,
 }
@@ -60,7 +66,7 @@ pub(super) struct UsedCopy {
 impl UsedCopy {
     /// A shard that has just been used.
     pub(super) fn new(state: CopyState) -> Self {
-        Self { state, is_for_salvage: false, recently_used: AtomicBool::new(true) }
+        Self { state, is_for_salvage: false, is_being_given_up: false, recently_used: AtomicBool::new(true) }
     }
 }
 
@@ -113,6 +119,8 @@ impl fmt::Debug for CopyLimit {
 #[derive(Debug, Default)]
 pub(super) struct Copies {
     pub(super) limit: CopyLimit,
+    /// Weak, because the store owns the replicator.
+    store: Weak<Store>,
     /// Backups are scheduled, for which any voter may need all shards.
     pub(super) has_backups: AtomicBool,
     /// Notified when it is decided whether a shard is copied.
@@ -137,8 +145,8 @@ pub(super) struct Copies {
 }
 
 impl Copies {
-    pub(super) fn new(limit: CopyLimit) -> Self {
-        Self { limit, ..Self::default() }
+    pub(super) fn new(limit: CopyLimit, store: Weak<Store>) -> Self {
+        Self { limit, store, ..Self::default() }
     }
 
     /// Returns whether the copy is complete, so that local reads may use it. Marks the shard as used, unless it has yet to be fetched for
@@ -214,19 +222,15 @@ impl Copies {
 
     /// Marks the shard as used. Returns false if the limit on used shards is reached.
     pub(super) fn try_mark_used(&self, shard: &ShardId) -> bool {
+        let has_file = self.store.upgrade().is_some_and(|store| store.has_file(shard));
+        let first_state = if has_file { CopyState::Fetching } else { CopyState::Undecided };
         let mut used = self.used.write();
         let has_capacity = used.len() < USED_MAX || used.contains_key(shard);
         if has_capacity {
-            used.entry(shard.clone()).or_default().recently_used.store(true, Ordering::Relaxed);
+            let copy = used.entry(shard.clone()).or_insert(UsedCopy::new(first_state));
+            copy.recently_used.store(true, Ordering::Relaxed);
         }
         has_capacity
-    }
-
-    /// Holds an incomplete copy of the shard, unless the shard is in use. A read still has to fetch the copy first.
-    pub(super) fn hold_if_unused(&self, shard: &ShardId) {
-        if !shard.is_system() {
-            self.used.write().entry(shard.clone()).or_insert(UsedCopy::new(CopyState::Fetching));
-        }
     }
 
     /// Whether the shard is among those that the application uses. Does not count as a use.
@@ -246,6 +250,17 @@ impl Copies {
 
     pub(super) fn may_give_up(&self, shard: &ShardId) -> bool {
         self.used.read().get(shard).is_some_and(|copy| copy.state.is_held() && !copy.is_for_salvage)
+    }
+
+    /// Keeps the copy from being marked as complete, until it has been remote.
+    pub(super) fn begin_giving_up(&self, shard: &ShardId) {
+        if let Some(copy) = self.used.write().get_mut(shard) {
+            copy.is_being_given_up = true;
+        }
+    }
+
+    pub(super) fn may_mark_complete(&self, shard: &ShardId) -> bool {
+        self.used.read().get(shard).is_some_and(|copy| copy.state.is_held() && !copy.is_being_given_up)
     }
 
     /// Whether the shard is used, and no copy is wanted so far. A new replica may not have noted its copy here yet.
@@ -280,9 +295,14 @@ impl Copies {
         self.change_state(shard, CopyState::is_held, CopyState::Complete);
     }
 
+    pub(super) fn set_incomplete(&self, shard: &ShardId) {
+        self.change_state(shard, CopyState::is_held, CopyState::Fetching);
+    }
+
     fn change_state(&self, shard: &ShardId, applies_to: impl Fn(CopyState) -> bool, state: CopyState) {
         if let Some(copy) = self.used.write().get_mut(shard).filter(|copy| applies_to(copy.state)) {
             copy.state = state;
+            copy.is_being_given_up &= state.is_held();
         }
         self.decided.notify_waiters();
     }
@@ -454,6 +474,20 @@ mod tests {
         // A node that replicates every shard has a complete copy from the first use on.
         copies.replicates_all.store(true, Ordering::Relaxed);
         assert!(copies.mark_used_and_is_complete(&shard("b")) && copies.is_in_use(&shard("b")));
+    }
+
+    #[test]
+    fn a_fetch_that_ends_while_its_copy_is_given_up_does_not_mark_it() {
+        let (copies, a) = (Copies::default(), shard("a"));
+        copies.try_mark_used(&a);
+        copies.set_fetching(&a);
+        copies.begin_giving_up(&a);
+        copies.set_complete(&a);
+        assert!(!copies.may_mark_complete(&a));
+        copies.set_remote(&a);
+        assert!(!copies.may_mark_complete(&a));
+        copies.set_fetching(&a);
+        assert!(copies.may_mark_complete(&a));
     }
 
     #[test]

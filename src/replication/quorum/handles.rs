@@ -9,6 +9,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::calls::{ApiHandlers, PeerCaller};
+use super::catch_up::used_shards::CopyRequest;
 use super::chunked::{Reassembly, StrayChunk};
 use super::copies::{Copies, CopyLimit, ShardHolders};
 use super::fresh::FreshReadState;
@@ -55,6 +56,8 @@ pub(super) struct Handles {
     pub(super) membership: watch::Sender<Membership>,
     /// Which shards are used here, and on the peers.
     pub(super) copies: Arc<Copies>,
+    /// Requests to fetch the copy of a shard.
+    pub(super) first_copy_tx: mpsc::Sender<CopyRequest>,
     /// The voters with which this node has compared rows in a joint epoch.
     pub(super) caught_up_with: Arc<Mutex<CaughtUpWith>>,
     /// The status of the change of voters that this node drives.
@@ -86,13 +89,13 @@ impl Handles {
         handshake: Arc<NodeHandshake>,
         store: Arc<Store>,
         transport: Arc<dyn Transport>,
-        inputs: mpsc::Sender<Input>,
+        (inputs, first_copy_tx): (mpsc::Sender<Input>, mpsc::Sender<CopyRequest>),
         membership: Membership,
         copy_limit: CopyLimit,
     ) -> Self {
         let (holder, membership) = (HolderId(handshake.disk_state().run), watch::Sender::new(membership));
         let caller = PeerCaller::new(&transport, handshake.clone());
-        let copies = Arc::new(Copies::new(copy_limit));
+        let copies = Arc::new(Copies::new(copy_limit, Arc::downgrade(&store)));
         let fresh = FreshReadState::new(holder, system_clock, inputs.clone(), membership.subscribe(), copies.clone());
         Self {
             fresh: Arc::new(fresh),
@@ -107,6 +110,7 @@ impl Handles {
             subscribers: Arc::default(),
             membership,
             copies,
+            first_copy_tx,
             caught_up_with: Arc::default(),
             change_status: watch::Sender::default(),
             observer_comparisons: Arc::new(Semaphore::new(OBSERVER_COMPARISONS_MAX)),

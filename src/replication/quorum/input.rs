@@ -67,6 +67,8 @@ pub(super) enum Input {
     ComparisonEnded { peer: usize, task: tokio::task::Id, same: bool },
     /// This node's and one peer's root digests of the shards that both hold, for nodes that hold different sets of shards.
     CommonRoots { peer: NodeId, mine: Root, theirs: Root },
+    /// Drops this node's tentative records in the shard, whose copy is about to be fetched.
+    DropTentative { shard: ShardId, done: oneshot::Sender<()> },
     /// Asks for each peer's last known epoch, by slot.
     GetPeerEpochs { reply: oneshot::Sender<BTreeMap<usize, u64>> },
     /// The gossiped root digests of this node and its peers, each over all shards of its node. `None` if unknown.

@@ -117,11 +117,13 @@ impl QuorumReplicator {
         if handshake.raise_if_single_node(handshake.baseline_level()) {
             let _ = inputs.try_send(Input::RaiseIfSingleNode(handshake.baseline_level(), oneshot::channel().0));
         }
+        let (first_copy_tx, first_copy_rx) = mpsc::channel(used_shards::QUEUED_MAX);
         let (status_tx, status) = watch::channel(QuorumStatus::default());
         let (lag, lag_watch) = Lag::new(clock.clone());
         let (membership, clocks) = (installed.membership.clone(), (system_clock, clock));
-        let handles = Handles::new(clocks, handshake, store, transport, inputs, membership, copy_limit);
-        let (replicator, channels) = Self::new(&handles, status, lag_watch, config.scrub);
+        let handles =
+            Handles::new(clocks, handshake, store, transport, (inputs, first_copy_tx), membership, copy_limit);
+        let (replicator, channels) = Self::new(&handles, status, lag_watch, config.scrub, first_copy_rx);
         handles.store.with_replicator(replicator.clone());
         used_shards::load_at_start(&handles).await;
 
@@ -159,13 +161,13 @@ impl QuorumReplicator {
         status: watch::Receiver<QuorumStatus>,
         lag: LagWatch,
         scrub: ScrubConfig,
+        first_copy_rx: mpsc::Receiver<used_shards::CopyRequest>,
     ) -> (Arc<Self>, HelperChannels) {
         let (catch_up_tx, catch_up_rx) = mpsc::channel(on_demand::QUEUED_MAX);
         let (voter_change_tx, voter_change_rx) = mpsc::channel(changes::QUEUED_MAX);
         let (protocol_raise_tx, protocol_raise_rx) = mpsc::channel(protocol_level::QUEUED_MAX);
         let (flush_tx, flush_rx) = mpsc::channel(flush::QUEUED_MAX);
         let (leave_tx, leave_rx) = mpsc::channel(1);
-        let (first_copy_tx, first_copy_rx) = mpsc::channel(used_shards::QUEUED_MAX);
         let (scrub_tx, scrub_rx) = mpsc::channel(scrub::QUEUED_MAX);
         let scrub_status_tx = watch::Sender::new(ScrubStatus::every(scrub.every));
         let replicator = Arc::new(Self {
@@ -187,7 +189,7 @@ impl QuorumReplicator {
             flush_tx,
             leave_tx,
             copies: handles.copies.clone(),
-            first_copy_tx,
+            first_copy_tx: handles.first_copy_tx.clone(),
             scrub_tx,
             scrub_status: scrub_status_tx.clone(),
             altered_files: Arc::default(),
@@ -246,10 +248,8 @@ impl QuorumReplicator {
         helpers.spawn(flush::serve(flush_rx, handles.clone(), config.max_skew).boxed());
         helpers.spawn(flush::finish_overdue(handles.clone(), config.max_skew).boxed());
         helpers.spawn(used_shards::serve(first_copy_rx, handles.clone()).boxed());
-        helpers.spawn(
-            used_shards::maintain_copies(handles.clone(), self.first_copy_tx.clone(), config.unused_drop_after).boxed(),
-        );
-        helpers.spawn(used_shards::fetch_shrunk_shards(handles.clone(), self.first_copy_tx.clone()).boxed());
+        helpers.spawn(used_shards::maintain_copies(handles.clone(), config.unused_drop_after).boxed());
+        helpers.spawn(used_shards::fetch_shrunk_shards(handles.clone()).boxed());
         helpers.spawn(roots::compare_periodically(handles.clone()).boxed());
         // Housekeeping: detecting pauses, checking and restoring files, and deleting garbage.
         helpers.spawn(self.lag.clone().send_heartbeats().boxed());

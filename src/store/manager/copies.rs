@@ -115,12 +115,32 @@ impl Store {
     /// The caller must hold the shard from before it checked that the copy is complete. Otherwise it might mark a new file
     /// that was created after a [`Store::discard`].
     pub fn mark_complete(&self, id: &ShardId, disk_id: StorageId) -> Result<(), Error> {
+        self.mark_complete_if(id, disk_id, || true)
+    }
+
+    /// [`Store::mark_complete`], if `may_mark` agrees. No [`Store::unmark_complete`] can come between its answer and the mark.
+    pub(crate) fn mark_complete_if(
+        &self,
+        id: &ShardId,
+        disk_id: StorageId,
+        may_mark: impl FnOnce() -> bool,
+    ) -> Result<(), Error> {
         // A simulation has no applier threads to wait for.
         self.apply_inline();
         if let Some(shard) = self.loaded_shard(id) {
             shard.wait_for_applier()?;
         }
-        self.with_file_writer(id, |writer| writer.mark_complete(disk_id)).map(drop)
+        self.with_file_writer(id, |writer| if may_mark() { writer.mark_complete(disk_id) } else { Ok(()) }).map(drop)
+    }
+
+    /// Durably removes the mark of a complete copy. Does nothing if there is no file. Blocking.
+    pub(crate) fn unmark_complete(&self, id: &ShardId) -> Result<(), Error> {
+        self.with_file_writer(id, Writer::unmark_complete).map(drop)
+    }
+
+    /// Whether local reads of some of the shard's keys wait, because their last write before the restart is undecided.
+    pub(crate) fn has_unsettled_keys(&self, id: &ShardId) -> bool {
+        self.loaded_shard(id).is_some_and(|shard| shard.has_unsettled_keys())
     }
 
     /// Runs `work` with the shard's writer, which is opened just for that if the shard is closed. Returns `None` if

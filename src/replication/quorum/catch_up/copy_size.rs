@@ -92,6 +92,12 @@ pub(super) async fn give_up_large_copies(handles: &Handles, mut shards: Vec<Shar
 
 /// Makes the shard remote. Its watchers go on with a replica's changes, or else start over.
 async fn give_up(handles: &Handles, shard: &ShardId) {
+    handles.copies.begin_giving_up(shard);
+    let (store, id) = (handles.store.clone(), shard.clone());
+    // A failure does not stop it: on a full disk, nothing else would make room.
+    if let Err(error) = blocking(move || store.unmark_complete(&id)).await {
+        tracing::warn!(%shard, %error, "a copy that is given up stays marked as complete until its file is removed");
+    }
     let switch = || {
         handles.store.feed().begin_remote(shard);
         handles.copies.set_remote(shard);

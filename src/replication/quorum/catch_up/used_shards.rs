@@ -15,8 +15,9 @@ use tokio::sync::{mpsc, oneshot};
 use super::copy_size::{RETURN_FACTOR, give_up_large_copies, has_files_to_discard, needs_copy, should_copy};
 use super::on_demand;
 use super::unused_shards::{drop_unneeded_copies, stored_shards};
+use crate::replication::quorum::Input;
 use crate::replication::quorum::copies::{CopyState, FollowMode, USED_MAX, UsedCopy};
-use crate::replication::quorum::handles::{Handles, blocking};
+use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::Rejection;
 use crate::telemetry;
@@ -141,11 +142,7 @@ pub(in crate::replication::quorum) async fn serve(mut requests: mpsc::Receiver<C
 }
 
 /// Keeps following the used shards across configuration changes, and drops unneeded copies. Ends with the driver.
-pub(in crate::replication::quorum) async fn maintain_copies(
-    handles: Handles,
-    requests: mpsc::Sender<CopyRequest>,
-    unused_drop_after: Duration,
-) {
+pub(in crate::replication::quorum) async fn maintain_copies(handles: Handles, unused_drop_after: Duration) {
     let mut changes = handles.membership.subscribe();
     let mut membership = changes.borrow_and_update().clone();
     let mut unused_timer = tokio::time::interval(unused_drop_after / 2);
@@ -163,7 +160,7 @@ pub(in crate::replication::quorum) async fn maintain_copies(
                 let before = std::mem::replace(&mut membership, changes.borrow_and_update().clone());
                 handles.copies.on_membership(&before, &membership, |node| handles.handshake.connected_disk(node).is_some());
                 handles.copies.update_replicates_all(&handles.shard_holders());
-                fetch_needed_copies(&handles, &requests);
+                fetch_needed_copies(&handles);
                 // If this node has missed a configuration, a forced recovery may have taken place without it.
                 let has_missed_a_configuration = !membership.is_same_or_next_step(&before);
                 if has_missed_a_configuration {
@@ -190,14 +187,14 @@ pub(in crate::replication::quorum) async fn maintain_copies(
                 }
             }
             _ = recheck_timer.tick() => {
-                fetch_needed_copies(&handles, &requests);
+                fetch_needed_copies(&handles);
                 is_discarding |= give_up_large_copies(&handles, handles.followed_shards()).await;
                 update_gauges(&handles);
                 // A watched shard counts as used for as long as the watch lasts.
                 let watched = handles.store.feed().watched().into_iter().filter(|shard| !shard.is_system());
                 for shard in watched {
                     if !handles.copies.mark_used_and_is_complete(&shard) {
-                        prefetch(&requests, &shard);
+                        prefetch(&handles.first_copy_tx, &shard);
                     }
                 }
                 // Use the configuration that was handled above: a newer one may leave shards here that have to be kept.
@@ -208,14 +205,14 @@ pub(in crate::replication::quorum) async fn maintain_copies(
 }
 
 /// Fetches the remote shards that cannot stay remote.
-fn fetch_needed_copies(handles: &Handles, requests: &mpsc::Sender<CopyRequest>) {
+fn fetch_needed_copies(handles: &Handles) {
     for shard in handles.copies.shards_in(CopyState::Remote).iter().filter(|shard| needs_copy(handles, shard)) {
-        return_to_copy(handles, requests, shard);
+        return_to_copy(handles, shard);
     }
 }
 
 /// Fetches the remote shards that have become small. Ends with the driver.
-pub(in crate::replication::quorum) async fn fetch_shrunk_shards(handles: Handles, requests: mpsc::Sender<CopyRequest>) {
+pub(in crate::replication::quorum) async fn fetch_shrunk_shards(handles: Handles) {
     loop {
         // Each has been remote for a whole pause when it is looked at.
         let shards = handles.copies.shards_in(CopyState::Remote);
@@ -223,17 +220,17 @@ pub(in crate::replication::quorum) async fn fetch_shrunk_shards(handles: Handles
         // Watchers would have to start over.
         for shard in shards.iter().filter(|shard| !handles.store.feed().is_watched(shard)) {
             if should_copy(&handles, shard, RETURN_FACTOR).await == Ok(true) && handles.copies.is_remote(shard) {
-                return_to_copy(&handles, &requests, shard);
+                return_to_copy(&handles, shard);
             }
         }
     }
 }
 
-fn return_to_copy(handles: &Handles, requests: &mpsc::Sender<CopyRequest>, shard: &ShardId) {
+fn return_to_copy(handles: &Handles, shard: &ShardId) {
     tracing::info!(%shard, "this node fetches a copy of a shard that it has used without one");
     handles.copies.set_fetching(shard);
     handles.store.feed().end_remote(shard);
-    prefetch(requests, shard);
+    prefetch(&handles.first_copy_tx, shard);
 }
 
 fn update_gauges(handles: &Handles) {
@@ -252,6 +249,9 @@ async fn fetch_first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Reje
     if !handles.copies.try_mark_used(shard) {
         return Err(Rejection::Busy(format!("{USED_MAX} shards are used on this node already; try again later")));
     }
+    drop_unsettled_records(shard, handles)
+        .await
+        .map_err(|error| explain(shard, Rejection::NoQuorum(error.to_string())))?;
     if handles.copies.state_of(shard) == Some(CopyState::Undecided) {
         if should_copy(handles, shard, 1).await.map_err(|why| explain(shard, why))? {
             handles.copies.set_fetching(shard);
@@ -269,6 +269,19 @@ async fn fetch_first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Reje
     fetched.map_err(|_| Rejection::no_copy_within(shard, FIRST_COPY_TIMEOUT))??;
     handles.copies.set_complete(shard);
     Ok(())
+}
+
+/// Drops an incomplete copy's tentative records from before the restart (rule 28 of docs/protocol.md). The fetch that follows brings the
+/// writes that this node has acknowledged on them. Until then, no restart may take the file for complete.
+async fn drop_unsettled_records(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
+    let is_complete = handles.copies.state_of(shard) == Some(CopyState::Complete);
+    let is_replica = || handles.shard_holders().replicates(handles.own_slot(), shard);
+    if !handles.store.has_unsettled_keys(shard) || is_complete || is_replica() {
+        return Ok(());
+    }
+    let (store, id) = (handles.store.clone(), shard.clone());
+    blocking(move || store.unmark_complete(&id)).await?;
+    handles.ask(|done| Input::DropTentative { shard: shard.clone(), done }).await.map(drop)
 }
 
 fn explain(shard: &ShardId, why: Rejection) -> Rejection {
@@ -301,7 +314,9 @@ async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejecti
         on_demand::fetch_shard(shard, handles).await.map_err(|why| explain(shard, why))?;
     }
     let (store, id, disk) = (handles.store.clone(), shard.clone(), handles.handshake.disk_id());
-    blocking(move || store.mark_complete(&id, disk)).await.map_err(|error| no_copy(error.to_string()))
+    let copies = handles.copies.clone();
+    let mark = move || store.mark_complete_if(&id, disk, || copies.may_mark_complete(&id));
+    blocking(mark).await.map_err(|error| no_copy(error.to_string()))
 }
 
 /// Asks all connected members to send the commits of these shards too. An unreachable peer is asked at the next comparison of rows.

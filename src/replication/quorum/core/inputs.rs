@@ -120,6 +120,10 @@ impl Core {
             // The peers. A very large batch arrives in chunks, and comes here once it is reassembled.
             Input::ReassembledBatch { from, batch } => self.on_chunked_batch(now, &from, batch),
             Input::AwaitPeer { peer, done } => members.notify_when_connected(&peer, done, rounds, files),
+            Input::DropTentative { shard, done } => {
+                self.drop_tentative_in(&shard);
+                let _ = done.send(());
+            }
             Input::GetPeerEpochs { reply } => drop(reply.send(members.epochs())),
             Input::GetVoters { reply } => drop(reply.send(members.voters())),
             Input::GetConnected { reply } => drop(reply.send(members.connected_slots().chain(members.me()).collect())),

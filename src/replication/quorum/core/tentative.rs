@@ -3,9 +3,12 @@
 //!
 //! The acceptor keeps them as it keeps votes, but nobody is told of them.
 
+use super::requests::forward_target;
 use super::{Core, Task};
 use crate::clock::Now;
+use crate::replication::quorum::catch_up::used_shards::prefetch;
 use crate::replication::quorum::copies::CopyState;
+use crate::replication::quorum::handles::Handles;
 use crate::replication::register::{Address, Bundle, Record};
 use crate::store::update::Op;
 use crate::store::{LargeValues, Stored};
@@ -63,20 +66,32 @@ impl Core {
 
     /// Ends a tentative record or bundle whose outcome has not been heard for too long. It has this `ballot`, and these `keys`.
     ///
-    /// One from before a restart may have been acknowledged, so a round finds out, unless the copy has been given up. Any other is
-    /// dropped: if it is chosen after all, it arrives like another node's write.
+    /// One from before a restart may have been acknowledged, and a copy has to show that write. A round decides it if the copy is
+    /// complete and peers take this node's ballots. Otherwise a new fetch of the copy takes its place. Any other is dropped: if it is
+    /// chosen after all, it arrives like another node's write.
     pub(super) fn end_tentative(&mut self, now: Now, shard: &ShardId, keys: Vec<Key>, ballot: Ballot) {
         let address = |key: &Key| Address { shard: shard.clone(), key: key.clone() };
-        if self.files.unsettled_keys() > 0 && !self.handles.copies.is_remote(shard) {
-            // The round commits nothing for a key whose tombstone is collected. The GC floor settles that, and only a held copy gets it.
-            self.handles.copies.hold_if_unused(shard);
+        let Some(first) = keys.first().map(address) else { return };
+        let Handles { store, copies, first_copy_tx, .. } = &self.handles;
+        if !store.has_unsettled_keys(shard) || shard.is_system() || copies.is_remote(shard) {
+            self.rounds.drop_tentative(&first, ballot, &mut self.files);
+            // The acceptor has ignored the commits of lower ballots, as it does for a vote that it is going to settle.
+            self.files.mark_record_dropped();
+        } else if self.has_complete_copy(shard) && forward_target(now, &first, &self.members, &self.rounds).is_none() {
+            // The round commits nothing for a key whose tombstone is collected. The copy's GC floor settles that.
             keys.iter().for_each(|key| self.run_task(now, Task::CloseVotes(address(key))));
             let deadline = now.monotonic + SETTLE_ROUND_TIMEOUT;
             self.rounds.settle_tentative(now, shard, keys, ballot, self.requests.next_op_id(), deadline);
-        } else if let Some(key) = keys.first() {
-            self.rounds.drop_tentative(&address(key), ballot, &mut self.files);
-            // The acceptor has ignored the commits of lower ballots, as it does for a vote that it is going to settle.
-            self.files.mark_record_dropped();
+        } else {
+            copies.set_incomplete(shard);
+            prefetch(first_copy_tx, shard);
+        }
+    }
+
+    /// Drops all tentative records and bundles of the shard.
+    pub(super) fn drop_tentative_in(&mut self, shard: &ShardId) {
+        if self.is_only_learner(shard) {
+            self.rounds.drop_votes_unless(|other| other != shard, &mut self.files);
         }
     }
 }

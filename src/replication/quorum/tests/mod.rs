@@ -26,6 +26,7 @@ mod placement;
 mod protocol_level;
 mod recent_changes;
 mod repair;
+mod restarted_copies;
 mod scripted;
 mod scrub;
 mod snapshots;
@@ -179,6 +180,8 @@ struct NodeOptions<'a> {
     grace: Duration,
     /// How long it keeps a copy that nobody uses.
     unused_drop_after: Duration,
+    /// The size above which it uses a shard without a copy.
+    copy_size_max: Option<u64>,
     /// How many seconds its wall clock is ahead.
     skew_seconds: i64,
     /// The node's disk, for a test that stalls it.
@@ -195,6 +198,7 @@ impl Default for NodeOptions<'_> {
             factor: None,
             grace: GRACE,
             unused_drop_after: GRACE,
+            copy_size_max: None,
             skew_seconds: 0,
             disk: None,
             versions: PROTOCOL_VERSIONS,
@@ -238,7 +242,7 @@ impl Node {
         opts: NodeOptions<'_>,
         events: impl FnOnce(mpsc::Receiver<Event>) -> mpsc::Receiver<Event>,
     ) -> Self {
-        let NodeOptions { voters, factor, grace, unused_drop_after, skew_seconds, disk, versions, memory } = opts;
+        let NodeOptions { voters, factor, grace, unused_drop_after, skew_seconds, disk, versions, memory, .. } = opts;
         let clock = Arc::new(SettableClock { os: paused::clock(), skew_nanos: AtomicI64::new(0) });
         clock.set_skew_seconds(skew_seconds);
         // Open the journal, with small segments so that tests see them rotate, and the store.
@@ -290,7 +294,8 @@ impl Node {
             recovered,
             installed,
         };
-        let replicator = QuorumReplicator::start(config, foundations).await.unwrap();
+        let copy_limit = CopyLimit::new(opts.copy_size_max, |_| false);
+        let replicator = QuorumReplicator::start_with_copy_limit(config, foundations, copy_limit).await.unwrap();
         Self { store, replicator, transport, clock }
     }
 

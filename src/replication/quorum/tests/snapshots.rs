@@ -211,7 +211,8 @@ fn handles_without_driver(node: &Node) -> (Handles, mpsc::Receiver<Input>) {
     let steady = SteadyClock::new(clock.clone(), store.saved_clock_offset());
     let (handshake, membership) = (replicator.handshake.clone(), replicator.membership.borrow().clone());
     let (clocks, copy_limit) = ((clock.clone() as _, steady), CopyLimit::default());
-    (Handles::new(clocks, handshake, store.clone(), transport.clone(), inputs, membership, copy_limit), inbox)
+    let senders = (inputs, replicator.first_copy_tx.clone());
+    (Handles::new(clocks, handshake, store.clone(), transport.clone(), senders, membership, copy_limit), inbox)
 }
 
 /// Otherwise peers would compare rows with half a copy, and list all keys.

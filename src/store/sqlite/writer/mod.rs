@@ -356,4 +356,11 @@ impl Writer {
         schema::mark_complete(&self.conn, disk_id).map_err(Error::sqlite("writing", &self.path))?;
         self.sync()
     }
+
+    /// Durably removes that mark.
+    pub(crate) fn unmark_complete(&mut self) -> Result<(), Error> {
+        self.is_unsynced = true;
+        schema::unmark_complete(&self.conn).map_err(Error::sqlite("writing", &self.path))?;
+        self.sync()
+    }
 }

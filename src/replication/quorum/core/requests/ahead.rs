@@ -44,7 +44,7 @@ impl SeenForwards {
 }
 
 /// The slot of the replica to forward this key's update to. `None` if this node should propose it.
-pub(super) fn forward_target(now: Now, address: &Address, members: &Members, rounds: &Rounds) -> Option<usize> {
+pub(crate) fn forward_target(now: Now, address: &Address, members: &Members, rounds: &Rounds) -> Option<usize> {
     rounds.proposer().excess_skew(now)?;
     members.home_among_peers(address)
 }

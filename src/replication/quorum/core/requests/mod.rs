@@ -18,6 +18,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use self::ahead::SeenForwards;
+pub(super) use self::ahead::forward_target;
 use self::clients::{ReplyTo, Requester, Requesters};
 use self::metrics::RequestMetrics;
 use super::BOOT_SHIFT;

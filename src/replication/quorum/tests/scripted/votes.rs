@@ -15,7 +15,6 @@ use crate::cluster::memory::DiskReport;
 use crate::replication::journal::Recovered;
 use crate::replication::register::{Refusal, Vote};
 use crate::store;
-use crate::timers::VOTE_STALE_AFTER;
 
 /// Whether this is the answer of a node that may not vote: it is fenced, or no replica of the shard.
 fn is_refusal_to_vote(answer: &Body) -> bool {
@@ -208,14 +207,9 @@ async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
         b.send(address.clone(), prepare(b.ballot()));
         assert!(is_refusal_to_vote(&b.next_answer().await.1));
         if is_restarted {
-            // It may have acknowledged that write. So it goes on holding the shard, although nobody uses it, and asks the replica.
-            // That lasts beyond the two checks that release an unused shard.
-            let copies = &real.node.replicator.copies;
-            (0..2).for_each(|_| copies.release_unused(|_| false));
-            tokio::time::sleep(2 * VOTE_STALE_AFTER).await;
-            assert!(copies.is_held(&elsewhere) && real.node.replicator.status().unsettled == 1);
-            b.receive("a round on the key", |message| (message.address == address).then_some(())).await;
-            b.send(address.clone(), Body::Chosen { record: vote });
+            // It may have acknowledged that write. So it begins to fetch the shard, although nobody uses it.
+            let is_fetch = |request: &PeerMessage| matches!(request, PeerMessage::SizeOf(asked) if *asked == elsewhere);
+            wait_until("the replica is asked", async || b.behavior.count_requests(is_fetch) > 0).await;
         }
         real.node.wait_for_status("settled", |status| status.unsettled == 0 && status.pending == 0).await;
     }

@@ -1,0 +1,108 @@
+//! Tests that a node which is no replica of a shard trusts its copy after a restart only if that shows what the node has acknowledged
+//! (rule 28 of docs/protocol.md).
+
+use super::placement::opts;
+use super::*;
+use crate::replication::quorum::copies::CopyState;
+use crate::replication::register::Bundle;
+use crate::timers::VOTE_STALE_AFTER;
+use crate::types::RoundKind;
+
+const COPY_SIZE_MAX: u64 = 256 * 1024;
+
+/// Five voters, one of the shard's replicas, and a node that has a copy in which `k` is `old`.
+async fn start_with_follower(opts: NodeOptions<'static>) -> (Cluster, usize, usize) {
+    let cluster = Cluster::start_five(Network::new(), opts).await;
+    let (replicas, others) = cluster.replicas_and_others();
+    cluster.nodes[replicas[0]].update_ok("k", put("old")).await;
+    cluster.nodes[others[0]].wait_for_value("k", "old").await;
+    (cluster, replicas[0], others[0])
+}
+
+impl Cluster {
+    /// Adds entries to the journal of the stopped node `n`.
+    fn journal(&self, n: usize, entries: &[Entry]) {
+        journal_at(self.dirs[n].path()).append(entries, Lsn(entries.len() as u64)).unwrap();
+    }
+
+    /// Starts the stopped node `n`, and has it dial the others.
+    async fn start_and_dial(&mut self, n: usize) {
+        self.nodes[n] = Node::start_as(&self.network, self.dirs[n].path(), self.opts.voters[n], self.opts).await;
+        self.nodes[n].dial(self.all_but(n));
+    }
+}
+
+/// Regression: the file kept its mark. After a restart, local reads lacked the writes that the node had made without the copy.
+#[tokio::test(start_paused = true)]
+async fn a_copy_that_was_given_up_is_not_trusted_after_a_restart() {
+    for was_unused in [false, true] {
+        let (mut cluster, replica, n) =
+            start_with_follower(NodeOptions { copy_size_max: Some(COPY_SIZE_MAX), ..opts() }).await;
+        let follower = &cluster.nodes[n];
+        // A reader keeps the file from being removed.
+        let reader = follower.open_shard().await;
+        if was_unused {
+            (0..2).for_each(|_| follower.replicator.copies.release_unused(|_| false));
+        }
+        for name in ["a", "b", "c", "d"] {
+            cluster.nodes[replica].update_ok(name, put(&"x".repeat(COPY_SIZE_MAX as usize))).await;
+        }
+        follower.update_ok("first use", put("v")).await;
+        wait_until("remote", async || follower.replicator.is_remote(&shard())).await;
+        follower.update_ok("k", put("new")).await;
+
+        cluster.stop(n).await;
+        drop(reader);
+        cluster.opts.copy_size_max = None;
+        cluster.start_and_dial(n).await;
+        let follower = &cluster.nodes[n];
+        assert_eq!(follower.replicator.copies.state_of(&shard()), Some(CopyState::Fetching), "{was_unused}");
+        follower.wait_ready().await;
+        assert_eq!(follower.read_local("k").await.unwrap().value, Value::from("new"));
+    }
+}
+
+/// Regression: the replicas refused the rounds that were to decide them, and the node was not ready until time had caught up.
+#[tokio::test(start_paused = true)]
+async fn a_disk_that_is_ahead_fetches_its_copy_in_place_of_its_tentative_records() {
+    let (mut cluster, replica, n) = start_with_follower(opts()).await;
+    cluster.stop(n).await;
+    cluster.nodes[replica].update_ok("k", put("new")).await;
+    let chosen = cluster.nodes[replica].stored("k").await.unwrap().ballot;
+    let mut clock = HybridClock::new(Slot::new(u16::try_from(n).unwrap()).unwrap(), Duration::ZERO, chosen);
+    let (in_an_hour, ballot) = (now() + 3_600_000_000_000, clock.issue_for(RoundKind::Bundle, now()));
+    let records = ["x", "y"].map(|name| (key(name), record(ballot, "never chosen"))).into();
+    let entries = [
+        Entry::Accepted(address_of("k"), record(chosen, "new")),
+        Entry::Bundled(Bundle { shard: shard(), id: ballot, ballot, records }),
+        Entry::Accepted(address_of("z"), record(clock.issue_for(RoundKind::Single, in_an_hour), "never chosen")),
+        Entry::Ceiling(Ballot(in_an_hour + 1_000_000_000)),
+    ];
+    cluster.journal(n, &entries);
+    cluster.start_and_dial(n).await;
+    let follower = &cluster.nodes[n];
+    follower.wait_for_status("settled", |status| status.overshoot.is_some() && status.unsettled == 0).await;
+    assert_eq!(follower.read_local("k").await.unwrap().value, Value::from("new"));
+    for name in ["x", "y", "z"] {
+        assert_eq!(follower.read_local(name).await, None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_is_not_trusted_between_the_drop_of_its_tentative_records_and_its_fetch() {
+    let (mut cluster, _, n) = start_with_follower(opts()).await;
+    cluster.stop(n).await;
+    cluster.journal(n, &[Entry::Accepted(address_of("k"), record(Ballot(now() + 1_000_000_000), "new"))]);
+    cluster.isolate(n);
+    cluster.start_and_dial(n).await;
+    // While the copy is complete, the record waits for a round, and the other keys can be read.
+    let follower = &cluster.nodes[n];
+    tokio::time::sleep(2 * VOTE_STALE_AFTER).await;
+    assert_eq!((follower.replicator.status().unsettled, follower.read_local("other").await), (1, None));
+    // Once it has gone unused, it is to be fetched instead, which cannot be done here.
+    (0..2).for_each(|_| follower.replicator.copies.release_unused(|_| false));
+    follower.wait_for_status("dropped", |status| status.unsettled == 0).await;
+    cluster.stop(n).await;
+    cluster.start_and_dial(n).await;
+    assert_eq!(cluster.nodes[n].replicator.copies.state_of(&shard()), Some(CopyState::Fetching));
+}
