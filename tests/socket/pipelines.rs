@@ -124,6 +124,36 @@ async fn who_meets_a_bound_gets_what_was_answered_and_an_error_that_says_so() {
     }
 }
 
+/// Regression: the end of such a pipeline stayed in the socket, so its client counted as stuck in a send, and was disconnected.
+#[tokio::test]
+async fn who_has_sent_a_short_pipeline_may_begin_to_read_late() {
+    const COUNT: usize = 500;
+    const LATE: Duration = Duration::from_secs(3);
+    let node = with_bounds(300 * 1024, usize::MAX).await;
+    let (key, value) = (long_key(), "v".repeat(64 * 1024));
+    node.resp(&[&["MSET", &key, &value]]).await;
+    let get = |headers| format!("GET /v1/kv/_/default/{key} HTTP/1.1\r\nhost: o\r\n{headers}\r\n").into_bytes();
+    let pipelines = [
+        [command(&["GET", &key]).repeat(COUNT), command(&["QUIT"])].concat(),
+        [get("").repeat(COUNT - 1), get("connection: close\r\n")].concat(),
+    ];
+    let clients = pipelines.map(|pipeline| {
+        let path = node.path();
+        tokio::task::spawn_blocking(move || {
+            let (mut client, mut got) = (UnixStream::connect(path).unwrap(), Vec::new());
+            client.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+            client.write_all(&pipeline).unwrap();
+            std::thread::sleep(LATE);
+            client.read_to_end(&mut got).unwrap();
+            got.len()
+        })
+    });
+    for (dialect, client) in ["RESP", "HTTP"].into_iter().zip(clients) {
+        let bytes = client.await.unwrap();
+        assert!(bytes > COUNT * value.len(), "{dialect}: {bytes} bytes");
+    }
+}
+
 /// Being slower than the node is no reason to be sent away, whatever the bound.
 #[tokio::test]
 async fn who_reads_while_it_sends_is_served_at_its_own_pace() {

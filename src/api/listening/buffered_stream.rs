@@ -3,6 +3,9 @@
 //! Without that buffer, a client that sends a whole pipeline before it reads would deadlock with the node. The connection's `Backlog`
 //! counts the buffered bytes, and knows their limits.
 //!
+//! A client counts as sending while input is left in the socket. So while the socket is full of replies, the stream reads some input ahead.
+//! A client whose pipeline fits in there has finished sending, and its replies go out at its own pace.
+//!
 //! The stream also replays the bytes that were read to detect the dialect, and drops a client that has stopped reading.
 
 use std::collections::VecDeque;
@@ -20,13 +23,16 @@ use tokio::time::Sleep;
 
 use super::graceful_stream::Incoming;
 use crate::api::admission::backlog::{ALLOWANCE_BYTES, Backlog};
+use crate::api::admission::pool::Reservation;
 
 /// Buffered replies are coalesced into chunks of up to this size, so that memory is freed chunk by chunk.
 const CHUNK_BYTES_MAX: usize = 64 * 1024;
 /// The most input that is read and discarded so that a client that keeps sending gets to read its replies.
 const DISCARD_BYTES_MAX: usize = 1024 * 1024 * 1024;
-/// How many bytes are discarded per read.
-const DISCARD_CHUNK_BYTES: usize = 8 * 1024;
+/// The most input that is read ahead.
+const READ_AHEAD_BYTES_MAX: usize = 256 * 1024;
+/// How many bytes are discarded, or read ahead, per read.
+const READ_BYTES: usize = 8 * 1024;
 
 /// The timeouts for a client that does not read its replies.
 #[derive(Debug, Clone, Copy)]
@@ -44,8 +50,9 @@ pub(in crate::api) struct SlowClientTimeouts {
 /// reader's pace.
 pub(in crate::api) struct ReplyBufferedStream<S> {
     inner: S,
-    /// Bytes that were read to detect the dialect. They are returned again first.
-    replay: Bytes,
+    /// Bytes that were read to detect the dialect, or were read ahead. They are returned first.
+    input: VecDeque<u8>,
+    input_memory: Reservation,
     backlog: Arc<Backlog>,
     /// Bytes that are written but not yet sent.
     queue: VecDeque<BytesMut>,
@@ -61,11 +68,18 @@ pub(in crate::api) struct ReplyBufferedStream<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> ReplyBufferedStream<S> {
-    pub(in crate::api) fn new(inner: S, replay: Bytes, backlog: Arc<Backlog>, timeouts: SlowClientTimeouts) -> Self {
+    pub(in crate::api) fn new(
+        inner: S,
+        replay: Bytes,
+        input_memory: Reservation,
+        backlog: Arc<Backlog>,
+        timeouts: SlowClientTimeouts,
+    ) -> Self {
         let queue = VecDeque::new();
         Self {
             inner,
-            replay,
+            input: Vec::from(replay).into(),
+            input_memory,
             backlog,
             queue,
             timeouts,
@@ -106,7 +120,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> ReplyBufferedStream<S> {
 
     /// Fails if a timeout for the client has expired. Otherwise arranges for the task to be woken when one does.
     fn poll_timeouts(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        let is_sending = self.inner.poll_is_sending(context);
+        let is_sending = self.read_ahead(context)?;
         self.backlog.set_sending(is_sending);
         let timers = [(&mut self.silence_timer, self.timeouts.silence), (&mut self.unread_timer, self.timeouts.unread)];
         // Start the timers that are not running. Any progress in sending resets them.
@@ -121,6 +135,43 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> ReplyBufferedStream<S> {
             self.backlog.count_closed_connection(limit);
         }
         Err(self.fail(io::ErrorKind::TimedOut.into()))
+    }
+
+    /// Takes input out of the socket, as far as its limit and the memory budget allow. Returns whether some is left there.
+    fn read_ahead(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
+        while self.inner.poll_is_sending(context) {
+            let capacity = (self.input.len() + READ_BYTES).next_power_of_two().max(self.input.capacity());
+            if capacity > READ_AHEAD_BYTES_MAX || self.input_memory.resize(capacity).is_err() {
+                return Ok(true);
+            }
+            let mut scratch = [MaybeUninit::uninit(); READ_BYTES];
+            let mut chunk = ReadBuf::uninit(&mut scratch);
+            if let Poll::Ready(Err(error)) = Pin::new(&mut self.inner).poll_read(context, &mut chunk) {
+                return Err(self.fail(error));
+            }
+            if chunk.filled().is_empty() {
+                return Ok(self.inner.poll_is_sending(context));
+            }
+            self.input.reserve_exact(capacity - self.input.len());
+            self.input.extend(chunk.filled());
+            self.silence_timer = None;
+            // A read may be waiting for these bytes, of which the socket will not tell it now.
+            context.waker().wake_by_ref();
+        }
+        Ok(false)
+    }
+
+    /// Moves bytes of `input` to `buf`, and frees its memory once it is empty.
+    fn take_input(&mut self, buf: &mut ReadBuf<'_>) {
+        let (front, _) = self.input.as_slices();
+        let count = front.len().min(buf.remaining());
+        buf.put_slice(front.get(..count).unwrap_or_default());
+        self.input.drain(..count);
+        if self.input.is_empty() {
+            self.input = VecDeque::new();
+            // Shrinking cannot fail.
+            let _ = self.input_memory.resize(0);
+        }
     }
 
     /// Marks the connection as failed, discards its queue, and returns `why`.
@@ -194,14 +245,12 @@ pub(in crate::api) fn is_closed_by_client(why: &io::Error) -> bool {
 
 impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> AsyncRead for ReplyBufferedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if !self.replay.is_empty() {
-            let count = self.replay.len().min(buf.remaining());
-            buf.put_slice(self.replay.get(..count).unwrap_or_default());
-            self.replay.advance(count);
-            return Poll::Ready(Ok(()));
-        }
         if !self.is_closed {
             self.send_queued(context)?;
+        }
+        if !self.input.is_empty() {
+            self.take_input(buf);
+            return Poll::Ready(Ok(()));
         }
         let before = buf.filled().len();
         let read = Pin::new(&mut self.inner).poll_read(context, buf);
@@ -246,7 +295,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> AsyncWrite for ReplyBufferedS
             if self.discarded >= DISCARD_BYTES_MAX {
                 return Poll::Pending;
             }
-            let mut scratch = [MaybeUninit::uninit(); DISCARD_CHUNK_BYTES];
+            let mut scratch = [MaybeUninit::uninit(); READ_BYTES];
             let mut chunk = ReadBuf::uninit(&mut scratch);
             match Pin::new(&mut self.inner).poll_read(context, &mut chunk) {
                 Poll::Pending => return Poll::Pending,
@@ -264,9 +313,14 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> AsyncWrite for ReplyBufferedS
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+    use tokio::net::UnixStream;
+    use tokio_util::sync::CancellationToken;
 
     use super::*;
     use crate::api::admission::backlog::WaitingReplies;
+    use crate::api::admission::pool::{Pool, PoolSpec};
+    use crate::api::listening::graceful_stream::GracefulStream;
+    use crate::api::listening::socket::SocketStream;
 
     const TIMEOUTS: SlowClientTimeouts =
         SlowClientTimeouts { silence: Duration::from_secs(30), unread: Duration::from_secs(600) };
@@ -280,7 +334,34 @@ mod tests {
     /// A stream that may buffer `connection_max` bytes, and replays the text "first".
     fn buffered(inner: DuplexStream, connection_max: usize) -> (ReplyBufferedStream<DuplexStream>, Arc<Backlog>) {
         let backlog = WaitingReplies::standalone(connection_max, 2 * connection_max).backlog();
-        (ReplyBufferedStream::new(inner, Bytes::from_static(b"first"), Arc::clone(&backlog), TIMEOUTS), backlog)
+        let memory = Pool::new(PoolSpec::new("input", usize::MAX), None).reservation();
+        (ReplyBufferedStream::new(inner, Bytes::from_static(b"first"), memory, Arc::clone(&backlog), TIMEOUTS), backlog)
+    }
+
+    #[tokio::test]
+    async fn input_is_read_ahead_within_its_limit_and_budget_and_keeps_its_order() {
+        for (budget, read_ahead) in [(usize::MAX, READ_AHEAD_BYTES_MAX), (4 * READ_BYTES, 4 * READ_BYTES)] {
+            let (ours, mut theirs) = UnixStream::pair().unwrap();
+            let ours = GracefulStream::new(SocketStream::Unix(ours), CancellationToken::new());
+            let pool = Pool::new(PoolSpec::new("input", budget), None);
+            let backlog = WaitingReplies::standalone(usize::MAX, usize::MAX).backlog();
+            let mut buffered =
+                ReplyBufferedStream::new(ours, Bytes::new(), pool.reservation(), Arc::clone(&backlog), TIMEOUTS);
+            buffered.write_all(&vec![0; 16 << 20]).await.unwrap();
+            let sent: Vec<u8> = (0..=250).cycle().take(4 * READ_AHEAD_BYTES_MAX).collect();
+            let receive = async {
+                while !backlog.is_sending() {
+                    buffered.flush().await.unwrap();
+                    tokio::task::yield_now().await;
+                }
+                let (taken, mut received) = (pool.taken(), vec![0; sent.len()]);
+                buffered.read_exact(&mut received).await.unwrap();
+                (taken, received)
+            };
+            let (written, (taken, received)) = tokio::join!(theirs.write_all(&sent), receive);
+            assert!(written.is_ok() && received == sent);
+            assert_eq!((taken, pool.taken()), (read_ahead, 0));
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -28,9 +28,6 @@ const READ_AHEAD_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// How much of a pipeline is read before its reads go to a replica together.
 const GATHERED_BYTES_MAX: usize = 256 * 1024;
 
-/// How much input is read while the backlog is at its limit. Input that stays in the socket makes the client count as still sending.
-pub(super) const PAUSED_INPUT_BYTES_MAX: usize = 256 * 1024;
-
 /// The minimum memory overhead of one argument.
 const ARG_BYTES: usize = size_of::<Key>() + size_of::<Range<usize>>();
 
@@ -243,8 +240,7 @@ impl Connection {
 
     /// True if more input should be read from the client.
     pub(super) fn may_read(&self) -> bool {
-        let empties_socket = self.is_backlog_full && self.input.len() < PAUSED_INPUT_BYTES_MAX;
-        let reads_ahead = ((self.gathers_input || empties_socket) && !self.lacks_input_memory)
+        let reads_ahead = (self.gathers_input && !self.lacks_input_memory)
             || (self.reads_ahead && self.input.len() < READ_AHEAD_BYTES_MAX);
         (self.needs_input || reads_ahead) && !self.input_ended
     }

@@ -204,7 +204,6 @@ mod tests {
     use crate::api::listening::presence::ClientProbe;
     use crate::api::metrics::Class;
     use crate::api::resp::connection::OUTPUT_BYTES_MAX;
-    use crate::api::resp::next_request::PAUSED_INPUT_BYTES_MAX;
     use crate::api::resp::order::Order;
     use crate::api::{INPUT_BYTES_MAX, Service, ServiceConfig};
     use crate::clock::{Clock, Now};
@@ -347,21 +346,6 @@ mod tests {
         drop(other);
         tokio::spawn(serving);
         expect(&mut client, "+PONG\r\n").await;
-    }
-
-    /// Regression test: the end of its pipeline stayed in the socket, so the client counted as still sending, and was given up.
-    #[tokio::test(start_paused = true)]
-    async fn a_connection_at_its_limit_reads_the_rest_of_a_short_pipeline() {
-        let directory = tempfile::tempdir().unwrap();
-        let backlog = WaitingReplies::standalone(ALLOWANCE_BYTES, usize::MAX).backlog();
-        backlog.queue(ALLOWANCE_BYTES);
-        let connection = new_connection(directory.path(), &backlog);
-        let (mut client, mut stream) = tokio::io::duplex(1024);
-        tokio::spawn(async move { run_loop(&mut stream, connection, &backlog, None).await });
-        let mut is_read =
-            async |bytes| tokio::time::timeout(TIMEOUT, client.write_all(&vec![b'\n'; bytes])).await.is_ok();
-        assert!(is_read(PAUSED_INPUT_BYTES_MAX).await);
-        assert!(!is_read(PAUSED_INPUT_BYTES_MAX).await, "the input has no bound");
     }
 
     /// An unknown outcome refuses the later writes of its pipeline. A command that follows the reply is no part of that pipeline.

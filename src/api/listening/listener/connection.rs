@@ -75,7 +75,13 @@ impl AcceptContext {
         let (input, replay) =
             if is_resp { (first_bytes, Bytes::new()) } else { (BytesMut::new(), first_bytes.freeze()) };
         let backlog = self.replies.backlog();
-        let mut buffered = ReplyBufferedStream::new(stream, replay, Arc::clone(&backlog), SLOW_CLIENT_TIMEOUTS);
+        let mut buffered = ReplyBufferedStream::new(
+            stream,
+            replay,
+            caller.input_reservation(),
+            Arc::clone(&backlog),
+            SLOW_CLIENT_TIMEOUTS,
+        );
         // Serve requests until the connection ends. Input that is left then must be drained before closing.
         let has_unread_input = if is_resp {
             match resp::serve(&mut buffered, input, caller, self.shared, backlog, permit.unauthenticated.take()).await {
@@ -129,7 +135,13 @@ impl AcceptContext {
     async fn serve_one_request(&self, mut stream: ClientStream, first_bytes: Bytes, caller: Caller) {
         stream.socket().stop_with(self.signals.stop_http.clone());
         let (backlog, keep_alive) = (self.replies.backlog(), false);
-        let mut buffered = ReplyBufferedStream::new(stream, first_bytes, Arc::clone(&backlog), SLOW_CLIENT_TIMEOUTS);
+        let mut buffered = ReplyBufferedStream::new(
+            stream,
+            first_bytes,
+            caller.input_reservation(),
+            Arc::clone(&backlog),
+            SLOW_CLIENT_TIMEOUTS,
+        );
         let end = http::serve(&mut buffered, caller, Arc::clone(&self.shared.executor), backlog, keep_alive).await;
         close(&mut buffered, end == http::HttpEnd::Unread).await;
     }
