@@ -179,6 +179,12 @@ impl Reservation {
         Ok(())
     }
 
+    /// Like `resize`, for memory that its holder can do without. That gets no allowance, and does not grow once the pool is half full.
+    pub(in crate::api) fn resize_optional(&mut self, bytes: usize) -> bool {
+        let has_room = bytes <= self.taken || self.pool.taken() < self.pool.max() / 2;
+        has_room && self.resize(bytes + self.pool.allowance()).is_ok()
+    }
+
     /// Resizes the reservation, waiting until the deadline for capacity.
     pub(in crate::api) async fn resize_with_deadline(
         &mut self,

@@ -30,7 +30,7 @@ const CHUNK_BYTES_MAX: usize = 64 * 1024;
 /// The most input that is read and discarded so that a client that keeps sending gets to read its replies.
 const DISCARD_BYTES_MAX: usize = 1024 * 1024 * 1024;
 /// The most input that is read ahead.
-const READ_AHEAD_BYTES_MAX: usize = 256 * 1024;
+const INPUT_BUFFER_BYTES_MAX: usize = 256 * 1024;
 /// How many bytes are discarded, or read ahead, per read.
 const READ_BYTES: usize = 8 * 1024;
 
@@ -141,7 +141,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> ReplyBufferedStream<S> {
     fn read_ahead(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
         while self.inner.poll_is_sending(context) {
             let capacity = (self.input.len() + READ_BYTES).next_power_of_two().max(self.input.capacity());
-            if capacity > READ_AHEAD_BYTES_MAX || self.input_memory.resize(capacity).is_err() {
+            if capacity > INPUT_BUFFER_BYTES_MAX || !self.input_memory.resize_optional(capacity) {
                 return Ok(true);
             }
             let mut scratch = [MaybeUninit::uninit(); READ_BYTES];
@@ -340,15 +340,15 @@ mod tests {
 
     #[tokio::test]
     async fn input_is_read_ahead_within_its_limit_and_budget_and_keeps_its_order() {
-        for (budget, read_ahead) in [(usize::MAX, READ_AHEAD_BYTES_MAX), (4 * READ_BYTES, 4 * READ_BYTES)] {
+        for (budget, read_ahead) in [(usize::MAX, INPUT_BUFFER_BYTES_MAX), (8 * READ_BYTES, 4 * READ_BYTES)] {
             let (ours, mut theirs) = UnixStream::pair().unwrap();
             let ours = GracefulStream::new(SocketStream::Unix(ours), CancellationToken::new());
-            let pool = Pool::new(PoolSpec::new("input", budget), None);
+            let pool = Pool::new(PoolSpec { allowance: READ_BYTES, ..PoolSpec::new("input", budget) }, None);
             let backlog = WaitingReplies::standalone(usize::MAX, usize::MAX).backlog();
             let mut buffered =
                 ReplyBufferedStream::new(ours, Bytes::new(), pool.reservation(), Arc::clone(&backlog), TIMEOUTS);
             buffered.write_all(&vec![0; 16 << 20]).await.unwrap();
-            let sent: Vec<u8> = (0..=250).cycle().take(4 * READ_AHEAD_BYTES_MAX).collect();
+            let sent: Vec<u8> = (0..=250).cycle().take(4 * INPUT_BUFFER_BYTES_MAX).collect();
             let receive = async {
                 while !backlog.is_sending() {
                     buffered.flush().await.unwrap();
