@@ -60,6 +60,7 @@ pub use outrigger_protocol::store::{
     was_collected_by_peer,
 };
 pub(crate) use outrigger_protocol::store::{ShardFigures, flushed_up_to, is_flushed, recent};
+pub(crate) use shard::ReadBarrier;
 pub use shard::applier::APPLIERS;
 pub use shard::backup::{COPY_FREE_BYTES_MIN, ShardCopy};
 pub(crate) use shard::bounded_rows::{BoundedRows, LargeValues};

@@ -7,6 +7,8 @@
 //! - The copy of a used shard is *complete* once its initial fetch has finished. Only then may local reads use it.
 //!
 //! ```text
+//!       ┌──────── it has a file ─────┬◄──────── no round can decide its tentative records ────────┐
+//!       │                            ▼                                                            │
 //!   first use ─► ask for its size ─┬─► follow it on every peer ─► fetch what a majority has ─► complete
 //!                                  └─► remote ◄─────────────────── it has grown ──────────────────┘
 //! ```
@@ -26,7 +28,7 @@ use parking_lot::RwLock;
 use tokio::sync::Notify;
 
 use crate::cluster::membership::Membership;
-use crate::store::Store;
+use crate::store::{ReadBarrier, Store};
 use crate::types::{KeyMap, NodeId, ShardId};
 
 /// Shards that an application may use at a time.
@@ -59,6 +61,8 @@ pub(super) struct UsedCopy {
     pub(super) is_for_salvage: bool,
     /// It is about to be remote, so its file must not be marked as complete again.
     is_being_given_up: bool,
+    /// Set if it may lose tentative records from before the restart, until it is complete again. This stops the reads that began earlier.
+    read_barrier: Option<ReadBarrier>,
     /// The shard was used since the last check for unused copies.
     pub(super) recently_used: AtomicBool,
 }
@@ -66,7 +70,13 @@ pub(super) struct UsedCopy {
 impl UsedCopy {
     /// A shard that has just been used.
     pub(super) fn new(state: CopyState) -> Self {
-        Self { state, is_for_salvage: false, is_being_given_up: false, recently_used: AtomicBool::new(true) }
+        Self {
+            state,
+            is_for_salvage: false,
+            is_being_given_up: false,
+            read_barrier: None,
+            recently_used: AtomicBool::new(true),
+        }
     }
 }
 
@@ -157,7 +167,8 @@ impl Copies {
             if !copy.recently_used.load(Ordering::Relaxed) {
                 copy.recently_used.store(true, Ordering::Relaxed);
             }
-            return copy.state == CopyState::Complete || self.has_all_shards_complete();
+            return copy.state == CopyState::Complete
+                || (self.has_all_shards_complete() && copy.read_barrier.is_none());
         }
         let is_complete = self.has_all_shards_complete();
         if is_complete {
@@ -230,6 +241,10 @@ impl Copies {
             let copy = used.entry(shard.clone()).or_insert(UsedCopy::new(first_state));
             copy.recently_used.store(true, Ordering::Relaxed);
         }
+        drop(used);
+        if has_file {
+            self.decided.notify_waiters();
+        }
         has_capacity
     }
 
@@ -284,25 +299,38 @@ impl Copies {
     }
 
     pub(super) fn set_remote(&self, shard: &ShardId) {
-        self.change_state(shard, |_| true, CopyState::Remote);
+        self.change_state(shard, |_| true, CopyState::Remote, self.barrier_if_unsettled(shard));
     }
 
     pub(super) fn set_fetching(&self, shard: &ShardId) {
-        self.change_state(shard, |state| !state.is_held(), CopyState::Fetching);
+        self.change_state(shard, |state| !state.is_held(), CopyState::Fetching, None);
     }
 
     pub(super) fn set_complete(&self, shard: &ShardId) {
-        self.change_state(shard, CopyState::is_held, CopyState::Complete);
+        self.change_state(shard, CopyState::is_held, CopyState::Complete, None);
     }
 
     pub(super) fn set_incomplete(&self, shard: &ShardId) {
-        self.change_state(shard, CopyState::is_held, CopyState::Fetching);
+        self.change_state(shard, CopyState::is_held, CopyState::Fetching, self.barrier_if_unsettled(shard));
     }
 
-    fn change_state(&self, shard: &ShardId, applies_to: impl Fn(CopyState) -> bool, state: CopyState) {
-        if let Some(copy) = self.used.write().get_mut(shard).filter(|copy| applies_to(copy.state)) {
-            copy.state = state;
-            copy.is_being_given_up &= state.is_held();
+    fn barrier_if_unsettled(&self, shard: &ShardId) -> Option<ReadBarrier> {
+        self.store.upgrade().filter(|store| store.has_unsettled_keys(shard)).map(|store| store.bar_reads(shard))
+    }
+
+    fn change_state(
+        &self,
+        shard: &ShardId,
+        applies_to: impl Fn(CopyState) -> bool,
+        state: CopyState,
+        barrier: Option<ReadBarrier>,
+    ) {
+        if let Some(copy) = self.used.write().get_mut(shard) {
+            if applies_to(copy.state) {
+                copy.state = state;
+                copy.is_being_given_up &= state.is_held();
+            }
+            copy.read_barrier = copy.read_barrier.take().or(barrier).filter(|_| copy.state != CopyState::Complete);
         }
         self.decided.notify_waiters();
     }

@@ -16,7 +16,7 @@
 use super::Store;
 use crate::store::Error;
 use crate::store::directory::files;
-use crate::store::shard::{CloseMode, Shard};
+use crate::store::shard::{CloseMode, ReadBarrier, Shard};
 use crate::store::sqlite::writer::Writer;
 use crate::types::{ShardId, StorageId};
 
@@ -141,6 +141,11 @@ impl Store {
     /// Whether local reads of some of the shard's keys wait, because their last write before the restart is undecided.
     pub(crate) fn has_unsettled_keys(&self, id: &ShardId) -> bool {
         self.loaded_shard(id).is_some_and(|shard| shard.has_unsettled_keys())
+    }
+
+    /// Refuses local reads of the shard until the result is dropped. Opens no file.
+    pub(crate) fn bar_reads(&self, id: &ShardId) -> ReadBarrier {
+        ReadBarrier::new(self.shard(id))
     }
 
     /// Runs `work` with the shard's writer, which is opened just for that if the shard is closed. Returns `None` if

@@ -151,7 +151,7 @@ impl Store {
     pub async fn find(&self, id: &ShardId) -> Result<Option<Arc<Shard>>, Error> {
         self.context.check_open()?;
         // An undecided vote may be the shard's first write, and acknowledged.
-        let has_undecided_vote = || self.loaded_shard(id).is_some_and(|shard| shard.has_unsettled_keys());
+        let has_undecided_vote = || self.loaded_shard(id).is_some_and(|shard| shard.may_lack_own_write());
         if self.exists(id) || has_undecided_vote() { self.get(id).await.map(Some) } else { Ok(None) }
     }
 

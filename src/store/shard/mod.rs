@@ -61,6 +61,7 @@ use std::sync::{Arc, OnceLock};
 use self::context::StoreContext;
 pub(super) use self::file::CloseMode;
 use self::file::ShardFile;
+pub(crate) use self::state::ReadBarrier;
 use self::state::ShardState;
 use super::Error;
 use super::attachment::Attachment;

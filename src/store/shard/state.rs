@@ -13,7 +13,8 @@
 //! A stuck shard either *waits for space* on a full disk, or is *stalled* by something else, such as another program's lock.
 //!
 //! A key is *unsettled* while local reads of it are refused, because its row may be outdated. The driver marks a key whose last write
-//! before a restart is undecided, and removes the mark once it knows the outcome. While a shard is restoring, all its keys are unsettled.
+//! before a restart is undecided, and removes the mark once it knows the outcome. While a shard is restoring or has a
+//! [`ReadBarrier`], all its keys are unsettled.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -106,6 +107,31 @@ struct Unsettled {
     keys: BTreeSet<Key>,
     /// The shard is restoring, so reads of all keys have to wait. See `lost_files.rs`.
     is_restoring: bool,
+    /// How many [`ReadBarrier`]s there are.
+    barriers: usize,
+}
+
+impl Unsettled {
+    fn covers_all_keys(&self) -> bool {
+        self.is_restoring || self.barriers > 0
+    }
+}
+
+/// Local reads of its shard are [`Error::Unsettled`] for as long as it lives.
+#[derive(Debug)]
+pub(crate) struct ReadBarrier(Shard);
+
+impl ReadBarrier {
+    pub(in crate::store) fn new(shard: Shard) -> Self {
+        shard.change_unsettled(|unsettled| unsettled.barriers += 1);
+        Self(shard)
+    }
+}
+
+impl Drop for ReadBarrier {
+    fn drop(&mut self) {
+        self.0.change_unsettled(|unsettled| unsettled.barriers -= 1);
+    }
 }
 
 /// Why a shard's frames wait.
@@ -375,6 +401,12 @@ impl Shard {
         !self.state.unsettled.lock().keys.is_empty()
     }
 
+    /// Whether the copy may lack a write that this node has acknowledged before its restart. That of a remote shard does not count.
+    pub(in crate::store) fn may_lack_own_write(&self) -> bool {
+        let has_barrier = || self.state.unsettled.lock().barriers > 0;
+        self.has_unsettled_keys() || (has_barrier() && !self.context().feed.is_remote(self.id()))
+    }
+
     /// From now on a local read of these keys, or of a range with one of them, is [`Error::Unsettled`].
     pub fn mark_unsettled(&self, keys: impl IntoIterator<Item = Key>) {
         self.change_unsettled(|unsettled| unsettled.keys.extend(keys));
@@ -387,7 +419,7 @@ impl Shard {
     fn change_unsettled(&self, change: impl FnOnce(&mut Unsettled)) {
         let mut unsettled = self.state.unsettled.lock();
         change(&mut unsettled);
-        let count = unsettled.keys.len() + usize::from(unsettled.is_restoring);
+        let count = unsettled.keys.len() + usize::from(unsettled.covers_all_keys());
         self.state.unsettled_count.store(count, Ordering::Release);
     }
 
@@ -404,7 +436,7 @@ impl Shard {
     pub(super) fn is_settled(&self, key: &Key) -> bool {
         self.state.unsettled_count.load(Ordering::Acquire) == 0 || {
             let unsettled = self.state.unsettled.lock();
-            !unsettled.is_restoring && !unsettled.keys.contains(key)
+            !unsettled.covers_all_keys() && !unsettled.keys.contains(key)
         }
     }
 
@@ -414,7 +446,7 @@ impl Shard {
             return true;
         }
         let unsettled = self.state.unsettled.lock();
-        if unsettled.is_restoring {
+        if unsettled.covers_all_keys() {
             return false;
         }
         let from_start = (Bound::Included(range.start.as_str()), Bound::Unbounded);

@@ -2,6 +2,7 @@
 //!
 //! A shard is copied if it fits the disk, and is within `store.copy_size_max` or named in `store.copy_shards`. A copy that outgrows its
 //! bound is given up. A remote shard is copied once twice its size would be allowed, so that one near the bound does not flap.
+//! A shard that already has a file is held without asking for its size, and is given up like any other copy.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -96,7 +97,7 @@ async fn give_up(handles: &Handles, shard: &ShardId) {
     let (store, id) = (handles.store.clone(), shard.clone());
     // A failure does not stop it: on a full disk, nothing else would make room.
     if let Err(error) = blocking(move || store.unmark_complete(&id)).await {
-        tracing::warn!(%shard, %error, "a copy that is given up stays marked as complete until its file is removed");
+        tracing::warn!(%shard, %error, "a copy that is given up is still marked as complete; it is tried again");
     }
     let switch = || {
         handles.store.feed().begin_remote(shard);
@@ -112,9 +113,25 @@ async fn give_up(handles: &Handles, shard: &ShardId) {
     handles.store.feed().reset_watchers(shard);
 }
 
+/// Removes the marks that `give_up` could not, from files that could not be discarded yet either.
+pub(super) async fn unmark_remote_shards(handles: &Handles) {
+    for shard in files_to_discard(handles) {
+        let (store, id, disk) = (handles.store.clone(), shard.clone(), handles.handshake.disk_id());
+        let unmark = move || if store.is_complete(&id, disk)? { store.unmark_complete(&id) } else { Ok(()) };
+        if let Err(error) = blocking(unmark).await {
+            tracing::debug!(%shard, %error, "a copy that was given up is still marked as complete");
+        }
+    }
+}
+
+/// The remote shards that still have a file.
+fn files_to_discard(handles: &Handles) -> impl Iterator<Item = ShardId> {
+    handles.copies.shards_in(CopyState::Remote).into_iter().filter(|shard| handles.store.has_file(shard))
+}
+
 /// Whether a remote shard still has a file.
 pub(super) fn has_files_to_discard(handles: &Handles) -> bool {
-    handles.copies.shards_in(CopyState::Remote).iter().any(|shard| handles.store.has_file(shard))
+    files_to_discard(handles).next().is_some()
 }
 
 /// A peer that misses this is told at the next comparison of rows.

@@ -4,6 +4,7 @@
 //!   `snapshot` for a new copy, `recent` for recent changes, `rows` and `listing` for all keys, and `disputes` for rows below the GC floor.
 //! - `comparison` does that for all shards that differ from one peer's, and `on_demand` for one shard with a majority.
 //! - `used_shards` fetches the shards that the application uses, and `unused_shards` drops the copies that are no longer needed.
+//! - `unsettled_records` drops a copy's tentative records from before a restart, before that copy is fetched.
 //! - `copy_size` decides which of the used shards are too large to be copied.
 //! - `lost` refetches shards whose file failed.
 //! - `inconsistent` repairs copies that hold only part of a transaction.
@@ -25,5 +26,6 @@ pub(super) mod recent;
 pub(super) mod roots;
 pub(super) mod rows;
 pub(super) mod snapshot;
+mod unsettled_records;
 mod unused_shards;
 pub(super) mod used_shards;

@@ -5,21 +5,24 @@
 //! - A node *follows* a shard that it uses but does not replicate: it asks its peers to send it that shard's commits. The task
 //!   `maintain_copies` asks again when the epoch changes, and drops the copies that are no longer needed.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use super::copy_size::{RETURN_FACTOR, give_up_large_copies, has_files_to_discard, needs_copy, should_copy};
+use super::copy_size::{
+    RETURN_FACTOR, give_up_large_copies, has_files_to_discard, needs_copy, should_copy, unmark_remote_shards,
+};
 use super::on_demand;
+use super::unsettled_records::UnsettledRecords;
 use super::unused_shards::{drop_unneeded_copies, stored_shards};
-use crate::replication::quorum::Input;
 use crate::replication::quorum::copies::{CopyState, FollowMode, USED_MAX, UsedCopy};
-use crate::replication::quorum::handles::{Handles, HelperError, blocking};
+use crate::replication::quorum::handles::{Handles, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
-use crate::store::Rejection;
+use crate::store::{Rejection, Shard};
 use crate::telemetry;
 use crate::timers::{COPY_CALL_TIMEOUT, FIRST_COPY_TIMEOUT};
 use crate::types::{NodeId, ShardId};
@@ -27,7 +30,7 @@ use crate::types::{NodeId, ShardId};
 /// Maximum number of queued requests for a first copy.
 pub(in crate::replication::quorum) const QUEUED_MAX: usize = 4096;
 /// First copies fetched at once.
-const FETCHES_MAX: usize = 8;
+pub(in crate::replication::quorum) const FETCHES_MAX: usize = 8;
 /// How long a reader waits for a first copy.
 const READER_WAIT_MAX: Duration = Duration::from_secs(30);
 
@@ -39,6 +42,11 @@ const MEASURE_EVERY: Duration = Duration::from_millis(200);
 const RETURN_CHECK_EVERY: Duration = Duration::from_secs(60);
 
 type CopyReply = oneshot::Sender<Result<(), Rejection>>;
+
+/// Keeps a shard's file from being replaced, from before the fetch until it is marked as complete.
+struct HeldFile {
+    _handle: Option<Arc<Shard>>,
+}
 
 /// A reader that waits for the first copy of a shard.
 #[derive(Debug)]
@@ -110,15 +118,11 @@ pub(in crate::replication::quorum) fn prefetch(queue: &mpsc::Sender<CopyRequest>
 /// Fetches first copies. Ends with the driver.
 pub(in crate::replication::quorum) async fn serve(mut requests: mpsc::Receiver<CopyRequest>, handles: Handles) {
     let mut waiting: HashMap<ShardId, Vec<CopyReply>> = HashMap::new();
-    let (mut queued, mut fetching, handles) = (VecDeque::new(), FuturesUnordered::new(), &handles);
+    let (handles, permits, unsettled) = (&handles, &Semaphore::new(FETCHES_MAX), &UnsettledRecords::new(&handles));
+    let mut fetching = FuturesUnordered::new();
     loop {
-        while fetching.len() < FETCHES_MAX
-            && let Some(shard) = queued.pop_front()
-        {
-            fetching.push(async move { (fetch_first_copy(&shard, handles).await, shard) });
-        }
         tokio::select! {
-            next = requests.recv(), if queued.len() < QUEUED_MAX => {
+            next = requests.recv(), if fetching.len() < QUEUED_MAX + FETCHES_MAX => {
                 let Some(CopyRequest { shard, reply }) = next else { return };
                 let is_new = !waiting.contains_key(&shard);
                 let readers = waiting.entry(shard.clone()).or_default();
@@ -128,7 +132,7 @@ pub(in crate::replication::quorum) async fn serve(mut requests: mpsc::Receiver<C
                 }
                 readers.extend(reply);
                 if is_new {
-                    queued.push_back(shard);
+                    fetching.push(async move { (fetch_first_copy(&shard, handles, permits, unsettled).await, shard) });
                 }
             },
             Some((fetched, shard)) = fetching.next() => {
@@ -189,6 +193,7 @@ pub(in crate::replication::quorum) async fn maintain_copies(handles: Handles, un
             _ = recheck_timer.tick() => {
                 fetch_needed_copies(&handles);
                 is_discarding |= give_up_large_copies(&handles, handles.followed_shards()).await;
+                unmark_remote_shards(&handles).await;
                 update_gauges(&handles);
                 // A watched shard counts as used for as long as the watch lasts.
                 let watched = handles.store.feed().watched().into_iter().filter(|shard| !shard.is_system());
@@ -243,15 +248,47 @@ fn update_gauges(handles: &Handles) {
     }
 }
 
-/// Marks the shard as used, and makes its copy complete within `FIRST_COPY_TIMEOUT`, unless the shard is or becomes remote.
-async fn fetch_first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
-    // Mark the shard before asking any peer, so that a configuration change in the meantime asks the peers again.
-    if !handles.copies.try_mark_used(shard) {
-        return Err(Rejection::Busy(format!("{USED_MAX} shards are used on this node already; try again later")));
+/// Marks the shard as used, and makes its copy complete, unless the shard is or becomes remote.
+async fn fetch_first_copy(
+    shard: &ShardId,
+    handles: &Handles,
+    fetch_permits: &Semaphore,
+    unsettled: &UnsettledRecords<'_>,
+) -> Result<(), Rejection> {
+    let fetched = loop {
+        let has_old_votes = unsettled.drop_unless_votes(shard).await?;
+        let fetch = async {
+            let permit = fetch_permits.acquire().await;
+            Box::pin(decide_and_fetch(shard, handles)).await.map(|file| (permit, file))
+        };
+        tokio::select! {
+            biased;
+            // The fetch waits for those votes, and no round would decide them now.
+            () = unsettled.wait_until_tentative(shard), if has_old_votes => {}
+            fetched = fetch => break fetched?,
+        }
+    };
+    if let (_, Some(_)) = &fetched {
+        let (store, id, disk) = (handles.store.clone(), shard.clone(), handles.handshake.disk_id());
+        let copies = handles.copies.clone();
+        let mark = move || store.mark_complete_if(&id, disk, || copies.may_mark_complete(&id));
+        blocking(mark).await.map_err(|error| explain(shard, Rejection::NoQuorum(error.to_string())))?;
     }
-    drop_unsettled_records(shard, handles)
-        .await
-        .map_err(|error| explain(shard, Rejection::NoQuorum(error.to_string())))?;
+    handles.copies.set_complete(shard);
+    Ok(())
+}
+
+pub(super) fn mark_used(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
+    if handles.copies.try_mark_used(shard) {
+        return Ok(());
+    }
+    Err(Rejection::Busy(format!("{USED_MAX} shards are used on this node already; try again later")))
+}
+
+/// Decides whether the shard is copied. If so, runs `fetch_rows` for up to `FIRST_COPY_TIMEOUT`.
+async fn decide_and_fetch(shard: &ShardId, handles: &Handles) -> Result<Option<HeldFile>, Rejection> {
+    // Mark the shard before asking any peer, so that a configuration change in the meantime asks the peers again.
+    mark_used(shard, handles)?;
     if handles.copies.state_of(shard) == Some(CopyState::Undecided) {
         if should_copy(handles, shard, 1).await.map_err(|why| explain(shard, why))? {
             handles.copies.set_fetching(shard);
@@ -261,27 +298,13 @@ async fn fetch_first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Reje
             handles.copies.set_remote(shard);
         }
     }
-    let fetched = tokio::select! {
+    tokio::select! {
         biased;
-        () = handles.copies.wait_for(shard, |state| state == CopyState::Remote) => return Err(Rejection::needs_copy(shard)),
-        fetched = tokio::time::timeout(FIRST_COPY_TIMEOUT, make_complete(shard, handles)) => fetched,
-    };
-    fetched.map_err(|_| Rejection::no_copy_within(shard, FIRST_COPY_TIMEOUT))??;
-    handles.copies.set_complete(shard);
-    Ok(())
-}
-
-/// Drops an incomplete copy's tentative records from before the restart (rule 28 of docs/protocol.md). The fetch that follows brings the
-/// writes that this node has acknowledged on them. Until then, no restart may take the file for complete.
-async fn drop_unsettled_records(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
-    let is_complete = handles.copies.state_of(shard) == Some(CopyState::Complete);
-    let is_replica = || handles.shard_holders().replicates(handles.own_slot(), shard);
-    if !handles.store.has_unsettled_keys(shard) || is_complete || is_replica() {
-        return Ok(());
+        () = handles.copies.wait_for(shard, |state| state == CopyState::Remote) => Err(Rejection::needs_copy(shard)),
+        fetched = tokio::time::timeout(FIRST_COPY_TIMEOUT, fetch_rows(shard, handles)) => {
+            fetched.map_err(|_| Rejection::no_copy_within(shard, FIRST_COPY_TIMEOUT))?
+        }
     }
-    let (store, id) = (handles.store.clone(), shard.clone());
-    blocking(move || store.unmark_complete(&id)).await?;
-    handles.ask(|done| Input::DropTentative { shard: shard.clone(), done }).await.map(drop)
 }
 
 fn explain(shard: &ShardId, why: Rejection) -> Rejection {
@@ -291,14 +314,14 @@ fn explain(shard: &ShardId, why: Rejection) -> Rejection {
     }
 }
 
-/// Fetches the rows that a majority of the replicas has, unless this node is a replica that has caught up. Then records on disk that the
-/// copy is complete.
-async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
+/// Fetches the rows that a majority of the replicas has, unless this node is a replica that has caught up. Returns `None` if the copy
+/// needs no mark.
+async fn fetch_rows(shard: &ShardId, handles: &Handles) -> Result<Option<HeldFile>, Rejection> {
     let no_copy = |why: String| explain(shard, Rejection::NoQuorum(why));
     let (replicates, is_only_replica) = {
         let holders = handles.shard_holders();
         if shard.is_system() || handles.copies.has_all_shards_complete() {
-            return Ok(());
+            return Ok(None);
         }
         let replicates = holders.replicates(holders.own_slot, shard);
         (replicates, replicates && holders.membership.quorums_on(shard).replicas().len() == 1)
@@ -306,17 +329,13 @@ async fn make_complete(shard: &ShardId, handles: &Handles) -> Result<(), Rejecti
     if !replicates {
         follow_on_all_peers(handles, std::slice::from_ref(shard)).await;
     }
-    // Keep a handle to the shard during the comparison, so that its file cannot be replaced. A complete copy that went unused is
-    // compared too, because peers did not have to send its commits since then.
-    let _held = handles.store.find(shard).await.map_err(|error| no_copy(error.to_string()))?;
+    // A complete copy that went unused is compared too, because peers did not have to send its commits since then.
+    let handle = handles.store.find(shard).await.map_err(|error| no_copy(error.to_string()))?;
     let is_caught_up = is_only_replica || (replicates && handles.copies.is_caught_up.load(Ordering::Relaxed));
     if !is_caught_up {
         on_demand::fetch_shard(shard, handles).await.map_err(|why| explain(shard, why))?;
     }
-    let (store, id, disk) = (handles.store.clone(), shard.clone(), handles.handshake.disk_id());
-    let copies = handles.copies.clone();
-    let mark = move || store.mark_complete_if(&id, disk, || copies.may_mark_complete(&id));
-    blocking(mark).await.map_err(|error| no_copy(error.to_string()))
+    Ok(Some(HeldFile { _handle: handle }))
 }
 
 /// Asks all connected members to send the commits of these shards too. An unreachable peer is asked at the next comparison of rows.

@@ -5,6 +5,7 @@ use super::placement::opts;
 use super::*;
 use crate::replication::quorum::copies::CopyState;
 use crate::replication::register::Bundle;
+use crate::store;
 use crate::timers::VOTE_STALE_AFTER;
 use crate::types::RoundKind;
 
@@ -50,6 +51,11 @@ async fn a_copy_that_was_given_up_is_not_trusted_after_a_restart() {
         follower.update_ok("first use", put("v")).await;
         wait_until("remote", async || follower.replicator.is_remote(&shard())).await;
         follower.update_ok("k", put("new")).await;
+        let (store, disk) = (&follower.store, follower.replicator.handshake.disk_id());
+        assert!(!store.is_complete(&shard(), disk).unwrap());
+        // A mark that could not be removed at first is removed later.
+        store.mark_complete(&shard(), disk).unwrap();
+        wait_until("unmarked", async || !store.is_complete(&shard(), disk).unwrap()).await;
 
         cluster.stop(n).await;
         drop(reader);
@@ -99,10 +105,45 @@ async fn a_copy_is_not_trusted_between_the_drop_of_its_tentative_records_and_its
     let follower = &cluster.nodes[n];
     tokio::time::sleep(2 * VOTE_STALE_AFTER).await;
     assert_eq!((follower.replicator.status().unsettled, follower.read_local("other").await), (1, None));
+    let earlier_reader = follower.open_shard().await;
     // Once it has gone unused, it is to be fetched instead, which cannot be done here.
+    let other_program = rusqlite::Connection::open(follower.store.shard_path(&shard())).unwrap();
+    other_program.execute_batch("BEGIN IMMEDIATE").unwrap();
     (0..2).for_each(|_| follower.replicator.copies.release_unused(|_| false));
+    // The record stays for as long as the file's mark cannot be removed.
+    let refused = follower.replicator.fetch_copy(&shard()).await;
+    assert!(matches!(&refused, Err(Rejection::Busy(why)) if why.contains("locked")), "{refused:?}");
+    assert_eq!(follower.replicator.status().unsettled, 1);
+    drop(other_program);
     follower.wait_for_status("dropped", |status| status.unsettled == 0).await;
+    assert!(matches!(earlier_reader.read(&key("k")), Err(store::Error::Unsettled)));
+    drop(earlier_reader);
     cluster.stop(n).await;
     cluster.start_and_dial(n).await;
     assert_eq!(cluster.nodes[n].replicator.copies.state_of(&shard()), Some(CopyState::Fetching));
+}
+
+/// The shard has no file, since the dropped record was its first write.
+#[tokio::test(start_paused = true)]
+async fn a_read_that_began_before_a_record_was_dropped_finds_no_key_until_the_copy_is_complete() {
+    let cluster = Cluster::start().await;
+    let (store, copies) = (&cluster.nodes[0].store, &cluster.nodes[0].replicator.copies);
+    for is_given_up in [false, true] {
+        let id = ShardId::parse("acme", &is_given_up.to_string()).unwrap();
+        assert!(copies.mark_used_and_is_complete(&id));
+        store.mark_unsettled(&id, &key("k"));
+        if is_given_up {
+            copies.set_remote(&id)
+        } else {
+            copies.set_incomplete(&id)
+        }
+        store.mark_settled(&id, &key("k"));
+        let file = store.find(&id).await.unwrap().unwrap();
+        assert!(matches!(file.read(&key("k")), Err(store::Error::Unsettled)));
+        // The next read ends that, even on a node that replicates all shards by now.
+        copies.set_fetching(&id);
+        assert!(!copies.mark_used_and_is_complete(&id));
+        cluster.nodes[0].replicator.fetch_copy(&id).await.unwrap();
+        assert_eq!(file.read(&key("k")).unwrap(), None);
+    }
 }

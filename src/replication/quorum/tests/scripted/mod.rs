@@ -9,6 +9,7 @@
 //!
 //! A *hello* is the first message of a connection, in which a node describes itself and its disk.
 
+mod first_copies;
 mod gc_floors;
 mod inconsistent;
 mod joining;
@@ -66,6 +67,14 @@ fn epoch_one() -> Membership {
 fn joint_epoch_two() -> Membership {
     let with_observer_d = epoch_one().register(&node("d"), StorageId(4)).unwrap().unwrap();
     with_observer_d.begin(&VoterChange::Add(node("d"))).unwrap().unwrap()
+}
+
+/// The two configurations that take `epoch_one()` to one replica of each shard, and the shards that only `b` keeps then.
+fn change_to_one_replica() -> ([Membership; 2], impl Iterator<Item = ShardId>) {
+    let joint = epoch_one().begin(&VoterChange::Factor(Some(1))).unwrap().unwrap();
+    let last = joint.finish().unwrap();
+    let shards = (0..).map(|n| ShardId::parse("acme", &format!("s{n}")).unwrap());
+    ([joint, last.clone()], shards.filter(move |shard| last.old_replicas(shard).contains(&B)))
 }
 
 /// A ballot from long ago. Ballots are timestamps in nanoseconds, with other fields in their low bits. These are ordered by `n`.

@@ -183,18 +183,14 @@ async fn a_request_that_waited_for_a_file_is_dropped_if_the_epoch_changed() {
 /// replica kept it from ever being ready.
 #[tokio::test(start_paused = true)]
 async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
-    let fully_replicated = epoch_one();
-    let joint = fully_replicated.begin(&VoterChange::Factor(Some(1))).unwrap().unwrap();
-    let one_replica_each = joint.finish().unwrap();
-    let shards = (0..).map(|n| ShardId::parse("acme", &format!("s{n}")).unwrap());
-    // Find a shard that only b keeps when the replication factor drops to 1. Outside a joint epoch, `old_replicas` are simply the replicas.
-    let elsewhere = shards.take(100).find(|shard| one_replica_each.old_replicas(shard).contains(&B)).unwrap();
+    let ([joint, one_replica_each], mut shards) = change_to_one_replica();
+    let elsewhere = shards.next().unwrap();
     let address = Address { shard: elsewhere.clone(), key: key("k") };
     // The real node has an undecided vote there, which it has cast before or after its start.
     for is_restarted in [false, true] {
         let mut vote = record(old_ballot(1), "v");
         let entries = is_restarted.then(|| Entry::Accepted(address.clone(), vote.clone()));
-        let real = RealNode::start(fully_replicated.clone(), entries.into_iter().collect()).await;
+        let real = RealNode::start(epoch_one(), entries.into_iter().collect()).await;
         let mut b = ScriptedPeer::join(&real, B).await;
         if !is_restarted {
             vote = record(b.ballot(), "v");
