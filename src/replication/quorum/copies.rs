@@ -167,8 +167,7 @@ impl Copies {
             if !copy.recently_used.load(Ordering::Relaxed) {
                 copy.recently_used.store(true, Ordering::Relaxed);
             }
-            return copy.state == CopyState::Complete
-                || (self.has_all_shards_complete() && copy.read_barrier.is_none());
+            return copy.state == CopyState::Complete || self.has_all_shards_complete();
         }
         let is_complete = self.has_all_shards_complete();
         if is_complete {
@@ -291,9 +290,18 @@ impl Copies {
 
     /// Sorted.
     pub(super) fn shards_in(&self, state: CopyState) -> Vec<ShardId> {
+        self.shards_where(|copy| copy.state == state)
+    }
+
+    /// The shards that cannot be read locally until they are fetched again.
+    pub(super) fn barred_shards(&self) -> Vec<ShardId> {
+        self.shards_where(|copy| copy.read_barrier.is_some() && copy.state != CopyState::Remote)
+    }
+
+    fn shards_where(&self, matches: impl Fn(&UsedCopy) -> bool) -> Vec<ShardId> {
         let used = self.used.read();
         let mut shards: Vec<_> =
-            used.iter().filter(|(_, copy)| copy.state == state).map(|(shard, _)| shard.clone()).collect();
+            used.iter().filter(|(_, copy)| matches(copy)).map(|(shard, _)| shard.clone()).collect();
         shards.sort_unstable();
         shards
     }

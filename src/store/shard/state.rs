@@ -460,9 +460,10 @@ impl Shard {
         !self.state.overlay.is_empty() || self.state.overlay.has_local_writes()
     }
 
-    /// Whether the shard has unwritten rows or unsettled keys.
+    /// Whether the shard has unwritten rows or unsettled keys. A [`ReadBarrier`] does not count, since it waits for no write.
     pub(in crate::store) fn has_pending(&self) -> bool {
-        self.has_unwritten() || self.state.unsettled_count.load(Ordering::Acquire) > 0
+        let may_be_unsettled = self.state.unsettled_count.load(Ordering::Acquire) > 0;
+        self.has_unwritten() || (may_be_unsettled && (self.has_unsettled_keys() || self.is_restoring()))
     }
 
     /// Whether the in-memory state of a closed shard can be dropped without losing anything.

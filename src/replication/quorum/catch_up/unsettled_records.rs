@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::used_shards::mark_used;
-use crate::cluster::membership::Membership;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::copies::CopyState;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
@@ -33,11 +32,11 @@ impl<'a> UnsettledRecords<'a> {
 
     /// Drops those of the shard, unless rounds decide them. Returns whether they are left because this node is a replica of it.
     pub(super) async fn drop_unless_votes(&self, shard: &ShardId) -> Result<bool, Rejection> {
-        let Handles { store, copies, membership, .. } = self.handles;
+        let Handles { store, copies, .. } = self.handles;
         if !store.has_unsettled_keys(shard) || copies.state_of(shard) == Some(CopyState::Complete) {
             return Ok(false);
         }
-        if self.is_replica(&membership.borrow(), shard) {
+        if self.handles.shard_holders().replicates(self.handles.own_slot(), shard) {
             return Ok(true);
         }
         let _permit = self.permits.acquire().await;
@@ -60,12 +59,9 @@ impl<'a> UnsettledRecords<'a> {
 
     /// Waits until this node is no replica of the shard, which makes its votes there tentative records.
     pub(super) async fn wait_until_tentative(&self, shard: &ShardId) {
+        let Some(slot) = self.handles.own_slot() else { return };
         let mut changes = self.handles.membership.subscribe();
         // This cannot fail, since `handles` has the sender.
-        let _ = changes.wait_for(|membership| !self.is_replica(membership, shard)).await;
-    }
-
-    fn is_replica(&self, membership: &Membership, shard: &ShardId) -> bool {
-        self.handles.own_slot().is_some_and(|slot| membership.is_replica(shard, slot))
+        let _ = changes.wait_for(|membership| !membership.is_replica(shard, slot)).await;
     }
 }

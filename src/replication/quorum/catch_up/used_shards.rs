@@ -209,11 +209,12 @@ pub(in crate::replication::quorum) async fn maintain_copies(handles: Handles, un
     }
 }
 
-/// Fetches the remote shards that cannot stay remote.
+/// Fetches the remote shards that cannot stay remote, and the copies that have lost tentative records.
 fn fetch_needed_copies(handles: &Handles) {
     for shard in handles.copies.shards_in(CopyState::Remote).iter().filter(|shard| needs_copy(handles, shard)) {
         return_to_copy(handles, shard);
     }
+    handles.copies.barred_shards().iter().for_each(|shard| prefetch(&handles.first_copy_tx, shard));
 }
 
 /// Fetches the remote shards that have become small. Ends with the driver.
@@ -255,7 +256,7 @@ async fn fetch_first_copy(
     fetch_permits: &Semaphore,
     unsettled: &UnsettledRecords<'_>,
 ) -> Result<(), Rejection> {
-    let fetched = loop {
+    let (_permit, file) = loop {
         let has_old_votes = unsettled.drop_unless_votes(shard).await?;
         let fetch = async {
             let permit = fetch_permits.acquire().await;
@@ -268,11 +269,8 @@ async fn fetch_first_copy(
             fetched = fetch => break fetched?,
         }
     };
-    if let (_, Some(_)) = &fetched {
-        let (store, id, disk) = (handles.store.clone(), shard.clone(), handles.handshake.disk_id());
-        let copies = handles.copies.clone();
-        let mark = move || store.mark_complete_if(&id, disk, || copies.may_mark_complete(&id));
-        blocking(mark).await.map_err(|error| explain(shard, Rejection::NoQuorum(error.to_string())))?;
+    if let Some(file) = file {
+        while_held(shard, handles, mark_complete(shard, handles, file)).await?;
     }
     handles.copies.set_complete(shard);
     Ok(())
@@ -285,7 +283,7 @@ pub(super) fn mark_used(shard: &ShardId, handles: &Handles) -> Result<(), Reject
     Err(Rejection::Busy(format!("{USED_MAX} shards are used on this node already; try again later")))
 }
 
-/// Decides whether the shard is copied. If so, runs `fetch_rows` for up to `FIRST_COPY_TIMEOUT`.
+/// Decides whether the shard is copied. If so, fetches its rows.
 async fn decide_and_fetch(shard: &ShardId, handles: &Handles) -> Result<Option<HeldFile>, Rejection> {
     // Mark the shard before asking any peer, so that a configuration change in the meantime asks the peers again.
     mark_used(shard, handles)?;
@@ -298,13 +296,31 @@ async fn decide_and_fetch(shard: &ShardId, handles: &Handles) -> Result<Option<H
             handles.copies.set_remote(shard);
         }
     }
+    while_held(shard, handles, fetch_rows(shard, handles)).await
+}
+
+/// Runs a step of a fetch for up to `FIRST_COPY_TIMEOUT`, unless the shard is or becomes remote.
+async fn while_held<T>(
+    shard: &ShardId,
+    handles: &Handles,
+    step: impl Future<Output = Result<T, Rejection>>,
+) -> Result<T, Rejection> {
     tokio::select! {
         biased;
         () = handles.copies.wait_for(shard, |state| state == CopyState::Remote) => Err(Rejection::needs_copy(shard)),
-        fetched = tokio::time::timeout(FIRST_COPY_TIMEOUT, fetch_rows(shard, handles)) => {
-            fetched.map_err(|_| Rejection::no_copy_within(shard, FIRST_COPY_TIMEOUT))?
-        }
+        done = tokio::time::timeout(FIRST_COPY_TIMEOUT, step) => done.map_err(|_| Rejection::no_copy_within(shard, FIRST_COPY_TIMEOUT))?,
     }
+}
+
+/// Records on disk that the copy is complete.
+async fn mark_complete(shard: &ShardId, handles: &Handles, file: HeldFile) -> Result<(), Rejection> {
+    let (store, copies, id, disk) =
+        (handles.store.clone(), handles.copies.clone(), shard.clone(), handles.handshake.disk_id());
+    let mark = move || {
+        let _held = file;
+        store.mark_complete_if(&id, disk, || copies.may_mark_complete(&id))
+    };
+    blocking(mark).await.map_err(|error| explain(shard, Rejection::NoQuorum(error.to_string())))
 }
 
 fn explain(shard: &ShardId, why: Rejection) -> Rejection {

@@ -125,7 +125,7 @@ async fn a_copy_is_not_trusted_between_the_drop_of_its_tentative_records_and_its
 
 /// The shard has no file, since the dropped record was its first write.
 #[tokio::test(start_paused = true)]
-async fn a_read_that_began_before_a_record_was_dropped_finds_no_key_until_the_copy_is_complete() {
+async fn a_read_that_began_before_a_record_was_dropped_is_refused_until_the_copy_is_complete() {
     let cluster = Cluster::start().await;
     let (store, copies) = (&cluster.nodes[0].store, &cluster.nodes[0].replicator.copies);
     for is_given_up in [false, true] {
@@ -133,17 +133,15 @@ async fn a_read_that_began_before_a_record_was_dropped_finds_no_key_until_the_co
         assert!(copies.mark_used_and_is_complete(&id));
         store.mark_unsettled(&id, &key("k"));
         if is_given_up {
-            copies.set_remote(&id)
+            copies.set_remote(&id);
         } else {
-            copies.set_incomplete(&id)
+            copies.set_incomplete(&id);
         }
         store.mark_settled(&id, &key("k"));
         let file = store.find(&id).await.unwrap().unwrap();
         assert!(matches!(file.read(&key("k")), Err(store::Error::Unsettled)));
-        // The next read ends that, even on a node that replicates all shards by now.
-        copies.set_fetching(&id);
-        assert!(!copies.mark_used_and_is_complete(&id));
-        cluster.nodes[0].replicator.fetch_copy(&id).await.unwrap();
-        assert_eq!(file.read(&key("k")).unwrap(), None);
+        assert!(!store.shards_being_written().contains(&id));
+        // The fetch needs no reader to ask for it.
+        wait_until("readable", async || matches!(file.read(&key("k")), Ok(None))).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of what does not wait for a slow fetch of a copy.
+//! Tests of what happens while the fetch of a copy is slow.
 
 use super::*;
 use crate::replication::quorum::catch_up::used_shards::FETCHES_MAX;
@@ -49,4 +49,25 @@ async fn a_shard_with_a_file_is_known_to_be_copied_before_its_fetch_ends() {
         decided = replicator.decide_on_copy(&address.shard) => assert_eq!(decided, Ok(())),
     }
     assert!(!replicator.has_copy(&address.shard));
+}
+
+/// Otherwise its readers would turn to the copy, and not to a replica.
+#[tokio::test(start_paused = true)]
+async fn a_copy_that_is_given_up_while_it_is_being_marked_does_not_count_as_fetched() {
+    let (steps, mut shards) = change_to_one_replica();
+    let id = shards.next().unwrap();
+    let (real, disk) = RealNode::start_with_disk(Vec::new()).await;
+    let mut b = ScriptedPeer::join(&real, B).await;
+    let (store, replicator) = (&real.node.store, &real.node.replicator);
+    let _reader = store.get(&id).await.unwrap();
+    for step in &steps {
+        b.install_config(&real, step).await;
+    }
+    wait_until("no replica", async || !replicator.has_or_is_fetching_copy(&id)).await;
+    let _slow = disk.hold_syncs();
+    let give_up = async {
+        wait_until("marked", async || store.is_complete(&id, REAL_NODE_DISK).unwrap()).await;
+        replicator.copies.set_remote(&id);
+    };
+    assert_eq!(tokio::join!(replicator.fetch_copy(&id), give_up).0, Err(Rejection::needs_copy(&id)));
 }
