@@ -5,6 +5,7 @@
 
 use mlua::{LuaString, MultiValue, Table, Value};
 
+use super::memory_limit::decode_within_limit;
 use super::native::{CallArguments, DEPTH_MAX, Library, RESULTS_MAX};
 use crate::api::resp::numbers::{signed, unsigned};
 
@@ -129,7 +130,7 @@ fn unpack(args: CallArguments<'_>, limit: i64, offset: i64) -> mlua::Result<Mult
         if values.len() == RESULTS_MAX {
             return Err(args.error(format!("more than {RESULTS_MAX} values to return: use unpack_one or unpack_limit")));
         }
-        values.push_back(unpacker.value()?);
+        values.push_back(decode_within_limit(args.lua, unpacker.rest, || unpacker.value())?);
     }
     if !is_all {
         let left = unpacker.rest.len();

@@ -37,6 +37,7 @@ mod compile;
 mod host;
 mod host_functions;
 mod lua;
+mod memory_limit;
 mod meter;
 mod native;
 mod patterns;

@@ -9,6 +9,7 @@ use mlua::{Lua, LuaString, Table, Value};
 
 use super::super::args::until_nul;
 use super::super::reply::{LineReply, REPLY_BYTES_MAX, Reply, Version};
+use super::memory_limit::{create_within_limit, decode_within_limit};
 use super::meter::{Meter, exceeded};
 use super::native::{TABLE_INSTRUCTIONS, number_of};
 use crate::api::admission::work_memory::{MemoryUse, WorkMemory};
@@ -23,22 +24,24 @@ const VALUE_INSTRUCTIONS: usize = 32;
 pub(super) fn list<'a>(
     lua: &Lua,
     meter: &Meter,
-    texts: impl ExactSizeIterator<Item = Cow<'a, [u8]>>,
+    texts: impl ExactSizeIterator<Item = Cow<'a, [u8]>> + Clone,
 ) -> mlua::Result<Table> {
-    // Allocate the size to which the table would grow, because the result of `#` on a list with gaps depends on it.
-    let capacity = if texts.len() == 0 { 0 } else { texts.len().next_power_of_two() };
-    let table = lua.create_table_with_capacity(capacity, 0)?;
-    for (text, index) in texts.zip(1..) {
-        meter.charge(VALUE_INSTRUCTIONS + text.len() / 8)?;
-        table.raw_set(index, lua.create_string(text)?)?;
-    }
-    Ok(table)
+    create_within_limit(lua, 1 + texts.len(), texts.clone().map(|text| text.len()).sum(), || {
+        // Allocate the size to which the table would grow, because the result of `#` on a list with gaps depends on it.
+        let capacity = if texts.len() == 0 { 0 } else { texts.len().next_power_of_two() };
+        let table = lua.create_table_with_capacity(capacity, 0)?;
+        for (text, index) in texts.zip(1..) {
+            meter.charge(VALUE_INSTRUCTIONS + text.len() / 8)?;
+            table.raw_set(index, lua.create_string(text)?)?;
+        }
+        Ok(table)
+    })
 }
 
 /// Converts a complete reply to a Lua value. Of the RESP3 types, it supports those that a script can get.
 pub(super) fn from_reply(lua: &Lua, meter: &Meter, reply: &[u8]) -> mlua::Result<Value> {
     meter.charge(reply.len() / 8)?;
-    read(lua, meter, &mut &*reply)
+    decode_within_limit(lua, reply, || read(lua, meter, &mut &*reply))
 }
 
 /// Converts the RESP value at the start of `rest`, and advances `rest` past it.

@@ -4,6 +4,7 @@
 
 use mlua::{LuaString, Table, Value};
 
+use super::super::memory_limit::decode_within_limit;
 use super::super::native::{CallArguments, DEPTH_MAX};
 use super::settings::Settings;
 use crate::api::resp::numbers::{parse_float_prefix, starts_with_ignore_case};
@@ -65,11 +66,14 @@ pub(super) fn value(args: CallArguments<'_>, settings: Settings, text: &[u8]) ->
         return Err(args.error("JSON parser does not support UTF-16 or UTF-32"));
     }
     let mut decoder = Decoder { args, settings, text, at: 0, error_offset: 0, open: Vec::new() };
-    let first = decoder.token()?;
-    let value = decoder.begin(first)?;
-    while let Some(open) = decoder.open.pop() {
-        decoder.resume(open)?;
-    }
+    let value = decode_within_limit(args.lua, text, || {
+        let first = decoder.token()?;
+        let value = decoder.begin(first)?;
+        while let Some(open) = decoder.open.pop() {
+            decoder.resume(open)?;
+        }
+        Ok(value)
+    })?;
     match decoder.token()? {
         JsonToken::End => Ok(value),
         other => Err(decoder.expected("the end", &other)),
