@@ -22,6 +22,7 @@ fn main() {
     cc::Build::new()
         .file("src/api/resp/script/string_hash.c")
         .file("src/api/resp/script/parser.c")
+        .file("src/api/resp/script/collector.c")
         // Its bounds check for the index -2^31 holds only if integers wrap around (CVE-2025-46817).
         .file(lua.join("ltable.c"))
         .flag("-fwrapv")

@@ -232,6 +232,22 @@ async fn a_script_that_does_not_end_is_stopped_and_writes_nothing() {
     }
 }
 
+/// The collector called a finalizer there, and that call's error left the memory limit lifted.
+#[tokio::test]
+async fn the_memory_limit_holds_after_a_collection_at_the_end_of_a_stack() {
+    let node = Node::start().await;
+    for (descend, depths) in [("dive(depth - 1)", "16370, 16384"), ("pcall(dive, depth - 1)", "185, 200")] {
+        let script = format!(
+            "local text = '[' .. ('[],'):rep(200) .. '0]' \
+             local function dive(depth) if depth > 0 then {descend} else for _ = 1, 80 do cjson.decode(text) end end end \
+             for depth = {depths} do for _ = 1, 20 do pcall(cjson.decode, '?') end pcall(dive, depth) end \
+             local all, long = {{}}, ('x'):rep(100000) for i = 1, 1000 do all[i] = long .. i end return #all"
+        );
+        let got = node.resp(&[&["EVAL", &script, "0"]]).await;
+        assert!(got.contains("67108864 bytes"), "{descend}: {got}");
+    }
+}
+
 /// Lua's own hash skips the bytes in which they differ. This took quadratic time, and was stopped.
 #[tokio::test]
 async fn many_long_strings_that_hardly_differ_are_made_in_time() {

@@ -3,7 +3,8 @@
 //! Under a limit, mlua wraps each new string and each table entry in a protected call, which in Lua 5.1 allocates two closures. That and
 //! their collection cost more than the values do. Without a limit it makes no such call.
 //!
-//! No script runs meanwhile, not even a finalizer: scripts have no `newproxy`, and tables have no finalizers in Lua 5.1.
+//! No script runs meanwhile, and Lua raises no error. Scripts cannot make finalizers, since they have no `newproxy`. The collector may
+//! call those of mlua, which do not fail, and it waits while a stack is too full for that call (`collector.c`).
 
 use mlua::Lua;
 
@@ -19,9 +20,9 @@ pub(super) fn decode_within_limit<T>(
     create_within_limit(lua, text.len(), text.len(), convert)
 }
 
-/// Runs `create`, which makes at most `count` values with `text_bytes` of text in all.
+/// Runs `create`, which makes at most `count` values with `text_bytes` of text in all. The limit stays if they might not fit.
 ///
-/// Lua's own table of all strings may also double meanwhile. If that passes the limit, the next allocation fails instead.
+/// Lua's stacks and its table of all strings may also double meanwhile. If that passes the limit, the next allocation fails instead.
 pub(super) fn create_within_limit<T>(
     lua: &Lua,
     count: usize,

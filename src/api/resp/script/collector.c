@@ -1,0 +1,15 @@
+/* Lua's garbage collector, which pauses while a stack is too full for one more call. `build.rs` links it in place of Lua's own.
+ *
+ * Any allocation may run a step, and a step may call a finalizer of mlua's. On a full stack that call raises an error, where mlua expects
+ * none. The error would jump over Rust's frames, and leave the state without its memory limit. */
+
+#define luaC_step step_with_finalizers
+#include "lgc.c"
+#undef luaC_step
+
+void luaC_step(lua_State *L) {
+    /* `luaD_call` and `growCI` fail under these conditions. */
+    const int lacks_c_call = L->nCcalls + 1 >= LUAI_MAXCCALLS;
+    const int lacks_frame = L->ci == L->end_ci && 2 * L->size_ci > LUAI_MAXCALLS;
+    if (!lacks_c_call && !lacks_frame) step_with_finalizers(L);
+}
