@@ -167,7 +167,8 @@ impl Copies {
             if !copy.recently_used.load(Ordering::Relaxed) {
                 copy.recently_used.store(true, Ordering::Relaxed);
             }
-            return copy.state == CopyState::Complete || self.has_all_shards_complete();
+            return copy.state == CopyState::Complete
+                || (self.has_all_shards_complete() && copy.read_barrier.is_none());
         }
         let is_complete = self.has_all_shards_complete();
         if is_complete {

@@ -76,7 +76,7 @@ impl Store {
         if self.has_flush_in_force(id) {
             return self.exists(id) && !self.open(id).and_then(|open| open.stats()).is_ok_and(|stats| stats.keys == 0);
         }
-        let has_pending = self.loaded_shard(id).is_some_and(|shard| shard.has_pending());
+        let has_pending = self.loaded_shard(id).is_some_and(|shard| shard.has_pending() || shard.may_lack_own_write());
         if let Some(summary) = self.context.summaries.get(id)
             && !has_pending
             && !self.context.may_hold_expired(id)

@@ -270,7 +270,7 @@ async fn fetch_first_copy(
         }
     };
     if let Some(file) = file {
-        while_held(shard, handles, mark_complete(shard, handles, file)).await?;
+        unless_remote(shard, handles, mark_complete(shard, handles, file)).await?;
     }
     handles.copies.set_complete(shard);
     Ok(())
@@ -296,11 +296,11 @@ async fn decide_and_fetch(shard: &ShardId, handles: &Handles) -> Result<Option<H
             handles.copies.set_remote(shard);
         }
     }
-    while_held(shard, handles, fetch_rows(shard, handles)).await
+    unless_remote(shard, handles, fetch_rows(shard, handles)).await
 }
 
 /// Runs a step of a fetch for up to `FIRST_COPY_TIMEOUT`, unless the shard is or becomes remote.
-async fn while_held<T>(
+async fn unless_remote<T>(
     shard: &ShardId,
     handles: &Handles,
     step: impl Future<Output = Result<T, Rejection>>,

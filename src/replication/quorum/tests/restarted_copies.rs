@@ -140,7 +140,9 @@ async fn a_read_that_began_before_a_record_was_dropped_is_refused_until_the_copy
         store.mark_settled(&id, &key("k"));
         let file = store.find(&id).await.unwrap().unwrap();
         assert!(matches!(file.read(&key("k")), Err(store::Error::Unsettled)));
-        assert!(!store.shards_being_written().contains(&id));
+        assert!(!store.shards_being_written().contains(&id) && !copies.mark_used_and_is_complete(&id));
+        store.summaries().unwrap();
+        assert!(store.is_non_empty(&id));
         // The fetch needs no reader to ask for it.
         wait_until("readable", async || matches!(file.read(&key("k")), Ok(None))).await;
     }
