@@ -232,6 +232,15 @@ async fn a_script_that_does_not_end_is_stopped_and_writes_nothing() {
     }
 }
 
+/// The allocation that fails is the growth of the decoded list, which a function of the node's makes, and not Lua.
+#[tokio::test]
+async fn a_script_that_runs_out_of_memory_in_a_library_writes_nothing() {
+    let script = "redis.call('set', KEYS[1], 'x') local all, long = {}, ('x'):rep(100000) \
+                  local text = '[' .. ('1,'):rep(300000) .. '1]' for i = 1, 600 do all[i] = long .. i end return #cjson.decode(text)";
+    let got = Node::start().await.resp(&[&["EVAL", script, "1", "k"], &["EXISTS", "k"]]).await;
+    assert!(got.ends_with("67108864 bytes of memory: it was stopped, and nothing was written\r\n:0\r\n"), "{got}");
+}
+
 /// The collector called a finalizer there, and that call's error left the memory limit lifted.
 #[tokio::test]
 async fn the_memory_limit_holds_after_a_collection_at_the_end_of_a_stack() {

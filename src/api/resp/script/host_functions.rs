@@ -130,7 +130,8 @@ fn describe_error(why: &Value, meter: &Meter) -> (String, bool) {
         // Any other error may be due to a lack of memory.
         why => {
             meter.on_memory_error();
-            (why.to_string(), false)
+            let is_out_of_memory = matches!(why, mlua::Error::MemoryError(_));
+            (if is_out_of_memory { "not enough memory".to_owned() } else { why.to_string() }, false)
         }
     }
 }

@@ -315,7 +315,10 @@ globals.loadstring = function(text, name) return node.compile(text, name, script
 local function explained(why)
   -- The error that stops a script is raised in the hook, where nothing could stop a `__tostring` of the script's.
   if node.is_stopped() then return {} end
+  local is_of_node = type(why) == "userdata"
   why = plain(why)
+  -- Lua's own lack of memory does not come here. It ends the run with this text, and without its writes.
+  if is_of_node and why == "not enough memory" then return why end
   if type(why) ~= "table" then why = { err = "ERR " .. tostring(why) } end
   why.line = node.line()
   return why
