@@ -81,6 +81,11 @@ impl Pool {
         self.taken() >= self.spec.max || self.parent.as_deref().is_some_and(Self::is_exhausted)
     }
 
+    /// Whether this pool or one of its ancestors is at least half full.
+    fn is_half_full(&self) -> bool {
+        self.taken() >= self.spec.max / 2 || self.parent.as_deref().is_some_and(Self::is_half_full)
+    }
+
     /// By how much this pool or one of its ancestors exceeds its limit.
     pub(in crate::api) fn excess(&self) -> usize {
         self.taken().saturating_sub(self.spec.max).max(self.parent.as_deref().map_or(0, Self::excess))
@@ -179,9 +184,9 @@ impl Reservation {
         Ok(())
     }
 
-    /// Like `resize`, for memory that its holder can do without. That gets no allowance, and does not grow once the pool is half full.
+    /// Like `resize`, for memory that its holder can do without. That gets no allowance, and does not grow once a pool is half full.
     pub(in crate::api) fn resize_optional(&mut self, bytes: usize) -> bool {
-        let has_room = bytes <= self.taken || self.pool.taken() < self.pool.max() / 2;
+        let has_room = bytes <= self.taken || !self.pool.is_half_full();
         has_room && self.resize(bytes + self.pool.allowance()).is_ok()
     }
 

@@ -52,7 +52,8 @@ pub(in crate::api) struct ReplyBufferedStream<S> {
     inner: S,
     /// Bytes that were read to detect the dialect, or were read ahead. They are returned first.
     input: VecDeque<u8>,
-    input_memory: Reservation,
+    /// `None` once the stream is shutting down, and nothing will read its input.
+    input_memory: Option<Reservation>,
     backlog: Arc<Backlog>,
     /// Bytes that are written but not yet sent.
     queue: VecDeque<BytesMut>,
@@ -79,7 +80,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> ReplyBufferedStream<S> {
         Self {
             inner,
             input: Vec::from(replay).into(),
-            input_memory,
+            input_memory: Some(input_memory),
             backlog,
             queue,
             timeouts,
@@ -141,7 +142,8 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> ReplyBufferedStream<S> {
     fn read_ahead(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
         while self.inner.poll_is_sending(context) {
             let capacity = (self.input.len() + READ_BYTES).next_power_of_two().max(self.input.capacity());
-            if capacity > INPUT_BUFFER_BYTES_MAX || !self.input_memory.resize_optional(capacity) {
+            let memory = self.input_memory.as_mut().filter(|_| capacity <= INPUT_BUFFER_BYTES_MAX);
+            if !memory.is_some_and(|memory| memory.resize_optional(capacity)) {
                 return Ok(true);
             }
             let mut scratch = [MaybeUninit::uninit(); READ_BYTES];
@@ -170,7 +172,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> ReplyBufferedStream<S> {
         if self.input.is_empty() {
             self.input = VecDeque::new();
             // Shrinking cannot fail.
-            let _ = self.input_memory.resize(0);
+            let _ = self.input_memory.as_mut().map(|memory| memory.resize(0));
         }
     }
 
@@ -287,6 +289,7 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> AsyncWrite for ReplyBufferedS
     /// Sends the whole queue first. The client may be in the middle of a send, and read nothing until that completes. So its input is read
     /// and discarded meanwhile.
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        (self.input, self.input_memory) = (VecDeque::new(), None);
         loop {
             self.send_queued(context)?;
             if self.queue.is_empty() {
@@ -338,22 +341,35 @@ mod tests {
         (ReplyBufferedStream::new(inner, Bytes::from_static(b"first"), memory, Arc::clone(&backlog), TIMEOUTS), backlog)
     }
 
+    /// A stream whose socket is full of replies, and its client.
+    async fn full_socket(pool: &Arc<Pool>) -> (ReplyBufferedStream<GracefulStream>, UnixStream) {
+        let (ours, theirs) = UnixStream::pair().unwrap();
+        let ours = GracefulStream::new(SocketStream::Unix(ours), CancellationToken::new());
+        let backlog = WaitingReplies::standalone(usize::MAX, usize::MAX).backlog();
+        let mut buffered = ReplyBufferedStream::new(ours, Bytes::new(), pool.reservation(), backlog, TIMEOUTS);
+        buffered.write_all(&vec![0; 16 << 20]).await.unwrap();
+        (buffered, theirs)
+    }
+
+    async fn read_ahead_to_the_limit(buffered: &mut ReplyBufferedStream<GracefulStream>) {
+        while !buffered.backlog.is_sending() {
+            buffered.flush().await.unwrap();
+            tokio::task::yield_now().await;
+        }
+    }
+
     #[tokio::test]
     async fn input_is_read_ahead_within_its_limit_and_budget_and_keeps_its_order() {
-        for (budget, read_ahead) in [(usize::MAX, INPUT_BUFFER_BYTES_MAX), (8 * READ_BYTES, 4 * READ_BYTES)] {
-            let (ours, mut theirs) = UnixStream::pair().unwrap();
-            let ours = GracefulStream::new(SocketStream::Unix(ours), CancellationToken::new());
-            let pool = Pool::new(PoolSpec { allowance: READ_BYTES, ..PoolSpec::new("input", budget) }, None);
-            let backlog = WaitingReplies::standalone(usize::MAX, usize::MAX).backlog();
-            let mut buffered =
-                ReplyBufferedStream::new(ours, Bytes::new(), pool.reservation(), Arc::clone(&backlog), TIMEOUTS);
-            buffered.write_all(&vec![0; 16 << 20]).await.unwrap();
+        let (large, small) = (usize::MAX, 8 * READ_BYTES);
+        for (budget, total, read_ahead) in
+            [(large, large, INPUT_BUFFER_BYTES_MAX), (small, large, small / 2), (large, small, small / 2)]
+        {
+            let parent = Pool::new(PoolSpec::new("all", total), None);
+            let pool = Pool::new(PoolSpec { allowance: READ_BYTES, ..PoolSpec::new("input", budget) }, Some(parent));
+            let (mut buffered, mut theirs) = full_socket(&pool).await;
             let sent: Vec<u8> = (0..=250).cycle().take(4 * INPUT_BUFFER_BYTES_MAX).collect();
             let receive = async {
-                while !backlog.is_sending() {
-                    buffered.flush().await.unwrap();
-                    tokio::task::yield_now().await;
-                }
+                read_ahead_to_the_limit(&mut buffered).await;
                 let (taken, mut received) = (pool.taken(), vec![0; sent.len()]);
                 buffered.read_exact(&mut received).await.unwrap();
                 (taken, received)
@@ -362,6 +378,23 @@ mod tests {
             assert!(written.is_ok() && received == sent);
             assert_eq!((taken, pool.taken()), (read_ahead, 0));
         }
+    }
+
+    /// A client that was given up may go on sending for minutes.
+    #[tokio::test]
+    async fn a_stream_that_shuts_down_keeps_no_input() {
+        let pool = Pool::new(PoolSpec::new("input", usize::MAX), None);
+        let (mut buffered, mut theirs) = full_socket(&pool).await;
+        let sent = vec![0; 64 * INPUT_BUFFER_BYTES_MAX];
+        let shut_down = async {
+            read_ahead_to_the_limit(&mut buffered).await;
+            buffered.shutdown().await
+        };
+        tokio::select! {
+            _ = shut_down => panic!("its replies were not read"),
+            written = theirs.write_all(&sent) => written.unwrap(),
+        }
+        assert_eq!(pool.taken(), 0);
     }
 
     #[tokio::test(start_paused = true)]
