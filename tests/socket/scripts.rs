@@ -232,11 +232,11 @@ async fn a_script_that_does_not_end_is_stopped_and_writes_nothing() {
     }
 }
 
-/// The allocation that fails is the growth of the decoded list, which a function of the node's makes, and not Lua.
+/// The allocation that fails is that of a reply, which the node makes, and not Lua.
 #[tokio::test]
 async fn a_script_that_runs_out_of_memory_in_a_library_writes_nothing() {
-    let script = "redis.call('set', KEYS[1], 'x') local all, long = {}, ('x'):rep(100000) \
-                  local text = '[' .. ('1,'):rep(300000) .. '1]' for i = 1, 600 do all[i] = long .. i end return #cjson.decode(text)";
+    let script = "redis.call('setrange', KEYS[1], 59999, 'x') local all = {} \
+                  for i = 1, 2000 do all[i] = redis.call('getrange', KEYS[1], i, -1) end";
     let got = Node::start().await.resp(&[&["EVAL", script, "1", "k"], &["EXISTS", "k"]]).await;
     assert!(got.ends_with("67108864 bytes of memory: it was stopped, and nothing was written\r\n:0\r\n"), "{got}");
 }
