@@ -241,6 +241,22 @@ async fn a_script_that_runs_out_of_memory_in_a_library_writes_nothing() {
     assert!(got.ends_with("67108864 bytes of memory: it was stopped, and nothing was written\r\n:0\r\n"), "{got}");
 }
 
+/// A first run has little memory. With one of these amounts of it in use, only the stack has no room to grow.
+/// The entry in `_G` keeps the state from being reused, so each run begins with a small stack and no garbage.
+#[tokio::test]
+async fn a_script_whose_stack_cannot_grow_is_run_again_with_more_memory() {
+    let node = Node::start().await;
+    for many in ["unpack({}, 1, 7000)", "ARGV[1]:byte(1, 7000)"] {
+        let script = format!(
+            "table.insert(_G, 1) local kept = {{}} for i = 1, tonumber(ARGV[2]) do kept[i] = ARGV[1]:sub(i) end return select('#', {many})"
+        );
+        for count in 15..30 {
+            let got = node.resp(&[&["EVAL", &script, "0", &"x".repeat(20_000), &count.to_string()]]).await;
+            assert_eq!(got, ":7000\r\n", "{many}");
+        }
+    }
+}
+
 /// The collector called a finalizer there, and that call's error left the memory limit lifted.
 #[tokio::test]
 async fn the_memory_limit_holds_after_a_collection_at_the_end_of_a_stack() {

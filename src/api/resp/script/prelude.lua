@@ -15,12 +15,17 @@ local function unpack_some(list, first, last)
   return unpack(list, first, last)
 end
 
+local LONG_SLICE = "stack overflow (string slice too long)"
+
 -- An error of the node's as one of Lua's: a text, or a table if it is a reply.
 local function plain(why)
   if why == "not enough memory" then node.ran_short() end
   -- Lua's functions blame their caller, which may be one of those here.
   if type(why) == "string" then
     local _, last = node.search(why, "^prelude:%d+:", 1, "anchored")
+    -- Lua's `unpack` and `string.byte` say this if the stack lacks the memory to grow.
+    local is_of_unpack = last and sub(why, last + 1) == " too many results to unpack"
+    if is_of_unpack or sub(why, -#LONG_SLICE) == LONG_SLICE then node.ran_short() end
     if last then return "user_script:" .. (node.line() or 0) .. ":" .. sub(why, last + 1) end
   end
   if type(why) ~= "userdata" then return why end
