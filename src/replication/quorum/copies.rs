@@ -28,7 +28,7 @@ use parking_lot::RwLock;
 use tokio::sync::Notify;
 
 use crate::cluster::membership::Membership;
-use crate::store::{ReadBarrier, Store};
+use crate::store::{ReadBarrier, Rejection, Store};
 use crate::types::{KeyMap, NodeId, ShardId};
 
 /// Shards that an application may use at a time.
@@ -246,6 +246,12 @@ impl Copies {
             self.decided.notify_waiters();
         }
         has_capacity
+    }
+
+    /// Like `try_mark_used`, with the error for a client.
+    pub(super) fn mark_used_or_refuse(&self, shard: &ShardId) -> Result<(), Rejection> {
+        let refusal = || Rejection::Busy(format!("{USED_MAX} shards are used on this node already; try again later"));
+        self.try_mark_used(shard).then_some(()).ok_or_else(refusal)
     }
 
     /// Whether the shard is among those that the application uses. Does not count as a use.

@@ -9,9 +9,9 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::calls::{ApiHandlers, PeerCaller};
-use super::catch_up::used_shards::CopyRequest;
 use super::chunked::{Reassembly, StrayChunk};
 use super::copies::{Copies, CopyLimit, ShardHolders};
+use super::copy_requests::CopyRequest;
 use super::fresh::FreshReadState;
 use super::handshake::NodeHandshake;
 use super::idle::IdleTimer;

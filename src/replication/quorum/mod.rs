@@ -25,7 +25,7 @@
 //!   catch_up       fetches missed rows and first copies of shards from peers
 //!   peer_client    makes calls to a peer; `replicas` says which ones decide about a differing row
 //!   handles        shared state; beside it `input`, `copies`, `handshake`, `chunked`, `config`, `status`, `lag`, `fresh`, `idle`,
-//!                  `traced`, `turns`, `calls` and `liveness`
+//!                  `copy_requests`, `traced`, `turns`, `calls` and `liveness`
 //! ```
 //!
 //! There is deliberately no leader, and no decision depends on gossip or on which nodes happen to be alive.
@@ -37,6 +37,7 @@ mod chunked;
 mod clock_offset;
 mod config;
 mod copies;
+mod copy_requests;
 mod core;
 mod driver;
 mod flush;
@@ -73,7 +74,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 pub(crate) use self::access::DriverAccess;
 pub(crate) use self::calls::{AnswerParts, ApiHandlers, WatchKeeper};
-use self::catch_up::{on_demand, used_shards};
+use self::catch_up::on_demand;
 pub use self::config::{QuorumConfig, ScrubConfig};
 pub(crate) use self::copies::CopyLimit;
 use self::copies::{Copies, CopyState};
@@ -141,7 +142,7 @@ pub struct QuorumReplicator {
     /// Which shards this node holds.
     copies: Arc<Copies>,
     /// Requests to fetch a shard that this node has begun to use.
-    first_copy_tx: mpsc::Sender<used_shards::CopyRequest>,
+    first_copy_tx: mpsc::Sender<copy_requests::CopyRequest>,
     scrub_tx: mpsc::Sender<scrub::ScrubRequest>,
     scrub_status: watch::Sender<ScrubStatus>,
     altered_files: Arc<scrub::AlteredFileCount>,
@@ -183,7 +184,7 @@ impl QuorumReplicator {
     fn note_use(&self, shard: &ShardId) {
         let is_first_use = self.copies.mark_used_and_needs_fetch(shard);
         if is_first_use {
-            used_shards::prefetch(&self.first_copy_tx, shard);
+            copy_requests::prefetch(&self.first_copy_tx, shard);
         }
     }
 
@@ -485,13 +486,13 @@ impl Replicator for QuorumReplicator {
         if self.is_remote(shard) {
             return Err(Rejection::needs_copy(shard));
         }
-        used_shards::fetch(&self.first_copy_tx, shard).await
+        copy_requests::fetch(&self.first_copy_tx, shard).await
     }
 
     fn want_copy(&self, shard: &ShardId) {
         // Not only at its first use: an earlier fetch may have failed, or a start may have found an incomplete copy.
         if self.copies.mark_used_and_needs_fetch(shard) || !(self.has_copy(shard) || self.is_remote(shard)) {
-            used_shards::prefetch(&self.first_copy_tx, shard);
+            copy_requests::prefetch(&self.first_copy_tx, shard);
         }
     }
 

@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 
 use super::catch_up::{inconsistent, lost, on_demand, roots, used_shards};
 use super::copies::CopyLimit;
+use super::copy_requests;
 use super::core::{Appender, Arrival, Core, Time, dispatch};
 use super::driver::Driver;
 use super::garbage::{collect, expire, expiry_backlog, flushed, sweeper};
@@ -59,7 +60,7 @@ struct HelperChannels {
     protocol_raise_rx: mpsc::Receiver<protocol_level::RaiseRequest>,
     flush_rx: mpsc::Receiver<flush::FlushRequest>,
     leave_rx: mpsc::Receiver<oneshot::Sender<()>>,
-    first_copy_rx: mpsc::Receiver<used_shards::CopyRequest>,
+    first_copy_rx: mpsc::Receiver<copy_requests::CopyRequest>,
     scrub_rx: mpsc::Receiver<scrub::ScrubRequest>,
     scrub_status_tx: watch::Sender<ScrubStatus>,
 }
@@ -117,7 +118,7 @@ impl QuorumReplicator {
         if handshake.raise_if_single_node(handshake.baseline_level()) {
             let _ = inputs.try_send(Input::RaiseIfSingleNode(handshake.baseline_level(), oneshot::channel().0));
         }
-        let (first_copy_tx, first_copy_rx) = mpsc::channel(used_shards::QUEUED_MAX);
+        let (first_copy_tx, first_copy_rx) = mpsc::channel(copy_requests::QUEUED_MAX);
         let (status_tx, status) = watch::channel(QuorumStatus::default());
         let (lag, lag_watch) = Lag::new(clock.clone());
         let (membership, clocks) = (installed.membership.clone(), (system_clock, clock));
@@ -161,7 +162,7 @@ impl QuorumReplicator {
         status: watch::Receiver<QuorumStatus>,
         lag: LagWatch,
         scrub: ScrubConfig,
-        first_copy_rx: mpsc::Receiver<used_shards::CopyRequest>,
+        first_copy_rx: mpsc::Receiver<copy_requests::CopyRequest>,
     ) -> (Arc<Self>, HelperChannels) {
         let (catch_up_tx, catch_up_rx) = mpsc::channel(on_demand::QUEUED_MAX);
         let (voter_change_tx, voter_change_rx) = mpsc::channel(changes::QUEUED_MAX);

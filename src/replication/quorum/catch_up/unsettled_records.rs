@@ -8,7 +8,6 @@ use std::collections::HashSet;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::used_shards::mark_used;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::copies::CopyState;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
@@ -40,7 +39,7 @@ impl<'a> UnsettledRecords<'a> {
             return Ok(true);
         }
         let _permit = self.permits.acquire().await;
-        mark_used(shard, self.handles)?;
+        copies.mark_used_or_refuse(shard)?;
         copies.set_incomplete(shard);
         self.unmark_and_drop(shard).await.map(|()| false).map_err(|error| {
             let why = format!("this node cannot begin to fetch {shard} again after its restart: {error}");

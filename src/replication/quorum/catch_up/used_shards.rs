@@ -1,6 +1,6 @@
 //! Fetches a copy of each shard that this node's application uses, and keeps it complete.
 //!
-//! - A shard's *first copy* is the initial fetch of its rows. Readers request it with `fetch` or `prefetch`, and `serve` carries it out.
+//! - A shard's *first copy* is the initial fetch of its rows. Readers request it (`../copy_requests.rs`), and `serve` carries it out.
 //! - A copy is *complete* once that fetch has finished. The shard's file records this, so that it is known after a restart.
 //! - A node *follows* a shard that it uses but does not replicate: it asks its peers to send it that shard's commits. The task
 //!   `maintain_copies` asks again when the epoch changes, and drops the copies that are no longer needed.
@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc};
 
 use super::copy_size::{
     RETURN_FACTOR, give_up_large_copies, has_files_to_discard, needs_copy, should_copy, unmark_remote_shards,
@@ -19,7 +19,8 @@ use super::copy_size::{
 use super::on_demand;
 use super::unsettled_records::UnsettledRecords;
 use super::unused_shards::{drop_unneeded_copies, stored_shards};
-use crate::replication::quorum::copies::{CopyState, FollowMode, USED_MAX, UsedCopy};
+use crate::replication::quorum::copies::{CopyState, FollowMode, UsedCopy};
+use crate::replication::quorum::copy_requests::{CopyReply, CopyRequest, QUEUED_MAX, prefetch};
 use crate::replication::quorum::handles::{Handles, blocking};
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::store::{Rejection, Shard};
@@ -27,12 +28,8 @@ use crate::telemetry;
 use crate::timers::{COPY_CALL_TIMEOUT, FIRST_COPY_TIMEOUT};
 use crate::types::{NodeId, ShardId};
 
-/// Maximum number of queued requests for a first copy.
-pub(in crate::replication::quorum) const QUEUED_MAX: usize = 4096;
 /// First copies fetched at once.
 pub(in crate::replication::quorum) const FETCHES_MAX: usize = 8;
-/// How long a reader waits for a first copy.
-const READER_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Interval between attempts to drop unneeded copies.
 const RECHECK_PAUSE: Duration = Duration::from_secs(5);
@@ -41,18 +38,9 @@ const MEASURE_EVERY: Duration = Duration::from_millis(200);
 /// How often the replicas are asked whether a remote shard has shrunk.
 const RETURN_CHECK_EVERY: Duration = Duration::from_secs(60);
 
-type CopyReply = oneshot::Sender<Result<(), Rejection>>;
-
 /// Keeps a shard's file from being replaced, from before the fetch until it is marked as complete.
 struct HeldFile {
     _handle: Option<Arc<Shard>>,
-}
-
-/// A reader that waits for the first copy of a shard.
-#[derive(Debug)]
-pub(in crate::replication::quorum) struct CopyRequest {
-    shard: ShardId,
-    reply: Option<CopyReply>,
 }
 
 /// Registers the shards that are on disk at startup. The node keeps holding them until they turn out to be unused.
@@ -91,28 +79,6 @@ async fn mark_stored_as_used(handles: &Handles, was_voter: bool) {
         let state = if is_complete { CopyState::Complete } else { CopyState::Fetching };
         handles.copies.used.write().entry(shard).or_insert(UsedCopy::new(state)).is_for_salvage |= was_voter;
     }
-}
-
-/// Waits for the first copy of a shard.
-pub(in crate::replication::quorum) async fn fetch(
-    queue: &mpsc::Sender<CopyRequest>,
-    shard: &ShardId,
-) -> Result<(), Rejection> {
-    let busy = |why: &str| Rejection::Busy(why.to_owned());
-    let (reply, answer) = oneshot::channel();
-    queue
-        .try_send(CopyRequest { shard: shard.clone(), reply: Some(reply) })
-        .map_err(|_| busy("too many shards are waited for that this node has no copy of yet; try again"))?;
-    let answer = tokio::time::timeout(READER_WAIT_MAX, answer)
-        .await
-        .map_err(|_| Rejection::no_copy_within(shard, READER_WAIT_MAX))?;
-    answer.unwrap_or_else(|_| Err(busy("this node is shutting down")))
-}
-
-/// Requests the first copy of a shard without waiting for it.
-pub(in crate::replication::quorum) fn prefetch(queue: &mpsc::Sender<CopyRequest>, shard: &ShardId) {
-    // If the queue is full, the next use asks again.
-    let _ = queue.try_send(CopyRequest { shard: shard.clone(), reply: None });
 }
 
 /// Fetches first copies. Ends with the driver.
@@ -276,17 +242,10 @@ async fn fetch_first_copy(
     Ok(())
 }
 
-pub(super) fn mark_used(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
-    if handles.copies.try_mark_used(shard) {
-        return Ok(());
-    }
-    Err(Rejection::Busy(format!("{USED_MAX} shards are used on this node already; try again later")))
-}
-
 /// Decides whether the shard is copied. If so, fetches its rows.
 async fn decide_and_fetch(shard: &ShardId, handles: &Handles) -> Result<Option<HeldFile>, Rejection> {
     // Mark the shard before asking any peer, so that a configuration change in the meantime asks the peers again.
-    mark_used(shard, handles)?;
+    handles.copies.mark_used_or_refuse(shard)?;
     if handles.copies.state_of(shard) == Some(CopyState::Undecided) {
         if should_copy(handles, shard, 1).await.map_err(|why| explain(shard, why))? {
             handles.copies.set_fetching(shard);

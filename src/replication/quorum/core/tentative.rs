@@ -6,8 +6,8 @@
 use super::requests::forward_target;
 use super::{Core, Task};
 use crate::clock::Now;
-use crate::replication::quorum::catch_up::used_shards::prefetch;
 use crate::replication::quorum::copies::CopyState;
+use crate::replication::quorum::copy_requests::prefetch;
 use crate::replication::quorum::handles::Handles;
 use crate::replication::register::{Address, Bundle, Record};
 use crate::store::update::Op;
