@@ -23,6 +23,7 @@ fn main() {
         .file("src/api/resp/script/string_hash.c")
         .file("src/api/resp/script/parser.c")
         .file("src/api/resp/script/collector.c")
+        .file("src/api/resp/script/allocation_failure.c")
         // Its bounds check for the index -2^31 holds only if integers wrap around (CVE-2025-46817).
         .file(lua.join("ltable.c"))
         .flag("-fwrapv")

@@ -257,6 +257,22 @@ async fn a_script_whose_stack_cannot_grow_is_run_again_with_more_memory() {
     }
 }
 
+/// With one of these amounts of memory in use, only the stack has no room to grow. Lua reports that as an error like any other.
+#[tokio::test]
+async fn a_script_whose_stack_cannot_grow_at_the_full_limit_writes_nothing() {
+    let node = Node::with_little_memory().await;
+    let script = "redis.call('set', KEYS[1], 'x') local kept = {} for i = 1, tonumber(KEYS[1]) do kept[i] = ARGV[1]:sub(i) end \
+                  return select('#', unpack({}, 1, 7000))";
+    let (text, mut outcomes) = ("x".repeat(50_000), Vec::new());
+    for count in (161..173).map(|count| count.to_string()) {
+        outcomes.push(node.resp(&[&["EVAL", script, "1", &count, &text], &["EXISTS", &count]]).await);
+    }
+    outcomes.dedup();
+    let stopped =
+        "-ERR the script took more than 8388608 bytes of memory: it was stopped, and nothing was written\r\n:0\r\n";
+    assert_eq!(outcomes, [":7000\r\n:1\r\n", stopped]);
+}
+
 /// The collector called a finalizer there, and that call's error left the memory limit lifted.
 #[tokio::test]
 async fn the_memory_limit_holds_after_a_collection_at_the_end_of_a_stack() {

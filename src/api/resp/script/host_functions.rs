@@ -77,14 +77,8 @@ fn add_redis_functions(library: &Library<'_>, resp_version: &Rc<Cell<Version>>) 
 /// Adds what the prelude needs to handle an error.
 fn add_error_handling(lua: &Lua, meter: &Rc<Meter>, table: &Table) -> mlua::Result<()> {
     table.raw_set("line", lua.create_function(|lua, ()| Ok(current_line(lua)))?)?;
-    table.raw_set("reason", with_meter(lua, meter, |_, meter, error: Value| Ok(describe_error(&error, meter)))?)?;
-    table.raw_set("is_stopped", with_meter(lua, meter, |_, meter, ()| Ok(meter.is_stopped()))?)?;
-    // The prelude calls this after Lua's "not enough memory". A script starts with a reduced memory limit, and is then run again with more.
-    let on_out_of_memory = with_meter(lua, meter, |_, meter, ()| {
-        meter.on_memory_error();
-        Ok(())
-    });
-    table.raw_set("ran_short", on_out_of_memory?)
+    table.raw_set("reason", lua.create_function(|_, error: Value| Ok(describe_error(&error)))?)?;
+    table.raw_set("is_stopped", with_meter(lua, meter, |_, meter, ()| Ok(meter.is_stopped()))?)
 }
 
 /// Adds what the prelude needs to replace functions of Lua's own libraries, such as `loadstring` and `os.clock`.
@@ -118,7 +112,7 @@ fn sha1hex(args: CallArguments<'_>) -> mlua::Result<LuaString> {
 }
 
 /// The text of an error that one of these functions raised, and whether it is already formatted as an error reply.
-fn describe_error(why: &Value, meter: &Meter) -> (String, bool) {
+fn describe_error(why: &Value) -> (String, bool) {
     let Value::Error(why) = why else { return ("an error of an unknown kind".to_owned(), false) };
     let mut why = &**why;
     while let mlua::Error::CallbackError { cause, .. } = why {
@@ -127,12 +121,7 @@ fn describe_error(why: &Value, meter: &Meter) -> (String, bool) {
     match why {
         mlua::Error::RuntimeError(why) => (why.clone(), false),
         mlua::Error::ExternalError(why) if why.is::<ErrorReply>() => (why.to_string(), true),
-        // Any other error may be due to a lack of memory.
-        why => {
-            meter.on_memory_error();
-            let is_out_of_memory = matches!(why, mlua::Error::MemoryError(_));
-            (if is_out_of_memory { "not enough memory".to_owned() } else { why.to_string() }, false)
-        }
+        why => (why.to_string(), false),
     }
 }
 

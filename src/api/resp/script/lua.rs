@@ -20,7 +20,7 @@ use super::super::reply::Reply;
 use super::super::workspace::Workspace;
 use super::call::{ScriptCall, no_script};
 use super::host::ScriptHost;
-use super::meter::SCRIPT_NAME;
+use super::meter::{Meter, SCRIPT_NAME};
 use super::source::{Script, compile_error, out_of_memory, runtime_error};
 use super::state::{LuaState, NEW_STATE_STEPS, RunMode};
 use super::{host_functions, values};
@@ -78,14 +78,11 @@ pub(in super::super) fn run(
 
     // Stage 1 is `OnAsyncTask`. Stages 2 and 3 are `OnOwnThread`.
     let mode = if state.meter.has_step_budget() { RunMode::OnAsyncTask } else { RunMode::OnOwnThread };
-    if mode == RunMode::OnOwnThread && matches!(lua_result, Err(mlua::Error::MemoryError(_))) {
-        state.meter.on_memory_error();
-    }
     // From stage 2 to 3: the script has exceeded the initial memory limit, whether or not it has caught that error.
-    if state.meter.needs_full_memory_limit.take() {
+    if mode == RunMode::OnOwnThread && !has_full_memory_limit && state.meter.has_lacked_memory() {
         resources.memory.use_full_script_limit_on_retry();
     }
-    let RunEnd { result, is_state_reusable } = classify_end(state.meter.end(budget), lua_result, mode, bytes_max);
+    let RunEnd { result, is_state_reusable } = end_run(&state.meter, budget, lua_result, mode, bytes_max);
 
     // An idle state is not charged to any memory pool, so it is kept only if it is within the initial memory limit.
     let bounds = resources.memory_bounds();
@@ -113,14 +110,14 @@ struct RunEnd {
     is_state_reusable: bool,
 }
 
-/// Combines the meter's reason for stopping the run, if it has one, with Lua's own result.
-fn classify_end(stop_reason: Option<Stop>, lua_result: mlua::Result<()>, mode: RunMode, bytes_max: usize) -> RunEnd {
-    let error = match (stop_reason, lua_result) {
+/// Ends the run. Combines the meter's reason for stopping it, if it has one, with Lua's own result.
+fn end_run(meter: &Meter, budget: &Budget, lua_result: mlua::Result<()>, mode: RunMode, bytes_max: usize) -> RunEnd {
+    let error = match (meter.end(budget), lua_result) {
         (Some(stop), _) => return RunEnd { result: Err(stop), is_state_reusable: true },
         (None, Ok(())) => return RunEnd { result: Ok(()), is_state_reusable: true },
         (None, Err(error)) => error,
     };
-    let is_out_of_memory = matches!(error, mlua::Error::MemoryError(_));
+    let is_out_of_memory = meter.has_lacked_memory();
     let stop = match mode {
         // The small limits may have caused the error, so the script runs again on another thread.
         RunMode::OnAsyncTask => Stop::BudgetExhausted,
@@ -176,11 +173,11 @@ fn call_script(
     // As with Lua's `pcall`, `value` is the script's result if it has succeeded, and otherwise its error.
     match (has_succeeded, &value) {
         (true, value) => values::write(value, version.get(), meter, &host.resources.memory, reply),
-        (false, Value::Table(why)) => {
+        (false, Value::Table(why)) if !meter.has_lacked_memory() => {
             reply.error(&error_line(why, &String::from_utf8_lossy(&call.digest_text()))?);
             Ok(())
         }
-        // There was not even enough memory to describe the error.
+        // The script has failed at its memory limit, or there was no room to describe its error.
         (false, _) => Err(mlua::Error::MemoryError(String::new())),
     }
 }

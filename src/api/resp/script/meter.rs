@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use mlua::{HookTriggers, Lua};
 
+use super::allocation_failure::AllocationFailure;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, Deadline, Stop};
 use crate::api::error::ApiError;
@@ -51,7 +52,6 @@ pub(super) const SCRIPT_NAME: &str = "@user_script";
 ///
 /// Lua's functions outlive a run, so they cannot borrow its budget. Instead the meter counts their steps, and deducts those from the
 /// budget before each command and at the end.
-#[derive(Default)]
 pub(super) struct Meter {
     /// The number of the current run.
     run_number: Cell<u64>,
@@ -70,8 +70,7 @@ pub(super) struct Meter {
     last_hook_at: Cell<Duration>,
     /// Whether the run has the most memory that any script gets. `lua::run` sets this before each run.
     pub(super) has_full_memory_limit: Cell<bool>,
-    /// The run has exceeded a reduced memory limit. `lua::run` reads and clears this after each run.
-    pub(super) needs_full_memory_limit: Cell<bool>,
+    allocation_failure: AllocationFailure,
     /// Why the run has to stop.
     stop_reason: RefCell<Option<Stop>>,
 }
@@ -86,6 +85,22 @@ struct StepAccount {
 }
 
 impl Meter {
+    pub(super) fn new(lua: &Lua) -> mlua::Result<Self> {
+        Ok(Self {
+            run_number: Cell::default(),
+            stopwatch: RefCell::default(),
+            time_budget: RefCell::default(),
+            instruction_count: Cell::default(),
+            next_check_at: Cell::default(),
+            step_account: StepAccount::default(),
+            hook_interval: Cell::default(),
+            last_hook_at: Cell::default(),
+            has_full_memory_limit: Cell::default(),
+            allocation_failure: AllocationFailure::new(lua)?,
+            stop_reason: RefCell::default(),
+        })
+    }
+
     /// Resets the meter for a new run, and installs the hook.
     pub(super) fn begin(self: &Rc<Self>, lua: &Lua, caller: &Caller, budget: &Budget) -> mlua::Result<()> {
         self.run_number.set(self.run_number.get() + 1);
@@ -99,6 +114,7 @@ impl Meter {
         self.step_account.deducted.set(0);
         self.step_account.limit.set(budget.steps_left());
         self.last_hook_at.take();
+        self.allocation_failure.clear()?;
         self.set_hook_interval(lua, if self.has_step_budget() { HOOK_INTERVAL_ON_STEPS } else { HOOK_INTERVAL_MIN })
     }
 
@@ -167,14 +183,18 @@ impl Meter {
         !self.is_stopped()
     }
 
-    /// Called after an error that may be due to a lack of memory. A run that has less than the full memory limit is stopped, to be repeated
-    /// with more, because the error may not be the script's fault.
-    pub(super) fn on_memory_error(&self) {
-        if self.has_step_budget() {
-            self.stop(Stop::BudgetExhausted);
-        } else if !self.has_full_memory_limit.get() {
-            self.needs_full_memory_limit.set(true);
-            self.stop(Stop::NeedsMemory);
+    /// Whether the run has reached its memory limit, even if the script has caught that error.
+    pub(super) fn has_lacked_memory(&self) -> bool {
+        self.allocation_failure.is_set()
+    }
+
+    /// Stops a run that has reached a reduced memory limit, to be repeated with more. This replaces any other reason to stop, because the
+    /// script may have gone another way since.
+    fn check_memory(&self) {
+        let is_limit_reduced = self.has_step_budget() || !self.has_full_memory_limit.get();
+        if is_limit_reduced && self.has_lacked_memory() {
+            let stop = if self.has_step_budget() { Stop::BudgetExhausted } else { Stop::NeedsMemory };
+            self.stop_reason.replace(Some(stop));
         }
     }
 
@@ -203,6 +223,7 @@ impl Meter {
 
     /// Checks the limits, and stops the run if it has exceeded one.
     fn check_limits(&self) {
+        self.check_memory();
         if self.has_step_budget() {
             // Slow instructions count for more: raise the count to what the elapsed time stands for.
             self.instruction_count.set(self.instruction_count.get().max(instructions_for(self.elapsed())));

@@ -28,6 +28,7 @@
 //!
 //! Deliberately not supported: `redis.breakpoint`, functions (`FCALL`) and coroutines.
 
+mod allocation_failure;
 mod bit;
 mod cache;
 mod call;

@@ -15,17 +15,11 @@ local function unpack_some(list, first, last)
   return unpack(list, first, last)
 end
 
-local LONG_SLICE = "stack overflow (string slice too long)"
-
 -- An error of the node's as one of Lua's: a text, or a table if it is a reply.
 local function plain(why)
-  if why == "not enough memory" then node.ran_short() end
   -- Lua's functions blame their caller, which may be one of those here.
   if type(why) == "string" then
     local _, last = node.search(why, "^prelude:%d+:", 1, "anchored")
-    -- Lua's `unpack` and `string.byte` say this if the stack lacks the memory to grow.
-    local is_of_unpack = last and sub(why, last + 1) == " too many results to unpack"
-    if is_of_unpack or sub(why, -#LONG_SLICE) == LONG_SLICE then node.ran_short() end
     if last then return "user_script:" .. (node.line() or 0) .. ":" .. sub(why, last + 1) end
   end
   if type(why) ~= "userdata" then return why end
@@ -320,10 +314,7 @@ globals.loadstring = function(text, name) return node.compile(text, name, script
 local function explained(why)
   -- The error that stops a script is raised in the hook, where nothing could stop a `__tostring` of the script's.
   if node.is_stopped() then return {} end
-  local is_of_node = type(why) == "userdata"
   why = plain(why)
-  -- Lua's own lack of memory does not come here. It ends the run with this text, and without its writes.
-  if is_of_node and why == "not enough memory" then return why end
   if type(why) ~= "table" then why = { err = "ERR " .. tostring(why) } end
   why.line = node.line()
   return why

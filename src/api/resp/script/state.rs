@@ -114,7 +114,7 @@ pub(super) struct LuaState {
 impl LuaState {
     pub(super) fn new(org: &Org) -> mlua::Result<Box<Self>> {
         let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::new())?;
-        let (meter, version) = (Rc::new(Meter::default()), Rc::new(Cell::new(Version::Resp2)));
+        let (meter, version) = (Rc::new(Meter::new(&lua)?), Rc::new(Cell::new(Version::Resp2)));
         // `prelude.lua` builds the scripts' environment from Rust functions. It returns the scripts' globals, and two functions.
         let prelude = compile::prelude(&lua)?;
         let (globals, run_protected, reset) = prelude.call(host_functions::build_table(&lua, &meter, &version)?)?;
