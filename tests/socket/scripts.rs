@@ -273,6 +273,22 @@ async fn a_script_whose_stack_cannot_grow_at_the_full_limit_writes_nothing() {
     assert_eq!(outcomes, [":7000\r\n:1\r\n", stopped]);
 }
 
+/// The last script breaks the function that describes its error.
+#[tokio::test]
+async fn a_script_keeps_its_writes_unless_it_fails_after_a_lack_of_memory() {
+    let node = Node::start().await;
+    for (key, rest, start, exists) in [
+        ("a", "pcall(string.rep, 'x', 1e8) return 7", ":7", 1),
+        ("b", "pcall(string.rep, 'x', 1e8) error('too big')", "-ERR the script took more than 67108864 bytes", 0),
+        ("c", "error('not enough memory', 0)", "-ERR not enough memory script: ", 1),
+        ("d", "getmetatable('').__tostring = error error('x')", "-ERR unknown error script: ", 1),
+    ] {
+        let script = format!("redis.call('set', KEYS[1], 'x') {rest}");
+        let got = node.resp(&[&["EVAL", &script, "1", key], &["EXISTS", key]]).await;
+        assert!(got.starts_with(start) && got.ends_with(&format!("\r\n:{exists}\r\n")), "{rest}: {got}");
+    }
+}
+
 /// The collector called a finalizer there, and that call's error left the memory limit lifted.
 #[tokio::test]
 async fn the_memory_limit_holds_after_a_collection_at_the_end_of_a_stack() {

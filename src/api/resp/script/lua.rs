@@ -14,7 +14,7 @@ use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Weak;
 
-use mlua::{Lua, MultiValue, Table, Value};
+use mlua::{Lua, MultiValue, Value};
 
 use super::super::reply::Reply;
 use super::super::workspace::Workspace;
@@ -171,21 +171,23 @@ fn call_script(
         return meter.run_command(budget, || Err(Stop::from(*why)));
     }
     // As with Lua's `pcall`, `value` is the script's result if it has succeeded, and otherwise its error.
-    match (has_succeeded, &value) {
-        (true, value) => values::write(value, version.get(), meter, &host.resources.memory, reply),
-        (false, Value::Table(why)) if !meter.has_lacked_memory() => {
-            reply.error(&error_line(why, &String::from_utf8_lossy(&call.digest_text()))?);
-            Ok(())
-        }
-        // The script has failed at its memory limit, or there was no room to describe its error.
-        (false, _) => Err(mlua::Error::MemoryError(String::new())),
+    if has_succeeded {
+        return values::write(&value, version.get(), meter, &host.resources.memory, reply);
     }
+    if meter.has_lacked_memory() {
+        return Err(mlua::Error::MemoryError(String::new()));
+    }
+    reply.error(&error_line(&value, &String::from_utf8_lossy(&call.digest_text()))?);
+    Ok(())
 }
 
-/// Formats an error that a script did not catch, as Redis does.
-fn error_line(why: &Table, script: &str) -> mlua::Result<String> {
-    let text = values::string_field(why, "err")?.unwrap_or_else(|| "ERR unknown error".to_owned());
-    let line = why.raw_get::<Value>("line")?.as_integer();
+/// Formats an error that a script did not catch, as Redis does. The prelude makes a table of it, unless that fails too.
+fn error_line(why: &Value, script: &str) -> mlua::Result<String> {
+    let (text, line) = match why {
+        Value::Table(why) => (values::string_field(why, "err")?, why.raw_get::<Value>("line")?.as_integer()),
+        _ => (None, None),
+    };
+    let text = text.unwrap_or_else(|| "ERR unknown error".to_owned());
     Ok(match line {
         Some(line) => format!("{text} script: {script}, on {SCRIPT_NAME}:{line}."),
         None => format!("{text} script: {script}."),
