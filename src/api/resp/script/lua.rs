@@ -79,7 +79,7 @@ pub(in super::super) fn run(
     // Stage 1 is `OnAsyncTask`. Stages 2 and 3 are `OnOwnThread`.
     let mode = if state.meter.has_step_budget() { RunMode::OnAsyncTask } else { RunMode::OnOwnThread };
     // From stage 2 to 3: the script has exceeded the initial memory limit, whether or not it has caught that error.
-    if mode == RunMode::OnOwnThread && !has_full_memory_limit && state.meter.has_lacked_memory() {
+    if state.meter.needs_full_memory_limit() {
         resources.memory.use_full_script_limit_on_retry();
     }
     let RunEnd { result, is_state_reusable } = end_run(&state.meter, budget, lua_result, mode, bytes_max);

@@ -1,4 +1,4 @@
-//! Meters a script's instructions and time, stops the script at its limits, and finds the line that it is executing.
+//! Meters a script's instructions, time and memory, stops the script at its limits, and finds the line that it is executing.
 //!
 //! A *run* is one execution of a script. It has one of two kinds of budget:
 //!
@@ -188,13 +188,18 @@ impl Meter {
         self.allocation_failure.is_set()
     }
 
+    /// Whether a run with a budget of time has reached a reduced memory limit.
+    pub(super) fn needs_full_memory_limit(&self) -> bool {
+        !self.has_step_budget() && !self.has_full_memory_limit.get() && self.has_lacked_memory()
+    }
+
     /// Stops a run that has reached a reduced memory limit, to be repeated with more. This replaces any other reason to stop, because the
     /// script may have gone another way since.
     fn check_memory(&self) {
-        let is_limit_reduced = self.has_step_budget() || !self.has_full_memory_limit.get();
-        if is_limit_reduced && self.has_lacked_memory() {
-            let stop = if self.has_step_budget() { Stop::BudgetExhausted } else { Stop::NeedsMemory };
-            self.stop_reason.replace(Some(stop));
+        if self.needs_full_memory_limit() {
+            self.stop_reason.replace(Some(Stop::NeedsMemory));
+        } else if self.has_step_budget() && self.has_lacked_memory() {
+            self.stop_reason.replace(Some(Stop::BudgetExhausted));
         }
     }
 
