@@ -206,9 +206,10 @@ impl Core {
     /// The time of the monotonic clock from which on [`Core::on_tick`] and the next pump may have something to do. Zero if that is not
     /// known, or not worth finding out.
     pub(super) fn next_tick(&self) -> Option<Duration> {
-        /// With more rounds and checks in flight, the driver is hardly ever asleep anyway.
+        /// With more requests or rounds in flight, the driver is hardly ever asleep anyway. A round may serve many requests, or none.
         const COMPARED_MAX: usize = 8;
-        if self.leases.holds_accepts() || !self.intent_waiters.is_empty() || self.members.awaits_voters() {
+        let is_unknown = self.leases.holds_accepts() || !self.intent_waiters.is_empty() || self.members.awaits_voters();
+        if is_unknown || self.in_flight() > COMPARED_MAX {
             return Some(Duration::ZERO);
         }
         let mut deadlines = self.rounds.proposer().deadlines().chain(self.checker.deadlines());
