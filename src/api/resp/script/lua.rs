@@ -1,5 +1,5 @@
-//! Runs a script in a Lua state, within its limits on instructions, time and memory. The state's *meter* counts the script's instructions
-//! and time, and stops the script at a limit.
+//! Runs a script in a Lua state, within its limits on instructions, time and memory. The state's *meter* watches all three, and stops the
+//! script at a limit.
 //!
 //! A script starts with small limits, and is run again with larger ones if it exceeds them. Each call of `run` is one of these stages:
 //!
