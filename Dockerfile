@@ -2,6 +2,7 @@
 #
 #   docker build -t outrigger .
 #   docker run --read-only --tmpfs /run/outrigger:uid=65532 -v data:/var/lib/outrigger outrigger
+#   docker run -p 127.0.0.1:6379:6379 outrigger dev --nodes 1 --listen 0.0.0.0:6379      in place of a Redis for development
 #
 # Needs BuildKit (the default of Docker 23; before, DOCKER_BUILDKIT=1). From a mirror:
 #
@@ -78,7 +79,7 @@ ENV OUTRIGGER__NODE__DATA_DIR=/var/lib/outrigger \
 USER 65532:65532
 WORKDIR /var/lib/outrigger
 VOLUME /var/lib/outrigger
-EXPOSE 7117/udp 9464/tcp
+EXPOSE 6379/tcp 7117/udp 9464/tcp
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s CMD ["/usr/bin/outrigger", "health"]
 ENTRYPOINT ["/usr/bin/outrigger"]
 CMD ["serve"]

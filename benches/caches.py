@@ -16,7 +16,7 @@ from contextlib import ExitStack
 from statistics import mean
 
 from pods import Servers
-from queues import ask, positive
+from queues import READ_LOCALLY, ask, positive
 
 KEYS = [f"key:{n:012}" for n in range(positive("KEYS", 20_000))]
 VALUE = "x" * 1000
@@ -41,8 +41,8 @@ def play(sockets: list[str], requests: list[str], seconds_min: float = 0) -> tup
         path, keys = sockets[turn % len(sockets)], requests[start : start + PIPELINE]
         values = ask(path, *(["GET", key] for key in keys))
         missed = [key for key, value in zip(keys, values, strict=True) if value is None]
-        # Redis takes READONLY only in a cluster.
-        count = ["READONLY", "DBSIZE"] if len(sockets) > 1 else ["DBSIZE"]
+        # Redis knows no such user.
+        count = [READ_LOCALLY, "DBSIZE"] if len(sockets) > 1 else ["DBSIZE"]
         size = int(ask(path, *map(set_command, missed), *count)[-1])
         if start >= len(requests) / 3:
             hits.append(100 - 100 * len(missed) / len(keys))

@@ -26,7 +26,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
-from queues import BINARY, ask, positive, soon
+from queues import BINARY, READ_LOCALLY, ask, positive, soon
 
 SIZES = sorted(int(size) for size in (os.environ.get("OBSERVERS") or "50").split(","))
 ROUNDS, IDLE_SECONDS = positive("ROUNDS", 3), positive("SECONDS_EACH", 10)
@@ -64,7 +64,7 @@ class Node:
         return processor_seconds(self.process.pid)
 
     def wait_for_keys(self, count: int) -> None:
-        if not soon(lambda: ask(self.socket, "READONLY", "DBSIZE")[1] == str(count), START_SECONDS):
+        if not soon(lambda: ask(self.socket, READ_LOCALLY, "DBSIZE")[1] == str(count), START_SECONDS):
             sys.exit(f"{self.socket} lacks some of {count} keys")
 
 

@@ -166,7 +166,7 @@ def main(program: str = "target/release/outrigger", elements: str = "1000000") -
                 if not any("redis://" in line for line in dev.stdout or []):
                     sys.exit("the cluster did not start")
                 client, other, far = (Client(f"{home}/{node}/outrigger.sock") for node in "aab")
-                client.ask("READONLY")
+                client.ask("AUTH", "default~local", "any")
                 columns = ("us a change", "bytes on the wire", "bytes to journals", "bytes to all files", "us a read")
                 titles = "".join(f"{title:>22}" for title in columns)
                 print(f"{'':6}{titles}{'s to fill':>10}\n{'':6}" + f"{10:9}{'many':>7}{'ratio':>6}" * len(columns))

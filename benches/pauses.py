@@ -31,7 +31,7 @@ def connect(path: str) -> socket.socket:
 def longest_wait(path: str, command: bytes, reply: bytes, is_over: threading.Event) -> float:
     longest = 0.0
     with connect(path) as client:
-        client.sendall(b"READONLY\r\n")
+        client.sendall(b"AUTH default~local any\r\n")
         client.recv(256)
         while not is_over.wait(0.005):
             began = time.perf_counter()

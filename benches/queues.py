@@ -175,6 +175,9 @@ class Connection(ExitStack):
         return answers
 
 
+READ_LOCALLY = "AUTH default~local any"
+
+
 def ask(address: str | int, *commands: str | list[str]) -> list[Any]:
     with Connection(address) as connection:
         return connection.ask(*commands)

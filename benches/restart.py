@@ -31,7 +31,7 @@ from unittest.mock import patch
 from urllib.request import urlopen
 
 from fleet import VOTERS, Node, free_ports
-from queues import ask, positive
+from queues import READ_LOCALLY, ask, positive
 from snapshot import KEYS, SHARD, a_write, fill, name, start, stop, wait
 
 ROUNDS = positive("ROUNDS", 20)
@@ -128,7 +128,7 @@ def main() -> None:
                 node = nodes[place] = Node(VOTERS[place], ports[place], ports, home, stack)
                 wait("the voter is ready", partial(is_ready, home / f"{VOTERS[place]}.log"))
                 seconds.append(time.monotonic() - began)
-                if ask(node.socket, "READONLY", "GET missed")[1] != str(turn):
+                if ask(node.socket, READ_LOCALLY, "GET missed")[1] != str(turn):
                     sys.exit("the voter is ready, but lacks a write")
                 time.sleep(AROUND_SECONDS)
             listings, setbacks = logged(home, LISTING) - listings_before, logged(home, *SETBACKS) - setbacks_before

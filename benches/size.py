@@ -41,7 +41,7 @@ from pathlib import Path
 from threading import Event
 
 from fleet import VOTERS, Node, free_ports
-from queues import BINARY, Refused, ask, chosen, positive
+from queues import BINARY, READ_LOCALLY, Refused, ask, chosen, positive
 from sessions import CONNECTIONS, PIPELINE
 from snapshot import SHARD, fill, is_healthy, name, spread, stop, written_mib
 from usage import begin, files_mib, memory_mib, p99, say
@@ -60,7 +60,7 @@ def value(number: int, tag: str = FIRST_TAG) -> str:
 
 
 def has_values(node: Node, numbers: Sequence[int], tag: str = "") -> bool:
-    found = ask(node.socket, "READONLY", *(f"GET {name(n)}" for n in numbers))[1:]
+    found = ask(node.socket, READ_LOCALLY, *(f"GET {name(n)}" for n in numbers))[1:]
     return all(text and text == value(n, tag or text[: len(FIRST_TAG)]) for n, text in zip(numbers, found, strict=True))
 
 
@@ -159,7 +159,7 @@ class Cluster:
             list(pool.map(send, [numbers[n::CONNECTIONS] for n in range(CONNECTIONS)]))
 
     def has_count(self, node: Node) -> bool:
-        if (found := int(ask(node.socket, "READONLY", "DBSIZE")[1])) != self.keys:
+        if (found := int(ask(node.socket, READ_LOCALLY, "DBSIZE")[1])) != self.keys:
             raise Refused(f"DBSIZE is {found}")
         return True
 

@@ -193,11 +193,8 @@ See also [quotas that you set](guide/limits.md) and [known shortcomings](known-l
 
 ## Transactions
 
-These limits also apply to `MULTI`, scripts and other atomic commands on several keys.
+These limits also apply to `MULTI`, scripts and other atomic commands on several keys, such as `MSET` and `DEL`.
 A large collection is [stored in *pages*](guide/collections.md#size-and-cost), and each page that a command writes counts as a key.
-
-Outside `MULTI`, an `MSET` or `DEL` of more than {count transaction::BASELINE_KEYS_MAX} keys is not refused for their number.
-It runs as [separate writes](guide/redis.md#commands), so it is not atomic.
 
 A transaction has to stay within all three limits on bytes below.
 

@@ -4,7 +4,7 @@
 #   observers.enabled: true, if there is an application    the application is a Deployment, with a sidecar in each pod
 #   application.service.enabled: true, if it has ports     its Service
 #   redisPort: 6379                                        its REDIS_URL
-#   access.protectVoters: true                             it cannot change the voters
+#   access.protectVoters: true                             no rule may let it change the voters
 #   observers.copySizeMax: 0B                              its pods copy no data, so they cost the same however much there is
 #   observers.sidecar.emptyDirSizeLimit: 256Mi             and so they need little disk
 #   observers.sidecar.readyWithoutQuorum: true             they stay in the Service while there is no quorum
@@ -187,10 +187,10 @@ test:
 # (docs/operations.md, On how many voters each shard is).
 config: {}
 
-# Who may do what, as [access] of outrigger.toml. No rules: every container of the pod, everything. To any rules the chart adds one
-# for its own containers (README.md, Access and limits).
+# Who may do what, as [access] of outrigger.toml. The chart adds a rule for its own containers (README.md, Access and limits).
 access:
-  # true: without rules, clients may read and write everything, but changing voters and making backups takes `kubectl exec -c outrigger`.
+  # Without rules, clients may read and write everything, but changing voters and making backups takes `kubectl exec -c outrigger`.
+  # false: without rules, clients may do that too. true: the chart also refuses rules of yours that let the application administer.
   protectVoters: null
   # Such as [{uid: 1000, orgs: ["*"], allow: write}, {token_file: acme, orgs: [acme], allow: write}].
   rules: []
@@ -295,6 +295,7 @@ podSecurityContext:
   runAsUser: 65532
   runAsGroup: 65532
   # The socket, the key and the data belong to this group, so that an application of another user gets at the socket.
+  # On OpenShift, set this and runAsUser to null, and it fills them in.
   fsGroup: 65532
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: { type: RuntimeDefault }

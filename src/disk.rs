@@ -22,6 +22,8 @@ use rustix::io::Errno;
 
 /// The mode of new directories: accessible to their owner alone.
 const PRIVATE_DIRECTORY: u32 = 0o700;
+/// The mode of files that hold stored values outside such a directory.
+pub const PRIVATE_FILE: u32 = 0o600;
 
 /// The unit of [`File::write_blocks`]: a multiple of the sectors of usual disks.
 pub const BLOCK_BYTES: usize = 4096;
@@ -350,11 +352,11 @@ pub fn create_directory(disk: &dyn Disk, path: &Path) -> io::Result<()> {
 }
 
 /// Replaces the content of `path` atomically and durably: after a power failure it has either all these bytes or its old content.
-/// They are first written to `temp_path`, which is in the same directory.
+/// They are first written to `temp_path`, which is in the same directory. Only its owner may read the file.
 ///
 /// This uses the real file system directly, not a `Disk`.
 pub fn replace_file(path: &Path, temp_path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let file = fs::File::create(temp_path)?;
+    let file = fs::File::options().write(true).create(true).truncate(true).mode(PRIVATE_FILE).open(temp_path)?;
     file.write_all_at(bytes, 0)?;
     file.sync_all()?;
     fs::rename(temp_path, path)?;

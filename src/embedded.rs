@@ -11,7 +11,7 @@ use crate::replication::writes::{self, AckBy};
 use crate::replication::{Proposal, Replicator};
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Outcome, Update, Verdict};
-use crate::store::{Error, Rejection, Shard, Store};
+use crate::store::{Error, Rejection, Shard, Store, WritePriority};
 use crate::types::{Ballot, Key, ShardId, Value};
 
 impl Shard {
@@ -36,9 +36,16 @@ impl Shard {
     /// write is in the shard file and synced on return.
     pub async fn update(&self, key: &Key, update: Update, timeout: Option<Duration>) -> Result<Outcome, Error> {
         let proposal = Proposal { shard: self.id().clone(), key: key.clone(), update, timeout };
-        Ok(writes::update(&*self.decider(), self, proposal, AckBy::Quorum(OnConflict::Retry))
-            .await?
-            .map_err(Rejection::from)?)
+        Ok(writes::update(
+            &*self.decider(),
+            self,
+            proposal,
+            AckBy::Quorum(OnConflict::Retry),
+            WritePriority::NewData,
+            None,
+        )
+        .await?
+        .map_err(Rejection::from)?)
     }
 
     /// Proposes a transaction over keys of this shard. It writes everything or nothing. See [`Shard::update`].
@@ -50,7 +57,7 @@ impl Shard {
         let replicator = self.decider();
         let decide =
             |transaction| async { Ok::<_, Rejection>(replicator.transact(self.id(), transaction, timeout).await) };
-        Ok(writes::transact(&*replicator, self, transaction, timeout, decide).await??)
+        Ok(writes::transact(&*replicator, self, transaction, timeout, WritePriority::NewData, decide).await??)
     }
 
     /// Makes a [blind](Update::blind) update of `key` on this node alone. On return it is on this disk and visible to this node's clients.
@@ -59,7 +66,9 @@ impl Shard {
     /// Without a replicator, or with one that has no peers, this is an ordinary write.
     pub async fn write_local(&self, key: &Key, update: Update, timeout: Option<Duration>) -> Result<Outcome, Error> {
         let proposal = Proposal { shard: self.id().clone(), key: key.clone(), update, timeout };
-        Ok(writes::update(&*self.decider(), self, proposal, AckBy::ThisNode).await?.map_err(Rejection::from)?)
+        Ok(writes::update(&*self.decider(), self, proposal, AckBy::ThisNode, WritePriority::NewData, None)
+            .await?
+            .map_err(Rejection::from)?)
     }
 
     /// The replicator, or without one a stand-in that evaluates updates on this shard alone.

@@ -39,8 +39,8 @@ metrics_table! {
     DECISIONS, Counter, "outrigger_decisions_total", "Finished proposals, by decision: accept, reject, timeout.";
     PROPOSE_SECONDS, Histogram, "outrigger_propose_seconds", "Time from a proposal's arrival to its decision, by kind: write, read.";
     CHECKED_READS, Counter, "outrigger_checked_reads_total", "Keys read from this node's copy for a majority to confirm, by the outcome of their read: confirmed, outdated, unavailable.";
-    FRESH_READS, Counter, "outrigger_fresh_reads_total", "Keys of fresh reads, by what answered for them: lease, majority, fallback. A fallback, to this node's copy or to a lease that has lapsed, may be stale.";
-    REFUSED_READS, Counter, "outrigger_refused_reads_total", "Keys whose read was refused, because no majority answered and this node has no copy of their shard.";
+    FRESH_READS, Counter, "outrigger_fresh_reads_total", "Keys of fresh reads, by what answered for them: lease, majority, fallback. A fallback comes from this node's copy, and may be stale.";
+    REFUSED_READS, Counter, "outrigger_refused_reads_total", "Keys whose read was refused, because no majority answered and the read could not fall back to a copy.";
     LEASES, Gauge, "outrigger_leases", "Keys in this node's tables of leases, by role: held, granted.";
     LEASE_RECALL_WAIT_SECONDS, Histogram, "outrigger_lease_recall_wait_seconds", "Time for which a vote was held back until leases on its keys were given up or had ended.";
     ROUNDS, Counter, "outrigger_rounds_total", "Rounds started, by kind: prepared, direct.";
@@ -127,7 +127,7 @@ metrics_table! {
     WATCH_EVENTS, Counter, "outrigger_watch_events_total", "Changes sent to watchers.";
     WATCHES_CUT, Counter, "outrigger_watches_cut_total", "Watchers disconnected, by reason: overrun, lost, stopping.";
     KEYSPACE_EVENT_GAPS, Counter, "outrigger_keyspace_event_gaps_total", "Times that a subscriber may have missed keyspace events, as after the crash of the replica that reported them.";
-    SUBSCRIBERS_CUT, Counter, "outrigger_subscribers_cut_total", "Subscribers disconnected because messages were published faster than they read them.";
+    SUBSCRIBERS_CUT, Counter, "outrigger_subscribers_cut_total", "Subscribers disconnected because messages were published faster than they read them, or because this node may have missed some.";
     PUBLISHED_DROPPED, Counter, "outrigger_published_dropped_total", "Published messages that were not sent to a peer because too many were queued for it.";
     PUBLISHED_EARLY, Counter, "outrigger_published_early_total", "Times that a peer's messages were delivered before this node had the writes that preceded them, after waiting a second for those writes.";
     EPOCH, Gauge, "outrigger_epoch", "The number of the voter configuration that this node uses.";

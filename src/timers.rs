@@ -140,7 +140,7 @@ shorter!(POLL_EVERY + POLL_SILENT_AFTER < UNPOLLED_MAX);
 pub(crate) const ANSWERED_LATELY: Duration = millis(100);
 /// A read that waits has the voters probed at this interval.
 pub(crate) const PROBE_EVERY: Duration = millis(40);
-/// A voter that answers no probe for this long, plus the usual round trip, is silent. Fresh reads do not wait for it.
+/// A voter that answers no probe for this long, plus the usual round trip, is silent. A read that may fall back does not wait for it.
 pub(crate) const VOTER_SILENT_AFTER: Duration = millis(500);
 /// Of the time between two looks at that, only this much counts. In a longer gap this node has stood still, and answers may be waiting.
 pub(crate) const COUNTED_GAP_MAX: Duration = millis(50);
@@ -256,6 +256,8 @@ pub(crate) const OUTBOX_PROPOSAL_TIMEOUT: Duration = secs(2);
 pub(crate) const OUTAGE_WAIT: Duration = secs(30);
 /// The pause between two of its attempts.
 pub(crate) const OUTAGE_BACK_OFF: Duration = millis(50);
+/// The longest that a command which may have taken a job waits for the outcome of its write. A receipt is kept no longer.
+pub(crate) const OUTCOME_WAIT: Duration = secs(600);
 
 // The driver answers first, because it knows whether anything was written.
 shorter!(PROPOSAL_GRACE + SLOW_TICK < REPLICATOR_TIMEOUT_MARGIN);

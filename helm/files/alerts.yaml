@@ -8,7 +8,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Most nodes of @JOB@ do not serve
-          description: Only {{ $value }} nodes are ready. Writes and quorum reads are refused. Other reads go on, and may be stale, only in pods that have a copy of the shard.
+          description: Only {{ $value }} nodes are ready. Writes and most reads are refused. Reads over HTTP and of the shards in copyShards go on in pods that have a copy, and may be stale.
           runbook: docs/alerts.md#outriggernoquorum
       - alert: OutriggerNodeDown
         expr: up{job="@JOB@"} == 0
@@ -64,7 +64,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Node {{ $labels.pod }} answers reads without a majority
-          description: '{{ $value | humanize }} keys a second come from its copy or from lapsed leases, and may be stale.'
+          description: '{{ $value | humanize }} keys a second come from its copy, and may be stale.'
           runbook: docs/alerts.md#outriggerstalereads
       - alert: OutriggerRefusedReads
         expr: sum by (pod) (rate(outrigger_refused_reads_total{job=~"@JOB@(-observers)?"}[3m])) > 0
@@ -72,7 +72,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Node {{ $labels.pod }} refuses reads without a majority
-          description: '{{ $value | humanize }} keys a second are refused, because it has no copy of their shard.'
+          description: '{{ $value | humanize }} keys a second are refused, because no majority confirms them.'
           runbook: docs/alerts.md#outriggerrefusedreads
       - alert: OutriggerChangeStuck
         expr: max(outrigger_joint{job="@JOB@"}) == 1
@@ -288,5 +288,5 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: '{{ $labels.persistentvolumeclaim }} has {{ $value | humanizePercentage }} left'
-          description: A node with a full disk refuses all writes but deletions.
+          description: A node with a full disk refuses new data.
           runbook: docs/alerts.md#outriggervolumefilling

@@ -2,16 +2,16 @@
 Rules of access. `helm upgrade --reuse-values` brings no defaults for values that the release's chart lacked, hence `(.Values.access).rules`.
 */}}
 
-{{/* Not empty if the nodes get any rules. */}}
+{{/* Not empty if the nodes get any rules. They do unless `protectVoters` is false, which is not the same as unset. */}}
 {{- define "outrigger.hasRules" -}}
-{{- if or (.Values.access).rules (.Values.access).protectVoters }}true{{ end -}}
+{{- if or (.Values.access).rules (ne (toString (.Values.access).protectVoters) "false") }}true{{ end -}}
 {{- end -}}
 
 {{/* As JSON: the user and group of the sidecar, and so of the hooks and of `kubectl exec`. */}}
 {{- define "outrigger.administrator" -}}
 {{- $context := mergeOverwrite (deepCopy .Values.podSecurityContext) .Values.containerSecurityContext -}}
 {{- if kindIs "invalid" $context.runAsGroup -}}
-{{- fail "podSecurityContext.runAsGroup: got nothing, want a number: with access.rules or protectVoters the chart's own containers are known by it" -}}
+{{- fail "podSecurityContext.runAsGroup: got nothing, want a number: the rules of access know the chart's own containers by it" -}}
 {{- end -}}
 {{- $ids := dict "gid" $context.runAsGroup -}}
 {{- /* Some platforms choose the user themselves. */ -}}
@@ -25,12 +25,12 @@ Rules of access. `helm upgrade --reuse-values` brings no defaults for values tha
 {{- define "outrigger.access" -}}
 {{- range .Values.sidecar.env -}}
 {{- if eq .name "OUTRIGGER__ACCESS__RULES" -}}
-{{- fail "sidecar.env: OUTRIGGER__ACCESS__RULES would replace access.rules; move its rules there" -}}
+{{- fail "sidecar.env: OUTRIGGER__ACCESS__RULES would replace the rules that the chart writes; move its rules to access.rules" -}}
 {{- end -}}
 {{- end -}}
-{{- $rules := deepCopy (.Values.access.rules | default (list (dict "anyone" true "allow" "write" "orgs" (list "*")))) -}}
+{{- $rules := deepCopy ((.Values.access).rules | default (list (dict "anyone" true "allow" "write" "orgs" (list "*")))) -}}
 {{- range $rule := $rules -}}
-{{- if and $.Values.access.protectVoters $rule.admin (or (not $rule.token_file) (eq $rule.token_file (($.Values.redisUrl).tokenKey | default ""))) -}}
+{{- if and ($.Values.access).protectVoters $rule.admin (or (not $rule.token_file) (eq $rule.token_file (($.Values.redisUrl).tokenKey | default ""))) -}}
 {{- fail "access.protectVoters: got a rule with admin that the application may match; want a token_file of its own in it" -}}
 {{- end -}}
 {{- if and $rule.token_file (not (isAbs $rule.token_file)) -}}

@@ -44,13 +44,11 @@ immutable ConfigMap that the pods read and every later upgrade looks up.
 {{/* outrigger.toml, but for what differs from pod to pod or must never change: those are in the sidecar's environment. */}}
 {{- define "outrigger.toml" -}}
 {{- $service := include "outrigger.serviceName" . -}}
-{{- /* The Service's name stands for all pods, however many; those of the founders are found even where that is not answered whole. */ -}}
+{{- /* The Service's name stands for all pods, however many; those of the founders are found even where that is not answered whole.
+No seed may be a Service with an address of its own. Cilium would make all later packets of the voter behind it seem to come from there. */ -}}
 {{- $seeds := list (printf "%s:7117" $service) -}}
 {{- range splitList "," (include "outrigger.voters" .) -}}
 {{- $seeds = append $seeds (printf "%s.%s:7117" . $service) -}}
-{{- end -}}
-{{- if .IsObserver -}}
-{{- $seeds = append $seeds (printf "%s:7117" (include "outrigger.seedServiceName" .)) -}}
 {{- end -}}
 {{- $cluster := dict -}}
 {{- if eq .Values.identity.type "certManager" -}}

@@ -28,11 +28,6 @@
 {{- printf "%s-peers" (include "outrigger.fullname" .) -}}
 {{- end -}}
 
-{{/* The Service through which an observer finds its first voter. */}}
-{{- define "outrigger.seedServiceName" -}}
-{{- printf "%s-seed" (include "outrigger.fullname" .) -}}
-{{- end -}}
-
 {{- define "outrigger.foundingName" -}}
 {{- printf "%s-founding" (include "outrigger.fullname" .) -}}
 {{- end -}}
@@ -112,14 +107,4 @@ annotations:
 {{- if and $number (not .Values.persistence.enabled) -}}
 {{- hasSuffix "m" $quantity | ternary (divf $number 1000 | ceil | printf "%.0f") $quantity }}B
 {{- end -}}
-{{- end -}}
-
-{{/* A duration as the schema allows it, such as 1d12h, in milliseconds. */}}
-{{- define "outrigger.milliseconds" -}}
-{{- $units := dict "ms" 1 "s" 1000 "m" 60000 "h" 3600000 "d" 86400000 -}}
-{{- $sum := 0 -}}
-{{- range regexFindAll "[0-9]+[a-z]+" . -1 -}}
-{{- $sum = add $sum (mul (atoi (regexFind "[0-9]+" .)) (get $units (regexFind "[a-z]+" .))) -}}
-{{- end -}}
-{{- $sum -}}
 {{- end -}}

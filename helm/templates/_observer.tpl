@@ -32,8 +32,11 @@ A pod that leaves `outrigger.observerPodSpec` out needs an `fsGroup`, of any num
 outrigger/observer-of: {{ include "outrigger.fullname" . }}
 {{- end -}}
 
+{{/* The chart cannot see a list of evictable volumes that such a pod has, so it takes the one in `observers.podAnnotations`. */}}
 {{- define "outrigger.observerPodAnnotations" -}}
 {{ include "outrigger.asObserver" (list . "outrigger.podAnnotations") }}
+{{- $given := pick ((.Values.observers).podAnnotations | default dict) (include "outrigger.evictionKey" .) }}
+{{ include "outrigger.withEvictableVolumes" (list $given (include "outrigger.dataVolumeName" .)) }}
 {{- end -}}
 
 {{- define "outrigger.observerPodSpec" -}}

@@ -58,6 +58,9 @@ Pods are started in parallel: none is ready before a majority is there. For Depl
     # What the node tells its peers to dial; they hear of another one when the pod is started elsewhere.
     - name: POD_IP
       valueFrom: { fieldRef: { fieldPath: status.podIP } }
+    # The same address means hostNetwork. The node then refuses to open its port to clients without a token.
+    - name: HOST_IP
+      valueFrom: { fieldRef: { fieldPath: status.hostIP } }
     - name: OUTRIGGER_SOCKET
       value: /run/outrigger/outrigger.sock
     {{- with (.Values.backup).endpoint }}
@@ -86,9 +89,11 @@ Pods are started in parallel: none is ready before a majority is there. For Depl
     - { name: {{ $prefix }}peer, containerPort: 7117, protocol: UDP }
     - { name: {{ $prefix }}admin, containerPort: 9464, protocol: TCP }
   # The containers after this one wait for it. The journal is replayed before the port opens, hence the patience.
+  # This probe and that of liveness run a command, because Istio sends HTTP probes to its own container, which may start later.
   startupProbe:
-    httpGet: { path: {{ eq .Values.sidecar.startApplicationWhen "ready" | ternary "/readyz" "/livez" }}, port: {{ $prefix }}admin }
+    exec: { command: [/usr/bin/outrigger, health, "--admin=127.0.0.1:9464"{{ if ne .Values.sidecar.startApplicationWhen "ready" }}, --live{{ end }}] }
     periodSeconds: 1
+    timeoutSeconds: 10
     {{- /* A restart would have a new cluster read all its backups again: a day for that. */}}
     failureThreshold: {{ and (.Values.backup).restoreIfNew (eq .Values.sidecar.startApplicationWhen "ready") | empty | ternary 600 86400 }}
   readinessProbe:
@@ -97,11 +102,11 @@ Pods are started in parallel: none is ready before a majority is there. For Depl
     timeoutSeconds: 3
     failureThreshold: 2
   # Both doors: a process whose socket nobody gets in by is of no use to the application. Errors are answers, so that a node
-  # without a quorum, or with more clients than it takes, is left alone. Earlier images pass over the query.
+  # without a quorum, or with more clients than it takes, is left alone.
   livenessProbe:
-    httpGet: { path: "/livez?socket", port: {{ $prefix }}admin }
+    exec: { command: [/usr/bin/outrigger, health, "--admin=127.0.0.1:9464", --live] }
     periodSeconds: 10
-    timeoutSeconds: 5
+    timeoutSeconds: 10
     failureThreshold: 6
   # So `kubectl describe pod` shows why a node has refused to start.
   terminationMessagePolicy: FallbackToLogsOnError
@@ -137,6 +142,23 @@ Pods are started in parallel: none is ready before a majority is there. For Depl
 {{- define "outrigger.podAnnotations" -}}
 {{- include "outrigger.applyPreset" . -}}
 outrigger/config-sha256: {{ include "outrigger.toml" . | sha256sum }}
+{{- end -}}
+
+{{- define "outrigger.evictionKey" -}}
+cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes
+{{- end -}}
+
+{{/*
+The cluster autoscaler removes no machine with an emptyDir on disk, unless this annotation names it. Takes the user's annotations and the
+names of the chart's volumes. Renders those annotations, with the names added to any list that they have.
+*/}}
+{{- define "outrigger.withEvictableVolumes" -}}
+{{- $annotations := merge dict (first . | default dict) -}}
+{{- $key := include "outrigger.evictionKey" . -}}
+{{- with concat (get $annotations $key | splitList ",") (rest .) | compact | uniq -}}
+{{- $_ := set $annotations $key (join "," .) -}}
+{{- end -}}
+{{- with $annotations }}{{ toYaml . }}{{ end -}}
 {{- end -}}
 
 {{/* Lines of a pod's spec. */}}
@@ -198,7 +220,7 @@ outrigger-data
       csi.cert-manager.io/duration: {{ .Values.identity.certManager.duration }}
       csi.cert-manager.io/key-usages: digital signature,server auth,client auth
       csi.cert-manager.io/key-encoding: PKCS8
-      csi.cert-manager.io/fs-group: {{ .Values.podSecurityContext.fsGroup | quote }}
+      csi.cert-manager.io/fs-group: {{ required "podSecurityContext.fsGroup: got nothing, want a number: cert-manager's driver has to know it" .Values.podSecurityContext.fsGroup | quote }}
   {{- else }}
   # 0440
   secret: { secretName: {{ or .Values.identity.secret.existingName (include "outrigger.nameForPods" (list . "Secret" (include "outrigger.secretName" .))) }}, defaultMode: 288 }

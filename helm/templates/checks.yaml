@@ -18,6 +18,8 @@
 {{- fail (printf "image: got %s, which runs with scaling.hooks; observers and injection want one whose --version prints 0.2.0 or later. If this one does, set scaling.hooks=false" (include "outrigger.image" .)) }}
 {{- end }}
 
+{{- include "outrigger.checkBounds" . }}
+
 {{- if not .Values.skipChecks }}
 {{- $override := "skipChecks=true overrides this" }}
 {{- if and (not .Values.persistence.enabled) (eq $replicas 2) }}
@@ -36,7 +38,7 @@
 {{- if (.Values.backup).to }}
 {{- $every := .Values.backup.every | default "1h" }}
 {{- $keep := .Values.backup.keep | default "30d" }}
-{{- if lt (include "outrigger.milliseconds" $keep | int64) (include "outrigger.milliseconds" $every | int64) }}
+{{- if lt (include "outrigger.duration" $keep | float64) (include "outrigger.duration" $every | float64) }}
 {{- fail (printf "backup.keep: got %s, want at least backup.every, which is %s, or no node would start; m means minutes. %s" $keep $every $override) }}
 {{- end }}
 {{- end }}

@@ -51,10 +51,9 @@ spec:
         {{- if $hasApplication }}
         kubectl.kubernetes.io/default-container: application
         {{- end }}
-        {{- include "outrigger.observerPodAnnotations" . | nindent 8 }}
-        {{- with merge dict ($observers.podAnnotations | default dict) .Values.podAnnotations }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+        {{- include "outrigger.asObserver" (list . "outrigger.podAnnotations") | nindent 8 }}
+        {{- $given := merge dict ($observers.podAnnotations | default dict) .Values.podAnnotations }}
+        {{- include "outrigger.withEvictableVolumes" (list $given (include "outrigger.dataVolumeName" .) (and (include "outrigger.needsTmp" .) "outrigger-tmp")) | nindent 8 }}
     spec:
       {{- include "outrigger.observerPodSpec" . | nindent 6 }}
       {{- $scheduling := include "outrigger.nonVoterScheduling" . | fromYaml }}

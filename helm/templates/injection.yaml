@@ -44,8 +44,14 @@ spec:
           {{- range $field, $empty := dict "initContainers" "[]" "volumes" "[]" "imagePullSecrets" "[]" "securityContext" "{}" }}
           + (has(object.spec.{{ $field }}) ? [] : [JSONPatch{op: "add", path: "/spec/{{ $field }}", value: {{ $empty }}}])
           {{- end }}
+          {{- with .Values.podSecurityContext.fsGroup }}
           + (object.spec.?securityContext.?fsGroup.hasValue() ? []
-          : [JSONPatch{op: "add", path: "/spec/securityContext/fsGroup", value: {{ int .Values.podSecurityContext.fsGroup }}}])
+          : [JSONPatch{op: "add", path: "/spec/securityContext/fsGroup", value: {{ int . }}}])
+          {{- end }}
+          {{- $evictionKey := include "outrigger.evictionKey" . }}
+          + (has(object.metadata.annotations) ? [] : [JSONPatch{op: "add", path: "/metadata/annotations", value: {}}])
+          + [JSONPatch{op: "add", path: "/metadata/annotations/{{ replace "/" "~1" $evictionKey }}",
+          value: object.metadata.?annotations[?{{ quote $evictionKey }}].optMap(names, names + ",").orValue("") + {{ include "outrigger.dataVolumeName" . | quote }}}]
           {{- range .Values.imagePullSecrets }}
           + (object.spec.?imagePullSecrets.orValue([]).exists(s, s.name == {{ quote .name }}) ? []
           : [JSONPatch{op: "add", path: "/spec/imagePullSecrets/-", value: {{ include "outrigger.cel" . }}}])

@@ -25,10 +25,13 @@ data:
       template:
         metadata:
           labels: {{- include "outrigger.observerPodLabels" $ | nindent 12 }}
+          # If the pod has its own list of safe-to-evict-local-volumes, add that to the one below.
           annotations: {{- include "outrigger.observerPodAnnotations" $ | nindent 12 }}
         spec:
+          {{- with $.Values.podSecurityContext.fsGroup }}
           # The sidecar needs an fsGroup, of any number. Delete the next line if the pod has its own.
-          securityContext: { fsGroup: {{ int $.Values.podSecurityContext.fsGroup }} }
+          securityContext: { fsGroup: {{ int . }} }
+          {{- end }}
           {{- with $.Values.imagePullSecrets }}
           imagePullSecrets: {{- toYaml . | nindent 12 }}
           {{- end }}

@@ -13,17 +13,3 @@ spec:
   ports:
     - { name: peer, port: 7117, targetPort: 7117, protocol: UDP }
     - { name: admin, port: 9464, targetPort: 9464, protocol: TCP }
----
-# DNS may give a new observer the voters' earlier addresses for half a minute. This one stays.
-apiVersion: v1
-kind: Service
-metadata:
-  name: {{ include "outrigger.seedServiceName" . }}
-  namespace: {{ quote .Release.Namespace }}
-  labels: {{- include "outrigger.labels" . | nindent 4 }}
-spec:
-  # A connection that was made through this address would otherwise break as soon as its voter turns unready or begins to stop.
-  publishNotReadyAddresses: true
-  selector: {{- include "outrigger.selectorLabels" . | nindent 4 }}
-  ports:
-    - { name: peer, port: 7117, targetPort: 7117, protocol: UDP }

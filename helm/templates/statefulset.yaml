@@ -32,8 +32,8 @@ spec:
         {{- end }}
         {{- end }}
         {{- include "outrigger.podAnnotations" . | nindent 8 }}
-        {{- with .Values.podAnnotations }}
-        {{- toYaml . | nindent 8 }}
+        {{- with include "outrigger.withEvictableVolumes" (list .Values.podAnnotations (and .Values.persistence.enabled (include "outrigger.needsTmp" .) "outrigger-tmp")) }}
+        {{- . | nindent 8 }}
         {{- end }}
     spec:
       {{- include "outrigger.podSpec" . | nindent 6 }}

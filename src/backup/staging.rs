@@ -76,7 +76,7 @@ impl StagingFile {
         Ok(Self { connection, directory, numbers: BTreeMap::new() })
     }
 
-    /// Writes rows into the file. A row without a value deletes its key. A shard gets the next number when it first appears.
+    /// Writes rows into the file. A row without a value deletes its key.
     fn apply(&mut self, changes: Vec<(ShardId, Vec<SavedRow>)>) -> Result<(), BackupError> {
         scratch::check_free_space(
             &self.directory,
@@ -87,11 +87,7 @@ impl StagingFile {
         let mut delete =
             self.connection.prepare_cached("DELETE FROM kv WHERE shard = ? AND key = ?").map_err(scratch_error)?;
         for (shard, rows) in changes {
-            let next = self.numbers.len();
-            if shard.is_system() || (next == SAVED_SHARDS_MAX && !self.numbers.contains_key(&shard)) {
-                return Err(BackupError::Failed(format!("the backup has a shard that no backup can have: {shard}")));
-            }
-            let number = *self.numbers.entry(shard).or_insert(i64::try_from(next).unwrap_or_default());
+            let number = Self::number_in(&mut self.numbers, shard)?;
             for SavedRow(key, value, kind, expires) in rows {
                 let (key, expires) = (key.as_str(), expires.map(|Expiry(nanos)| nanos));
                 match value {
@@ -102,6 +98,15 @@ impl StagingFile {
             }
         }
         Ok(())
+    }
+
+    /// The shard's number, which it gets if it has none yet.
+    fn number_in(numbers: &mut BTreeMap<ShardId, i64>, shard: ShardId) -> Result<i64, BackupError> {
+        let next = numbers.len();
+        if shard.is_system() || (next == SAVED_SHARDS_MAX && !numbers.contains_key(&shard)) {
+            return Err(BackupError::Failed(format!("the backup has a shard that no backup can have: {shard}")));
+        }
+        Ok(*numbers.entry(shard).or_insert(i64::try_from(next).unwrap_or_default()))
     }
 
     /// Deletes the shard's keys. Its pages stay, as they do in a node's file.
@@ -146,6 +151,7 @@ impl StagedRows {
                 )?;
             }
             for saved in point.manifest.shards.iter().filter(|saved| plan.reads_shard_from(&saved.shard, point)) {
+                StagingFile::number_in(&mut staged.file.lock().numbers, saved.shard.clone())?;
                 chunks
                     .extend(saved.chunks.iter().map(|chunk| (point.name.history, saved.shard.clone(), chunk.clone())));
             }
@@ -311,6 +317,20 @@ impl StagedRows {
             ));
         }
         Ok(batch)
+    }
+
+    /// All shards that the backup knows at its moment, also those without rows.
+    #[must_use]
+    pub fn known_shards(&self) -> Vec<ShardId> {
+        self.file.lock().numbers.keys().cloned().collect()
+    }
+
+    /// Whether the key has a value that has not expired at the date `now`. Blocking.
+    pub fn has(&self, shard: &ShardId, key: &str, now: Expiry) -> Result<bool, BackupError> {
+        let file = self.file.lock();
+        let sql = "SELECT 1 FROM kv WHERE shard = ? AND key = ? AND (expires IS NULL OR expires > ?)";
+        let mut statement = file.connection.prepare_cached(sql).map_err(scratch_error)?;
+        statement.exists(params![file.numbers.get(shard), key, now.0]).map_err(scratch_error)
     }
 
     /// Validates each value as a restore would, large collections with all their pages. Adds the number of keys to `rows`. Blocking.

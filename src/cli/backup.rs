@@ -6,6 +6,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
@@ -15,7 +16,7 @@ use futures_util::StreamExt as _;
 use outrigger::client::{self, Client, Copyable};
 use outrigger::clock::OsClock;
 use outrigger::cluster::status::{ClusterStatus, Role};
-use outrigger::disk::{Disk as _, OsDisk};
+use outrigger::disk::{Disk as _, OsDisk, PRIVATE_FILE};
 use outrigger::types::ShardId;
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -285,7 +286,8 @@ async fn fetch(
     let failed = |error| cannot("write", &partial_path, error);
     let parent = directory.join(shard.org.as_str());
     fs::create_dir_all(&parent).map_err(|error| cannot("make", &parent, error))?;
-    let mut out = File::options().write(true).create_new(true).open(&partial_path).map_err(failed)?;
+    let mut out =
+        File::options().write(true).create_new(true).mode(PRIVATE_FILE).open(&partial_path).map_err(failed)?;
     let (mut hash, mut bytes, mut unsynced) = (Hash::new(), 0, 0);
     while let Some(chunk) = copy.next().await? {
         out.write_all(&chunk).map_err(failed)?;

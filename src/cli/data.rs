@@ -12,7 +12,7 @@ use outrigger::types::{Ballot, ShardId, VALUE_BYTES_LIMIT, ValueType};
 use serde_json::json;
 
 use super::escape::{json_line, one_line};
-use super::failure::Failure;
+use super::failure::{Failure, print_error};
 use super::output;
 
 /// How much of a value a listing for people shows, in characters.
@@ -64,9 +64,10 @@ pub(super) struct Ttl {
 EXAMPLES
   outrigger get greeting
   outrigger get logo > logo.png
-  outrigger get greeting --consistency quorum   never stale; a plain get reads
-                                                this node's copy
-  outrigger get greeting --consistency fresh    stale only without a quorum
+  outrigger get greeting --consistency quorum   fails without a quorum; a plain
+                                                get then warns, and reads this
+                                                node's copy
+  outrigger get greeting --consistency local    always reads this node's copy
   outrigger get greeting --json                 with its version, in base64")]
 pub(super) struct Get {
     /// The key inside the shard
@@ -109,7 +110,7 @@ pub(super) struct Cas {
     ttl: Option<Duration>,
 }
 
-/// List a shard's keys in order, from this node's copy
+/// List a shard's keys in order
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -141,7 +142,9 @@ impl Put {
 
 impl Ttl {
     pub(super) async fn run(self, client: &Client, shard: &ShardId, json: bool) -> Result<(), Failure> {
-        let Some(found) = client.describe(&self.key).await? else { return Err(no_value(&self.key, shard)) };
+        let found = client.describe(&self.key).await?;
+        warn_if_stale(client);
+        let Some(found) = found else { return Err(no_value(&self.key, shard)) };
         let left = found.expires.map(|expires| expires.after(OsClock::shared().now().wall));
         // Show whole seconds, unless less than one is left.
         let left = left.map(|left| if left.as_secs() > 0 { Duration::from_secs(left.as_secs()) } else { left });
@@ -153,7 +156,9 @@ impl Ttl {
 
 impl Get {
     pub(super) async fn run(self, client: &Client, shard: &ShardId, json: bool) -> Result<(), Failure> {
-        let Some((shape, found)) = client.get_shaped(&self.key).await? else { return Err(no_value(&self.key, shard)) };
+        let found = client.get_shaped(&self.key).await?;
+        warn_if_stale(client);
+        let Some((shape, found)) = found else { return Err(no_value(&self.key, shard)) };
         let mut out = io::stdout().lock();
         if json {
             let item = Item { key: self.key, value: Some(found.value), upd: found.upd, expires: found.expires };
@@ -208,6 +213,7 @@ impl Cas {
 impl List {
     pub(super) async fn run(self, client: &Client, json: bool) -> Result<(), Failure> {
         let mut listing = client.list(&self.prefix, self.keys_only).await?;
+        warn_if_stale(client);
         // Written through a buffer as items come, so that a long list takes no more memory than a short one.
         let mut out = io::BufWriter::new(io::stdout().lock());
         let (mut first, mut left_out, mut unknown, is_terminal) = (true, 0, 0, io::stdout().is_terminal());
@@ -250,6 +256,12 @@ impl List {
             ));
         }
         Ok(())
+    }
+}
+
+fn warn_if_stale(client: &Client) {
+    if client.stale_answers() > 0 {
+        print_error("warning: no majority is in reach, so this answer comes from the node's copy, and may be stale");
     }
 }
 

@@ -40,7 +40,7 @@ pub(super) struct ClientOptions {
     #[arg(long, global = true, value_name = "FILE")]
     pub(super) token_file: Option<PathBuf>,
     /// Use only this node's copy (local), a quorum, or for reads a quorum if there is one (fresh)
-    /// [default: local for reads, quorum for writes]
+    /// [default: fresh for reads, quorum for writes]
     #[arg(long, global = true, value_enum)]
     pub(super) consistency: Option<Consistency>,
     /// How long the node may wait for a quorum, such as 500ms or 2s [default: the node's timeouts.propose]

@@ -307,7 +307,7 @@ pub(super) fn select_rows_sql(file: &Connection) -> rusqlite::Result<String> {
         has_table(file, table).map(|has| if has { select } else { "NULL".to_owned() })
     };
     let (expires, kind) = (beside("outrigger_expiry", "expires")?, beside("outrigger_type", "type")?);
-    Ok(format!("SELECT key, value, {expires}, {kind} FROM kv ORDER BY key"))
+    Ok(format!("SELECT key, value, {expires} AS expires, {kind} FROM kv ORDER BY key"))
 }
 
 /// A value as nodes read it, even if another program has stored something other than a blob.

@@ -53,6 +53,8 @@ pub const KEYS: &[KeySpec] = &[
     text("socket.path", Some("--socket")),
     text("socket.mode", None),
     text("socket.listen", Some("--socket-listen")),
+    text("socket.open", None),
+    text("socket.http_without_token", None),
     text("socket.browser", None),
     text("socket.tls.cert", None),
     text("socket.tls.key", None),
@@ -132,6 +134,11 @@ impl Environment {
     /// This pod's address, if Kubernetes is configured to pass it.
     pub(super) fn pod_ip(&self) -> Option<&str> {
         self.get("POD_IP")
+    }
+
+    /// Whether this pod has `hostNetwork`, if Kubernetes is configured to pass both addresses.
+    pub(super) fn is_on_host_network(&self) -> bool {
+        self.pod_ip().is_some_and(|pod| Some(pod) == self.get("HOST_IP"))
     }
 
     /// A variable that is empty counts as not set.

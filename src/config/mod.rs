@@ -110,6 +110,10 @@ pub struct Setup {
     pub local_reads: Vec<ShardPattern>,
     /// `limits.shards`, the bounds of single shards and caches: for `Node::builder`.
     pub shard_limits: Vec<ShardLimit>,
+    /// `socket.open`, whether the TCP port serves anyone who reaches it, at any address: for `Node::builder`.
+    pub is_open: bool,
+    /// `socket.http_without_token`, whether the TCP port serves HTTP requests that have no known token: for `Node::builder`.
+    pub http_without_token: bool,
     /// `socket.browser`, whether the TCP port serves the key browser: for `Node::builder`.
     pub browser: bool,
     /// `socket.tls`, the certificate of the TCP port.
@@ -155,6 +159,8 @@ impl From<Config> for Setup {
             quorum_reads: Vec::new(),
             local_reads: Vec::new(),
             shard_limits: Vec::new(),
+            is_open: false,
+            http_without_token: false,
             browser: false,
             tls: None,
             memory_max: None,
@@ -186,11 +192,13 @@ impl Setup {
             disk_max: validate::disk_max(&layers, environment)?,
             copy_size_max: validate::optional_size(&layers, "store.copy_size_max", 0)?,
             copy_shards: validate::shard_patterns(&layers, "store.copy_shards")?,
-            listen: validate::port(&layers, &config.access)?,
+            listen: validate::port_in(environment, &layers, &config.access)?,
             connections_max: validate::connections_max(&layers)?,
             quorum_reads: validate::shard_patterns(&layers, "socket.quorum_reads")?,
             local_reads: validate::shard_patterns(&layers, "socket.local_reads")?,
             shard_limits: access::shard_limits(&layers)?,
+            is_open: layers.boolean("socket.open")?,
+            http_without_token: layers.boolean("socket.http_without_token")?,
             browser: validate::browser(&layers, &config.access)?,
             stateful_set: kubernetes::stateful_set(environment)?,
             is_in_pod: kubernetes::is_in_pod(environment),

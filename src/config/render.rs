@@ -21,6 +21,8 @@ pub(super) fn to_toml(
         quorum_reads,
         local_reads,
         shard_limits,
+        is_open,
+        http_without_token,
         browser,
         tls,
         memory_max,
@@ -59,6 +61,8 @@ pub(super) fn to_toml(
     socket.extend(listen.map(|address| ("listen", text(address))));
     socket
         .extend(tls.as_ref().map(|tls| ("tls", format!("{{ cert = {}, key = {} }}", path(&tls.cert), path(&tls.key)))));
+    socket.extend(is_open.then(|| ("open", true.to_string())));
+    socket.extend(http_without_token.then(|| ("http_without_token", true.to_string())));
     socket.extend(browser.then(|| ("browser", true.to_string())));
     socket.extend((!quorum_reads.is_empty()).then(|| ("quorum_reads", list(quorum_reads))));
     socket.extend((!local_reads.is_empty()).then(|| ("local_reads", list(local_reads))));

@@ -18,7 +18,7 @@ use super::{
     AdminConfig, ClusterConfig, Config, ConfigError, Durability, Identity, NodeConfig, PeerConfig, REPLIES_BYTES_LIMIT,
     SEEDS_MAX, SOCKET_PATH_BYTES_MAX, SocketConfig, StoreConfig, TimeoutConfig,
 };
-use crate::api::access::{RULE_ITEMS_MAX, Rule, ShardPattern, may_listen};
+use crate::api::access::{RULE_ITEMS_MAX, Rule, ShardPattern, demands_tokens, may_listen};
 use crate::backup::{BackupConfig, Location, Repository, location_typo};
 use crate::cluster::hello::CLUSTER_ID_BYTES_MAX;
 use crate::cluster::membership::VOTERS_MAX;
@@ -114,13 +114,32 @@ pub(super) fn shard_patterns(layers: &Layers, key: &'static str) -> Result<Vec<S
         .ok_or_else(|| layers.invalid_value(key, "org/namespace in each entry, as in \"acme/limits\" or \"*/limits*\""))
 }
 
-/// The TCP address for clients, if there is one. Any other than loopback needs access rules with tokens.
+/// The TCP address for clients, if there is one. Any other than loopback needs access rules with tokens, or `socket.open`.
 pub(super) fn port(layers: &Layers, rules: &[Rule]) -> Result<Option<SocketAddr>, ConfigError> {
     let want = "IP:port, as in \"127.0.0.1:6379\", or \"\" for none";
     let address = layers.optional("socket.listen", want, |text| text.parse().ok())?;
-    if address.is_some_and(|address| !may_listen(rules, address)) {
+    if address.is_some_and(|address| !may_listen(rules, address)) && !layers.boolean("socket.open")? {
         let want =
             "a loopback address such as 127.0.0.1; any other takes rules of [access] with tokens, and none for anyone";
+        return Err(layers.invalid_value("socket.listen", want));
+    }
+    Ok(address)
+}
+
+/// `port`, which on the machine's own network needs tokens even on loopback: every process of the machine reaches it there.
+pub(super) fn port_in(
+    environment: &Environment,
+    layers: &Layers,
+    rules: &[Rule],
+) -> Result<Option<SocketAddr>, ConfigError> {
+    let address = port(layers, rules)?;
+    if address.is_some()
+        && environment.is_on_host_network()
+        && !demands_tokens(rules)
+        && !layers.boolean("socket.open")?
+    {
+        let want = "none in a pod with hostNetwork, where it is open to the whole machine; remove hostNetwork, or give rules of \
+            [access] with tokens, and none for anyone";
         return Err(layers.invalid_value("socket.listen", want));
     }
     Ok(address)

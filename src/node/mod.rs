@@ -170,6 +170,8 @@ pub struct Node {
     server: Server,
     admin: Admin,
     authorizer: Arc<Authorizer>,
+    /// `socket.open`.
+    is_open: bool,
     exporter: Option<Exporter>,
     backup_scheduler: Option<BackupScheduler>,
     /// Whether the first step of the shutdown has run, so that it is not repeated.
@@ -233,7 +235,11 @@ impl Node {
 
         // 2. Configure the service, before any client can reach it.
         log_access_rules(&authorizer, &setup);
-        member.service().set_serves_key_browser(browser);
+        member.service().set_port_http(api::PortHttp {
+            has_key_browser: browser,
+            needs_no_token: setup.http_without_token || setup.is_open,
+            takes_bare_host_names: setup.is_open,
+        });
         member.service().quotas.set_limits(shard_limits);
         let exporter = traces.and_then(|traces| start_tracing(traces, &config, &member));
 
@@ -265,6 +271,7 @@ impl Node {
             server,
             admin,
             authorizer,
+            is_open: setup.is_open,
             exporter,
             backup_scheduler,
             is_stopping: false,
@@ -299,7 +306,11 @@ impl Node {
 
     /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
     pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, PortError> {
-        self.server.listen(address)
+        if !self.is_open {
+            return self.server.listen(address);
+        }
+        tracing::warn!(%address, "socket.open is set, so this port is open to anyone who reaches it");
+        self.server.listen_unguarded(address)
     }
 
     /// Starts a task that rereads the configuration through `read_config`, and applies changed access rules and limits. All other settings

@@ -10,10 +10,11 @@
 use std::time::Duration;
 
 use super::{Decision, Proposal, Replicator};
+use crate::replication::quorum::DriverAccess;
 use crate::replication::register::{Contended, OnConflict};
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Outcome, Verdict, Writes};
-use crate::store::{Error, Rejection, Shard};
+use crate::store::{Error, Rejection, Shard, WritePriority};
 
 /// Which nodes have a write when it is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,14 +25,16 @@ pub(crate) enum AckBy {
     ThisNode,
 }
 
-/// Proposes one update of a key of `shard`. What it wrote is durable on return.
+/// Proposes one update of a key of `shard`. What it wrote is durable on return. `driver` is that of the `replicator`, if it has one.
 pub(crate) async fn update(
     replicator: &dyn Replicator,
     shard: &Shard,
     proposal: Proposal,
     by: AckBy,
+    priority: WritePriority,
+    driver: Option<&dyn DriverAccess>,
 ) -> Result<Result<Outcome, Contended>, Error> {
-    let _reservation = shard.admit_update(&proposal.key, &proposal.update.change)?;
+    let _reservation = shard.admit_update(&proposal.key, &proposal.update.change, priority)?;
     check_overload(replicator, shard, proposal.update.change.may_write())?;
     // The file is needed if no other node or no journal keeps the write: a file that cannot be opened has to fail it now. It is also needed
     // if the key's row is not in memory (`committed_in_memory`), because the round then reads it from the file.
@@ -49,9 +52,10 @@ pub(crate) async fn update(
         return result(replicator.accept(proposal).await).map(Ok);
     }
     let timeout = proposal.timeout;
-    let decision = match by {
-        AckBy::Quorum(OnConflict::ReturnToCaller) => replicator.try_propose(proposal).await,
-        AckBy::Quorum(OnConflict::Retry) | AckBy::ThisNode => Ok(replicator.propose(proposal).await),
+    let decision = match (by, driver.filter(|_| priority != WritePriority::NewData)) {
+        (AckBy::Quorum(on_conflict), Some(driver)) => driver.try_propose_with(proposal, on_conflict, priority).await,
+        (AckBy::Quorum(OnConflict::ReturnToCaller), None) => replicator.try_propose(proposal).await,
+        (AckBy::Quorum(OnConflict::Retry) | AckBy::ThisNode, _) => Ok(replicator.propose(proposal).await),
     };
     let Ok(decision) = decision else { return Ok(Err(Contended)) };
     let outcome = result(decision)?;
@@ -67,9 +71,10 @@ pub(crate) async fn transact<E, F: Future<Output = Result<Decision<TransactionOu
     shard: &Shard,
     transaction: Transaction,
     timeout: Option<Duration>,
+    priority: WritePriority,
     decide: impl FnOnce(Transaction) -> F,
 ) -> Result<Result<TransactionOutcome, E>, Error> {
-    let _reservation = shard.admit_transaction(&transaction)?;
+    let _reservation = shard.admit_transaction(&transaction, priority)?;
     check_overload(replicator, shard, transaction.may_write())?;
     // The driver checks the size of the keys' values before it takes the transaction, and does not open the file itself.
     let _held_open = if keeps_file(replicator, shard) { Some(shard.opened().await?) } else { None };

@@ -45,6 +45,7 @@ pub(crate) use directory::disk_budget::{DISK_FULL_MESSAGE, FreeSpace};
 pub(crate) use directory::files::OWN_DIRECTORY;
 pub use directory::files::copy_file;
 pub(crate) use directory::reserve::free_space_to_start;
+pub(crate) use directory::write_priority::WritePriority;
 pub use error::Error;
 pub use keys::{CANONICAL_KINDS, CROSS_NAMESPACE_KINDS, is_cross_namespace_prefix, ns_from_key, split_prefix};
 pub(crate) use manager::inconsistency::InconsistencyFlag;

@@ -96,6 +96,16 @@ pub enum CallError {
     TooLarge { bytes: usize },
 }
 
+/// The reason that a node gives its peers when it shuts down in good order.
+const LEAVING: &str = "leaving";
+
+impl CallError {
+    /// Whether the peer has shut down in good order.
+    pub(crate) fn is_shutdown(&self) -> bool {
+        matches!(self, Self::Broken(_, reason) if reason == LEAVING)
+    }
+}
+
 /// An event of a connection. For one peer, `Up` and `Down` alternate and messages come in between, even if a new
 /// connection replaces an old one.
 #[derive(Debug)]

@@ -42,7 +42,7 @@ def test_object_lock_a_slow_store_and_damage(site: Site, store: StandIn) -> None
     store.intercept, store.archived[first] = lambda _: None, "GLACIER"
     refused(node, 1, "is archived", "restore", PLACE, "--verify")
     client(node, "b").delete("k")
-    refused(node, 3, first, "restore", PLACE, "--yes", "--skip-damaged")
+    refused(node, 3, first, "restore", PLACE, "--yes", "--skip-damaged", "--merge")
     assert rows(node, "b") == {b"k": b"b"}
     # Ceph answers so for a missing object.
     del store.objects[second]
@@ -67,7 +67,7 @@ def test_refusals_that_pass_and_those_of_single_objects(site: Site, store: Stand
     assert (node.objects("restore", PLACE, "--verify")[0]["rows"], passing) == (2, {})
 
     withheld[store.names("p/rows/")[-1]] = refusal(403, "AccessDenied")
-    refused(node, 3, "AccessDenied", "restore", PLACE, "--yes", "--skip-damaged")
+    refused(node, 3, "AccessDenied", "restore", PLACE, "--yes", "--skip-damaged", "--merge")
     node.objects("backup", PLACE)
     assert node.objects("restore", PLACE, "--verify")[0]["rows"] == 2
 

@@ -104,7 +104,7 @@ def start(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], 
 
 @pytest.fixture(scope="session")
 def node(start: Callable[[str], Node]) -> Node:
-    return start("socket.browser = true")
+    return start("socket.browser = true\nsocket.http_without_token = true")
 
 
 @pytest.fixture(scope="session")

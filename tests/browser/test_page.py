@@ -258,7 +258,7 @@ def test_a_concurrent_change_is_never_overwritten_silently(page: Page, node: Nod
 
 
 def test_it_stays_live_through_a_forwarded_port_a_cut_and_a_restart(page: Page, start: Callable[[str], Node]) -> None:
-    node = start("socket.browser = true")
+    node = start("socket.browser = true\nsocket.http_without_token = true")
     forward = Forward(node.port)
     visit(page, forward.url, shard="t/live", key="a")
     expect(page.locator("#facts")).to_have_text("This key has no value.")
@@ -344,7 +344,7 @@ def test_other_pages_stay_out(page: Page, node: Node) -> None:
 
 
 def test_without_the_switch_there_is_no_page_and_no_way_in(page: Page, start: Callable[[str], Node]) -> None:
-    node = start("")
+    node = start("socket.http_without_token = true")
     assert page.goto(node.url).status == 404
     assert page.evaluate(POST, node.url) == 403
 

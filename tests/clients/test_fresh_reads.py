@@ -125,7 +125,7 @@ def test_the_setting_for_local_reads_and_the_loss_of_the_voters(tmp_path_factory
             return sum(fresh_reads(cluster.home, "a").values()) - before
 
         def over_http(key):
-            options = ["--socket", cluster.socket(), "--org", "acme", "--ns", "cache", "--consistency", "fresh"]
+            options = ["--socket", cluster.socket(), "--org", "acme", "--ns", "cache"]
             return subprocess.check_output([os.environ["OUTRIGGER"], *options, "get", key], timeout=PATIENCE)
 
         assert [counted(read) for read in (plain.get, over_http, cache.get, exact.get)] == [1, 1, 0, 0]
@@ -133,8 +133,8 @@ def test_the_setting_for_local_reads_and_the_loss_of_the_voters(tmp_path_factory
         for voter in nodes[-len(VOTERS) :]:
             voter.kill()
             voter.wait()
-        until(lambda: counted(plain.get) and fresh_reads(cluster.home, "a")["fallback"])
+        until(lambda: counted(over_http) and fresh_reads(cluster.home, "a")["fallback"])
         assert counted(cache.get) == 0
-        for client in exact, cluster.client("cache~quorum"):
+        for client in plain, exact, cluster.client("cache~quorum"):
             with pytest.raises(redis.ResponseError, match="NOQUORUM"):
                 client.get("k")

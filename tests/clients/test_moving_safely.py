@@ -172,6 +172,17 @@ def test_keys_are_found_though_the_server_counts_none(start, shard):
     assert shard.contents() == server.contents()
 
 
+def test_an_unknown_encoding_is_read_by_commands_with_a_warning(start, shard):
+    """Whatever else it held, such as the times of a set's members, was dropped without a word."""
+    server = start()
+    server("SADD", "members", 1, 2)
+    # The first byte of a dump is its type, and 11 is a set of integers.
+    with rewriting(server, b"\r\n\x0b", b"\r\n\x63") as url:
+        assert "is not copied" in shard.run("import", url).stderr
+    assert shard.contents() == server.contents()
+    assert "is not copied" not in shard.run("import", server.url).stderr
+
+
 def test_a_server_that_lists_fewer_keys_than_it_counts_is_no_success(start, shard):
     server = start()
     # Enough keys for a checkpoint, from which the second run must not resume.

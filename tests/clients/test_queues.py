@@ -162,7 +162,9 @@ def test_dramatiq(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     actors = []
     with contextlib.ExitStack() as stack:
         for url in patient_urls(cluster, "dramatiq"):
-            broker = RedisBroker(url=url)
+            # Every call looks after dead workers, with `KEYS`.
+            broker = RedisBroker(url=url, maintenance_chance=1_000_000)
+            broker.client.zadd("dramatiq:__heartbeats__", {"dead": 0})
             broker.add_middleware(Results(backend=RedisBackend(url=url)))
             actors.append(dramatiq.actor(double, broker=broker, store_results=True))
             worker = dramatiq.Worker(broker, worker_threads=2, worker_timeout=100)

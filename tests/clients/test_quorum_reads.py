@@ -22,7 +22,7 @@ def test_named_shards_are_read_through_a_quorum_and_others_are_not(tmp_path_fact
         for node in nodes[1:]:
             node.kill()
             node.wait()
-        assert cluster.client("other").get("n") == b"1"
+        assert cluster.client("other~local").get("n") == b"1"
         with pytest.raises(redis.ResponseError, match="NOQUORUM"):
             limiters[0].get("n")
         over_http = [PROGRAM, "--socket", cluster.socket(), "--org", "acme", "--ns", "limits.3", "get", "n"]

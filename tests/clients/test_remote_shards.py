@@ -4,9 +4,9 @@ import http.client
 import json
 import os
 import signal
+import socket
 import subprocess
 import threading
-import urllib.parse
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -15,8 +15,10 @@ from conftest import PATIENCE, PATIENT, deployed, remote, until
 
 
 def ask(cluster, path, node="a", method="GET", **options):
-    address = urllib.parse.urlsplit(cluster.tcp_url("any", node))
-    connection = http.client.HTTPConnection(address.hostname, address.port, timeout=PATIENCE)
+    connection = http.client.HTTPConnection("localhost")
+    connection.sock = socket.socket(socket.AF_UNIX)
+    connection.sock.settimeout(PATIENCE)
+    connection.sock.connect(cluster.socket(node))
     connection.request(method, path, **options)
     return connection.getresponse()
 
@@ -39,7 +41,7 @@ def fill(client, count, size=1):
 
 def test_what_a_node_has_not_seen_is_not_absent(without_copies):
     a, b = (without_copies.client("unseen", node, single_connection_client=True) for node in "ab")
-    a.execute_command("READONLY")
+    a.execute_command("AUTH", "acme/unseen~local", "any")
     keys = fill(b, 300)
     assert a.mget([*keys, "none"]) == [*b.mget(keys), None]
     for value in (b"1", b"2"):

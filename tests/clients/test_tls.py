@@ -37,7 +37,7 @@ class Node:
         install(home, "first", "key")
         tls = 'tls = { cert = "tls.crt", key = "tls.key" }'
         (home / "node.toml").write_text(
-            f'[socket]\nlisten = "127.0.0.1:{self.port}"\n{tls}\n[timeouts]\npropose = "60s"\n'
+            f'[socket]\nlisten = "127.0.0.1:{self.port}"\n{tls}\nhttp_without_token = true\n[timeouts]\npropose = "60s"\n'
         )
         self.command = [os.environ["OUTRIGGER"], "serve", "--config", "node.toml", "--admin", "127.0.0.1:0"]
 

@@ -88,11 +88,11 @@ def test_resp2_is_told_on_another_connection(cluster: Cluster) -> None:
     assert listener.connection.read_response() == [b"message", b"__redis__:invalidate", [b"k"]]
 
 
-@pytest.mark.parametrize("reads", ["", "READONLY", "READWRITE"])
+@pytest.mark.parametrize("reads", ["", "local", "quorum"])
 def test_no_old_value_stays_in_a_cache(cluster: Cluster, reads: str) -> None:
     tracked = Tracked(cluster, f"tracked-reads{reads}")
     if reads:
-        tracked.ask(reads)
+        tracked.ask(f"AUTH acme/tracked-reads{reads}~{reads} any")
     writer = threading.Thread(target=lambda: [tracked.writer.incr("n") for _ in range(200)])
     writer.start()
     while tracked.client.get("n") != b"200":

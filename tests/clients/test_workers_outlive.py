@@ -222,7 +222,8 @@ def test_a_new_cluster_fills_itself(tmp_path_factory: pytest.TempPathFactory) ->
             until(lambda: is_loading(client))
             with pytest.raises(redis.BusyLoadingError):
                 client.get("key")
-            assert client.publish("news", "of nothing") == 0
+            with pytest.raises(redis.BusyLoadingError):
+                client.publish("news", "of nothing")
             until(lambda: client.info()["total_connections_received"] > 20)
             nodes.start("bc")
             nodes.wait_until_ready()

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use outrigger::client::{Client, Condition, Error, Operation, Written};
+use outrigger::client::{Client, Condition, Consistency, Error, Operation, Written};
 use tokio::task::JoinHandle;
 
 const ACCOUNTS: usize = 20;
@@ -57,6 +57,10 @@ fn number(text: &[u8]) -> i64 {
 
 fn client(socket: &Path) -> Client {
     Client::builder(socket).build()
+}
+
+fn local_reader(socket: &Path) -> Client {
+    Client::builder(socket).consistency(Consistency::Local).build()
 }
 
 /// Moves money from one account to another, again and again.
@@ -180,7 +184,7 @@ impl Bank {
         let (mut writers, mut readers) = (Vec::new(), Vec::new());
         for socket in &sockets {
             readers.push(tokio::spawn(read(client(socket), Arc::clone(&work))));
-            readers.push(tokio::spawn(list(client(socket), Arc::clone(&work))));
+            readers.push(tokio::spawn(list(local_reader(socket), Arc::clone(&work))));
             for _ in 0..2 {
                 writers.push(tokio::spawn(write(client(socket), writers.len(), Arc::clone(&work))));
             }
@@ -217,7 +221,7 @@ impl Bank {
             refused.extend(ledger.refused);
         }
         for socket in &self.sockets {
-            let client = client(socket);
+            let client = local_reader(socket);
             let caught_up = tokio::time::timeout(TEST_TIMEOUT, async {
                 loop {
                     let rows = rows(&client, "").await.unwrap_or_default();

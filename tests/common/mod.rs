@@ -323,6 +323,11 @@ impl Node {
         Client::builder(self.socket()).build()
     }
 
+    /// Reads this node's own copy. Its writes would be local ones.
+    pub(crate) fn local_reader(&self) -> Client {
+        Client::builder(self.socket()).consistency(Consistency::Local).build()
+    }
+
     pub(crate) fn quorum_reader(&self) -> Client {
         Client::builder(self.socket()).consistency(Consistency::Quorum).build()
     }

@@ -104,7 +104,10 @@ fn is_installed(tool: &str) -> bool {
 
 /// Whether `line` is what was promised, where `…` stands for anything.
 fn is_like(line: &str, promised: &str) -> bool {
-    // On a terminal `redis-cli` says what a number is, and that there is nothing.
+    // On a terminal `redis-cli` quotes a string, says what a number is, and that there is nothing.
+    if promised.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) == Some(line) {
+        return true;
+    }
     let promised = if promised == "(nil)" { "" } else { promised.strip_prefix("(integer) ").unwrap_or(promised) };
     let parts: Vec<&str> = promised.split('…').collect();
     let [first, middle @ .., last] = parts.as_slice() else { return line == promised };

@@ -90,7 +90,7 @@ def check(manifests):
         if not spec:
             continue
         pod = spec["securityContext"]
-        assert pod["runAsNonRoot"] and pod["runAsUser"] and pod["seccompProfile"] == {"type": "RuntimeDefault"}
+        assert pod["runAsNonRoot"] and pod.get("runAsUser") != 0 and pod["seccompProfile"] == {"type": "RuntimeDefault"}
         if made["kind"] != "Job":
             assert spec["automountServiceAccountToken"] is False and spec["enableServiceLinks"] is False
         for container in spec.get("initContainers", []) + spec["containers"]:
@@ -173,7 +173,7 @@ def test_the_program_takes_the_configuration_of_every_pod(name, program, tmp_pat
 
 def pod_environment(manifests, pod, address):
     """What the sidecar's variables are in that pod."""
-    fields = {"metadata.name": pod, "status.podIP": address}
+    fields = {"metadata.name": pod, "status.podIP": address, "status.hostIP": "192.0.2.1"}
     environment = {}
     for variable in manifests.sidecar()["env"]:
         source = variable.get("valueFrom", {})
@@ -375,8 +375,23 @@ def test_machines_that_take_no_pod_do_not_count_for_the_spread() -> None:
 
 def test_the_service_has_the_ports_of_the_sidecar_by_number() -> None:
     manifests = render()
-    peers, seed = ([port["targetPort"] for port in service["spec"]["ports"]] for service in manifests.of("Service"))
-    assert peers == [port["containerPort"] for port in manifests.sidecar()["ports"]] and seed == peers[:1]
+    peers = [port["targetPort"] for port in manifests.one("Service")["spec"]["ports"]]
+    assert peers == [port["containerPort"] for port in manifests.sidecar()["ports"]]
+
+
+def test_no_seed_is_behind_a_load_balancer() -> None:
+    """Under Cilium a voter that had answered through a Service's address could not be reached by its own any more."""
+    manifests = render({"preset": "redis"})
+    headless = {made["metadata"]["name"] for made in manifests.of("Service") if made["spec"].get("clusterIP") == "None"}
+    for settings in manifests.one("ConfigMap", "app-outrigger")["data"].values():
+        assert {seed.removesuffix(":7117").rpartition(".")[2] for seed in tomllib.loads(settings)["peer"]["seeds"]} == headless
+
+
+def test_an_application_may_not_change_the_voters_unless_the_values_say_so() -> None:
+    """Without the preset, any container could remove voters."""
+    anyone, own = tomllib.loads(render().toml())["access"]["rules"]
+    assert anyone == {"anyone": True, "allow": "write", "orgs": ["*"]} and own["admin"]
+    assert "access" not in tomllib.loads(render({"access": {"protectVoters": False}}).toml())
 
 
 def test_kubectl_can_be_named_and_the_version_of_a_vendor_is_read() -> None:

@@ -338,7 +338,7 @@ class Writer:
 
 
 def written(pods, number):
-    lines = pods.said(number, "list", "written/", "--json").splitlines()
+    lines = pods.said(number, "list", "written/", "--json", "--consistency=local").splitlines()
     return {json.loads(line)["key"] for line in lines}
 
 

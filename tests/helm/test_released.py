@@ -13,7 +13,7 @@ from conftest import CHART, ROOT, merged, render
 from test_chart import CASES, case, check, is_upgrade
 
 # The tag that users have given each release's image: the version that its program prints.
-TAGS = {"a84aa74": "0.1.0", "2a3430ef": "0.1.0", "486adcdb": "0.2.0", "441ff3f6": "0.4.0"}
+TAGS = {"a84aa74": "0.1.0", "2a3430ef": "0.1.0", "486adcdb": "0.2.0", "441ff3f6": "0.4.0", "f5b4aa96": "0.5.0"}
 of_releases = pytest.mark.parametrize(
     "release", [ROOT / "tests/released" / commit for commit in TAGS], ids=lambda path: path.name
 )
@@ -63,14 +63,13 @@ def test_the_image_of_a_release_knows_all_that_is_asked_of_it(release: Path, nam
     manifests = render(values, upgrade=is_upgrade(values))
     sidecar = manifests.sidecar()
     assert sidecar["image"] in manifests.notes
-    for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
-        assert sidecar[probe]["httpGet"]["path"] in ("/livez", "/livez?socket", "/readyz")
+    assert sidecar["readinessProbe"]["httpGet"]["path"] in ("/livez?socket", "/readyz")
 
     flags = json.loads((release / "flags.json").read_text())
     started = commands(manifests.objects, sidecar["image"])
     has_hooks = TAGS[release.name] == "0.1.0" or values.get("scaling", {}).get("hooks")
     assert {"serve", "health" if has_hooks else "cluster"} <= {words[0] for words in started}
-    for words in started:
+    for words in started + [sidecar[probe]["exec"]["command"][1:] for probe in ("startupProbe", "livenessProbe")]:
         command = " ".join(words[: 2 if words[0] == "cluster" else 1])
         assert {word.partition("=")[0] for word in words if word.startswith("--")} <= set(flags[command]), words
 

@@ -45,7 +45,8 @@ def test_the_recipes_of_the_readme_work_also_on_reused_values(values: Values, pr
         read = tomllib.loads(subprocess.check_output([program, "check-config", tmp_path / "pod.toml"], env=environment, text=True))
         assert read.get("limits") == values.get("limits")
         given = values.get("access", {}).get("rules", [])
-        assert len(read.get("access", {}).get("rules", [])) == max(len(given), "preset" in values) + bool(given or "preset" in values)
+        protects = values.get("access", {}).get("protectVoters", True)
+        assert len(read.get("access", {}).get("rules", [])) == max(len(given), protects) + (bool(given) or protects)
         mounts = {mount["mountPath"] for mount in manifests.sidecar()["volumeMounts"]}
         assert set(re.findall(r'token_file = "(.*)/', manifests.toml())) <= mounts
 
@@ -110,7 +111,7 @@ def test_what_would_fail_later_is_refused_by_name(values: Values, word: str) -> 
 
 def test_every_key_of_the_program_is_in_the_schema_or_set_by_the_chart() -> None:
     keys = re.findall(r'^    \w+\("([\w.]+)"', (ROOT / "src/config/layers.rs").read_text(), re.M)
-    own = r"node\.(?!disk_max)|(peer|access|limits|backup)\.|socket\.(path|mode|listen|tls)|cluster\.(id|voters|key_file|tls)|admin\.listen"
+    own = r"node\.(?!disk_max)|(peer|access|limits|backup)\.|socket\.(path|mode|listen|tls|open)|cluster\.(id|voters|key_file|tls)|admin\.listen"
     sections = json.loads((CHART / "values.schema.json").read_text())["properties"]["config"]["properties"]
     named = {f"{name}.{key}" for name, section in sections.items() for key in section["properties"]}
     assert named == {key for key in keys if not re.match(own, key)}

@@ -140,7 +140,7 @@ def test_every_observer_knows_that_it_takes_no_vote_and_may_stay_ready() -> None
     manifests = render(merged(OBSERVERS, values))
     for kind in ("Deployment", "MutatingAdmissionPolicy"):
         text = json.dumps(manifests.one(kind))
-        assert "OUTRIGGER_STATEFUL_SET" in text and text.count("/readyz") == 1
+        assert "OUTRIGGER_STATEFUL_SET" in text and "/readyz" not in text
     assert manifests.sidecar()["readinessProbe"]["httpGet"]["path"] == "/readyz"
 
 
@@ -210,5 +210,7 @@ def test_a_patch_has_the_observer_of_the_charts_own_deployment() -> None:
     assert sidecar["env"] == [*our_sidecar["env"], {"$patch": "replace"}]
     assert sidecar["resources"] == {**our_sidecar["resources"], "$patch": "replace"}
     assert patch["spec"]["volumes"][-1]["emptyDir"] == {"sizeLimit": "256Mi", "$patch": "replace"}
+    volumes = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
+    assert patch["metadata"]["annotations"].pop(volumes) in ours["metadata"]["annotations"][volumes].split(",")
     for part in ("labels", "annotations"):
         assert patch["metadata"][part].items() <= ours["metadata"][part].items()

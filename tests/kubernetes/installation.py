@@ -132,7 +132,7 @@ class Installation:
         before = {pod: self.recorded(f"written-{pod}") for pod in pods or self.pods()}
         until("all write", lambda: all(self.recorded(f"written-{pod}") > keys for pod, keys in before.items()))
         written = self.recorded("written-*")
-        # A list is of one node's copy, which may lag. No key is written twice, so a lost one never comes.
+        # Without a majority a list is of one node's copy, which may lag. No key is written twice, so a lost one never comes.
         until(f"all {len(written)} acknowledged keys are there", lambda: written <= self.keys())
 
     def keys(self) -> set[str]:
@@ -144,6 +144,7 @@ class Installation:
         until("a value is stored", lambda: self.outrigger("put", "session", value) is not None)
         running = self.get("pods", "--field-selector=status.phase=Running")["items"]
         pods = [pod["metadata"]["name"] for pod in running]
-        until("all have it", lambda: all(self.outrigger("get", "session", pod=pod) == value for pod in pods))
+        get_locally = "get", "session", "--consistency=local"
+        until("all have it", lambda: all(self.outrigger(*get_locally, pod=pod) == value for pod in pods))
         for pod in pods:
             assert value not in self.kubectl("logs", pod, "--all-containers"), pod

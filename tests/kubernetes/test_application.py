@@ -14,7 +14,9 @@ VALUES = {**PATIENT_TEST, "replicas": 1, "redisPort": 6379, "application": {"ima
 
 def test_the_application_is_scaled_by_hand_and_cannot_touch_the_votes(app: Installation) -> None:
     application = {"image": "app:local", "ports": [{"containerPort": 8080}]}
-    app.install({**PATIENT_TEST, "replicas": 1, "preset": "redis", "application": application, "observers": {"copyShards": ["*/flags"]}})
+    # So that it is the rules that refuse the requests below.
+    open_port = {"config": {"socket": {"http_without_token": True}}}
+    app.install({**PATIENT_TEST, **open_port, "replicas": 1, "preset": "redis", "application": application, "observers": {"copyShards": ["*/flags"]}})
     app.scale(2, DEPLOYMENT)
     app.upgrade("podDisruptionBudget.enabled=false")
     app.helm("rollback", "app", "1")

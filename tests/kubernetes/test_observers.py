@@ -23,6 +23,7 @@ from installation import (
 
 DEPLOYMENT = f"deployment/{SET}-app"
 # Writes over TLS, and prints the answer.
+EVICTABLE = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
 CLIENT = r"""
 import socket, ssl, sys
 address, name, authority, token = sys.argv[1:]
@@ -142,6 +143,9 @@ def test_includes_a_patch_a_label_and_tls_under_rules_of_access(app: Installatio
     for limits, of_sidecar in (({}, None), ({"memory": "1Gi"}, None), ({"ephemeral-storage": "100Mi"}, "1Gi")):
         sidecar = init_containers("app", "--dry-run=server", containers=[{**second, "resources": {"limits": limits}}])[0]
         assert [sidecar["resources"][kind].get("ephemeral-storage") for kind in ("requests", "limits")] == ["1Gi", of_sidecar]
+    for given, evictable in (({}, "outrigger-data"), ({EVICTABLE: "cache"}, "cache,outrigger-data")):
+        pod = {"kind": "Pod", "metadata": {"name": "labelled", "labels": {"outrigger/inject": "app"}, "annotations": given}, "spec": spec}
+        assert json.loads(app.create(pod, "-o", "json", "--dry-run=server"))["metadata"]["annotations"][EVICTABLE] == evictable
     assert create("app") == ["outrigger", "first"]
     until("the pod has ended well", lambda: app.get("pod/labelled")["status"]["phase"] == "Succeeded")
     assert (read("first"), read("second")) == (f"redis://acme%2Forders:{token}@127.0.0.1:6379", "its own")

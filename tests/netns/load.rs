@@ -117,7 +117,7 @@ impl Load {
             clients.push(tokio::spawn(Session::new(number, node, place.socket(), shared.clone()).run()));
         }
         for (node, place) in nodes.iter().enumerate() {
-            clients.push(tokio::spawn(read_locally(node, place.client(), shared.clone())));
+            clients.push(tokio::spawn(read_locally(node, place.local_reader(), shared.clone())));
         }
         Self { clients, shared }
     }

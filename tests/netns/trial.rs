@@ -170,7 +170,7 @@ impl Trial {
         for other in others {
             self.load.read_all(*other, &self.cluster.nodes[*other].quorum_reader()).await;
         }
-        self.load.read_all(node, &self.cluster.nodes[node].client()).await;
+        self.load.read_all(node, &self.cluster.nodes[node].local_reader()).await;
         let (history, _) = self.load.take();
         check(&history)
     }

@@ -151,7 +151,7 @@ async fn a_fresh_cluster_gets_the_same_rows_and_a_second_run_writes_nothing() {
         let wanted = rows(&client(&old.nodes[1], org, namespace)).await;
         assert_eq!(wanted.len(), 301);
         for node in &new.nodes {
-            let copy = client(node, org, namespace);
+            let copy = node.shard(org, namespace).consistency(outrigger::client::Consistency::Local).build();
             until("all rows are on every node", async || rows(&copy).await == wanted).await;
         }
     }
@@ -178,7 +178,7 @@ async fn a_cluster_with_data_of_its_own_keeps_what_the_backup_has_not() {
     assert_eq!(pay.get("k/000").await.unwrap().unwrap().value, "other");
 
     // One shard, while another client writes to it: quorum writes like any others.
-    let all = ["restore", path(&dir), "--yes", "--org", "acme", "--ns", "pay"];
+    let all = ["restore", path(&dir), "--yes", "--merge", "--org", "acme", "--ns", "pay"];
     let (restored, _) = tokio::join!(run(&cluster.nodes[1], &all), pay.put("meanwhile", "too"));
     assert_exit(&restored, 0);
     let told = err(&restored);
@@ -190,7 +190,7 @@ async fn a_cluster_with_data_of_its_own_keeps_what_the_backup_has_not() {
         assert!(pay.get(key).await.unwrap().is_some(), "{key}");
     }
     // Nobody is asked, and nothing is assumed.
-    assert_exit(&run(&cluster.nodes[1], &["restore", path(&dir)]).await, 2);
+    assert_exit(&run(&cluster.nodes[1], &["restore", path(&dir), "--merge"]).await, 2);
     let none = run(&cluster.nodes[1], &["restore", path(&dir), "--yes", "--org", "nobody"]).await;
     assert_refused(&none, 1, &["no shard nobody", "in this backup"]);
 }
@@ -357,7 +357,7 @@ async fn without_a_quorum_only_a_local_copy_is_to_be_had() {
     assert_eq!(backed_up(&rescue.join("acme/pay.db")).len(), 301);
     assert!(fs::read_to_string(rescue.join("_manifest.json")).unwrap().contains("\"consistency\": \"local\""));
     // A restore says after its time that it could not go on, and why.
-    let late = run(node, &["restore", path(&dir), "--yes", "--retry-for", "1s"]).await;
+    let late = run(node, &["restore", path(&dir), "--yes", "--merge", "--retry-for", "1s"]).await;
     assert_exit(&late, 69);
     let said = err(&late);
     assert!(said.contains("tried for 1s") && said.contains("of 903 rows 0 were written"), "{said}");

@@ -36,10 +36,13 @@ async fn the_first_reads_after_a_restart_are_right() {
     let node = &cluster.nodes[2];
     let check = |read: &str, is_right: bool| assert!(is_right || started.elapsed() >= CONNECT_WITHIN, "{read}");
     let ask = async |command: &str, right: &str| {
-        check(command, first_client(node).await.ask(&format!("READONLY; {command}")).await.join(" ") == right);
+        check(
+            command,
+            first_client(node).await.ask(&format!("AUTH default~local any; {command}")).await.join(" ") == right,
+        );
     };
     let over_http = async {
-        let client = node.client();
+        let client = node.local_reader();
         check("HTTP", eventually("the socket is there", async || client.get("session").await.ok()).await.is_none());
     };
     tokio::join!(
@@ -58,7 +61,7 @@ async fn the_first_reads_after_a_pause_are_right() {
     let cluster = Cluster::start(3).await;
     let [writer, _, paused] = &cluster.nodes[..] else { unreachable!() };
     let mut reader = Redis::at(&paused.socket()).await;
-    reader.ask("READONLY; SET session valid").await;
+    reader.ask("AUTH default~local any; SET session valid").await;
     paused.stop().await;
     for node in &cluster.nodes[..2] {
         until("the connection has ended", async || node.metric("outrigger_peers_live").await == Some(1.0)).await;
@@ -115,5 +118,6 @@ async fn without_a_majority_local_reads_go_on_and_a_write_is_told_who_is_silent(
     cluster.nodes[0].terminate();
     cluster.nodes[0].start();
     let mut redis = first_client(&cluster.nodes[0]).await;
+    redis.ask("AUTH default~local any").await;
     assert_eq!([redis.ask("GET k").await, redis.ask("KEYS k").await], [["v"], ["k"]]);
 }

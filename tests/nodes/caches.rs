@@ -137,8 +137,10 @@ async fn a_full_shard_takes_what_frees_room_and_refuses_the_rest() {
     assert_eq!(redis.ask("XREADGROUP GROUP g first STREAMS events >").await, ["events", "1-0", "f", "v"]);
     assert_eq!(redis.ask("XCLAIM events g heir 0 1 JUSTID").await, ["1-0"]);
     assert_eq!(redis.ask("XACK events g 1").await, ["1"]);
+    // So Celery notes a job that it has popped. The connection is a worker since its `BLMOVE`.
+    assert_eq!(redis.ask("MULTI; ZADD index 3 c; HSET unacked c 3; EXEC").await, ["1", "1"]);
     for adds in
-        ["MULTI; LPOP queue; HSET unacked c 3; EXEC", "COPY queue other", "EVAL \"redis.call('SET', 'k', '')\" 0"]
+        ["MULTI; HSET unacked d 4; RPUSH queue 5; EXEC", "COPY queue other", "EVAL \"redis.call('SET', 'k', '')\" 0"]
     {
         assert!(redis.ask(adds).await.concat().starts_with("-QUOTA"), "{adds}");
     }

@@ -49,7 +49,7 @@ async fn every_kind_of_quorum_read_is_checked_and_none_is_stale() {
     }
     writer.ask(&format!("RPUSH paged {}last", "0123456789 ".repeat(3000))).await;
     let mut local = Redis::at(&observer.socket()).await;
-    until("the observer has the list", async || local.number("READONLY; LLEN paged").await == 3001).await;
+    until("the observer has the list", async || local.number("AUTH default~local any; LLEN paged").await == 3001).await;
 
     for (commands, expected, keys) in [
         ("GET a", "8", 1),

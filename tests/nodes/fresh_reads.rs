@@ -1,9 +1,11 @@
-//! The reads of the plain Redis URL: never stale while a majority answers, local if leased, and answered without a majority.
+//! The reads of the plain Redis URL: never stale, and local if leased. Without a majority only a named shard answers them.
 
 use super::checked_reads::replies;
 use super::redis::Redis;
 use crate::common::{Cluster, Node, Signal, start_all, until};
 use crate::operator::raw;
+
+const NAMED: &str = "[store]\ncopy_shards = [\"_/default\"]\n";
 
 async fn read_by(node: &Node, by: &str) -> f64 {
     node.metric(&format!("outrigger_fresh_reads_total{{by=\"{by}\"}}")).await.unwrap()
@@ -35,25 +37,25 @@ async fn every_kind_of_plain_read_comes_to_be_leased_and_sees_the_next_write() {
         })
         .await;
         writer.ask(write).await;
-        let is_right = replies(&mut redis, read).await.join(" ") == after;
-        // A machine that stalls can silence the voters.
-        assert!(is_right || read_by(node, "fallback").await > 0.0, "{read}");
+        assert_eq!(replies(&mut redis, read).await.join(" "), after, "{read}");
     }
     for n in 0..12 {
         writer.ask(&format!("SET new{n} v")).await;
         let is_found = match n % 4 {
             0 => redis.ask(&format!("KEYS new{n}")).await.len() == 1,
             1 => replies(&mut redis, &format!("SET own 1; GET new{n}; SET own 2")).await == ["OK", "v", "OK"],
-            2 => over_http(node, &format!("kv/_/default/new{n}?consistency=fresh")).ends_with('v'),
+            2 => over_http(node, &format!("kv/_/default/new{n}")).ends_with('v'),
             _ => redis.number("DBSIZE").await == 8 + n,
         };
-        assert!(is_found || read_by(node, "fallback").await > 0.0, "{n}");
+        // A machine that stalls can silence the voters, and HTTP then falls back.
+        assert!(is_found || (n % 4 == 2 && read_by(node, "fallback").await > 0.0), "{n}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_majority_plain_reads_come_from_the_copy_and_the_node_says_so() {
+async fn without_a_majority_plain_reads_of_a_named_shard_come_from_the_copy_and_the_node_says_so() {
     let mut cluster = Cluster::prepare_voters(4, 3);
+    cluster.nodes[3].configure(NAMED);
     cluster.nodes[3].time_out_after(std::time::Duration::from_secs(1));
     start_all(&mut cluster.nodes).await;
     let node = &cluster.nodes[3];
@@ -63,8 +65,8 @@ async fn without_a_majority_plain_reads_come_from_the_copy_and_the_node_says_so(
         voter.stop().await;
     }
     assert_eq!(replies(&mut redis, "GET a; GET b; MGET a b; KEYS a; DBSIZE").await.join(" "), "1 2 1 2 a 2");
-    assert!(over_http(node, "kv/_/default/b?consistency=fresh").ends_with('2'));
-    assert!(over_http(node, "kv/_/default?consistency=fresh").starts_with("HTTP/1.1 200"));
+    assert!(over_http(node, "kv/_/default/b").ends_with('2'));
+    assert!(over_http(node, "kv/_/default").starts_with("HTTP/1.1 200"));
     let mixed = replies(&mut redis, "SET x 1; GET a; SET y 1; MGET a b").await;
     assert_eq!(mixed.join(" "), "-NOQUORUM 1 -NOQUORUM 1 2");
     assert_eq!(replies(&mut redis, "READWRITE; GET a; RESET").await, ["OK", "-NOQUORUM", "RESET"]);
@@ -80,8 +82,8 @@ async fn without_a_majority_plain_reads_come_from_the_copy_and_the_node_says_so(
 
 /// Voters that answered, but refused, made every plain read fail.
 #[tokio::test(flavor = "multi_thread")]
-async fn plain_reads_come_from_the_copy_if_a_majority_has_lost_its_files() {
-    let mut cluster = Cluster::start(3).await;
+async fn plain_reads_of_a_named_shard_come_from_the_copy_if_a_majority_has_lost_its_files() {
+    let mut cluster = Cluster::start_with(3, NAMED).await;
     let mut redis = Redis::at(&cluster.nodes[0].socket()).await;
     assert_eq!(redis.number("MSET a 1 b 2; WAIT 2 0").await, 2);
     for voter in &mut cluster.nodes[1..] {

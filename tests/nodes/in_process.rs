@@ -88,7 +88,7 @@ async fn three_nodes_agree_over_quic_and_outlive_one() {
     }
     let a = start(dir, "a", &[&b, &c]).await;
     ready(&a).await;
-    let local = Client::builder(dir.join("a/s")).build();
+    let local = Client::builder(dir.join("a/s")).consistency(Consistency::Local).build();
     assert_eq!(local.get("k").await.unwrap().unwrap().value, "19", "in step before it calls itself ready");
     for node in [a, b, c] {
         node.drain().await;

@@ -82,7 +82,7 @@ async fn a_directory_brings_them_back_over_whatever_is_there() {
     };
     assert_eq!(raw(a, "LTRIM list 700 -1\r\nDEL hash\r\nRENAME zset moved\r\n"), "+OK\r\n:1\r\n+OK\r\n");
     assert_eq!(restore(&["--if-absent"]), [2, 1, 2]);
-    assert_eq!(restore(&[]), [4, 1, 0]);
+    assert_eq!(restore(&["--merge"]), [4, 1, 0]);
     assert_has(a, &COLLECTIONS).await;
     assert_has(b, &[("moved", Kind::SortedSet, 500)]).await;
     done(&outrigger(a, &["put", "--type", "set", "small", r#"["a"]"#]));

@@ -16,7 +16,7 @@ fn alone(node: &Node) -> Client {
 }
 
 async fn listed(node: &Node) -> Vec<(String, String)> {
-    let items = items(&node.client(), "").await.unwrap();
+    let items = items(&node.local_reader(), "").await.unwrap();
     items.into_iter().map(|item| (item.key, text(&item.value.unwrap()))).collect()
 }
 
@@ -110,7 +110,7 @@ async fn a_node_left_alone_takes_local_writes_and_hands_them_on() {
     for node in &cluster.nodes {
         node.quorum_reader().del("probe").await.unwrap();
         until("all is everywhere", async || listed(node).await == there).await;
-        assert_eq!(node.client().get("mine").await.unwrap().unwrap().upd, upd, "under its own version");
+        assert_eq!(node.local_reader().get("mine").await.unwrap().unwrap().upd, upd, "under its own version");
         assert_eq!(node.quorum_reader().get("deleted").await.unwrap(), None);
     }
 }

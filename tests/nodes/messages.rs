@@ -1,6 +1,6 @@
 //! Published messages between real nodes.
 
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
@@ -75,14 +75,20 @@ async fn messages_come_once_and_in_order_to_every_node_from_the_confirmation_on(
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_that_stand_still_or_die_hold_up_no_other_and_are_forgotten() {
     let (mut cluster, mut listeners) = start().await;
-    cluster.nodes[1].kill();
     cluster.nodes[2].signal(Signal::STOP);
     let mut late = Listener::on(&cluster.nodes[0], &["all".to_owned()]);
     raw(&cluster.nodes[0], "PUBLISH all alone\r\n");
     assert_eq!([late.message(), listeners[0].message()], ["alone"; 2]);
-    counts(&cluster.nodes[0], "all", 2).await;
-    cluster.nodes[2].signal(Signal::CONT);
     counts(&cluster.nodes[0], "all", 3).await;
+    counts(&cluster.nodes[1], "all", 3).await;
+    cluster.nodes[2].signal(Signal::CONT);
+    // It may have missed messages, so its subscriber has to subscribe again.
+    listeners[2].0.read_to_end(&mut Vec::new()).unwrap();
+    let again = Listener::on(&cluster.nodes[2], &["all".to_owned()]);
+    counts(&cluster.nodes[0], "all", 4).await;
+    drop(again);
+    cluster.nodes[1].kill();
+    counts(&cluster.nodes[0], "all", 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, mpsc};
 
-use outrigger::client::{Client, Operation};
+use outrigger::client::{Client, Consistency, Operation};
 use outrigger::node::Node;
 use outrigger::store::replicator::{Frame, Subscriber};
 use parking_lot::Mutex;
@@ -40,7 +40,8 @@ async fn local_reads_go_on_during_a_large_transaction() {
     let dir = short_dir();
     let mut alone = config(dir.path(), "a", &[]);
     alone.cluster.voters.truncate(1);
-    let [reader, writer] = [(); 2].map(|()| Client::builder(&alone.socket.path).build());
+    let reader = Client::builder(&alone.socket.path).consistency(Consistency::Local).build();
+    let writer = Client::builder(&alone.socket.path).build();
     let node = Node::builder(alone).start().await.unwrap();
     ready(&node).await;
     writer.put("other", "v").await.unwrap();

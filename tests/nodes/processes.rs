@@ -84,7 +84,7 @@ async fn killed_nodes_lose_nothing_acknowledged() {
     assert!(total >= WRITERS * 10, "too little was written to prove anything: {total} keys");
     cluster.nodes[0].quorum_reader().del("probe").await.unwrap();
     for node in &cluster.nodes {
-        let client = node.client();
+        let client = node.local_reader();
         until("the deletion arrived", async || client.get("probe").await.unwrap().is_none()).await;
         // What another node acknowledged a moment ago may still be on its way here: completion is in the background.
         let mut found = HashMap::new();
@@ -142,7 +142,12 @@ async fn without_a_majority_writes_are_refused_and_local_reads_go_on() {
     until("no quorum is noticed", async || !cluster.nodes[0].is_ready().await).await;
     let refused = before_any_timeout("the refusal", client.put("k", "w")).await.unwrap_err();
     assert!(refused.is_unavailable(), "{refused}");
-    assert_eq!(client.get("k").await.unwrap().unwrap().value, "v");
+    let local = cluster.nodes[0].local_reader();
+    for reader in [&client, &local] {
+        assert_eq!(reader.get("k").await.unwrap().unwrap().value, "v");
+        assert_eq!(items(reader, "").await.unwrap().len(), 1);
+    }
+    assert_eq!((client.stale_answers(), local.stale_answers()), (2, 0));
     cluster.nodes[1].start_ready().await;
     until("writes go on", async || client.put("k", "x").await.is_ok()).await;
 }
@@ -157,7 +162,7 @@ async fn a_node_that_hangs_delays_nobody() {
         before_any_timeout("a write", client.put("k", n.to_string())).await.unwrap();
     }
     cluster.nodes[2].signal(Signal::CONT);
-    let woken = cluster.nodes[2].client();
+    let woken = cluster.nodes[2].local_reader();
     until("it caught up", async || woken.get("k").await.is_ok_and(|row| row.is_some_and(|row| row.value == "99")))
         .await;
 }
@@ -203,7 +208,7 @@ async fn an_absent_node_is_fine_and_a_stranger_is_refused() {
     cluster.nodes[2].kill();
     cluster.nodes[2].reconfigure("wrong.key", "cluster.key");
     cluster.nodes[2].start_ready().await;
-    let late = cluster.nodes[2].client();
+    let late = cluster.nodes[2].local_reader();
     assert_eq!(late.get("k").await.unwrap().unwrap().value, "w");
 }
 

@@ -14,7 +14,10 @@ fn prepare(ip: &str, rules: &str) -> Cluster {
     let cluster = Cluster::prepare(1);
     let (node, tokens) = (&cluster.nodes[0], cluster.dir.path().join("tokens"));
     secret(&tokens, TOKEN);
-    node.reconfigure("[socket]", &format!("[socket]\nlisten = \"{ip}:{}\"", node.peer.port()));
+    node.reconfigure(
+        "[socket]",
+        &format!("[socket]\nhttp_without_token = true\nlisten = \"{ip}:{}\"", node.peer.port()),
+    );
     let rules = rules.replace("TOKEN", &format!("token_file = {tokens:?}"));
     let rules = rules.replace("ALL", r#"orgs = ["*"], namespaces = ["*"], allow = "write""#);
     node.configure(&format!("[access]\nrules = [{rules}]\n"));

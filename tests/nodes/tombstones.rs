@@ -58,7 +58,7 @@ async fn deletions_go_from_all_nodes_and_nothing_deleted_comes_back() {
         start_all(&mut cluster.nodes[victims]).await;
         for n in 0..KEYS {
             let node = &cluster.nodes[n % 3];
-            assert!(node.client().get(&key(n)).await.unwrap().is_none(), "{}: {} is back", node.name, key(n));
+            assert!(node.local_reader().get(&key(n)).await.unwrap().is_none(), "{}: {} is back", node.name, key(n));
             assert!(node.quorum_reader().get(&key(n)).await.unwrap().is_none(), "{}: {} is back", node.name, key(n));
         }
     }
@@ -76,7 +76,7 @@ async fn a_deletion_waits_for_a_node_that_is_stopped() {
     let mut cluster = start().await;
     cluster.nodes[0].client().put("k", "old").await.unwrap();
     for node in &cluster.nodes {
-        until("it is everywhere", async || node.client().get("k").await.unwrap().is_some()).await;
+        until("it is everywhere", async || node.local_reader().get("k").await.unwrap().is_some()).await;
     }
     cluster.nodes[2].kill();
     cluster.nodes[0].client().del("k").await.unwrap();
@@ -92,7 +92,7 @@ async fn a_deletion_waits_for_a_node_that_is_stopped() {
     cluster.nodes[2].start_ready().await;
     collected_everywhere(&cluster, 1).await;
     for node in &cluster.nodes {
-        assert!(node.client().get("k").await.unwrap().is_none(), "{}: it is back", node.name);
+        assert!(node.local_reader().get("k").await.unwrap().is_none(), "{}: it is back", node.name);
         assert!(node.quorum_reader().get("k").await.unwrap().is_none(), "{}: it is back", node.name);
     }
 }

@@ -27,7 +27,7 @@ async fn fill(node: &Node) {
 async fn has_all(node: &Node) {
     for (kind, json) in VALUES {
         until(&format!("{} has the {kind}", node.name), async || {
-            let found = node.client().get_typed(kind.name()).await.ok().flatten();
+            let found = node.local_reader().get_typed(kind.name()).await.ok().flatten();
             found.is_some_and(|(of, row)| {
                 of == kind && row.value == json && row.expires.is_some() == (kind == Kind::Set)
             })

@@ -14,8 +14,7 @@ mod client_2a3430ef;
 #[rustfmt::skip]
 #[path = "2a3430ef/items.rs"]
 mod items_2a3430ef;
-#[path = "486adcdb/client.rs"]
-mod client_486adcdb;
+mod upgraded_client_486adcdb;
 #[rustfmt::skip]
 #[path = "486adcdb/items.rs"]
 mod items_486adcdb;
@@ -24,9 +23,18 @@ mod client_441ff3f6;
 #[rustfmt::skip]
 #[path = "441ff3f6/items.rs"]
 mod items_441ff3f6;
+#[path = "f5b4aa96/client.rs"]
+mod client_f5b4aa96;
 mod signatures;
 #[path = "a84aa74/store.rs"]
 mod store;
+
+/// That program makes its own settings, so only a copy of it can take the upgrade step for HTTP over TCP.
+#[test]
+fn the_upgraded_client_differs_only_by_its_upgrade_step() {
+    let lines = include_str!("upgraded_client_486adcdb.rs").lines().filter(|line| !line.contains("http_without_token"));
+    assert!(lines.eq(include_str!("486adcdb/client.rs").lines()));
+}
 
 /// `items.rs` has the names of methods, not their signatures. This one had come to need an `Arc`.
 const _: fn(&outrigger::api::Service, outrigger::api::command::Batch) = |service, batch| drop(service.batch(batch));

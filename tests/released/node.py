@@ -17,13 +17,19 @@ from typing import Any
 from ports import free_port
 
 HERE = Path(__file__).resolve().parent
-RELEASES = [HERE / "a84aa74", HERE / "2a3430ef", HERE / "486adcdb", HERE / "441ff3f6"]
+RELEASES = [HERE / "a84aa74", HERE / "2a3430ef", HERE / "486adcdb", HERE / "441ff3f6", HERE / "f5b4aa96"]
 # The commits of the releases from which this one upgrades node by node.
 ROLLED_FROM = ["486adcdb", "441ff3f6"]
 # The recorded observer copies acme/shop, and uses acme/large without a copy.
 RECORDED_COPY_SIZE_MAX = "256KiB"
+# In the recorded hashes named `sessions`, in Unix seconds.
+FIELDS_EXPIRE_AT = 4_500_000_000
+# Of the cluster that was killed under load. A transaction of more than 16,384 keys has a form of its own in the journal.
+ACCOUNTS = 10
+LARGE_TRANSACTION_KEYS = 17_000
 PATIENCE_SECONDS = 120
 PATIENT = {"OUTRIGGER__TIMEOUTS__PROPOSE": "60s"}
+LOCAL = "--consistency=local"
 ON_LOOPBACK = ("--listen=127.0.0.1:0", "--admin=127.0.0.1:0")
 
 
@@ -99,18 +105,18 @@ class Node:
             return str(answer.read(), "utf-8")
 
     def rows(self) -> dict[str, list[dict[str, Any]]]:
-        """All rows, by shard."""
+        """All rows of its own copies, by shard."""
         shards = [(shard["org"], shard["namespace"]) for shard in self.objects("shards")]
-        return {f"{org}/{ns}": self.objects("list", "--org", org, "--ns", ns) for org, ns in shards}
+        return {f"{org}/{ns}": self.objects("list", LOCAL, "--org", org, "--ns", ns) for org, ns in shards}
 
     def contents_of(self, shard: str) -> dict[str, Any]:
         """By key: the type, and the string in base64 or all elements. Only a list keeps its order."""
         org, namespace = shard.split("/")
         found = {}
-        for row in self.objects("list", "--org", org, "--ns", namespace):
+        for row in self.objects("list", LOCAL, "--org", org, "--ns", namespace):
             kind, value = row.get("type", "string"), row.get("value")
             if kind != "string":
-                value = json.loads(self.run("get", "--org", org, "--ns", namespace, row["key"]))
+                value = json.loads(self.run("get", LOCAL, "--org", org, "--ns", namespace, row["key"]))
                 if kind != "list" and isinstance(value, list):
                     value.sort(key=json.dumps)
             found[row["key"]] = [kind, value]

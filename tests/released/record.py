@@ -1,6 +1,7 @@
-"""Has a released program write the files that later builds are tried on: record.py release|voters|stopped|redis PROGRAM FOLDER"""
+"""Has a released program write the files that later builds are tried on: record.py release|voters|loaded|stopped|redis PROGRAM FOLDER"""
 
 import contextlib
+import itertools
 import json
 import lzma
 import os
@@ -11,12 +12,24 @@ import sqlite3
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import BinaryIO
 
-from node import PATIENCE_SECONDS, RECORDED_COPY_SIZE_MAX, Member, Node, at_once, cluster, until
+from node import (
+    ACCOUNTS,
+    FIELDS_EXPIRE_AT,
+    LARGE_TRANSACTION_KEYS,
+    PATIENCE_SECONDS,
+    RECORDED_COPY_SIZE_MAX,
+    Member,
+    Node,
+    at_once,
+    cluster,
+    until,
+)
 
 Command = Sequence[str | bytes | float]
 
@@ -46,7 +59,7 @@ def write(path: Path, content: dict[str, object]) -> None:
 
 def skip_reply(replies: BinaryIO, command: Command) -> None:
     line = replies.readline()
-    assert line[:1] in (b"+", b":", b"$", b"*") and line[1:2] != b"-", (command[:2], line)
+    assert line[:1] in (b"+", b":", b"$", b"*") and line[:2] not in (b"$-", b"*-"), (command[:2], line)
     if line[:1] == b"$":
         replies.read(int(line[1:]) + 2)
     elif line[:1] == b"*":
@@ -82,10 +95,15 @@ def added(prefix: str, numbers: range) -> list[Command]:
 
 
 def made(prefix: str, count: int) -> list[Command]:
-    """A collection of each kind. Most of the stream's entries are pending, and one of its groups has read none."""
+    """A collection of each kind, and a hash of which two fields expire.
+
+    Most of the stream's entries are pending, and one of its groups has read none.
+    """
     stream = f"{prefix}/stream"
     return [
         *added(prefix, range(count)),
+        ["HSET", f"{prefix}/sessions", *(word for n in range(count) for word in (name(n), n))],
+        ["HEXPIREAT", f"{prefix}/sessions", FIELDS_EXPIRE_AT, "FIELDS", 2, name(1), name(count - 1)],
         ["XGROUP", "CREATE", stream, "billing", 0],
         ["XGROUP", "CREATE", stream, "idle", "$"],
         ["XGROUP", "CREATECONSUMER", stream, "idle", "nobody"],
@@ -266,6 +284,64 @@ def voters(node: Node, folder: Path) -> None:
     pack(node, "?/outrigger-*", folder / "voters.tar.xz")
 
 
+def loaded(node: Node, folder: Path) -> None:
+    """Three voters and two observers that were killed in the middle of their clients' transactions, with their repository.
+
+    Voter c was killed earlier, and lacks the last transfers, a very large transaction and a flush.
+    """
+    a, b, c, _, without_copies = nodes = cluster(node, observers="xy")
+    without_copies.limit_copies("0B")
+    # If voter c made the backups, its death would leave a gap in them.
+    for voter in (a, b):
+        with (voter.directory / "outrigger.toml").open("a") as configuration:
+            configuration.write("backup = { to = '../repository', keep = '100years' }\n")
+    writers = [member for member in nodes if member is not c]
+    acknowledged = {member.directory.name: 0 for member in writers}
+
+    def transfer(member: Member) -> None:
+        by = member.directory.name
+        try:
+            for n in itertools.count():
+                source, target = (f"account/{(n * step + ord(by)) % ACCOUNTS}" for step in (1, 3))
+                once: list[Command] = [["DECRBY", source, n], ["INCRBY", target, n], ["RPUSH", f"transfers/{by}", name(n) * 5]]
+                send(member, "acme/bank", ["MULTI"], *once, ["EXEC"])
+                acknowledged[by] += 1
+        except (OSError, AssertionError) as end:
+            print(f"the client of {by} has ended after {acknowledged[by]} transfers: {end}")
+
+    def go_on(transfers: int) -> None:
+        due = max(acknowledged.values()) + transfers
+        until(lambda: min(acknowledged.values()) >= due or not all(client.is_alive() for client in clients))
+        assert min(acknowledged.values()) >= due, "a client has failed"
+
+    clients = [threading.Thread(target=transfer, args=[member]) for member in writers]
+    try:
+        for member in nodes:
+            member.start(node.program)
+        until(lambda: all(member.sees_all() for member in nodes))
+        send(a, "acme/bank", *(("SET", f"account/{n}", 0) for n in range(ACCOUNTS)))
+        send(a, "acme/flushed", ["MSET", *(word for n in range(5_000) for word in (n, "old"))])
+        until(lambda: any(voter.gauge("outrigger_backup_last_success_timestamp_seconds") for voter in (a, b)))
+        for client in clients:
+            client.start()
+        go_on(25)
+        c.kill()
+        fill = "for n = 1, tonumber(ARGV[1]) do redis.call('SET', n, 'at once') end return 1"
+        send(b, "acme/large", ["EVAL", fill, 0, LARGE_TRANSACTION_KEYS])
+        send(b, "acme/flushed", ["FLUSHDB"], ["SET", 1, "new"])
+        max(a, b, key=lambda voter: voter.gauge("outrigger_backup_holder")).await_shipping()
+        go_on(5)
+    finally:
+        at_once(Member.kill, nodes)
+    for client in clients:
+        client.join()
+    write(a.directory / "outrigger-acknowledged.json", {**acknowledged})
+    (node.directory / "repository").rename(a.directory / "outrigger-repository")
+    for member in nodes:
+        blank_spares(member)
+    pack(node, "?/outrigger-*", folder / "loaded.tar.xz")
+
+
 def stopped(node: Node, folder: Path) -> None:
     """Three voters and an observer of 0.1.0 or 0.2.0, stopped for an upgrade. Voter c was killed earlier, and lacks the last writes."""
     a, b, c, observer = nodes = cluster(node, observers="x")
@@ -317,7 +393,7 @@ def redis(node: Node, folder: Path) -> None:
 
 
 def main() -> None:
-    kinds = {"release": release, "voters": voters, "stopped": stopped, "redis": redis}
+    kinds = {"release": release, "voters": voters, "loaded": loaded, "stopped": stopped, "redis": redis}
     if len(sys.argv) != 4 or sys.argv[1] not in kinds:
         sys.exit(__doc__)
     program, folder = (Path(path).resolve() for path in sys.argv[2:])

@@ -14,7 +14,18 @@ from typing import Any
 
 import pytest
 import redis
-from node import PATIENCE_SECONDS, RECORDED_COPY_SIZE_MAX, RELEASES, ROLLED_FROM, Member, Node, until
+from node import (
+    ACCOUNTS,
+    FIELDS_EXPIRE_AT,
+    LARGE_TRANSACTION_KEYS,
+    PATIENCE_SECONDS,
+    RECORDED_COPY_SIZE_MAX,
+    RELEASES,
+    ROLLED_FROM,
+    Member,
+    Node,
+    until,
+)
 
 KEY = "--key-file=backup.key"
 SHOP = ("--org=acme", "--ns=shop")
@@ -45,10 +56,8 @@ def contents(release: Path) -> dict[str, dict[str, Any]]:
     return {shard: {row["key"]: ["string", row["value"]] for row in of} for shard, of in rows(release).items()}
 
 
-def shop(node: Node) -> redis.Redis:
-    return redis.Redis(
-        unix_socket_path=str(node.socket), username="acme/shop", password="any", socket_timeout=PATIENCE_SECONDS
-    )
+def shop(node: Node, user: str = "acme/shop") -> redis.Redis:
+    return redis.Redis(unix_socket_path=str(node.socket), username=user, password="any", socket_timeout=PATIENCE_SECONDS)
 
 
 def raw(element: str | dict[str, str]) -> bytes:
@@ -77,8 +86,11 @@ def assert_has_all(node: Node, release: Path) -> None:
     client = shop(node)
     for key, (kind, value) in contents(release).get("acme/shop", {}).items():
         if kind == "hash":
-            fields = {raw(name): raw(text) for name, text in (value.items() if isinstance(value, dict) else value)}
+            fields = {raw(name): raw(text) for name, text, *_ in (value.items() if isinstance(value, dict) else value)}
             assert client.hmget(key, list(fields)) == list(fields.values()) and client.hlen(key) == len(fields)
+            if key.endswith("/sessions"):
+                times = [time for time in client.hexpiretime(key, *fields) if time != -1]
+                assert len(times) == 2 and all(abs(time - FIELDS_EXPIRE_AT) < PATIENCE_SECONDS for time in times)
         elif kind == "list":
             assert [client.lindex(key, at) for at in range(client.llen(key))] == [raw(one) for one in value]
         elif kind == "set":
@@ -99,7 +111,10 @@ def change_collections(node: Node, release: Path) -> dict[str, dict[str, Any]]:
             continue
         if kind == "hash":
             client.hset(key, mapping=dict.fromkeys(new, "1"))
-            value |= dict.fromkeys(new, "1")
+            if isinstance(value, dict):
+                value |= dict.fromkeys(new, "1")
+            else:
+                value += [[one, "1"] for one in new]
         elif kind == "list":
             assert client.lpop(key) == raw(value.pop(0))
             client.rpush(key, *new)
@@ -137,7 +152,8 @@ def restored(node: Node, program: str, *arguments: str) -> dict[str, dict[str, A
     ("interpreter", "program"), [("bash", "script.sh"), (sys.executable, "application.py")], ids=["shell", "python"]
 )
 def test_programs_run(node: Node, release: Path, interpreter: str, program: str) -> None:
-    with node.serving(node.configure(release)):
+    # The upgrade step for programs that use HTTP over TCP.
+    with node.serving(node.configure(release), socket__http_without_token="true"):
         port = re.search(r"tcp\S*?127\.0\.0\.1:(\d+)", node.log.read_text())
         variables = os.environ | ({"PORT": port[1]} if port else {})
         command = [interpreter, release / program]
@@ -199,6 +215,43 @@ def test_killed_voters_with_receipts_and_their_observer_go_on(
         assert observer.contents_of("acme/large") == members[0].contents_of("acme/large")
 
 
+def whole_transfers(node: Node) -> dict[str, int]:
+    """How many each client of the loaded cluster has made. Every transaction is there whole, or not at all."""
+    bank, balances, made = shop(node, "acme/bank"), [0] * ACCOUNTS, {}
+    for by in "abxy":
+        numbers = [int(entry[:4]) for entry in bank.lrange(f"transfers/{by}", 0, -1)]
+        assert numbers == list(range(len(numbers)))
+        for n in numbers:
+            balances[(n + ord(by)) % ACCOUNTS] -= n
+            balances[(3 * n + ord(by)) % ACCOUNTS] += n
+        made[by] = len(numbers)
+    assert [int(bank.get(f"account/{n}")) for n in range(ACCOUNTS)] == balances
+    assert shop(node, "acme/large").dbsize() == LARGE_TRANSACTION_KEYS
+    assert shop(node, "acme/flushed").keys() == [b"1"] and shop(node, "acme/flushed").get("1") == b"new"
+    return made
+
+
+@of_releases(having="loaded.tar.xz")
+def test_a_cluster_that_was_killed_under_load_goes_on(node: Node, all_nodes: list[Member], release: Path) -> None:
+    """First with a bare majority, of which one voter is behind."""
+    node.unpack(release / "loaded.tar.xz")
+    acknowledged = json.loads((node.directory / "a/outrigger-acknowledged.json").read_text())
+    _, b, c, _, without_copies = all_nodes
+    without_copies.limit_copies("0B")
+    for member in (b, c):
+        member.start(node.program)
+    until(lambda: b.is_ready() and c.is_ready())
+    made = whole_transfers(c)
+    assert all(made[by] - count in (0, 1) for by, count in acknowledged.items())
+    for member in set(all_nodes) - {b, c}:
+        member.start(node.program)
+    until(lambda: all(member.sees_all() for member in all_nodes))
+    assert all(whole_transfers(member) == made for member in all_nodes)
+    with node.serving():
+        node.run("restore", "a/outrigger-repository", "--yes")
+        assert all(0 < count <= made[by] for by, count in whole_transfers(node).items())
+
+
 @of_releases()
 def test_the_backup_is_restored(node: Node, release: Path) -> None:
     node.unpack(release / "backup.tar.xz")
@@ -255,8 +308,8 @@ def test_backups_go_on_in_the_repository(went_on: WentOn) -> None:
 def test_the_release_reads_what_this_build_has_added(went_on: WentOn, built: Callable[[str], str]) -> None:
     release, node, due = went_on
     if release.name not in ROLLED_FROM:
-        # It no longer starts on this directory, but knows the format of the backup.
-        assert (node.saved_level(), node.backup_format()) == (10, 4)
+        # Its program is not built. It knows the format of the backup, and the level if it has fields that expire.
+        assert (node.saved_level(), node.backup_format()) == ((14, 6) if release.name == "f5b4aa96" else (10, 4))
         return
     earlier = Node(built(release.name), node.directory)
     assert restored(node, earlier.program) == due

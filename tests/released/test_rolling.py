@@ -83,9 +83,12 @@ def lay_ballast(node: Node) -> None:
 
 
 def own_copy(node: Node) -> redis.Redis:
-    """Reads locally, with builds that know no `~local` too. One thread keeps to one connection of the pool."""
-    local = client(node)
-    local.readonly()
+    """Reads locally. 0.3.0 knows no `~local`, and its reads are local anyway."""
+    local = client(node, "acme/shop~local")
+    try:
+        local.ping()
+    except (redis.ResponseError, redis.AuthenticationError):
+        return client(node)
     return local
 
 

@@ -13,7 +13,7 @@ use crate::{sometimes, story};
 pub(crate) const BY_LEASE: &str = "a lease answered a read";
 pub(crate) const BY_MAJORITY: &str = "a majority answered a plain read";
 pub(crate) const BY_FALLBACK: &str = "a read fell back to its node's copy";
-pub(crate) const REFUSED: &str = "a node without a copy refused a read";
+pub(crate) const REFUSED: &str = "a read was refused for want of a majority";
 pub(crate) const EVENT_GAP: &str = "a subscriber may have missed events";
 pub(crate) const DECISION: &str = "a proposal was decided";
 

@@ -194,7 +194,6 @@ impl Worker {
         let has_waited = waits && story::now() - began > Duration::from_secs_f64(WAITS_SECONDS / 2.0);
         sometimes!(has_job && to.is_some(), "a job was moved to another list");
         sometimes!(has_job && has_waited, "a blocked client got a job");
-        sometimes!(matches!(said, Said::Unknown(_)), "the fate of a pop was unknown");
         // Without a majority a blocking pop times out, whatever the list holds.
         let has_timed_out = waits && matches!(&said, Said::Words(words) if words.is_empty());
         let said = if has_timed_out { Said::Refused("timed out".to_owned()) } else { said };

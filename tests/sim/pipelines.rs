@@ -3,7 +3,7 @@
 //! They come in bursts, all at once, so that keys get hot. Each burst has keys of its own, which keeps the oracle's search small. That
 //! hides nothing: no pipeline spans two bursts, so the orders of all bursts merge into one for the shard.
 //!
-//! A plain read is judged like any command, unless its node has counted a fallback meanwhile. `read_mostly.rs` checks when nodes may.
+//! A plain read is judged like any command. `read_mostly.rs` checks when nodes may refuse one.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -20,7 +20,6 @@ use tokio::time::sleep;
 
 use crate::bugs::Bug;
 use crate::clients::{Inner, Log};
-use crate::counters;
 use crate::one_redis::{self, Action, COUNTER, Ending, HASH, Judgement, NIL, Sent};
 use crate::program::Handle;
 use crate::random;
@@ -66,6 +65,8 @@ pub(crate) struct Pipelines {
     pub(crate) is_directed: bool,
     pub(crate) directed_burst: Option<u64>,
     pub(crate) writers: Vec<NodeId>,
+    /// Until when each node may have been without a majority.
+    pub(crate) excused_until: BTreeMap<NodeId, Duration>,
     last_value: u32,
     bursts: BTreeMap<u64, Vec<Sent>>,
 }
@@ -154,12 +155,12 @@ impl Client {
                 history.len() - 1
             });
             tell!("client {connection} sends {lines:?}");
-            let fallbacks = counters::without_majority(&self.node);
+            let sent_at = story::now();
             self.redis.send(&lines).await;
-            awaited.push((place, lines, is_read, fallbacks));
+            awaited.push((place, lines, is_read, sent_at));
         }
         let mut replies = 0;
-        for (place, lines, is_read, fallbacks) in awaited {
+        for (place, lines, is_read, sent_at) in awaited {
             // Of a `MULTI`, only the reply to `EXEC` counts.
             for _ in 1..lines.lines().count() {
                 let said = self.redis.hear(&lines).await;
@@ -167,18 +168,14 @@ impl Client {
             }
             let said = self.redis.hear(&lines).await;
             tell!("client {connection}: {lines:?} -> {said:?}");
-            let may_be_stale =
-                is_read && self.kind != Kind::Quorum && counters::without_majority(&self.node) > fallbacks;
-            let lacks_copy = may_be_stale && matches!(&said, Said::Refused(why) if why.contains("store.copy_size_max"));
-            if only_reads
-                && !lacks_copy
-                && !matches!(said, Said::Words(_))
-                && self.log.with(|log| log.pipelines.is_directed)
-            {
-                story::fail(format!("a plain read needs no majority, but {lines:?} got {said:?}"));
+            let has_majority = |log: &mut Inner| {
+                log.pipelines.is_directed
+                    && log.pipelines.excused_until.get(&self.node).is_none_or(|until| *until < sent_at)
+            };
+            if only_reads && !matches!(said, Said::Words(_)) && self.log.with(has_majority) {
+                story::fail(format!("a majority is in reach, but {lines:?} got {said:?}"));
             }
             let ending = match said {
-                _ if may_be_stale => Ending::Refused,
                 Said::Unknown(_) if is_read => Ending::Refused,
                 Said::Words(words) => {
                     replies += 1;

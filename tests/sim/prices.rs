@@ -20,7 +20,7 @@ pub(crate) const PROMISED_WITHIN: Duration = Duration::from_millis(950);
 
 /// Raises a price of its own, for as long as its node runs.
 pub(crate) async fn publish(number: u32, node: RespInMemory, log: Log, mut random: StdRng) {
-    let mut redis = Redis::connect(node);
+    let mut redis = Redis::connect(node.clone());
     redis.ask(DATABASE).await;
     for price in 1.. {
         sleep(Duration::from_millis(random.random_range(0..=THINK_MS_MAX))).await;
@@ -29,19 +29,28 @@ pub(crate) async fn publish(number: u32, node: RespInMemory, log: Log, mut rando
         }
         // A write whose outcome is unknown may take effect after a later one. So each price has a key of its own.
         if let Said::Words(_) = redis.ask(&format!("SET price:{number}:{price} set")).await {
-            redis.ask(&format!("PUBLISH prices \"price:{number}:{price} {}\"", story::now().as_millis())).await;
+            redis.send(&format!("PUBLISH prices \"price:{number}:{price} {}\"", story::now().as_millis())).await;
+            if redis.hear_unless_closed("PUBLISH").await.is_none() {
+                redis = Redis::connect(node.clone());
+                redis.ask(DATABASE).await;
+            }
         }
     }
 }
 
 pub(crate) async fn subscribe(own: u32, node: RespInMemory) {
-    let (mut subscriber, mut reader) = (Redis::connect(node.clone()), Redis::connect(node));
+    let mut reader = Redis::connect(node.clone());
     reader.ask(DATABASE).await;
     reader.read_locally().await;
-    subscriber.ask("SUBSCRIBE prices").await;
-    while let Said::Words(message) = subscriber.hear("a message").await {
-        let key = check_written(&message[2], &mut reader).await;
-        sometimes!(!key.starts_with(&format!("price:{own}:")), "a message was heard on another node");
+    loop {
+        let mut subscriber = Redis::connect(node.clone());
+        subscriber.send("SUBSCRIBE prices").await;
+        subscriber.hear_unless_closed("SUBSCRIBE").await;
+        while let Some(said) = subscriber.hear_unless_closed("a message").await {
+            let Said::Words(message) = said else { return };
+            let key = check_written(&message[2], &mut reader).await;
+            sometimes!(!key.starts_with(&format!("price:{own}:")), "a message was heard on another node");
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Worlds for read leases (rule 20 of docs/protocol.md). Voters and observers read a few keys all the time, under the plain URL.
 //!
 //! A lease outlives a fault by 200 ms at most, which random events seldom hit. So here each *episode* has one fault, and writes that
-//! begin with it. The world then also knows which nodes lack a majority, and since when. No other node may fall back to its copy.
+//! begin with it. The world then also knows which nodes lack a majority, and since when. No other node may refuse a read.
 
 use std::time::Duration;
 
@@ -113,13 +113,15 @@ fn is_whole(world: &World) -> bool {
         })
 }
 
-/// Lets time pass, in which only the `excused` machines may fall back.
+/// Lets time pass, in which only the `excused` machines may take their majority for lost.
 fn pass(world: &mut World, time: Duration, excused: &[usize]) {
     let before: Vec<_> = names(world).into_iter().map(|name| (counters::without_majority(&name), name)).collect();
+    let until = excused.iter().map(|place| (before[*place].1.clone(), story::now() + time));
+    world.log.with(|log| log.pipelines.excused_until.extend(until));
     world.pass(time, |_| false);
     for (place, (before, name)) in before.into_iter().enumerate() {
         if counters::without_majority(&name) > before && !excused.contains(&place) {
-            story::fail(format!("{name} fell back to its copy, but had not been without a majority for half a second"));
+            story::fail(format!("{name} refused a read, but had not been without a majority for half a second"));
         }
     }
 }

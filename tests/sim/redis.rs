@@ -37,9 +37,9 @@ impl Redis {
         Self { stream, input: BytesMut::new(), nil: None }
     }
 
-    /// From now on it reads its node's own copy, as under `~local`.
+    /// From now on it reads its node's own copy.
     pub(crate) async fn read_locally(&mut self) {
-        assert_eq!(self.ask("READONLY").await, Said::Words(vec!["OK".to_owned()]));
+        assert_eq!(self.ask("AUTH default~local any").await, Said::Words(vec!["OK".to_owned()]));
     }
 
     /// Sends one line of words, and waits for the reply.
@@ -54,14 +54,19 @@ impl Redis {
 
     /// The next reply or message.
     pub(crate) async fn hear(&mut self, command: &str) -> Said {
+        self.hear_unless_closed(command).await.expect("the node hung up")
+    }
+
+    /// A node that is cut off hangs up on subscribers and publishers.
+    pub(crate) async fn hear_unless_closed(&mut self, command: &str) -> Option<Said> {
         loop {
             match decode_bytes_mut(&mut self.input).expect("RESP") {
-                Some((BytesFrame::Error(why), ..)) => return failure(command, &why),
-                Some((reply, ..)) => return Said::Words(words(&reply, self.nil.as_deref())),
+                Some((BytesFrame::Error(why), ..)) => return Some(failure(command, &why)),
+                Some((reply, ..)) => return Some(Said::Words(words(&reply, self.nil.as_deref()))),
                 None if self.stream.read_buf(&mut self.input).await.expect("a reply") > 0 => {}
                 // A node that leaves closes on blocked clients. They end with its process.
                 None if blocks(command) => std::future::pending().await,
-                None => panic!("the node hung up"),
+                None => return None,
             }
         }
     }

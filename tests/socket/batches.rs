@@ -74,7 +74,7 @@ async fn overtaken(first: &str, second: &str) -> (Node, Vec<String>, Client) {
 #[tokio::test]
 async fn a_read_does_not_run_again_once_a_later_batch_has_begun() {
     let (_node, replies, _) =
-        overtaken("READONLY\r\nHSET a f 1\r\nHSET b f 1\r\nGET later\r\n", "SET later 1\r\n").await;
+        overtaken("AUTH default~local any\r\nHSET a f 1\r\nHSET b f 1\r\nGET later\r\n", "SET later 1\r\n").await;
     assert_eq!(replies, ["+OK", "-TIMEOUT", "-TIMEOUT", "-TIMEOUT", "+OK"]);
 }
 

@@ -124,10 +124,10 @@ async fn rules_and_limits_are_asked_as_for_any_write() {
 
 #[tokio::test]
 async fn a_command_that_fails_half_way_says_so() {
-    // This replicator takes no transactions, as a cluster with an old member takes no large ones.
     let left = Arc::new(AtomicUsize::new(70));
     let node = Node::replicated(|store| Arc::new(Tiring { inner: local(store), left: left.clone() })).await;
-    let reply = node.piped(&(0..200).fold("MSET".to_owned(), |words, n| format!("{words} k{n} v"))).await;
+    let mset = (0..200).fold("AUTH acme/* x; MSET".to_owned(), |words, n| format!("{words} wf/n{}/{n} v", n % 2));
+    let reply = node.piped(&mset).await;
     assert!(reply.contains("in part: it changed at least 70 keys"), "{reply}");
 }
 

@@ -224,7 +224,7 @@ async fn replies_can_be_turned_off_or_skipped() {
     for (commands, replies) in [
         ("CLIENT REPLY OFF; SET a 1; INCR a; NOTHING; GET a; MULTI; INCR a; EXEC; CLIENT REPLY ON; GET a", "+OK $1 3"),
         ("GET a; CLIENT REPLY SKIP; GET a; GET b; GET a", "$1 3 $-1 $1 3"),
-        ("READONLY; GET a; CLIENT REPLY SKIP; GET a; GET b", "+OK $1 3 $-1"),
+        ("AUTH default~local any; GET a; CLIENT REPLY SKIP; GET a; GET b", "+OK $1 3 $-1"),
         ("INCR a; CLIENT REPLY SKIP; INCR a; INCR a; CLIENT REPLY SKIP; NOTHING; ECHO x", ":4 :6 $1 x"),
         ("CLIENT REPLY SKIP; CLIENT REPLY SKIP; ECHO 1; ECHO 2", "$1 2"),
         ("CLIENT REPLY OFF; CLIENT REPLY SKIP; ECHO 1; ECHO 2; RESET; ECHO 3", "+RESET $1 3"),

@@ -249,7 +249,9 @@ async fn crowded() -> (Node, Arc<Scripted>, Vec<Client>) {
 
 fn edits(prefix: &str) -> String {
     // In order by key alone, each is proposed as soon as it has begun.
-    (0..200).fold("READONLY\r\n".to_owned(), |commands, key| commands + &format!("APPEND {prefix}:{key} v\r\n"))
+    (0..200).fold("AUTH default~local any\r\n".to_owned(), |commands, key| {
+        commands + &format!("APPEND {prefix}:{key} v\r\n")
+    })
 }
 
 /// 500 pipelines had 125,000 edits under way, behind which other orgs waited for five seconds.

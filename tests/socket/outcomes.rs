@@ -160,14 +160,6 @@ async fn a_shutdown_closes_what_does_not_finish_by_its_deadline() {
 }
 
 #[tokio::test]
-async fn what_is_not_built_yet_says_so() {
-    let node = Node::start().await;
-    let request = "GET /v1/kv/_?prefix=ns/&consistency=quorum";
-    let answer = node.http(request, b"").await;
-    assert_eq!(answer.problem(), (501, "not-supported".to_owned(), "no".to_owned()), "{request}");
-}
-
-#[tokio::test]
 async fn a_local_write_is_blind() {
     let node = Node::start().await;
     assert_eq!(node.http("PUT /v1/kv/_/default/k?consistency=local", b"v").await.status, 204);

@@ -74,7 +74,10 @@ async fn every_command_answers_as_redis_does() {
         (&["SCAN", "18446744073709551616"], "-ERR invalid cursor\r\n"),
         (&["SELECT", "0"], "+OK\r\n"),
         (&["SELECT", "16"], "-ERR DB index is out of range\r\n"),
-        (&["AUTH", "password"], "+OK\r\n"),
+        (
+            &["AUTH", "password"],
+            "-ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?\r\n",
+        ),
         (&["CLIENT", "SETNAME", "me"], "+OK\r\n"),
         (&["CLIENT", "GETNAME"], "$2\r\nme\r\n"),
         (&["CLIENT", "SETINFO", "LIB-NAME", "x"], "+OK\r\n"),
@@ -129,7 +132,7 @@ const COMMANDS: &str = "PING ECHO HELLO AUTH SELECT CLIENT COMMAND INFO CONFIG R
     SETNX GETSET GETDEL MGET MSET DEL UNLINK EXISTS STRLEN APPEND INCR DECR INCRBY DECRBY TYPE SETEX PSETEX GETEX EXPIRE \
     PEXPIRE EXPIREAT PEXPIREAT PERSIST TTL PTTL EXPIRETIME PEXPIRETIME GETRANGE SUBSTR SETRANGE INCRBYFLOAT GETBIT \
     SETBIT BITCOUNT BITPOS BITFIELD BITFIELD_RO BITOP LCS TOUCH OBJECT DUMP RESTORE RANDOMKEY DBSIZE FLUSHDB FLUSHALL \
-    KEYS SCAN MEMORY SLOWLOG DELEX DIGEST MSETEX MONITOR \
+    KEYS SCAN MEMORY SLOWLOG DELEX DELIFEQ INCREX DIGEST MSETEX MONITOR \
     SUBSCRIBE PSUBSCRIBE UNSUBSCRIBE PUNSUBSCRIBE MULTI EXEC DISCARD WATCH UNWATCH MSETNX RENAME RENAMENX COPY EVAL \
     EVAL_RO EVALSHA EVALSHA_RO SCRIPT TIME ROLE WAIT WAITAOF \
     PUBLISH SPUBLISH SSUBSCRIBE SUNSUBSCRIBE PUBSUB \
@@ -159,11 +162,18 @@ async fn the_server_tells_of_itself_and_of_every_command() {
 }
 
 #[tokio::test]
-async fn readwrite_asks_the_quorum_and_readonly_does_not() {
+async fn readwrite_asks_the_quorum_and_a_local_user_does_not() {
     let row = Row { value: Value::from("agreed"), upd: Ballot(9) };
     let outcome = Outcome { verdict: Verdict::Unchanged, before: Some(row.clone()), after: Some(row) };
     let (node, scripted) = Node::scripted(Decision::Accept(outcome), 2).await;
-    let got = node.resp(&[&["GET", "k"], &["READWRITE"], &["GET", "k"], &["MGET", "k"], &["READONLY"], &["GET", "k"]]);
+    let got = node.resp(&[
+        &["GET", "k"],
+        &["READWRITE"],
+        &["GET", "k"],
+        &["MGET", "k"],
+        &["AUTH", "default~local", "any"],
+        &["GET", "k"],
+    ]);
     assert_eq!(got.await, "$-1\r\n+OK\r\n$6\r\nagreed\r\n*1\r\n$6\r\nagreed\r\n+OK\r\n$-1\r\n");
     assert_eq!(scripted.asked.lock().len(), 2);
 }

@@ -136,3 +136,16 @@ async fn the_garbage_of_many_runs_does_not_add_up() {
     }
     assert_eq!(eval(&node, STATE).await, state);
 }
+
+/// Long strings outran the collector, so a script with 4 MB of live data exceeded its 64 MiB.
+#[tokio::test]
+async fn garbage_does_not_count_as_live_memory() {
+    let node = Node::start().await;
+    for kept_megabytes in [1, 40] {
+        let script = format!(
+            "local small, kept, base, s = {{}}, {{}}, string.rep('x', 1e6) for i = 1, 5000 do small[i] = {{i}} end \
+             for i = 1, {kept_megabytes} do kept[i] = i .. base end for i = 1, 100 do s = base .. i end return #s"
+        );
+        assert_eq!(node.typed(&format!("EVAL \"{script}\" 0")).await, ":1000003");
+    }
+}

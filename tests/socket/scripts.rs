@@ -124,7 +124,10 @@ async fn a_script_is_told_where_it_failed() {
         ("return redis.call('subscribe', 'a')", "-ERR This Redis command is not allowed from script"),
         ("redis.log(77, 'hello')", "-ERR Invalid log level."),
         ("redis.log('loud', 'hello')", "-ERR First argument must be a number (log level)."),
-        ("return redis.call('flushall')", "-ERR This Redis command is not allowed from script"),
+        (
+            "return redis.call('flushall')",
+            "-ERR This Redis command is not allowed from script in Outrigger; nothing was written: send it by itself",
+        ),
     ])
     .await;
 }
@@ -147,7 +150,7 @@ async fn a_script_reaches_nothing_but_its_keys() {
     }
     returned(&[
         ("local names = {} for name in pairs(os) do names[#names + 1] = name end return names", "*1\\n$5\\nclock"),
-        ("return string.dump", "$-1"),
+        ("return string.dump(error)", "-ERR Outrigger's Lua does not have 'string.dump' (see docs/guide/redis.md): the script was stopped, and nothing was written"),
         ("return loadstring('return 1 + 1')()", ":2"),
         ("return {loadstring('\\27Lua')}", "*0"),
         (
@@ -275,10 +278,10 @@ async fn a_script_whose_stack_cannot_grow_at_the_full_limit_writes_nothing() {
 
 /// The last script breaks the function that describes its error.
 #[tokio::test]
-async fn a_script_keeps_its_writes_unless_it_fails_after_a_lack_of_memory() {
+async fn a_script_keeps_its_writes_unless_it_has_lacked_memory() {
     let node = Node::start().await;
     for (key, rest, start, exists) in [
-        ("a", "pcall(string.rep, 'x', 1e8) return 7", ":7", 1),
+        ("a", "pcall(string.rep, 'x', 1e8) return 7", "-ERR the script took more than 67108864 bytes", 0),
         ("b", "pcall(string.rep, 'x', 1e8) error('too big')", "-ERR the script took more than 67108864 bytes", 0),
         ("c", "error('not enough memory', 0)", "-ERR not enough memory script: ", 1),
         ("d", "getmetatable('').__tostring = error error('x')", "-ERR unknown error script: ", 1),
@@ -344,11 +347,11 @@ async fn json_has_settings_and_bounds() {
         ("cjson.new().encode_number_precision(3) return cjson.encode_number_precision()", ":14"),
         (
             "local t = {} t.t = t cjson.encode_max_depth(1e9) return cjson.encode(t)",
-            "-ERR user_script:1: Cannot serialise, excessive nesting (1001)",
+            "-ERR Cannot serialise, excessive nesting (1001): the script was stopped, and nothing was written",
         ),
         (
             "cjson.decode_max_depth(1e9) return cjson.decode(('['):rep(1e5))",
-            "-ERR user_script:1: Found too many nested data structures (1001) at character 1001",
+            "-ERR Found too many nested data structures (1001) at character 1001: the script was stopped, and nothing was written",
         ),
         (
             "local t = {} t.map = t return t",
@@ -367,20 +370,20 @@ async fn bits_structs_and_messagepack_are_there_within_bounds() {
         (r"return cmsgpack.unpack('\129\161a\146\1\205\1\44').a", "*2\\n:1\\n:300"),
         (r"return cmsgpack.unpack('\221\255\255\255\255')", "-ERR user_script:1: Missing bytes in input."),
         // From here on unlike Redis.
-        (r"return cmsgpack.unpack(('\145'):rep(1e5))", "-ERR user_script:1: the input is nested more than 1000 deep"),
+        (r"return cmsgpack.unpack(('\145'):rep(1e5))", "-ERR the input is nested more than 1000 deep: the script was stopped, and nothing was written"),
         (
             r"return cmsgpack.unpack(('\160'):rep(1e5))",
-            "-ERR user_script:1: more than 7000 values to return: use unpack_one or unpack_limit",
+            "-ERR more than 7000 values to return: use unpack_one or unpack_limit: the script was stopped, and nothing was written",
         ),
         (
             "return struct.unpack(('c'):rep(1e4), ('c'):rep(1e4))",
-            "-ERR user_script:1: more than 7000 values to return: unpack a part at a time",
+            "-ERR more than 7000 values to return: unpack a part at a time: the script was stopped, and nothing was written",
         ),
         // More values at once than Rust can hold of Lua's.
         (r"return (pcall(cmsgpack.unpack, ('\160'):rep(6999) .. ('\129\160'):rep(999) .. '\1'))", "$-1"),
         (
             "local s = ('x'):rep(1000):rep(1000) local t = {s, s, s, s, s} return cmsgpack.pack(t, t, t, t)",
-            "-ERR user_script:1: Cannot serialise value: the text would be longer than 16777216 bytes",
+            "-ERR Cannot serialise value: the text would be longer than 16777216 bytes: the script was stopped, and nothing was written",
         ),
         (
             "return redis.call('fcall', 'f', 0)",

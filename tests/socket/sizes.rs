@@ -68,10 +68,11 @@ async fn a_script_that_meets_a_bound_writes_nothing() {
 }
 
 #[tokio::test]
-async fn a_script_may_catch_the_refusal_of_a_long_key() {
+async fn a_script_cannot_catch_the_refusal_of_a_long_key() {
     let (node, key) = (Node::start().await, "k".repeat(20_000));
     for call in ["redis.pcall(", "pcall(redis.call, "] {
         let script = format!("{call}'SET', KEYS[1], '') return redis.call('SET', 'short', '')");
-        assert_eq!(node.resp(&[&["EVAL", &script, "1", &key]]).await, "+OK\r\n");
+        let replies = node.resp(&[&["EVAL", &script, "1", &key], &["EXISTS", "short"]]).await;
+        assert!(replies.contains("key_size_max") && replies.ends_with(":0\r\n"), "{replies}");
     }
 }

@@ -408,3 +408,11 @@ async fn several_keys_are_set_with_one_expiry_or_not_at_all() {
     assert_eq!(node.typed("MSETEX 2 a 1 b 2 NX EX 100; MSETEX 2 b 3 c 4 NX; MSETEX 2 b 3 c 4 XX").await, ":1 :0 :0");
     assert_eq!(node.typed("MSETEX 2 b 5 c 6 KEEPTTL; TTL a; TTL b; TTL c; GET b").await, ":1 :100 :100 :-1 $1 5");
 }
+
+#[tokio::test]
+async fn a_rate_limiter_counts_up_to_its_bound_within_one_window() {
+    let node = Node::start().await;
+    let take = "INCREX hits BYINT 2 UBOUND 3 EX 600 ENX";
+    assert_eq!(node.typed(&format!("{take}; {take}; {take} SATURATE")).await, "*2 :2 :2 *2 :2 :0 *2 :3 :1");
+    assert_eq!(node.typed("PERSIST hits; DELIFEQ hits 2; DELIFEQ hits 3; EXISTS hits").await, ":1 :0 :1 :0");
+}

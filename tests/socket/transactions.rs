@@ -151,7 +151,7 @@ async fn commands_of_several_keys_write_all_or_nothing() {
         (&["COPY", "a", "b", "x"], "-ERR syntax error\r\n"),
     ];
     client.talk(lines).await;
-    // More than a transaction has are set one by one.
+    // More than a transaction has below protocol level 14.
     let pairs: Vec<String> = (0..32_770).map(|n| format!("k{}", n / 2)).collect();
     let words: Vec<&str> = std::iter::once("MSET").chain(pairs.iter().map(String::as_str)).collect();
     client.say(&words, "+OK\r\n").await;

@@ -73,6 +73,7 @@ const PURE: &[&str] = &[
     "src/replication/patch",
     "src/cluster/gossip/star.rs",
     "src/api/messages/duplicates.rs",
+    "src/api/messages/reach.rs",
     "src/store/feed/key_watches.rs",
     "src/store/feed/event.rs",
     "src/store/feed/prefix_index.rs",

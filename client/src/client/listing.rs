@@ -67,6 +67,7 @@ pub struct Listing {
     timeout: Duration,
     body: Incoming,
     lines: Lines,
+    pub(super) is_stale: bool,
     /// The connection's request handle, kept for as long as the stream.
     _sender: Sender,
 }
@@ -77,8 +78,9 @@ pub(super) async fn start(socket: &Path, mut request: Request<Body>, timeout: Du
     let response_head = wire::open(socket, "list", request, |error| wire::broken(socket, "list", &error));
     let response_head = tokio::time::timeout(timeout, response_head).await;
     let (response, sender) = response_head.map_err(|_| wire::timed_out(socket, "list", timeout))??;
+    let is_stale = wire::is_stale(response.headers());
     let (socket, body) = (socket.to_owned(), response.into_body());
-    Ok(Listing { socket, timeout, body, lines: Lines::default(), _sender: sender })
+    Ok(Listing { socket, timeout, body, lines: Lines::default(), is_stale, _sender: sender })
 }
 
 impl Listing {

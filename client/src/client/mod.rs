@@ -14,6 +14,7 @@ mod wire;
 
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -55,7 +56,7 @@ pub const PAGE_ITEMS_MAX: usize = 10_000;
 /// Everything but RFC 3986's unreserved characters; `/` too, so that no key looks like a path with dots in it.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// Which nodes take part in a read or a write. See also [`Builder::fresh_reads`].
+/// Which nodes take part in a read or a write. Without one, reads are [fresh](Builder::fresh_reads).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consistency {
     /// This node alone.
@@ -141,7 +142,7 @@ impl Builder {
         Ok(self)
     }
 
-    /// The consistency of reads and writes. By default reads are local and writes need a quorum. A local write needs only the node, which
+    /// The consistency of reads and writes. By default reads are fresh and writes need a quorum. A local write needs only the node, which
     /// proposes it once it has a quorum; the last writer by clock then wins. [`Client::cas`] is never local.
     #[must_use]
     pub fn consistency(mut self, consistency: Consistency) -> Self {
@@ -149,8 +150,9 @@ impl Builder {
         self
     }
 
-    /// Makes reads *fresh*: they see every acknowledged quorum write, and need no round trip for a key that is read often and written
-    /// seldom. Without a majority the node answers from its copy. Writes need a quorum.
+    /// Makes reads *fresh*, which is the default of nodes since 0.6.0. They see every acknowledged quorum write, and need no round trip for
+    /// a key that is read often and written seldom. Without a majority the node answers from its copy: see [`Client::stale_answers`].
+    /// Writes need a quorum.
     ///
     /// Of this and [`Builder::consistency`], the last call counts. Nodes before 0.4.0 refuse such requests.
     #[must_use]
@@ -195,7 +197,7 @@ impl Builder {
     /// The client. Connects with the first request.
     #[must_use]
     pub fn build(self) -> Client {
-        Client { options: self, connection: Mutex::new(None) }
+        Client { options: self, connection: Mutex::new(None), stale_answers: AtomicU64::new(0) }
     }
 }
 
@@ -204,10 +206,13 @@ impl Builder {
 pub struct Client {
     options: Builder,
     connection: Mutex<Option<Sender>>,
+    stale_answers: AtomicU64,
 }
 
 impl Client {
     /// Starts with the socket's path, or with `tcp://HOST:PORT`; org `_`, namespace `default`.
+    ///
+    /// A TCP port needs a token, unless the node has `socket.http_without_token`.
     #[must_use]
     pub fn builder(socket: impl Into<PathBuf>) -> Builder {
         let shard = ShardId { org: Org::sentinel(), namespace: Namespace::default_name() };
@@ -339,11 +344,13 @@ impl Client {
         self.send("list", request).await?.success()?.json()
     }
 
-    /// Streams all keys that start with `prefix`, in key order, over a connection of its own: this node's copy, read
-    /// as the stream is taken.
+    /// Streams all keys that start with `prefix`, in key order, over a connection of its own. They are read as the stream
+    /// is taken.
     pub async fn list(&self, prefix: &str, keys_only: bool) -> Result<Listing, Error> {
         let request = self.request(Method::GET, &self.list_path(prefix, keys_only), Bytes::new(), None)?;
-        listing::start(&self.options.socket, request, self.answer_within()).await
+        let listing = listing::start(&self.options.socket, request, self.answer_within()).await?;
+        self.count_if_stale(listing.is_stale);
+        Ok(listing)
     }
 
     /// Carries out up to [`BATCH_OPS_MAX`] operations in one round trip, and returns one result for each, in order. Not
@@ -600,29 +607,6 @@ impl Client {
 
     async fn send(&self, operation: &'static str, request: Request<Body>) -> Result<Answer, Error> {
         self.send_within(self.answer_within(), operation, request).await
-    }
-
-    async fn send_within(
-        &self,
-        within: Duration,
-        operation: &'static str,
-        request: Request<Body>,
-    ) -> Result<Answer, Error> {
-        // While the lock is held the connection is out of its slot, so a caller that gives up half-way closes it. The
-        // rest of an answer must never be taken for the start of the next.
-        let mut slot = self.connection.lock().await;
-        let idle = slot.take();
-        let exchange = wire::exchange(&self.options.socket, idle, operation, request);
-        let late = |_| {
-            wire::broken(
-                &self.options.socket,
-                operation,
-                &format!("no answer in {}", humantime::format_duration(within)),
-            )
-        };
-        let (answer, sender) = tokio::time::timeout(within, exchange).await.map_err(late)??;
-        *slot = Some(sender);
-        Ok(answer)
     }
 }
 

@@ -1,18 +1,19 @@
 //! The HTTP exchange with a node: one request and its answer. Throughout, `operation` names the operation for error messages.
 
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
-use hyper::header::{CONTENT_TYPE, ETAG, HOST, HeaderValue};
+use hyper::header::{CONTENT_TYPE, ETAG, HOST, HeaderMap, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 
-use super::{ANSWER_BYTES_MAX, Error, Problem, Shape};
+use super::{ANSWER_BYTES_MAX, Client, Error, Problem, Shape};
 use crate::types::{Ballot, Expiry};
 
 pub(super) type Body = Full<Bytes>;
@@ -23,6 +24,7 @@ pub(super) type Sender = http1::SendRequest<Body>;
 pub(super) struct Answer {
     pub(super) status: StatusCode,
     pub(super) body: Bytes,
+    pub(super) is_stale: bool,
     etag: Option<HeaderValue>,
     expires: Option<HeaderValue>,
     kind: Option<HeaderValue>,
@@ -87,6 +89,39 @@ impl Answer {
     }
 }
 
+impl Client {
+    /// How many of this client's fresh reads, lists and batches the node has answered from its copy, because no majority was in reach.
+    /// Those answers may be stale. If the number is the same after a read as before it, that read was fresh.
+    #[must_use]
+    pub fn stale_answers(&self) -> u64 {
+        self.stale_answers.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn count_if_stale(&self, is_stale: bool) {
+        self.stale_answers.fetch_add(u64::from(is_stale), Ordering::Relaxed);
+    }
+
+    pub(super) async fn send_within(
+        &self,
+        within: Duration,
+        operation: &'static str,
+        request: Request<Body>,
+    ) -> Result<Answer, Error> {
+        // While the lock is held the connection is out of its slot, so a caller that gives up half-way closes it. The
+        // rest of an answer must never be taken for the start of the next.
+        let mut slot = self.connection.lock().await;
+        let idle = slot.take();
+        let exchange = exchange(&self.options.socket, idle, operation, request);
+        let late = |_| {
+            broken(&self.options.socket, operation, &format!("no answer in {}", humantime::format_duration(within)))
+        };
+        let (answer, sender) = tokio::time::timeout(within, exchange).await.map_err(late)??;
+        *slot = Some(sender);
+        self.count_if_stale(answer.is_stale);
+        Ok(answer)
+    }
+}
+
 async fn connect(socket: &Path) -> Result<Sender, Error> {
     let unreachable = |reason| Error::NotReachable { socket: socket.to_owned(), reason };
     let stream = super::stream::connect(socket).await.map_err(unreachable)?;
@@ -98,7 +133,7 @@ async fn connect(socket: &Path) -> Result<Sender, Error> {
 }
 
 /// Sends `request` over `idle`, or over a new connection if that one is closed, and reads the whole answer.
-pub(super) async fn exchange(
+async fn exchange(
     socket: &Path,
     idle: Option<Sender>,
     operation: &'static str,
@@ -182,7 +217,12 @@ async fn read_answer(socket: &Path, operation: &'static str, response: Response<
     let [etag, expires, kind, media_type] =
         [ETAG.as_str(), "outrigger-expires", "outrigger-type", CONTENT_TYPE.as_str()]
             .map(|name| head.headers.get(name).cloned());
-    Ok(Answer { status: head.status, etag, expires, kind, media_type, body })
+    Ok(Answer { status: head.status, etag, expires, kind, media_type, body, is_stale: is_stale(&head.headers) })
+}
+
+/// Whether the answer to a fresh read came from the node's copy, because no majority was in reach.
+pub(super) fn is_stale(headers: &HeaderMap) -> bool {
+    headers.get("outrigger-stale").is_some_and(|value| value == "true")
 }
 
 /// The error for a request that was sent, but got no complete answer.

@@ -9,11 +9,11 @@ pub(super) mod caller;
 pub mod limits;
 mod rules;
 
-pub(crate) use self::rules::may_listen;
 pub use self::rules::{
     ClientIdentity, Denial, Grant, Pattern, Peer, Permission, RULE_ITEMS_MAX, RULES_MAX, Rule, ShardPattern, Tokens,
     check,
 };
+pub(crate) use self::rules::{demands_tokens, may_listen};
 
 // The names under which these were released, kept for compatibility.
 #[doc(hidden)]

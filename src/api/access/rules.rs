@@ -261,12 +261,15 @@ pub enum Denial {
     Forbidden,
 }
 
-/// Whether these rules make it safe to serve clients at `address`. Loopback always is. Any other address needs a rule that asks only for a
-/// token, and no rule that is open to anyone. Rules by uid and gid never match over TCP.
+/// Whether these rules make it safe to serve clients at `address`. Loopback always is.
 pub(crate) fn may_listen(rules: &[Rule], address: SocketAddr) -> bool {
+    address.ip().to_canonical().is_loopback() || demands_tokens(rules)
+}
+
+/// Whether a TCP client needs a token: a rule asks only for one, and no rule is open to anyone. Rules by uid and gid never match over TCP.
+pub(crate) fn demands_tokens(rules: &[Rule]) -> bool {
     let is_by_token = |rule: &Rule| rule.token_file.is_some() && rule.uids.is_empty() && rule.gids.is_empty();
-    address.ip().to_canonical().is_loopback()
-        || (rules.iter().any(is_by_token) && !rules.iter().any(Rule::is_for_anyone))
+    rules.iter().any(is_by_token) && !rules.iter().any(Rule::is_for_anyone)
 }
 
 /// Decides whether any rule gives `identity` the right `want`.

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use super::command::{Address, Batch, BatchOp, ClientGet, ReadConsistency, Write};
 use super::executor::Executor;
+use super::fallback::Fallback;
 use super::service::Service;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{READ_STEPS, TimeSlice};
@@ -157,7 +158,8 @@ impl BatchRun<'_> {
             }
             BatchOp::Get(key) => {
                 self.reads.lock().check()?;
-                let get = ClientGet { at: at(key), consistency: self.consistency, timeout };
+                let fallback = self.router.map_or(Fallback::IfNamed, |(_, caller)| caller.fallback().clone());
+                let get = ClientGet { at: at(key), consistency: self.consistency, timeout, fallback };
                 let mut row = self.service.get_for_client(get.clone()).await?;
                 // A paged collection is assembled into one value, possibly from a later version than `head`. That is still a valid result,
                 // because the batch's next operation on this key has not started.

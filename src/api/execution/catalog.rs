@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use super::fallback::Fallback;
 use super::service::Service;
 use crate::api::admission::budget::CancelToken;
 use crate::api::error::ApiError;
@@ -64,7 +65,7 @@ impl Service {
         let others = if self.replicator.holds_every_shard() {
             // The cluster's own shard is on all voters, and is current once this node has caught up.
             let system = ShardId::system();
-            self.unless_copy_is_current(&system, self.unless_majority_lost(&system, 1, None, ask))
+            self.unless_copy_is_current(&system, self.unless_majority_lost(&system, 1, None, &Fallback::Always, ask))
                 .await?
                 .unwrap_or_default()
         } else {

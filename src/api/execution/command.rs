@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use super::fallback::Fallback;
 use crate::api::error::ApiError;
 use crate::store::update::Update;
 use crate::types::{Key, Org, ShardId};
@@ -36,7 +37,7 @@ impl Consistency {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadConsistency {
     Local,
-    /// Linearizable by a lease or a majority, and local while no majority answers.
+    /// Linearizable by a lease or a majority. While no majority answers, its [`Fallback`] applies.
     Fresh,
     Quorum,
 }
@@ -56,9 +57,15 @@ pub(crate) struct ClientGet {
     pub(crate) at: Address,
     pub(crate) consistency: ReadConsistency,
     pub(crate) timeout: Option<Duration>,
+    pub(crate) fallback: Fallback,
 }
 
 impl ClientGet {
+    /// A read whose answer cannot say that it is stale.
+    pub(crate) fn new(at: Address, consistency: ReadConsistency, timeout: Option<Duration>) -> Self {
+        Self { at, consistency, timeout, fallback: Fallback::IfNamed }
+    }
+
     pub(crate) fn with(self, consistency: Consistency) -> Get {
         Get { at: self.at, consistency, timeout: self.timeout }
     }

@@ -1,4 +1,5 @@
-//! Fresh reads: checked reads that use leases, show this node's local writes, and fall back to its copy while no majority answers.
+//! Fresh reads: checked reads that use leases, and show this node's local writes. While no majority answers, they are refused or
+//! [fall back](super::fallback).
 //!
 //! A local read takes the same way while this node has no current copy: it [is behind](crate::replication::Replicator::is_behind), it
 //! is fetching its first copy of the shard, or the shard is remote.
@@ -9,8 +10,11 @@ use futures_util::FutureExt;
 
 use super::checked::{IfWithheld, ReadSet, SnapshotRead};
 use super::command::{Address, ClientGet, Consistency, Get, ReadConsistency};
+use super::fallback::Fallback;
+use super::remote::without_copy_error;
 use super::service::Service;
-use crate::api::error::ApiError;
+use crate::api::error::{ApiError, Written};
+use crate::replication::register::FreshReads;
 use crate::store::update::Row;
 use crate::timers::MAJORITY_RETRY;
 use crate::types::{Key, ShardId};
@@ -39,7 +43,7 @@ impl Service {
         get: &ClientGet,
         read_contended: impl Fn() -> F,
     ) -> Result<Option<Row>, ApiError> {
-        match self.read_key_fresh(&get.at, get.timeout, read_contended).await? {
+        match self.read_key_fresh(&get.at, get.timeout, &get.fallback, read_contended).await? {
             Some(row) => Ok(row),
             None => Box::pin(self.read_here(&get.at, get.timeout)).await,
         }
@@ -57,7 +61,7 @@ impl Service {
         self.begin_first_copy(&at.shard).await;
         let by_round = || self.read_stored_row_by_quorum(at, *timeout);
         let fresh = async {
-            match self.read_key_fresh(at, *timeout, by_round).await? {
+            match self.read_key_fresh(at, *timeout, &Fallback::Always, by_round).await? {
                 Some(Some(row)) if row.upd.is_overwritten() => by_round().await.map(Some),
                 found => Ok(found),
             }
@@ -73,13 +77,16 @@ impl Service {
         &self,
         at: &Address,
         timeout: Option<Duration>,
+        fallback: &Fallback,
         read_contended: impl Fn() -> F,
     ) -> Result<Option<Option<Row>>, ApiError> {
-        match self.read_fresh(&at.shard, std::slice::from_ref(&at.key), None, timeout, IfWithheld::Load).await? {
+        let keys = std::slice::from_ref(&at.key);
+        match self.read_fresh(&at.shard, keys, None, timeout, IfWithheld::Load, fallback).await? {
             Some(SnapshotRead::Found(mut rows)) => Ok(rows.pop()),
             Some(SnapshotRead::Contended) => {
-                Box::pin(self.unless_majority_lost(&at.shard, 1, timeout, read_contended)).await
+                Box::pin(self.unless_majority_lost(&at.shard, 1, timeout, fallback, read_contended)).await
             }
+            // The key has a local write, or the read falls back.
             Some(SnapshotRead::KeyByKey | SnapshotRead::Versions(_)) | None => Ok(None),
         }
     }
@@ -124,6 +131,7 @@ impl Service {
         mut at_hand: Option<ReadSet>,
         timeout: Option<Duration>,
         if_withheld: IfWithheld,
+        fallback: &Fallback,
     ) -> Result<Option<SnapshotRead>, ApiError> {
         if at_hand.is_none() {
             // No replica knows of a local write.
@@ -146,7 +154,7 @@ impl Service {
             self.try_read_snapshot(shard, keys, at_hand.take(), timeout, if_withheld)
                 .map(|read| read?.ok_or_else(refused))
         };
-        let read = Box::pin(self.unless_majority_lost(shard, unleased, timeout, attempt)).await?;
+        let read = Box::pin(self.unless_majority_lost(shard, unleased, timeout, fallback, attempt)).await?;
         if matches!(read, Some(SnapshotRead::Found(_) | SnapshotRead::Versions(_))) {
             self.metrics.fresh_reads.by_majority.increment(unleased as u64);
         }
@@ -158,22 +166,26 @@ impl Service {
         &self,
         shard: &ShardId,
         consistency: ReadConsistency,
+        fallback: &Fallback,
     ) -> Result<(), ApiError> {
         let catch_up = || self.catch_up_before_listing(shard);
         match consistency {
             ReadConsistency::Local => Ok(()),
-            ReadConsistency::Fresh => Box::pin(self.unless_majority_lost(shard, 1, None, catch_up)).await.map(drop),
+            ReadConsistency::Fresh => {
+                Box::pin(self.unless_majority_lost(shard, 1, None, fallback, catch_up)).await.map(drop)
+            }
             ReadConsistency::Quorum => catch_up().await,
         }
     }
 
-    /// Asks a majority for a fresh read of so many `keys`. `None` if the caller has to read this node's copy instead, because no majority
-    /// answers, or this node cannot ask one. A majority that is too slow for the timeout is an error.
+    /// Asks a majority for a fresh read of so many `keys`. If none answers, or this node cannot ask one, the read is refused, or falls
+    /// back: `None` tells the caller to read this node's copy. A majority that is too slow for the timeout is an error.
     pub(in crate::api) async fn unless_majority_lost<T, F: Future<Output = Result<T, ApiError>>>(
         &self,
         shard: &ShardId,
         keys: usize,
         timeout: Option<Duration>,
+        fallback: &Fallback,
         mut attempt: impl FnMut() -> F,
     ) -> Result<Option<T>, ApiError> {
         // A replicator that cannot tell who is silent is asked once, if its copy is behind.
@@ -184,6 +196,11 @@ impl Service {
         let asking = async {
             loop {
                 match attempt().await {
+                    Err(ApiError::NoQuorum(_) | ApiError::Timeout(Written::No))
+                        if fresh_reads.majority_lost(shard).now_or_never().is_some() =>
+                    {
+                        return Ok(None);
+                    }
                     Err(ApiError::NoQuorum(_) | ApiError::Rejected(_) | ApiError::DiskFull(_))
                         if !deadline.left().is_zero() => {}
                     result => return result.inspect(|_| fresh_reads.on_answered(shard)).map(Some),
@@ -194,15 +211,51 @@ impl Service {
                 tokio::time::sleep(MAJORITY_RETRY).await;
             }
         };
+        // A read that would be refused waits as a write does, for as long as the silent replicas are connected. They may only have stalled.
+        let lost = async {
+            fresh_reads.majority_lost(shard).await;
+            while !self.may_fall_back(shard, fallback, fresh_reads)
+                && self.peers.get().is_some_and(|peers| peers.reaches_majority(shard))
+            {
+                tokio::time::sleep(MAJORITY_RETRY).await;
+                fresh_reads.majority_lost(shard).await;
+            }
+        };
         let answer = tokio::select! {
             biased;
-            () = fresh_reads.majority_lost(shard) => None,
+            () = lost => None,
             answer = asking => answer?,
         };
-        // Without a copy, each key is counted as it is answered or refused.
-        if answer.is_none() && !self.replicator.is_remote(shard) {
+        if answer.is_none() {
+            if !self.may_fall_back(shard, fallback, fresh_reads) {
+                return Err(self.refuse_without_majority(shard, keys));
+            }
             self.metrics.fresh_reads.by_fallback.increment(keys as u64);
+            fallback.mark_stale();
         }
         Ok(answer)
+    }
+
+    fn may_fall_back(&self, shard: &ShardId, fallback: &Fallback, fresh_reads: &dyn FreshReads) -> bool {
+        match fallback {
+            Fallback::IfNamed => fresh_reads.is_named_copy(shard) && self.replicator.has_copy(shard),
+            Fallback::Marked(_) => self.replicator.has_copy(shard),
+            // A local read waits for a first copy.
+            Fallback::Always => !self.replicator.is_remote(shard),
+        }
+    }
+
+    /// Counts the `keys` of a read as refused, and returns its error.
+    pub(super) fn refuse_without_majority(&self, shard: &ShardId, keys: usize) -> ApiError {
+        const WHY: &str = "no majority answers";
+        self.metrics.fresh_reads.refused.increment(keys as u64);
+        if self.replicator.is_remote(shard) {
+            return without_copy_error(shard, WHY);
+        }
+        ApiError::NoQuorum(if self.replicator.has_copy(shard) {
+            format!("{WHY}, so this node's copy of {shard} may be stale; try again, or see store.copy_shards")
+        } else {
+            format!("this node has no copy of {shard} yet, and {WHY}")
+        })
     }
 }

@@ -28,7 +28,10 @@ use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict}
 use crate::types::{Ballot, Expiry, Key, Value};
 
 /// What the keys of locks begin with.
-pub(in crate::api) const PREFIX: &str = "lock/";
+pub const PREFIX: &str = "lock/";
+/// Tells a lock from a client's own key with that prefix: every other key expires at a whole microsecond. Every format carries this
+/// mark as it is, since the clock offset is in whole seconds. Releases before 0.6.0 rounded nothing, so their locks have it too.
+const MICROSECOND: i64 = 1_000;
 /// The largest text that names a holder, in bytes.
 pub(in crate::api) const HOLDER_BYTES_MAX: usize = 1024;
 /// The longest time that one request waits for a lock.
@@ -199,7 +202,7 @@ impl Caller {
             Ok(Outcome { after, .. }) => Ok(LockWrite::Written(after.map(|row| row.upd).unwrap_or_default())),
             Err(unknown @ ApiError::Timeout(Written::Unknown)) => {
                 // The expiry identifies our write: no other client's lock expires at the same nanosecond.
-                let get = ClientGet { at: at.clone(), consistency: Consistency::Quorum.into(), timeout: None };
+                let get = ClientGet::new(at.clone(), Consistency::Quorum.into(), None);
                 let current_row = executor.get(self, get).await.ok().flatten();
                 let our_row = current_row.filter(|row| expires.is_some() && row.value.expires() == expires);
                 our_row.map(|row| LockWrite::Written(row.upd)).ok_or(unknown)
@@ -216,13 +219,14 @@ impl Caller {
             let why = "since this node started, no majority has agreed on the time; `outrigger status` shows the voters and their clocks";
             return Err(ApiError::NoQuorum(why.to_owned()));
         }
-        Ok(Lease { since: self.monotonic(), ttl, expires: Expiry(self.time().saturating_add(nanos(ttl))) })
+        // An odd time is no whole microsecond.
+        Ok(Lease { since: self.monotonic(), ttl, expires: Expiry(self.time().saturating_add(nanos(ttl)) | 1) })
     }
 
     /// Describes the acquired lock, for a request that arrived at `requested_at` by the monotonic clock.
     fn taken_lock(&self, token: Ballot, lease: Lease, requested_at: Duration) -> TakenLock {
         let lease_end = lease.since + lease.ttl;
-        // A node whose clock is ahead may join, and the lock would then expire early by that clock.
+        // The cluster's time jumps ahead if the clocks of most voters do, and the lock then expires early.
         let skew_margin = self.config().max_skew.min(lease.ttl / 2);
         let valid = lease_end.saturating_sub(requested_at + skew_margin + self.unnoticed_time(token, lease));
         TakenLock { token, expires: self.clock_offset().to_date(lease.expires), valid_for: valid }
@@ -248,9 +252,14 @@ impl Caller {
     }
 }
 
-/// Whether a row is a lock. Locks are never restored from a backup: that would take a lock from its holder, and give it to a former
+/// The expiry of any other key than a lock, at this time in nanoseconds or right after it.
+pub(in crate::api) fn plain_expiry(time: i64) -> Expiry {
+    Expiry(time.saturating_add(MICROSECOND - 1) / MICROSECOND * MICROSECOND)
+}
+
+/// Whether a row is a lock. A restore neither writes nor deletes locks: that would take a lock from its holder, or give it to a former
 /// holder that has no valid token.
 #[must_use]
 pub fn is_lock(key: &str, expires: Option<Expiry>) -> bool {
-    expires.is_some() && key.starts_with(PREFIX)
+    key.starts_with(PREFIX) && expires.is_some_and(|Expiry(time)| time % MICROSECOND != 0)
 }

@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | the way of a write | `executor/`: batches, hot keys and their home. A batch may run on the `chosen_writes.rs` of those before it |
 //! | one key | `reads.rs`, `writes.rs` |
-//! | linearizable reads without a round | `checked.rs`; `fresh.rs` adds leases and the fallback, and serves a node whose copy is not current |
+//! | linearizable reads without a round | `checked.rs`; `fresh.rs` adds leases and the `fallback.rs`, and serves a node whose copy is not current |
 //! | transactions | `transact.rs` commits one. `attempts/` runs commands on a `transaction_buffer/`, again if their rows have changed |
 //! | many keys, not atomically | `batch.rs`, `list/`, `scan.rs`, `clear.rs` |
 //! | waiting for changes | `watch.rs`; `locks.rs`, whose waiters queue in `key_locks.rs` |
@@ -26,6 +26,7 @@ mod clear;
 pub mod command;
 pub(super) mod element_sizes;
 pub(super) mod executor;
+pub(super) mod fallback;
 mod fetched_lists;
 mod fresh;
 pub(super) mod key_locks;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::MutexGuard;
 use serde::Serialize;
 
-use crate::cluster::hello::{VERSION_WITH_NAMED_MESSAGES, VERSION_WITH_QUERIES};
+use crate::cluster::hello::{VERSION_WITH_NAMED_MESSAGES, VERSION_WITH_QUERIES, VERSION_WITH_WRITE_PRIORITIES};
 use crate::cluster::membership::majority;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::{AnswerParts, ApiHandlers, DriverAccess, Liveness, NodeHandshake};
@@ -39,6 +39,10 @@ impl Peers {
     /// Whether the node is connected, and runs commands for others as this release does: reads, waiting pops, and receipts without a row.
     pub(in crate::api) fn is_current(&self, node: &NodeId) -> bool {
         self.handshake().peer_speaks(node, VERSION_WITH_NAMED_MESSAGES)
+    }
+
+    pub(in crate::api) fn knows_write_priorities(&self, node: &NodeId) -> bool {
+        self.handshake().peer_speaks(node, VERSION_WITH_WRITE_PRIORITIES)
     }
 
     /// Whether a replica of the shard is connected that is not [current](Self::is_current).

@@ -18,7 +18,7 @@ use crate::replication::register::{Contended, OnConflict};
 use crate::replication::writes::AckBy;
 use crate::store::error::Error as StoreError;
 use crate::store::update::{Row, Update};
-use crate::store::{Rejection, Stored};
+use crate::store::{Rejection, Stored, WritePriority};
 use crate::types::{Ballot, Key, ShardId};
 
 impl Service {
@@ -43,12 +43,14 @@ impl Service {
         Box::pin(self.get_without_current_copy(&get)).await
     }
 
-    /// Reads what this node has of the key, however old that is. Without a copy, most keys are refused.
+    /// Reads what this node has of the key, however old that is. Without a copy, that is only a local write.
     pub(super) async fn read_here(&self, at: &Address, timeout: Option<Duration>) -> Result<Option<Row>, ApiError> {
         let _token = self.track_request();
         match self.read_local(at, self.timeout(timeout)).await {
             // The copy may also have been given up during the read.
-            _ if self.replicator.is_remote(&at.shard) => self.read_remembered(at),
+            _ if self.replicator.is_remote(&at.shard) => {
+                self.read_local_write(at).ok_or_else(|| self.refuse_without_majority(&at.shard, 1))
+            }
             Ok(row) => Ok(row),
             // A restart left the key's last write undecided; a quorum read settles it.
             Err(StoreError::Unsettled) => {
@@ -147,6 +149,7 @@ impl Service {
                 at,
                 Update::read(),
                 AckBy::Quorum(OnConflict::ReturnToCaller),
+                WritePriority::default(),
                 load_permit.timeout,
                 Written::No,
             )
@@ -162,7 +165,14 @@ impl Service {
         timeout: Duration,
     ) -> Result<Option<Row>, ApiError> {
         Ok(self
-            .propose_update(at, Update::read(), AckBy::Quorum(OnConflict::Retry), timeout, Written::No)
+            .propose_update(
+                at,
+                Update::read(),
+                AckBy::Quorum(OnConflict::Retry),
+                WritePriority::default(),
+                timeout,
+                Written::No,
+            )
             .await??
             .after)
     }

@@ -97,12 +97,23 @@ pub struct Service {
     pub(super) remote: RemoteState,
     pub(super) uploads: RequestUploads,
     pub(super) chosen_writes: Arc<ChosenWrites>,
-    serves_key_browser: AtomicBool,
+    port_http: OnceLock<PortHttp>,
     /// False with `durability = "os"`.
     pub(crate) syncs_writes: AtomicBool,
     pub(in crate::api) tracer: OnceLock<Arc<Tracer>>,
     lifecycle: ServiceLifecycle,
     pub(in crate::api) metrics: Metrics,
+}
+
+/// What the TCP port serves over HTTP, besides the requests that have a known token.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct PortHttp {
+    /// `socket.browser`.
+    pub(crate) has_key_browser: bool,
+    /// `socket.http_without_token`.
+    pub(crate) needs_no_token: bool,
+    /// `socket.open`. Clients then reach the port by the name of a container too. That has no dot, unlike a name in public DNS.
+    pub(crate) takes_bare_host_names: bool,
 }
 
 /// Limits on how many jobs of each kind run at once. Orgs share a `FairSemaphore` fairly.
@@ -198,7 +209,7 @@ impl Service {
             remote: RemoteState::default(),
             uploads: RequestUploads::default(),
             chosen_writes: Arc::default(),
-            serves_key_browser: AtomicBool::new(false),
+            port_http: OnceLock::new(),
             syncs_writes: AtomicBool::new(true),
             tracer: OnceLock::new(),
             lifecycle: ServiceLifecycle::default(),
@@ -207,13 +218,13 @@ impl Service {
         })
     }
 
-    /// Sets whether the TCP port serves the key browser, and accepts that page's requests.
-    pub(crate) fn set_serves_key_browser(&self, is_served: bool) {
-        self.serves_key_browser.store(is_served, Ordering::Relaxed);
+    /// Only the first call has an effect.
+    pub(crate) fn set_port_http(&self, port_http: PortHttp) {
+        let _ = self.port_http.set(port_http);
     }
 
-    pub(in crate::api) fn serves_key_browser(&self) -> bool {
-        self.serves_key_browser.load(Ordering::Relaxed)
+    pub(in crate::api) fn port_http(&self) -> PortHttp {
+        self.port_http.get().copied().unwrap_or_default()
     }
 
     /// Enables forwarding commands to and from other nodes. Call it before clients are served.

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::command::{Consistency, Scope};
+use super::fallback::Fallback;
 use super::service::Service;
 use crate::api::error::{ApiError, Written};
 use crate::store::error::Error as StoreError;
@@ -39,7 +40,8 @@ impl Service {
     pub(in crate::api) async fn open_after_catch_up(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         // A first copy is fetched from a majority anyway.
         if self.replicator.is_behind() && self.replicator.has_copy(shard) {
-            let catching_up = self.unless_majority_lost(shard, 1, None, || self.catch_up_before_listing(shard));
+            let catching_up =
+                self.unless_majority_lost(shard, 1, None, &Fallback::Always, || self.catch_up_before_listing(shard));
             Box::pin(self.unless_copy_is_current(shard, catching_up)).await?;
             self.check_copy_is_kept(shard)?;
         }

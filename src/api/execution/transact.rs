@@ -151,9 +151,10 @@ impl Service {
         let is_read = transaction.is_read();
         let _in_flight = if is_read { None } else { Some(self.track_request_unless_draining()?) };
         let written_on_failure = if is_read { Written::No } else { Written::Unknown };
+        let priority = options.as_ref().map(|options| options.priority).unwrap_or_default();
         let decide = |transaction| self.decide_transaction(shard, transaction, Some(timeout), on_conflict, options);
         let loaded = self.store().shard(shard);
-        let proposing = writes::transact(&*self.replicator, &loaded, transaction, Some(timeout), decide);
+        let proposing = writes::transact(&*self.replicator, &loaded, transaction, Some(timeout), priority, decide);
         match tokio::time::timeout(timeout + REPLICATOR_TIMEOUT_MARGIN, proposing).await {
             Ok(result) => {
                 result.map_err(|error| ApiError::from_proposal(error, written_on_failure, self.replicator.is_durable()))

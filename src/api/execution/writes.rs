@@ -12,6 +12,7 @@ use crate::api::error::{ApiError, Written};
 use crate::replication::Proposal;
 use crate::replication::register::{Contended, OnConflict};
 use crate::replication::writes::{self, AckBy};
+use crate::store::WritePriority;
 use crate::store::update::{Outcome, Update};
 use crate::timers::REPLICATOR_TIMEOUT_MARGIN;
 use crate::types::{ShardId, ValueType};
@@ -19,7 +20,8 @@ use crate::types::{ShardId, ValueType};
 impl Service {
     /// Executes one update. A failed condition is an outcome, not an error.
     pub async fn write(&self, write: Write) -> Result<Outcome, ApiError> {
-        Ok(self.try_write(write, None, OnConflict::Retry).await??)
+        let priority = WritePriority::of_update(&write.update, false);
+        Ok(self.try_write(write, None, OnConflict::Retry, priority).await??)
     }
 
     /// [`Service::write`] for a caller that may know how many bytes the key holds, and may handle contention itself.
@@ -28,6 +30,7 @@ impl Service {
         write: Write,
         current_bytes: Option<usize>,
         on_conflict: OnConflict,
+        priority: WritePriority,
     ) -> Result<Result<Outcome, Contended>, ApiError> {
         let Write { at, update, consistency, timeout } = write;
         // A local write must be blind: independent of the key's current value.
@@ -46,7 +49,7 @@ impl Service {
         let _token = self.track_request_unless_draining()?;
         let ack_by = if consistency == Consistency::Local { AckBy::ThisNode } else { AckBy::Quorum(on_conflict) };
         let timeout = self.timeout_after_admission(timeout, 1, &load_permit);
-        self.propose_update(at, update, ack_by, timeout, Written::Unknown).await
+        self.propose_update(at, update, ack_by, priority, timeout, Written::Unknown).await
     }
 
     /// A quorum write on behalf of a command that is already admitted.
@@ -57,16 +60,25 @@ impl Service {
         update: Update,
         timeout: Duration,
         on_conflict: OnConflict,
+        priority: WritePriority,
     ) -> Result<Result<Outcome, Contended>, ApiError> {
         self.load.readmit_if_larger(load_permit, demand(&at, &update, Consistency::Quorum, None)).await?;
         let _token = self.track_request_unless_draining()?;
-        self.propose_update(at, update, AckBy::Quorum(on_conflict), timeout, Written::Unknown).await
+        self.propose_update(at, update, AckBy::Quorum(on_conflict), priority, timeout, Written::Unknown).await
     }
 
     /// A quorum write of one of the node's internal rows, for a request in flight. It is allowed while the node drains.
     pub(in crate::api) async fn write_internal_row(&self, at: Address, update: Update) -> Result<Outcome, ApiError> {
+        // Cancelling a forwarded pop must work wherever the pop does.
         Ok(self
-            .propose_update(at, update, AckBy::Quorum(OnConflict::Retry), self.timeout(None), Written::Unknown)
+            .propose_update(
+                at,
+                update,
+                AckBy::Quorum(OnConflict::Retry),
+                WritePriority::Removal,
+                self.timeout(None),
+                Written::Unknown,
+            )
             .await??)
     }
 
@@ -77,13 +89,15 @@ impl Service {
         at: Address,
         update: Update,
         ack_by: AckBy,
+        priority: WritePriority,
         timeout: Duration,
         on_failure: Written,
     ) -> Result<Result<Outcome, Contended>, ApiError> {
         self.require_protocol_for([(&at.key, &update.change)], None).await?;
         let shard = self.store().shard(&at.shard);
         let proposal = Proposal { shard: at.shard, key: at.key, update, timeout: Some(timeout) };
-        let proposing = writes::update(&*self.replicator, &shard, proposal, ack_by);
+        let driver = self.peers.get().map(|peers| peers.driver());
+        let proposing = writes::update(&*self.replicator, &shard, proposal, ack_by, priority, driver);
         match tokio::time::timeout(timeout + REPLICATOR_TIMEOUT_MARGIN, proposing).await {
             Ok(result) => {
                 result.map_err(|error| ApiError::from_proposal(error, on_failure, self.replicator.is_durable()))

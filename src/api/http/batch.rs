@@ -16,7 +16,7 @@
 //! A version (`upd`) is a string in JSON, where a number is read too, and an integer
 //! in MessagePack. At most [`OPS_MAX`] operations and [`BODY_BYTES_MAX`] bytes.
 //! Operations on the same key take effect in their order, and others run concurrently. `?consistency=` applies to all operations. By
-//! default, gets are local and writes need a quorum. `?timeout=` applies to each operation.
+//! default, gets are fresh and writes need a quorum. `?timeout=` applies to each operation.
 //!
 //! The answer is in the same format unless `Accept` names the other one: 200 and one result per operation, in order:
 //!

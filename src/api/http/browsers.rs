@@ -2,30 +2,31 @@
 //!
 //! Any page can make a browser send requests to loopback. By pointing its own name at 127.0.0.1 (DNS rebinding), it can read responses too.
 //!
-//! So a request without a token must pass two checks. If `Origin` or `Sec-Fetch-Site` shows that a page sent it, that page must be the
-//! node's own. And `Host` must be an IP address or `localhost`, which rebinding cannot produce.
+//! So if the port serves requests without a token, they must pass two checks. If `Origin` or `Sec-Fetch-Site` shows that a page sent one,
+//! that page must be the node's own. And `Host` must be an IP address or `localhost`, which rebinding cannot produce.
 
 use std::net::IpAddr;
 
 use hyper::header::{HOST, HeaderMap, HeaderValue, ORIGIN};
 use hyper::http::uri::Authority;
 
-use crate::api::ApiError;
+use crate::api::{ApiError, PortHttp};
 
 const SITE: &str = "sec-fetch-site";
 
-/// Runs both checks on a request without a known token. `has_page` says that the node serves its key browser, the only page allowed.
-pub(super) fn check(headers: &HeaderMap, has_page: bool, is_tls: bool) -> Result<(), ApiError> {
+/// Runs both checks on a request without a known token. The node's own key browser is the only page allowed.
+pub(super) fn check(headers: &HeaderMap, port: PortHttp, is_tls: bool) -> Result<(), ApiError> {
     let is_of_page = headers.contains_key(ORIGIN) || headers.get(SITE).is_some_and(|site| site != "none");
-    if is_of_page && !(has_page && is_same_origin(headers, is_tls)) {
+    if is_of_page && !(port.has_key_browser && is_same_origin(headers, is_tls)) {
         return Err(ApiError::Forbidden("a web page's request to the TCP port takes a token".to_owned()));
     }
-    check_host(headers)
+    check_host(headers, port)
 }
 
 /// Refuses a host name that somebody else may have pointed at this node: a page from that name would count as the node's own.
-pub(super) fn check_host(headers: &HeaderMap) -> Result<(), ApiError> {
-    if headers.get(HOST).is_some_and(|host| !is_literal_host(host.as_bytes())) {
+pub(super) fn check_host(headers: &HeaderMap, port: PortHttp) -> Result<(), ApiError> {
+    let is_safe = |host: &[u8]| is_literal_host(host) || (port.takes_bare_host_names && !host.contains(&b'.'));
+    if headers.get(HOST).is_some_and(|host| !is_safe(host.as_bytes())) {
         let why =
             "without a token, the TCP port takes only an IP address or localhost as Host: that keeps web pages out";
         return Err(ApiError::Forbidden(why.to_owned()));
@@ -56,6 +57,9 @@ mod tests {
 
     #[test]
     fn only_requests_from_the_key_browsers_own_origin_are_allowed() {
+        let check = |headers: &HeaderMap, has_key_browser, is_tls| {
+            check(headers, PortHttp { has_key_browser, ..PortHttp::default() }, is_tls)
+        };
         // Each case: the headers `Host`, `Origin` and `Sec-Fetch-Site` (empty if absent), and whether the request is allowed over plain
         // HTTP. Each is also tried without a key browser, when all are refused, and over TLS.
         for (host, origin, site, is_own) in [

@@ -67,6 +67,8 @@ const TARGET_BYTES_MAX: usize = 65_534;
 const OPENAPI: &str = include_str!("openapi.json");
 /// The prefix of a token in the `Authorization` header.
 const BEARER: &[u8] = b"Bearer ";
+/// Marks an answer that was to be fresh, and came from this node's copy because no majority was in reach.
+const STALE: &str = "outrigger-stale";
 
 /// One router for all connections, because it takes tens of kilobytes.
 static ROUTER: LazyLock<TowerToHyperService<Router>> = LazyLock::new(|| TowerToHyperService::new(router()));
@@ -105,7 +107,7 @@ where
     let service = service_fn(|mut request: Request<Incoming>| {
         // For requests that go to the executor.
         request.extensions_mut().insert(Arc::clone(&executor));
-        counted(Arc::clone(&traffic), measure(caller.clone(), Arc::clone(&backlog), request))
+        counted(Arc::clone(&traffic), measure(caller.with_marked_fallback(), Arc::clone(&backlog), request))
     });
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
@@ -204,20 +206,21 @@ async fn route(caller: &Caller, backlog: Arc<Backlog>, mut request: Request<Inco
         return Ok(([(CONNECTION, "close")], why).into_response());
     }
     // The connection's caller, with the token that this request presents.
-    let request_caller = caller.with_token(request.headers().get(AUTHORIZATION).and_then(bearer));
+    let token = request.headers().get(AUTHORIZATION).and_then(bearer);
+    let request_caller = caller.with_token(token);
     if request_caller.client_probe().is_over_tcp() {
+        let port = caller.service().port_http();
         // The page is the key browser. A link from any site may lead to it: it holds no data, and changes nothing by itself.
-        if request_caller.serves_key_browser() && page::matches_request(&request) {
-            return Ok(browsers::check_host(request.headers()).map(|()| page::answer()).into_response());
+        if port.has_key_browser && page::matches_request(&request) {
+            return Ok(browsers::check_host(request.headers(), port).map(|()| page::answer()).into_response());
         }
-        if !request_caller.has_known_token()
-            && let Err(why) = browsers::check(
-                request.headers(),
-                request_caller.serves_key_browser(),
-                request_caller.client_probe().is_over_tls(),
-            )
-        {
-            return Ok(why.into_response());
+        if !request_caller.has_known_token() {
+            if !port.needs_no_token {
+                return Ok(token_needed_error(token.is_some()).into_response());
+            }
+            if let Err(why) = browsers::check(request.headers(), port, caller.client_probe().is_over_tls()) {
+                return Ok(why.into_response());
+            }
         }
     }
     request.extensions_mut().insert(request_caller);
@@ -231,8 +234,19 @@ async fn route(caller: &Caller, backlog: Arc<Backlog>, mut request: Request<Inco
         .unwrap_or_else(|left| Ok(left.into_response()))
 }
 
+/// Whatever the rules allow to anyone: an application that fetches URLs for its users can be made to fetch from this port.
+fn token_needed_error(has_token: bool) -> ApiError {
+    let ways_out =
+        "send a token of the rules of [access], use the Unix socket, or set [socket] http_without_token = true";
+    if has_token {
+        ApiError::TokenUnknown(format!("HTTP on the TCP port takes a token, and this one is unknown here: {ways_out}"))
+    } else {
+        ApiError::TokenNeeded(format!("HTTP on the TCP port takes a token: {ways_out}"))
+    }
+}
+
 /// Counts and times every request. While the node drains, asks the client to close the connection, so that the client goes elsewhere before
-/// the node closes it.
+/// the node closes it. Marks stale answers here, so that a 404, 304 or 412 has the mark too.
 async fn measure(caller: Caller, backlog: Arc<Backlog>, request: Request<Incoming>) -> Result<Response, Infallible> {
     let metrics = &caller.metrics().http;
     let class = class_of(request.method(), request.uri().path());
@@ -243,6 +257,9 @@ async fn measure(caller: Caller, backlog: Arc<Backlog>, request: Request<Incomin
     let mut response = traces::within(parent, pin!(route(&caller, backlog, request))).await?;
     if caller.is_draining() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    if caller.fallback().is_marked_stale() {
+        response.headers_mut().insert(STALE, HeaderValue::from_static("true"));
     }
     metrics.seconds(class).record(caller.monotonic().saturating_sub(started));
     let error = response.extensions().get().map(|Label(label)| *label);

@@ -15,6 +15,7 @@ use crate::api::access::caller::Caller;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written, shortened};
 use crate::api::execution::command::{Consistency, ReadConsistency, parse_org};
+use crate::api::execution::locks::plain_expiry;
 use crate::store::field_expiry::with_key_expiry;
 use crate::store::update::Change;
 use crate::types::{Expiry, Namespace, Org, ShardId, Value, ValueType};
@@ -107,7 +108,7 @@ impl TtlOptions {
             return Err(ApiError::Invalid(format!("ttl={}: want more than 0", shown())));
         }
         let nanos = i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX);
-        Ok(Some(Expiry(caller.time().saturating_add(nanos))))
+        Ok(Some(plain_expiry(caller.time().saturating_add(nanos))))
     }
 
     /// The change that stores `value` with this expiry.
@@ -135,10 +136,9 @@ impl Options {
 
 /// Reads the `consistency` parameter of a read.
 pub(super) fn read_consistency(text: Option<&str>) -> Result<ReadConsistency, ApiError> {
-    if text == Some("fresh") {
-        Ok(ReadConsistency::Fresh)
-    } else {
-        consistency(text, Consistency::Local).map(Into::into)
+    match text {
+        None | Some("fresh") => Ok(ReadConsistency::Fresh),
+        text => consistency(text, Consistency::Quorum).map(Into::into),
     }
 }
 

@@ -11,15 +11,18 @@
 
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::watch;
 
 use super::causality::{KeyVersion, RecentCommits};
 use super::duplicates::{DuplicateFilter, MessageId};
 use super::mailbox::{Delivery, Mailbox, Publication, SharedMessage};
+use super::reach::Reach;
 use super::remote::{RemoteTopics, SubscriberSource};
 use super::routes::{MatchingTopics, Routes};
 use super::send_queue::{PeerQueue, RelayItem};
@@ -46,6 +49,11 @@ pub(crate) struct Hub {
     routes: RwLock<Routes>,
     /// The id of the last message. Locked while the next message goes into the send queues, so that all queues have the same order.
     last_id: Mutex<MessageId>,
+    /// The number of the last message that was for a peer too.
+    last_sent: AtomicU64,
+    pub(super) reach: Mutex<Reach>,
+    /// See [`GapWatch`](super::GapWatch).
+    pub(super) gaps: watch::Sender<bool>,
     duplicates: Mutex<DuplicateFilter>,
     /// Accounts for the messages in all mailboxes.
     mailbox_memory: Arc<Pool>,
@@ -69,6 +77,9 @@ impl Hub {
         Arc::new(Self {
             routes: RwLock::new(Routes::new(remote)),
             last_id: Mutex::new(MessageId { origin: rand::random(), ..MessageId::default() }),
+            last_sent: AtomicU64::new(0),
+            reach: Mutex::default(),
+            gaps: watch::Sender::new(false),
             duplicates: Mutex::default(),
             mailbox_memory: Arc::clone(&pools.mailboxes),
             send_queue_bytes_max: memory.peer_messages,
@@ -86,6 +97,7 @@ impl Hub {
         for (peer, send_queue) in &routes.send_queues {
             if let Some(deliveries) = routes.deliveries_including_forwarded(peer, &matches) {
                 is_congested |= send_queue.put_message(message.clone(), *id, deliveries);
+                self.last_sent.store(id.number, Ordering::Relaxed);
                 slice.spend(deliveries * ITEM_STEPS);
             }
         }
@@ -96,8 +108,9 @@ impl Hub {
     }
 
     /// Publishes the messages of a transaction or script that has committed. It returns no counts, because the replies were built when the
-    /// commands ran.
-    pub(in crate::api) async fn publish_all(&self, messages: Vec<Publication>) {
+    /// commands ran. A node that is cut off first waits up to `timeout` for the voters.
+    pub(in crate::api) async fn publish_all(&self, messages: Vec<Publication>, timeout: Duration) {
+        self.wait_for_voters(timeout).await;
         let mut slice = TimeSlice::default();
         for message in messages {
             if self.publish(message, &mut slice).is_ok_and(|published| published.is_congested) {
@@ -105,6 +118,15 @@ impl Hub {
             }
             slice.yield_if_due().await;
         }
+    }
+
+    /// The number of the last message that this node has published.
+    pub(in crate::api) fn last_number(&self) -> u64 {
+        self.last_id.lock().number
+    }
+
+    pub(super) fn has_sent_after(&self, number: u64) -> bool {
+        self.last_sent.load(Ordering::Relaxed) > number
     }
 
     /// How many subscribers a message would reach now.
@@ -191,6 +213,14 @@ impl Hub {
         send_queue
     }
 
+    pub(super) fn send_queue(&self, peer: &NodeId) -> Option<Arc<PeerQueue>> {
+        self.routes.read().send_queues.get(peer).cloned()
+    }
+
+    pub(super) fn voter_queues(&self) -> Vec<(NodeId, Arc<PeerQueue>)> {
+        self.routes.read().voters().map(|(voter, send_queue)| (voter.clone(), Arc::clone(send_queue))).collect()
+    }
+
     pub(super) fn close(&self, send_queue: &Arc<PeerQueue>) {
         self.routes.write().send_queues.retain(|_, other| !Arc::ptr_eq(other, send_queue));
         send_queue.close();
@@ -220,6 +250,7 @@ impl Hub {
 
     /// Updates the list of voters. If it has changed, announces the forwarded subscriber counts again.
     pub(crate) async fn set_voters(&self, me: &NodeId, voters: Vec<NodeId>) {
+        self.change_reach(|reach| reach.set_voters(me, &voters));
         let mut next = self.routes.write().set_voters(me, voters).then_some(Bound::Unbounded);
         while let Some(from) = next {
             next = self.visit_page(from.as_ref(), |routes, (topic, audience)| {
@@ -254,6 +285,7 @@ impl Hub {
                     send_queue.confirm(mark);
                 }
             }
+            RelayItem::Dropped => self.report_gap(),
             // The relay handles these.
             RelayItem::Mark(_) | RelayItem::Commits(_) => {}
         }

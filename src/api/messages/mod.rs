@@ -10,19 +10,24 @@
 //!
 //! In a large cluster, observers are not connected to each other. So every voter forwards messages between them, and announces to each how
 //! many subscribers the others have. A message thus arrives by several paths, and losing a voter loses no message.
+//!
+//! A node that loses the majority of the voters disconnects its subscribers, and acknowledges no message (`gaps.rs`).
 
 mod causality;
 mod duplicates;
+mod gaps;
 mod held;
 mod hub;
 mod mailbox;
 mod queue;
+mod reach;
 mod relay;
 mod remote;
 mod routes;
 mod send_queue;
 mod table;
 
+pub(super) use gaps::GapWatch;
 pub(crate) use hub::Hub;
 pub(super) use mailbox::{Mailbox, Publication};
 pub(crate) use relay::{follow_peers, serve_peers};

@@ -11,10 +11,12 @@
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -125,6 +127,7 @@ async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Re
     let mut commit_waits = FuturesUnordered::new();
     // At most one mark is being confirmed at a time. Confirming the latest covers all that arrived meanwhile.
     let mut confirming = FuturesUnordered::new();
+    let mut greeting = pin!(service.messages.greet(peer).fuse());
     loop {
         if confirming.is_empty()
             && let Some(mark) = listener.unconfirmed_mark.take()
@@ -133,6 +136,7 @@ async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Re
         }
         tokio::select! {
             biased;
+            () = &mut greeting, if listener.is_open => {}
             Some(()) = confirming.next(), if listener.is_open => {}
             Some(wait) = commit_waits.next() => listener.held.release(&wait, &mut listener.steps),
             answer = answers.recv(), if listener.is_open => listener.on_answer(answer),
@@ -177,14 +181,12 @@ impl<'a> PeerListener<'a> {
 
     /// Takes the call's next answer, or its end.
     fn on_answer(&mut self, answer: Option<Result<Bytes, CallError>>) {
-        let Some(Ok(answer)) = answer else {
+        let has_stopped = matches!(&answer, Some(Err(why)) if why.is_shutdown());
+        let Some(batch) = answer.and_then(|answer| messagepack::decode::<Vec<RelayItem>>(&answer.ok()?).ok()) else {
             self.is_open = false;
-            return;
+            return self.service.messages.on_stream_end(self.peer, has_stopped);
         };
-        let Ok(batch) = messagepack::decode::<Vec<RelayItem>>(&answer) else {
-            self.is_open = false;
-            return;
-        };
+        self.service.messages.reach.lock().on_batch(self.peer);
         let now = self.service.monotonic();
         for item in batch {
             self.held.push(item, now, &mut self.steps);

@@ -82,6 +82,11 @@ impl Routes {
         self.is_voter && !self.voters.contains(peer)
     }
 
+    /// The send queues of the voters.
+    pub(super) fn voters(&self) -> impl Iterator<Item = (&NodeId, &Arc<PeerQueue>)> {
+        self.voters.iter().filter_map(|voter| self.send_queues.get_key_value(voter))
+    }
+
     /// The send queues of the observers.
     pub(super) fn observers(&self) -> impl Iterator<Item = (&NodeId, &Arc<PeerQueue>)> {
         self.send_queues.iter().filter(|(peer, _)| !self.voters.contains(peer))

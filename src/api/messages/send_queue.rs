@@ -4,7 +4,7 @@
 //!
 //! 1. A publisher *flushes*. It queues a *mark*, a numbered item that the peer confirms once it has processed everything before it, and
 //!    waits for that confirmation.
-//! 2. At the queue's limit, messages are dropped.
+//! 2. At the queue's limit, messages are dropped. The peer is told so, and disconnects its subscribers.
 //! 3. Far beyond the limit, the queue is closed.
 //!
 //! Each message is preceded by this node's recent *commits*, the versions that it has written, so that the peer can keep the message from
@@ -44,6 +44,8 @@ const BATCH_BYTES_SOFT_MAX: usize = 128 * 1024;
 const ORGS_MAX: usize = 4_096;
 /// A peer that takes longer to confirm a mark is not waited for again until it has confirmed one.
 const CONFIRM_WITHIN: Duration = Duration::from_millis(500);
+/// In place of the latest confirmed mark, once the queue is closed.
+const CLOSED: u64 = u64::MAX;
 
 /// An item of pub/sub traffic between nodes. The traffic is streamed as the answers of one transport call, each a MessagePack list of
 /// these.
@@ -63,6 +65,8 @@ pub(super) enum RelayItem {
     OtherObservers(Topic, u32),
     /// Whether the sender, a voter, lacks the memory to track all topics of its observers. If so, it needs every message.
     Overflow(bool),
+    /// The sender has dropped messages for the receiver at this point. A release that cannot decode this calls again.
+    Dropped,
 }
 
 impl RelayItem {
@@ -82,7 +86,7 @@ impl RelayItem {
         match self {
             Self::Numbered(message, _) => message.weight(),
             Self::Subscribers(topic, _) | Self::OtherObservers(topic, _) => size_of::<Self>() + topic.name.len(),
-            Self::Mark(_) | Self::Confirmed(_) | Self::Overflow(_) => size_of::<Self>(),
+            Self::Mark(_) | Self::Confirmed(_) | Self::Overflow(_) | Self::Dropped => size_of::<Self>(),
             Self::Commits(versions) => versions.iter().map(KeyVersion::weight).sum(),
         }
     }
@@ -116,6 +120,10 @@ struct PeerQueueState {
     has_items_after_mark: bool,
     /// For each org, the position in `RecentCommits` up to which its commits were sent.
     commit_cursors: KeyMap<Org, u64>,
+    /// The number of the last message of this node's own publishers that was dropped.
+    last_dropped: u64,
+    /// The last item in the queue is [`RelayItem::Dropped`].
+    has_reported_drop: bool,
     is_closed: bool,
 }
 
@@ -173,13 +181,26 @@ impl PeerQueue {
     /// Queues an item. Beyond the limit messages are dropped, and far beyond it the queue is closed.
     fn put_into(&self, state: &mut PeerQueueState, item: RelayItem) {
         state.is_closed |= state.queue.backlog_bytes() > CLOSE_AT_LIMIT_MULTIPLE * self.byte_limit(state);
-        if item.message().is_some() && state.queue.backlog_bytes() > self.byte_limit(state) {
+        if let RelayItem::Numbered(_, id) = item
+            && state.queue.backlog_bytes() > self.byte_limit(state)
+        {
             metrics::counter!(telemetry::PUBLISHED_DROPPED).increment(1);
+            if id.is_direct() {
+                state.last_dropped = id.number;
+            }
+            if !state.has_reported_drop {
+                self.put_into(state, RelayItem::Dropped);
+            }
         } else if !state.is_closed {
+            state.has_reported_drop = matches!(item, RelayItem::Dropped);
             state.has_items_after_mark |= !matches!(item, RelayItem::Mark(_) | RelayItem::Confirmed(_));
             state.queue.push(item.weight(), item);
             self.notifier.notify_one();
         }
+    }
+
+    pub(super) fn has_dropped_after(&self, number: u64) -> bool {
+        self.state.lock().last_dropped > number
     }
 
     /// The next batch, which may be empty. None once the stream is to end.
@@ -192,21 +213,44 @@ impl PeerQueue {
         self.state.lock().is_closed = true;
         self.notifier.notify_one();
         // End all flushes that are still waiting.
-        self.confirm(u64::MAX);
+        self.confirm(CLOSED);
+    }
+
+    /// Queues a mark, and returns its number.
+    pub(super) fn put_mark(&self) -> u64 {
+        self.put_mark_into(&mut self.state.lock())
+    }
+
+    fn put_mark_into(&self, state: &mut PeerQueueState) -> u64 {
+        (state.last_mark, state.has_items_after_mark) = (state.last_mark + 1, false);
+        self.put_into(state, RelayItem::Mark(state.last_mark));
+        state.last_mark
+    }
+
+    /// Waits until the peer has confirmed the mark. Returns false if the queue is closed instead.
+    pub(super) async fn confirmation(&self, mark: u64) -> bool {
+        self.confirmed.subscribe().wait_for(|latest| *latest >= mark).await.is_ok_and(|latest| *latest != CLOSED)
+    }
+
+    /// Waits until the peer has confirmed any new mark. Returns false if the queue is closed instead.
+    pub(super) async fn probe(&self) -> bool {
+        let first_mark = self.put_mark();
+        loop {
+            match tokio::time::timeout(CONFIRM_WITHIN, self.confirmation(first_mark)).await {
+                Ok(is_confirmed) => return is_confirmed,
+                // The peer drops its confirmation if it has not taken this node's call yet.
+                Err(_) => _ = self.put_mark(),
+            }
+        }
     }
 
     /// Waits until the peer has processed everything queued so far, unless the peer is lagging.
     pub(super) async fn flush(&self) {
         let mark = {
             let state = &mut *self.state.lock();
-            if std::mem::take(&mut state.has_items_after_mark) {
-                state.last_mark += 1;
-                self.put_into(state, RelayItem::Mark(state.last_mark));
-            }
-            state.last_mark
+            if state.has_items_after_mark { self.put_mark_into(state) } else { state.last_mark }
         };
-        let mut confirmed_marks = self.confirmed.subscribe();
-        let confirmation = tokio::time::timeout(CONFIRM_WITHIN, confirmed_marks.wait_for(|latest| *latest >= mark));
+        let confirmation = tokio::time::timeout(CONFIRM_WITHIN, self.confirmation(mark));
         if !self.is_lagging.load(Ordering::Relaxed) && confirmation.await.is_err() {
             self.is_lagging.store(true, Ordering::Relaxed);
         }
@@ -214,8 +258,12 @@ impl PeerQueue {
 
     /// Records the peer's confirmation of `mark`, which ends the flushes that wait for it.
     pub(super) fn confirm(&self, mark: u64) {
-        self.state.lock().deliveries = 0;
-        self.is_lagging.store(false, Ordering::Relaxed);
-        self.confirmed.send_replace(mark);
+        let mut state = self.state.lock();
+        state.deliveries = 0;
+        // A late confirmation of an earlier queue's mark says nothing about this one.
+        if mark <= state.last_mark || mark == CLOSED {
+            self.is_lagging.store(false, Ordering::Relaxed);
+            self.confirmed.send_modify(|latest| *latest = mark.max(*latest));
+        }
     }
 }

@@ -14,6 +14,7 @@ use super::commands::{EXEC, Parsed, Spec, parse, parse_alone, spec_of};
 use super::inline::OwnedArgs;
 use super::replica_reads::named_read_keys;
 use super::request::{Exclusive, Queue, Request};
+use crate::api::error::ApiError;
 use crate::store::transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
 
 /// The most commands between `MULTI` and `EXEC`. Libraries send a second for each key to give it a time to live.
@@ -37,33 +38,32 @@ impl Queue {
     /// Checks a command and queues it for `EXEC`. Returns its entry in the table of commands.
     fn add(&mut self, args: Args<'_>, limits: Limits<'_>) -> Result<&'static Spec, Refusal> {
         let spec = spec_of(args)?;
-        // An error in the command's arguments is reported by EXEC, as that command's reply. But Redis would have taken a value that is
-        // too large here, so the other commands must not run without it.
+        // An error in the command's arguments is reported by EXEC, as that command's reply. But if Redis would have taken the
+        // command, the others must not run without it.
         let request = match spec.parse(args, limits) {
-            Err(refusal) if args.from(1).any(|argument| argument.len() > limits.value_bytes_max) => {
-                return Err(refusal);
-            }
+            Err(refusal) if refusal.cause.is_some() => return Err(refusal),
             parsed => parsed.ok(),
         };
         if request.as_ref().is_some_and(|request| !request.fits_transaction()) {
             let name = spec.name.replace('|', " ").to_uppercase();
-            return Err(Refusal::new(format!(
-                "ERR {name} cannot be part of a transaction: only commands on the keys of one database can, scripts, and questions \
+            return Err(Refusal::from(ApiError::Invalid(format!(
+                "{name} cannot be part of a transaction: only commands on the keys of one database can, scripts, and questions \
              about the connection or the server"
-            )));
+            ))));
         }
         let words = OwnedArgs::copy(args);
         self.bytes += words.memory_bytes();
         if self.commands.len() >= QUEUE_MAX || self.bytes > QUEUE_BYTES_MAX {
-            return Err(Refusal::new(format!(
-                "ERR a transaction has at most {QUEUE_MAX} commands, of {QUEUE_BYTES_MAX} bytes together"
-            )));
+            return Err(Refusal::from(ApiError::Invalid(format!(
+                "a transaction has at most {QUEUE_MAX} commands, of {QUEUE_BYTES_MAX} bytes together"
+            ))));
         }
         self.commands.push(words);
         if let Some(keys) = request.as_ref().and_then(|request| named_read_keys(request, args)) {
             self.reads = (self.reads.0 + 1, self.reads.1 + keys.len());
         }
         self.has_select |= spec.name == "select";
+        self.effects.add(spec.name, spec.flag);
         Ok(spec)
     }
 

@@ -162,11 +162,12 @@ impl<'c> Limits<'c> {
 pub(super) struct Refusal {
     pub(super) line: String,
     pub(super) label: &'static str,
-    /// The node's own error, if the refusal was made from one.
+    /// The node's own error, if Redis would not have refused the command. It discards the command's script or transaction.
     pub(super) cause: Option<Box<ApiError>>,
 }
 
 impl Refusal {
+    /// An error that Redis raises too.
     pub(super) fn new(line: impl Into<String>) -> Self {
         Self { line: line.into(), label: "invalid-request", cause: None }
     }

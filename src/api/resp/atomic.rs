@@ -110,6 +110,7 @@ impl AtomicGroup {
                     reply.encoded(answer);
                 }
             }
+            reply.check_no_own_error()?;
             check_reply_bytes(reply.bytes())?;
             workspace.reserve_memory(MemoryUse::Reply, reply.bytes())?;
         }

@@ -37,6 +37,7 @@ use super::session::Session;
 use super::slow_log::CommandPrefix;
 use super::spans;
 use super::statistics::CommandCounters;
+use super::taking;
 use super::watched::SharedWatched;
 use crate::api::access::caller::Caller;
 use crate::api::admission::backlog::Backlog;
@@ -48,8 +49,10 @@ use crate::api::execution::command::Address;
 use crate::api::execution::element_sizes::element_bytes_max;
 use crate::api::execution::executor::{CountGuard, Sequence};
 use crate::api::execution::remote::follower::PollWait;
+use crate::api::messages::GapWatch;
 use crate::api::messages::TopicKind;
 use crate::api::metrics::{Class, DialectMetrics};
+use crate::timers::OUTAGE_WAIT;
 use crate::traces::TraceSpan;
 
 /// No further command starts while this many bytes of replies wait for an earlier reply, or to be handed to the stream.
@@ -147,6 +150,10 @@ pub(super) struct Connection {
     pub(super) monitoring: Option<Monitoring>,
     /// The connection has to wait until the peers have processed what it has subscribed to or published.
     pub(super) waits_for_peers: bool,
+    /// No reply is sent until the voters have confirmed this node's messages after this number.
+    pub(super) published_after: Option<u64>,
+    /// A command has waited for the voters. Until this changes, the outage is the same, and later commands do not wait.
+    pub(super) awaited_gap: Option<GapWatch>,
     /// The connection has to wait until replicas follow what it tracks in remote shards, until the feed has caught up, or until
     /// pops have left their homes.
     pub(super) change_waits: Vec<PollWait>,
@@ -219,6 +226,8 @@ impl Connection {
             subscriptions: None,
             monitoring: None,
             waits_for_peers: false,
+            published_after: None,
+            awaited_gap: None,
             change_waits: Vec::new(),
             followed_command: 0,
             multi_and_login: MultiAndLogin::default(),
@@ -322,7 +331,11 @@ impl Connection {
 
     /// Why the connection ended. Valid once it is finished.
     pub(super) fn ended(&self) -> Ended {
-        if self.has_protocol_error || self.backlog.is_abandoned() { Ended::Aborted } else { Ended::Done }
+        if self.has_protocol_error || self.backlog.is_abandoned() || self.replies.is_cut_off() {
+            Ended::Aborted
+        } else {
+            Ended::Done
+        }
     }
 
     /// Gives up on a client that keeps sending without reading. This error is its last reply, in place of all commands not yet started.
@@ -380,6 +393,7 @@ impl Connection {
             raw_args: self.raw_args.clone(),
             unfollowed_keys: None,
             own_writes: self.session.own_writes.clone(),
+            takes: taking::takes(self.session.last_command),
         }
     }
 
@@ -407,6 +421,8 @@ impl Connection {
         self.metrics().count_error(error.row().label);
         spans::fail(&mut self.span, error.row().label);
         self.answer(|reply| reply.failure(error));
+        let is_own_error = true;
+        self.on_error_at_once(error.row().label, is_own_error);
     }
 
     /// Replies with an error line, and counts the command as failed.
@@ -420,6 +436,7 @@ impl Connection {
         self.metrics().count_error(refusal.label);
         spans::fail(&mut self.span, refusal.label);
         self.replies.write(self.session.version, |reply| reply.error(&refusal.line));
+        self.on_error_at_once(refusal.label, refusal.cause.is_some());
     }
 
     /// Frees the buffer that one large reply has left behind.
@@ -435,5 +452,14 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         self.shared.clients.unregister(&self.client);
+        // A worker whose subscription was disconnected opens all its connections anew. Its first commands have to wait out the outage too.
+        if let Some(worker) = self.worker.take_if(|_| self.caller.messages().is_cut_off())
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(async move {
+                tokio::time::sleep(OUTAGE_WAIT).await;
+                drop(worker);
+            });
+        }
     }
 }

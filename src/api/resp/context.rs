@@ -41,6 +41,8 @@ pub(super) struct Context {
     pub(super) unfollowed_keys: Option<Arc<[Key]>>,
     /// Set if the connection tracks keys with `NOLOOP`.
     pub(super) own_writes: Option<Arc<OwnWrites>>,
+    /// See `taking.rs`.
+    pub(super) takes: bool,
 }
 
 impl CommandResponse {
@@ -48,7 +50,7 @@ impl CommandResponse {
         let mut out = BytesMut::new();
         let mut reply = Reply::new(&mut out, version);
         write(&mut reply);
-        Self { error: reply.error_label(), encoded_reply: out, ..Self::default() }
+        Self { error: reply.error_label(), is_own_error: reply.has_own_error(), encoded_reply: out, ..Self::default() }
     }
 
     /// Ends a blocked client's connection as Redis does. Workers reconnect or end quietly after that, whereas they would raise an error.
@@ -82,6 +84,7 @@ impl Context {
             raw_args: None,
             unfollowed_keys: None,
             own_writes: None,
+            takes: false,
         }
     }
 

@@ -10,6 +10,8 @@ use super::pubsub::{Publish, SubscriptionChange, Subscriptions};
 use super::reply::Version;
 use super::request::Request;
 use super::tracking::{self, Tracking};
+use crate::api::error::ApiError;
+use crate::telemetry;
 
 impl Connection {
     /// True for a RESP2 connection with subscriptions, on which a reply cannot be distinguished from a message.
@@ -19,6 +21,9 @@ impl Connection {
 
     /// Subscribes or unsubscribes. If the change has to pause, for the client or for other tasks, the rest is returned as `Deferred`.
     pub(super) fn change_subscriptions(&mut self, mut change: SubscriptionChange) -> StartResult {
+        if !change.is_unsubscribe() && self.waits_for_voters() {
+            return StartResult::Deferred(Request::SubscriptionChange(change));
+        }
         self.change_waits.extend(change.catch_up(&self.session.keyspace, &self.caller));
         if !self.change_waits.is_empty() {
             return StartResult::Deferred(Request::SubscriptionChange(change));
@@ -55,20 +60,65 @@ impl Connection {
     }
 
     /// `PUBLISH`: checks access, queues the message, and replies with the number of subscribers.
-    pub(super) fn publish(&mut self, publish: Publish) {
-        let message = publish.authorize(&self.session.keyspace, &self.caller);
-        match message.and_then(|message| self.caller.messages().publish(message, &mut self.time_slice)) {
+    pub(super) fn publish(&mut self, publish: Publish) -> StartResult {
+        if self.waits_for_voters() {
+            return StartResult::Deferred(Request::Publish(publish));
+        }
+        let hub = self.caller.messages();
+        let published = publish.authorize(&self.session.keyspace, &self.caller).and_then(|message| {
+            if hub.is_cut_off() {
+                let why = "this node reaches no majority of the voters, so nothing was published; try again";
+                return Err(ApiError::NoQuorum(why.to_owned()));
+            }
+            self.published_after.get_or_insert_with(|| hub.last_number());
+            hub.publish(message, &mut self.time_slice)
+        });
+        match published {
             Ok(published) => {
                 self.waits_for_peers |= published.is_congested;
                 self.answer(|reply| reply.count(published.subscribers));
             }
             Err(why) => self.fail(&why),
         }
+        StartResult::Started
+    }
+
+    /// Whether a command has to wait because the node is cut off. Begins that wait.
+    fn waits_for_voters(&mut self) -> bool {
+        let hub = self.caller.messages();
+        let waits = hub.is_cut_off() && self.awaited_gap.as_ref().is_none_or(|gap| gap.has_changed().unwrap_or(false));
+        if waits {
+            self.awaited_gap.insert(hub.watch_gaps()).mark_unchanged();
+            let for_workers = self.shared.executor.outage_wait(&self.session.keyspace.shard);
+            self.change_waits.push(Box::pin(hub.wait_for_voters(self.caller.timeout(for_workers))));
+        }
+        waits
+    }
+
+    /// Call it before a subscription is confirmed. One whose keyspace events no replica reports begins with a gap.
+    pub(super) fn check_event_sources(&mut self) {
+        if self.subscriptions.as_ref().is_some_and(|subscriptions| subscriptions.lacks_events(&self.caller)) {
+            self.on_gap();
+        }
+    }
+
+    /// Disconnects a subscriber that may have missed messages or events, unless it has asked to be told otherwise.
+    ///
+    /// It gets no error. Libraries subscribe again after a lost connection, whereas many raise an error to the application or ignore it.
+    fn on_gap(&mut self) {
+        if self.subscriptions.take_if(|subscriptions| !subscriptions.report_gap()).is_some() {
+            metrics::counter!(telemetry::SUBSCRIBERS_CUT).increment(1);
+            self.session.is_closing = true;
+            self.client.killed().cancel();
+        }
     }
 
     /// Appends pending messages after the replies that are ready, as far as the output limit allows.
     pub(super) fn deliver(&mut self) {
         self.deliver_monitored();
+        if self.subscriptions.as_mut().is_some_and(|subscriptions| subscriptions.take_gap()) {
+            self.on_gap();
+        }
         // Client-side caching: process the latest changes now, so that the reply to a write is sent together with its invalidation.
         if self.session.is_tracking {
             self.client.tracking.lock().iter().for_each(Tracking::flush_changes);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::admission::MultiAndLogin;
 use super::args::Refusal;
 use super::atomic::{AtomicGroup, AtomicItem};
+use super::blocking::is_plain_pop;
 use super::connection::{Connection, StartResult};
 use super::context::{CommandResponse, Context};
 use super::keyspace::Keyspace;
@@ -56,7 +57,8 @@ impl Connection {
         let way = if remote_read.is_some() { Some(Way::Alone) } else { self.way_of(&request, bytes) };
         let Some(way) = way else { return StartResult::Deferred(request) };
         let needs_data = matches!(request, Request::OnKey(..) | Request::Exclusive(_));
-        if needs_data && self.refuses_as_loading() {
+        let lacks_voters = matches!(request, Request::Publish(_)) && self.caller.messages().is_cut_off();
+        if (needs_data || lacks_voters) && self.refuses_as_loading() {
             self.refuse_request(
                 request,
                 &Refusal { line: format!("LOADING {RESTORING_MESSAGE}"), label: "busy", cause: None },
@@ -85,7 +87,7 @@ impl Connection {
             },
             Request::Immediate(immediate) => self.answer_immediately(immediate),
             Request::SubscriptionChange(change) => return self.change_subscriptions(change),
-            Request::Publish(publish) if way == Way::Alone => self.publish(publish),
+            Request::Publish(publish) if way == Way::Alone => return self.publish(publish),
             Request::Publish(publish) => self.queue_publish(publish, bytes),
             Request::Exclusive(exclusive) => {
                 self.begin_exclusive(Context { unfollowed_keys, ..self.context() }, exclusive, bytes, way);
@@ -212,7 +214,22 @@ impl Connection {
         };
         let order = Order::Sequence(address.shard.clone(), ReplySize::Known);
         let job = self.context().queue_on_key(address, stored_bytes, single_key_op, Some(&mut self.sequence));
-        self.start(order, class, cost, job);
+        self.start_queued(order, class, cost, job);
+    }
+
+    /// Starts a command that may be a non-blocking pop. A client that wants no reply misses none by leaving.
+    fn start_queued(
+        &mut self,
+        order: Order,
+        class: Class,
+        cost: CommandCost,
+        job: impl Future<Output = Result<CommandResponse, ApiError>> + Send + 'static,
+    ) {
+        if is_plain_pop(self.session.last_command) && !self.replies.is_muted() {
+            self.start(order, class, cost, self.context().give_back_if_late(job));
+        } else {
+            self.start(order, class, cost, job);
+        }
     }
 
     /// Answers a command about the connection or the server, which needs no key.
@@ -220,6 +237,12 @@ impl Connection {
         match immediate {
             Immediate::Constant(answer) => self.answer(answer),
             Immediate::ServerQuery(handler) | Immediate::Action(None, handler) => self.run_handler(handler),
+            // The connection stays usable, as in Redis. Some clients know this very text, and go on after a warning.
+            Immediate::Action(Some(login), _) if login.is_password_only && !self.caller.takes_tokens() => {
+                let line = "ERR AUTH <password> called without any password configured for the default user. \
+                            Are you sure your configuration is correct?";
+                self.answer(|reply| reply.refusal(&Refusal::new(line)));
+            }
             Immediate::Action(Some(login), handler) => match self.log_in(&login) {
                 Ok(()) => self.run_handler(handler),
                 Err(error) => self.fail(&error),
@@ -369,7 +392,7 @@ impl Connection {
                 let (group, sequence) =
                     (AtomicGroup::of(multi_key_op), (way == Way::InSequence).then_some(&mut self.sequence));
                 let job = in_place_if_long(bytes, || context.atomically(group, Watched::default(), sequence));
-                self.start(order, Class::Write, bytes, job);
+                self.start_queued(order, Class::Write, bytes.into(), job);
             }
             MultiKeyOp::ReadEach(..) | MultiKeyOp::Query(..) if way == Way::InSequence => {
                 let (kind, group) = (context.read_kind(&context.keyspace.shard), AtomicGroup::of(multi_key_op));
@@ -421,6 +444,7 @@ impl Connection {
         let (bytes, session) = (bytes + queue.bytes, self.session.clone());
         self.time_slice.spend(queue.bytes);
         let sequence = (way == Way::InSequence).then_some(&mut self.sequence);
+        let context = Context { takes: queue.effects.take(), ..context };
         let job = in_place_if_long(bytes, || context.exec(queue, watched, session, &self.client, sequence));
         self.start(order, Class::Write, bytes, job);
     }

@@ -50,7 +50,7 @@ impl From<Refusal> for UnpackError {
 impl DialectHooks for Shared {
     fn unpack(
         self: Arc<Self>,
-        ForwardedCommand { keyspace, is_resp3, may_write, keys, work, wants_sole_writes }: ForwardedCommand,
+        ForwardedCommand { keyspace, is_resp3, may_write, keys, work, wants_sole_writes, is_beside_worker }: ForwardedCommand,
         shard: &ShardId,
         caller: &Caller,
     ) -> Result<QueuedCommand, UnpackError> {
@@ -90,7 +90,8 @@ impl DialectHooks for Shared {
             ForwardedWork::Undo(raw_args) => context.undoing_command(raw_args).ok_or(UnpackError::Refused)?,
             ForwardedWork::Transaction(_) => return Err(UnpackError::Refused),
         };
-        (command.may_write, command.wants_sole_writes) = (may_write, wants_sole_writes);
+        (command.may_write, command.wants_sole_writes) = (may_write, wants_sole_writes.unwrap_or_default());
+        command.is_beside_worker = is_beside_worker;
         Ok(command)
     }
 

@@ -15,8 +15,9 @@
 //! in to a whole org, as the user `<org>/*`. There a key such as `wf/mail/1` lives in the namespace that its second segment names (`mail`),
 //! so a channel or pattern that spells out such a key watches that namespace.
 //!
-//! As in Redis, changes made before a subscription are not reported to it, and a subscriber that reads too slowly is disconnected. If this
-//! node has missed changes, subscriptions go on. A connection is told of that if it has subscribed to [`GAP_CHANNEL`].
+//! As in Redis, changes made before a subscription are not reported to it, and a subscriber that reads too slowly is disconnected. So is one
+//! whose node was cut off. If the node has missed changes otherwise, as by a voter's crash, subscriptions go on. A connection that has
+//! subscribed to [`GAP_CHANNEL`] is told there in both cases, and stays.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -106,7 +107,7 @@ pub(super) struct Notifications {
     /// The pending notifications: those of one chunk of changes from each watch.
     pending: VecDeque<Notification>,
     /// The databases in which events were missed, until the connection takes them.
-    pub(super) gaps: Vec<u8>,
+    pub(super) gaps: BTreeSet<u8>,
 }
 
 impl Notifications {
@@ -117,6 +118,16 @@ impl Notifications {
     /// Whether `name` is subscribed to here. `kind` says if it is a channel, a pattern, or a channel of `SSUBSCRIBE`, which never matches.
     pub(super) fn has(&mut self, kind: TopicKind, name: &Bytes) -> bool {
         kind != TopicKind::ShardChannel && self.subscriptions_mut(kind).contains_key(name)
+    }
+
+    pub(super) fn shards(&self) -> impl Iterator<Item = &ShardId> {
+        self.watches.keys().map(|location| &location.shard)
+    }
+
+    /// Notes a gap in each watched database. A connection that has only channels is told of database 0.
+    pub(super) fn note_gap_everywhere(&mut self) {
+        self.gaps.extend(self.watches.keys().map(|location| location.database));
+        self.gaps.extend(self.watches.is_empty().then_some(0));
     }
 
     fn subscriptions_mut(&mut self, kind: TopicKind) -> &mut BTreeMap<Bytes, Subscription> {
@@ -243,7 +254,7 @@ impl Notifications {
             caller.check_permission(Permission::Read(&location.shard))?;
             if watch.skip_gap() {
                 caller.service().on_event_gap(&location.shard);
-                self.gaps.push(location.database);
+                self.gaps.insert(location.database);
             }
             let (EventBatch { events, more, .. }, details) =
                 match watch.take_with_details(events_max, PORTION_BYTES_SOFT_MAX) {

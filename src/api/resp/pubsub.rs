@@ -21,6 +21,7 @@ use super::args::Refusal;
 use super::keyspace::Keyspace;
 use super::notifications::{GAP_CHANNEL, Notifications, reported_shards};
 use super::reply::Reply;
+use super::tracking;
 use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{ITEM_STEPS, Stop, TimeSlice, copy_steps};
@@ -29,7 +30,7 @@ use crate::api::error::ApiError;
 use crate::api::execution::remote::follower::PollWait;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::api::execution::watch::PORTION_BYTES_SOFT_MAX;
-use crate::api::messages::{Hub, Mailbox, Publication, Topic, TopicKind};
+use crate::api::messages::{GapWatch, Hub, Mailbox, Publication, Topic, TopicKind};
 use crate::types::ShardId;
 
 /// The most channels and patterns of one connection.
@@ -81,7 +82,7 @@ impl SubscriptionChange {
         self.names.is_empty()
     }
 
-    fn is_unsubscribe(&self) -> bool {
+    pub(super) fn is_unsubscribe(&self) -> bool {
         matches!(self.phase, ChangePhase::BeforeUnsubscribing | ChangePhase::Unsubscribing)
     }
 
@@ -139,6 +140,7 @@ pub(super) struct Subscriptions {
     /// The scope of each subscription, by kind and name. A subscription stays with the namespace in which it was made.
     scopes: BTreeMap<TopicKind, BTreeMap<Bytes, ShardId>>,
     notifications: Notifications,
+    gaps: GapWatch,
     /// The memory that the subscriptions take, which `reservation` reserves.
     bytes: usize,
     reservation: Reservation,
@@ -156,6 +158,7 @@ impl Subscriptions {
             mailbox,
             scopes,
             notifications,
+            gaps: hub.watch_gaps(),
             bytes: 0,
             reservation,
             due_before_unsubscribe: 0,
@@ -179,12 +182,35 @@ impl Subscriptions {
         self.scopes.get(&kind)?.get(name)
     }
 
-    /// Waits until there is something to deliver, and sets `is_notified`. Never returns if that flag is set already.
-    pub(super) async fn notified(&mut self) {
-        if self.is_notified {
-            return std::future::pending().await;
+    /// Whether the node has had a gap since the last call.
+    pub(super) fn take_gap(&mut self) -> bool {
+        self.gaps.borrow_and_update().has_changed()
+    }
+
+    /// Whether no replica reports the keyspace events of some shard that is subscribed to.
+    pub(super) fn lacks_events(&self, caller: &Caller) -> bool {
+        self.notifications.shards().any(|shard| caller.service().lacks_events(shard))
+    }
+
+    /// Tells the client of a gap. Returns false if only a disconnection can do that.
+    pub(super) fn report_gap(&mut self) -> bool {
+        if self.has_channel(GAP_CHANNEL) {
+            self.notifications.note_gap_everywhere();
+            self.is_notified = true;
+            return true;
         }
-        self.mailbox.notifier.notified().await;
+        // The trackers invalidate everything.
+        self.len() == 1 && self.has_channel(tracking::CHANNEL)
+    }
+
+    /// Waits for a gap, or until there is something to deliver, and then sets `is_notified`. With that flag set, it waits only for a gap.
+    pub(super) async fn notified(&mut self) {
+        tokio::select! {
+            biased;
+            () = self.mailbox.notifier.notified(), if !self.is_notified => {}
+            // This is left for `take_gap` to find.
+            _ = self.gaps.changed() => return self.gaps.mark_changed(),
+        }
         self.is_notified = true;
         // A task that is woken runs next. Yield to other publishers first, so that their messages are sent in the same write.
         tokio::select! {

@@ -56,11 +56,11 @@ pub(super) enum RedisWork {
 
 impl Context {
     pub(super) fn command(self, shard: ShardId, keys: Vec<Key>, kind: CommandKind, work: RedisWork) -> QueuedCommand {
-        let Self { caller, keyspace, version, span, raw_args, shared, .. } = self;
+        let Self { caller, keyspace, version, span, raw_args, shared, takes, .. } = self;
         let shared = Arc::downgrade(&shared);
         let work = CommandWork::Dialect(kind, Box::new(RedisCommand { shared, keyspace, version, raw_args, work }));
         let mut command = QueuedCommand::new(caller, shard, keys, work);
-        command.span = span;
+        (command.span, command.takes) = (span, takes);
         command
     }
 
@@ -274,7 +274,7 @@ impl DialectCommand for RedisCommand {
 
     fn pack(
         &self,
-        QueuedCommand { caller, shard, keys, wants_sole_writes, .. }: &QueuedCommand,
+        QueuedCommand { caller, shard, keys, wants_sole_writes, is_beside_worker, .. }: &QueuedCommand,
     ) -> Option<ForwardedCommand> {
         let mut may_write = true;
         let work = match &self.work {
@@ -307,7 +307,8 @@ impl DialectCommand for RedisCommand {
             may_write,
             keys: keys.clone(),
             work,
-            wants_sole_writes: *wants_sole_writes,
+            wants_sole_writes: Some(*wants_sole_writes),
+            is_beside_worker: *is_beside_worker,
         })
     }
 

@@ -21,7 +21,8 @@ use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, known_label};
 use crate::api::execution::checked::{FoundRows, IfWithheld, ReadSet, SnapshotRead, rules_out_transaction};
 use crate::api::execution::command::{Address, Consistency, ReadConsistency};
-use crate::api::execution::executor::{FORWARDED_BYTES_MAX, is_outage, retry_in_outage};
+use crate::api::execution::executor::{FORWARDED_BYTES_MAX, is_outage};
+use crate::api::execution::fallback::Fallback;
 use crate::api::execution::remote::messages::{SentRead, SentReply};
 use crate::store::VisibleValue;
 use crate::store::transaction::BASELINE_KEYS_MAX;
@@ -182,7 +183,7 @@ impl Context {
 
     /// What these keys held at one moment. They are already charged to the rate limit.
     ///
-    /// In an outage a quorum read waits, if the shard has workers. A fresh one goes on key by key, with local reads.
+    /// In an outage the read waits, if the shard has workers. One that falls back goes on key by key, with local reads.
     pub(super) async fn read_snapshot(
         &mut self,
         shard: &ShardId,
@@ -193,28 +194,28 @@ impl Context {
         self.caller.check(Permission::Read(shard))?;
         let service = self.caller.service();
         let read_contended = || Box::pin(self.read_contended(shard, keys));
-        if self.read_consistency_of(shard) != ReadConsistency::Quorum {
-            let read = match service.read_fresh(shard, keys, at_hand, None, if_withheld).await? {
-                Some(SnapshotRead::Contended) => {
-                    Box::pin(service.unless_majority_lost(shard, keys.len(), None, read_contended)).await?
-                }
-                read => read,
-            };
-            if read.is_none() {
-                self.read_consistency = ReadConsistency::Local;
-            }
-            return Ok(read.unwrap_or(SnapshotRead::KeyByKey));
-        }
-        let at_hand = &parking_lot::Mutex::new(at_hand);
-        let attempt = |timeout| async move {
+        let is_fresh = self.read_consistency_of(shard) != ReadConsistency::Quorum;
+        let (at_hand, fallback) = (&parking_lot::Mutex::new(at_hand), &Fallback::IfNamed);
+        let attempt = |(), timeout| async move {
             let at_hand = at_hand.lock().take();
-            match service.read_snapshot(shard, keys, at_hand, timeout, if_withheld).await? {
-                SnapshotRead::Contended => read_contended().await,
+            let read = if is_fresh {
+                service.read_fresh(shard, keys, at_hand, timeout, if_withheld, fallback).await?
+            } else {
+                Some(service.read_snapshot(shard, keys, at_hand, timeout, if_withheld).await?)
+            };
+            match read {
+                Some(SnapshotRead::Contended) if is_fresh => {
+                    Box::pin(service.unless_majority_lost(shard, keys.len(), None, fallback, read_contended)).await
+                }
+                Some(SnapshotRead::Contended) => read_contended().await.map(Some),
                 read => Ok(read),
             }
         };
-        let Some(wait) = self.shared.executor.outage_wait(shard) else { return attempt(None).await };
-        Box::pin(retry_in_outage(service, self.caller.client_probe(), wait, |timeout| attempt(Some(timeout)))).await
+        let read = self.with_retry(self.outage_wait(shard), (), attempt).await?;
+        if read.is_none() {
+            self.read_consistency = ReadConsistency::Local;
+        }
+        Ok(read.unwrap_or(SnapshotRead::KeyByKey))
     }
 
     /// `KeyByKey` also for one key, whose own read need not wait behind a long command.
@@ -311,7 +312,7 @@ impl Context {
                     break;
                 }
                 Reply::new(&mut out, self.version).failure(why);
-                if is_outage(why) && !self.refuses_at_once(&shard) {
+                if is_outage(why) {
                     // Each further read would wait as long in vain.
                     source = RowSource::Failed(why.clone());
                 }
@@ -325,21 +326,13 @@ impl Context {
         RunReplies { encoded: out, ends, reservation, stopped_by }
     }
 
-    /// Whether the run of a node without a copy has found that no majority answers, and no read waits for one.
-    fn refuses_at_once(&self, shard: &ShardId) -> bool {
-        self.read_consistency == ReadConsistency::Local
-            && self.caller.service().replicator.is_remote(shard)
-            && self.shared.executor.outage_wait(shard).is_none()
-    }
-
     fn is_for_replica(&self, shard: &ShardId, source: &RowSource, command: &RunCommand) -> bool {
         match source {
             RowSource::Replica(replies) => return replies.len() == 0,
             RowSource::Versions(_) => return true,
             RowSource::Snapshot(rows)
                 if command.read.needs_pages(rows.as_slice().get(..command.keys).unwrap_or_default()) => {}
-            // Reads have become local if no majority answers.
-            RowSource::OneByOne if self.read_consistency != ReadConsistency::Local => {}
+            RowSource::OneByOne => {}
             _ => return false,
         }
         self.caller.service().reads_on_replicas(shard)

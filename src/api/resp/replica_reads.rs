@@ -18,7 +18,7 @@ use crate::api::access::caller::Caller;
 use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::{ApiError, known_label};
 use crate::api::execution::command::ReadConsistency;
-use crate::api::execution::executor::retry_in_outage;
+use crate::api::execution::fallback::Fallback;
 use crate::api::execution::remote::messages::{ReadAnswer, ReadRequest, SentRead, SentReply};
 use crate::blocking::in_place_if_long;
 use crate::types::{Key, ShardId};
@@ -100,9 +100,9 @@ impl Context {
         }
     }
 
-    /// Has a replica run the rest of a run, whose rows came from `source` so far. Without a majority, fresh reads become local.
+    /// Has a replica run the rest of a run, whose rows came from `source` so far.
     pub(super) async fn ask_replica(
-        &mut self,
+        &self,
         shard: &ShardId,
         keys: &[Key],
         reads: &[SentRead],
@@ -113,19 +113,16 @@ impl Context {
         };
         let ask = || service.read_on_replica(shard, first_key, self.read_request(shard, reads, source));
         let is_quorum = self.read_consistency_of(shard) == ReadConsistency::Quorum;
-        let answer = match self.shared.executor.outage_wait(shard) {
-            Some(wait) if is_quorum => {
-                retry_in_outage(service, self.caller.client_probe(), wait, |_| ask()).await.map(Some)
+        let attempt = |(), _| async move {
+            if is_quorum {
+                return ask().await;
             }
-            None if is_quorum => ask().await.map(Some),
-            _ => service.unless_majority_lost(shard, keys.len(), None, ask).await,
+            // There is no copy to fall back to, unless this node has got one meanwhile.
+            let replies = service.unless_majority_lost(shard, keys.len(), None, &Fallback::IfNamed, ask).await?;
+            replies.ok_or_else(no_reply_error)
         };
-        match answer {
-            Ok(Some(replies)) => RowSource::Replica(replies.into_iter()),
-            Ok(None) => {
-                self.read_consistency = ReadConsistency::Local;
-                RowSource::OneByOne
-            }
+        match self.with_retry(self.outage_wait(shard), (), attempt).await {
+            Ok(replies) => RowSource::Replica(replies.into_iter()),
             Err(why) => RowSource::Failed(why),
         }
     }

@@ -32,6 +32,8 @@ pub(super) struct Replies {
     first_slot: u64,
     /// Bytes in ready slots.
     held_bytes: usize,
+    /// Nothing is sent from the slot with this number on.
+    cut_off_at: Option<u64>,
 }
 
 impl Replies {
@@ -49,7 +51,7 @@ impl Replies {
     pub(super) fn reserve(&mut self) -> u64 {
         self.slots.push_back(None);
         let slot = self.first_slot + self.slots.len() as u64 - 1;
-        if self.mode != ReplyMode::On {
+        if self.is_muted() {
             self.muted_slots.insert(slot);
         }
         slot
@@ -76,8 +78,33 @@ impl Replies {
             self.first_slot += 1;
             self.held_bytes = self.held_bytes.saturating_sub(reply.len());
             // Takes over the buffer if the output is empty, and copies otherwise.
-            self.output.unsplit(reply);
+            if self.cut_off_at.is_none_or(|cut| self.first_slot <= cut) {
+                self.output.unsplit(reply);
+            }
         }
+    }
+
+    /// The number that the next slot will get.
+    pub(super) fn next_slot(&self) -> u64 {
+        self.first_slot + self.slots.len() as u64
+    }
+
+    /// Whether the current command gets no reply.
+    pub(super) fn is_muted(&self) -> bool {
+        self.mode != ReplyMode::On
+    }
+
+    pub(super) fn is_slot_muted(&self, slot: u64) -> bool {
+        self.muted_slots.contains(&slot)
+    }
+
+    /// Drops the replies from this slot on, and all that are written later.
+    pub(super) fn cut_off_at(&mut self, slot: u64) {
+        self.cut_off_at = Some(self.cut_off_at.map_or(slot, |earlier| earlier.min(slot)));
+    }
+
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.cut_off_at.is_some()
     }
 
     /// Carries out `CLIENT REPLY`. A skip does not end `OFF`.
@@ -117,6 +144,9 @@ impl Replies {
 
     /// Writes a message after all replies, whatever `CLIENT REPLY` says.
     pub(super) fn push(&mut self, version: Version, write: impl FnOnce(&mut Reply<'_>)) {
+        if self.is_cut_off() {
+            return write(&mut Reply::new(&mut BytesMut::new(), version));
+        }
         if self.slots.is_empty() {
             return write(&mut Reply::new(&mut self.output, version));
         }

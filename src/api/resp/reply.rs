@@ -45,11 +45,13 @@ pub(super) struct Reply<'a> {
     out: &'a mut BytesMut,
     version: Version,
     error_label: Option<&'static str>,
+    /// The first error among the replies that Redis would not have raised.
+    own_error: Option<Box<ApiError>>,
 }
 
 impl<'a> Reply<'a> {
     pub(super) fn new(out: &'a mut BytesMut, version: Version) -> Self {
-        Self { out, version, error_label: None }
+        Self { out, version, error_label: None, own_error: None }
     }
 
     pub(super) fn switch_to(&mut self, version: Version) {
@@ -71,6 +73,17 @@ impl<'a> Reply<'a> {
     /// The label under which metrics count the last failure or refusal.
     pub(super) fn error_label(&self) -> Option<&'static str> {
         self.error_label
+    }
+
+    /// Whether a reply is an error that Redis would not have raised.
+    pub(super) fn has_own_error(&self) -> bool {
+        self.own_error.is_some()
+    }
+
+    /// Fails if a reply is an error that Redis would not have raised. The author of a script or transaction cannot have expected
+    /// that, so it has to be discarded as a whole.
+    pub(super) fn check_no_own_error(&mut self) -> Result<(), ApiError> {
+        self.own_error.take().map_or(Ok(()), |why| Err(*why))
     }
 
     /// Appends a reply that is already encoded.
@@ -134,14 +147,17 @@ impl<'a> Reply<'a> {
         self.line(b'-', line);
     }
 
-    /// Writes the line that the table of errors (`api/error.rs`) gives for `error`, and records its label for the metrics.
+    /// Writes the line that the table of errors (`api/error.rs`) gives for `error`, and records its label for the metrics. An error
+    /// that Redis raises too is a [`Refusal::new`] instead.
     pub(super) fn failure(&mut self, error: &ApiError) {
+        self.own_error.get_or_insert_with(|| Box::new(error.clone()));
         self.error_label = Some(error.row().label);
         self.line(b'-', error.resp_line());
     }
 
     /// Writes the error of a command that is refused, for example for its arguments, and records its label for the metrics.
     pub(super) fn refusal(&mut self, refusal: &Refusal) {
+        self.own_error = self.own_error.take().or_else(|| refusal.cause.clone());
         self.error_label = Some(refusal.label);
         self.error(&refusal.line);
     }

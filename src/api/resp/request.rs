@@ -18,6 +18,7 @@ use super::replies::ReplyMode;
 use super::reply::Reply;
 use super::script::ScriptCall;
 use super::session::Session;
+use super::taking::QueuedEffects;
 use super::views::{OutcomeReply, ReadCommand};
 use super::wait::{BlockingPop, Wait};
 use super::workspace::Workspace;
@@ -323,6 +324,8 @@ pub(super) struct Login {
     pub(super) token: TokenDigest,
     /// What the suffix of the user's name asks for: `~quorum` or `~local`.
     pub(super) consistency: Option<Consistency>,
+    /// It names no user, so the client means nothing by it but to have the password checked.
+    pub(super) is_password_only: bool,
 }
 
 /// The commands after `MULTI`, kept as they were sent, because their meaning may depend on when they run.
@@ -336,6 +339,7 @@ pub(super) struct Queue {
     pub(super) has_select: bool,
     /// How many of the commands only read keys that they name, and how many keys those are.
     pub(super) reads: (usize, usize),
+    pub(super) effects: QueuedEffects,
 }
 
 impl Queue {

@@ -9,6 +9,7 @@ use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::{Address, ClientGet, ReadConsistency, Write};
 use crate::api::execution::executor::retry_in_outage;
+use crate::api::execution::fallback::Fallback;
 use crate::replication::register::Contended;
 use crate::store::update::{Outcome, Row, Update};
 use crate::types::ShardId;
@@ -17,7 +18,7 @@ impl Context {
     pub(super) async fn get_at(&self, address: Address) -> Result<Option<Row>, ApiError> {
         let (wait, consistency) = self.wait_and_consistency(&address.shard);
         self.with_retry(wait, address, |address, timeout| {
-            self.shared.executor.get(&self.caller, ClientGet { at: address, consistency, timeout })
+            self.shared.executor.get(&self.caller, ClientGet::new(address, consistency, timeout))
         })
         .await
     }
@@ -26,7 +27,7 @@ impl Context {
     pub(super) async fn get_with_reservation(&self, address: Address) -> Result<(Option<Row>, Reservation), ApiError> {
         let (wait, consistency) = self.wait_and_consistency(&address.shard);
         self.with_retry(wait, address, |address, timeout| {
-            self.shared.executor.get_to_send(&self.caller, ClientGet { at: address, consistency, timeout })
+            self.shared.executor.get_to_send(&self.caller, ClientGet::new(address, consistency, timeout))
         })
         .await
     }
@@ -41,7 +42,8 @@ impl Context {
         self.caller.check(Permission::Read(shard))?;
         // Charge the org's rate limit for one operation now. The listing that follows is not charged again.
         self.caller.prepay(shard, 1)?;
-        self.with_retry(wait, (), |(), _| self.caller.service().catch_up_for(shard, consistency)).await
+        self.with_retry(wait, (), |(), _| self.caller.service().catch_up_for(shard, consistency, &Fallback::IfNamed))
+            .await
     }
 
     /// How long a read of the shard waits out an outage, and its consistency.

@@ -91,6 +91,7 @@ impl Connection {
             // This cannot fail: the transaction has already checked its `SELECT`.
             let _ = self.select(database);
         }
+        self.published_after = self.published_after.into_iter().chain(finished.response.published_after).min();
         if finished.response.closes_connection {
             // No later command runs, not even one that is already parsed.
             self.waiting_request = None;
@@ -117,6 +118,9 @@ impl Connection {
             } else {
                 self.keep_reply_memory(reservation);
             }
+        }
+        if let Some(label) = finished.response.error.filter(|_| finished.class != Class::Read) {
+            self.on_error_in_slot(finished.reply_index, label, finished.response.is_own_error);
         }
         self.replies.fill(finished.reply_index, finished.response.encoded_reply);
     }

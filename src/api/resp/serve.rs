@@ -75,6 +75,12 @@ async fn run_loop<S: AsyncRead + AsyncWrite + Unpin>(
         let was_backlog_full = connection.check_backlog();
         let commands_before = connection.session.command_count;
         let mut has_more_work = dispatch_and_deliver(&mut connection).await;
+        // Its replies would acknowledge messages that may be lost. So the connection ends without them, as one to a lost Redis does.
+        if let Some(after) = connection.published_after.take()
+            && !Box::pin(connection.caller.messages().confirm_published(after)).await
+        {
+            return connection.finish_writes().await;
+        }
         let begun = connection.session.command_count - commands_before;
         if begun > 0 {
             connection.count_commands(begun);
@@ -169,6 +175,7 @@ async fn dispatch_and_deliver(connection: &mut Connection) -> bool {
     if std::mem::take(&mut connection.waits_for_peers) {
         Box::pin(connection.caller.messages().flush()).await;
         Box::pin(connection.caller.service().prefixes_followed()).await;
+        connection.check_event_sources();
     }
     // Likewise, a replica has to know what a client tracks in a remote shard, and a subscription begins after earlier writes.
     if !connection.change_waits.is_empty() {

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use bytes::BytesMut;
+
 use super::args::{Limits, Refusal};
 use super::atomic::{AtomicGroup, AtomicItem};
 use super::clients::Client;
@@ -15,7 +17,7 @@ use super::forwarded::may_forward_bytes;
 use super::inline::OwnedArgs;
 use super::keyspace::{Keyspace, several_databases_error};
 use super::operation::Operation;
-use super::reply::check_reply_bytes;
+use super::reply::{Reply, check_reply_bytes};
 use super::request::{Exclusive, HandlerContext, Immediate, Job, Queue, Request};
 use super::session::Session;
 use super::timed::parse_item;
@@ -102,9 +104,8 @@ impl Context {
                 handler_context.track(&request, multi_number);
                 self.item_of(request, handler_context)
             };
-            let item = parse_item(&args, &self.caller, into_item).unwrap_or_else(|refusal| {
-                AtomicItem::ReadyReply(self.answer(|reply| reply.refusal(&refusal)).encoded_reply)
-            });
+            let item = parse_item(&args, &self.caller, into_item)
+                .or_else(|refusal| self.ready_reply(|reply| reply.refusal(&refusal)))?;
             match &item {
                 AtomicItem::ReadyReply(out) => reply_bytes += out.len(),
                 _ => parsed.check_same_database(&handler_context.session.keyspace)?,
@@ -128,7 +129,7 @@ impl Context {
 
     /// Converts one queued command. A command that uses no keys is answered right here.
     fn item_of(&self, request: Request, handler_context: &mut HandlerContext<'_>) -> Result<AtomicItem, Refusal> {
-        let response = match request {
+        let item = match request {
             Request::OnKey(key, single_key_op) => {
                 return Ok(AtomicItem::Operation(Operation::SingleKey(key, single_key_op)));
             }
@@ -138,22 +139,30 @@ impl Context {
                 return Ok(AtomicItem::Search(search));
             }
             Request::Publish(publish) => return Ok(AtomicItem::Publish(publish)),
-            Request::Immediate(Immediate::Constant(answer)) => self.answer(answer),
+            Request::Immediate(Immediate::Constant(answer)) => self.ready_reply(answer),
             Request::Immediate(Immediate::ServerQuery(answer))
             | Request::Exclusive(Exclusive::Job(Job { fallback: Some(answer), .. })) => {
-                self.answer(|reply| answer(handler_context, reply))
+                self.ready_reply(|reply| answer(handler_context, reply))
             }
-            Request::Immediate(Immediate::Ping(text)) => self.answer(|reply| reply.pong(text.as_deref())),
+            Request::Immediate(Immediate::Ping(text)) => self.ready_reply(|reply| reply.pong(text.as_deref())),
             Request::Immediate(Immediate::Select(database)) => {
                 handler_context.session.keyspace = self.keyspace.select(database)?;
-                self.answer(|reply| reply.ok())
+                self.ready_reply(|reply| reply.ok())
             }
-            Request::Immediate(Immediate::Unwatch | Immediate::SetReplyMode(_)) => self.answer(|reply| reply.ok()),
+            Request::Immediate(Immediate::Unwatch | Immediate::SetReplyMode(_)) => self.ready_reply(|reply| reply.ok()),
             // These never get into the queue: see `Request::fits_transaction`.
             Request::Immediate(_) | Request::Exclusive(_) | Request::SubscriptionChange(_) => {
                 return Err(Refusal::new("ERR Command not allowed inside a transaction"));
             }
         };
-        Ok(AtomicItem::ReadyReply(response.encoded_reply))
+        Ok(item?)
+    }
+
+    fn ready_reply(&self, write: impl FnOnce(&mut Reply<'_>)) -> Result<AtomicItem, ApiError> {
+        let mut out = BytesMut::new();
+        let mut reply = Reply::new(&mut out, self.version);
+        write(&mut reply);
+        reply.check_no_own_error()?;
+        Ok(AtomicItem::ReadyReply(out))
     }
 }

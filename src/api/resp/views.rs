@@ -8,7 +8,8 @@ use super::args::Refusal;
 use super::reply::Reply;
 use super::workspace::Workspace;
 use crate::api::admission::budget::Stop;
-use crate::store::update::{Outcome, Verdict};
+use crate::api::error::ApiError;
+use crate::store::update::{InvalidChange, Outcome, Verdict};
 use crate::types::Value;
 
 /// Computes a reply from one value. An implementation without fields needs no allocation.
@@ -123,6 +124,9 @@ impl OutcomeReply {
     pub(super) fn write(&self, outcome: &Outcome, reply: &mut Reply<'_>) {
         match outcome.verdict {
             Verdict::Invalid(_) if value_before(outcome).is_some_and(Value::is_collection) => reply.wrong_type(),
+            Verdict::Invalid(why @ InvalidChange::TooLarge { .. }) => {
+                reply.failure(&ApiError::TooLarge(why.to_string()));
+            }
             Verdict::Invalid(why) => reply.refusal(&Refusal::new(format!("ERR {why}"))),
             _ => (self.write)(outcome, reply),
         }

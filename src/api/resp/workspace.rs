@@ -42,6 +42,10 @@ pub(super) struct Workspace<'a> {
     pub(super) resources: &'a Arc<RequestResources>,
     /// The one of its keys from which a blocking pop is to take an element. `None` for other commands, and inside a transaction.
     pub(super) blocking_pop_key: Option<&'a Key>,
+    /// What all keys begin with that a search, such as `KEYS`, could have found.
+    pub(super) searched_prefix: String,
+    /// The keys in its reply.
+    pub(super) found_keys: Vec<Key>,
     /// The page reader of the current command, created when the command first opens a paged collection.
     page_reader: OnceCell<Rc<PageReader>>,
 }
@@ -61,6 +65,8 @@ impl<'a> Workspace<'a> {
             resources,
             undeclared_keys,
             blocking_pop_key: None,
+            searched_prefix: String::new(),
+            found_keys: Vec::new(),
             page_reader: OnceCell::new(),
         }
     }

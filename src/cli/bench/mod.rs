@@ -67,7 +67,7 @@ Each client has one connection and one request in flight. Latencies cover only
 successful operations. A failed operation is counted by its kind, and its client
 pauses for 100 ms. An operation with no response in 10 s, or in 5 s more than
 --timeout, counts as a timeout. With RESP, requests carry no --timeout, and
---consistency applies only to reads: fresh measures those of a plain Redis URL.
+--consistency applies only to reads.
 
 It exits with status 69 if an operation failed because the node was busy or
 unreachable, had no quorum or did not respond in time, and with 1 if there were
@@ -143,7 +143,7 @@ impl Bench {
             socket: global.socket().into(),
             shard,
             protocol: self.protocol,
-            reads: options.consistency.unwrap_or(Consistency::Local),
+            reads: options.consistency.unwrap_or(Consistency::Fresh),
         };
         let within = options.timeout.map_or(REPLY_TIMEOUT, |timeout| timeout.saturating_add(client::ANSWER_SLACK));
         let mut load = Load {

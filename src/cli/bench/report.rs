@@ -130,7 +130,7 @@ impl Report<'_> {
 
     fn text(&self, both: &Histogram<u64>) -> String {
         let Bench { clients, size, protocol, .. } = *self.bench;
-        let consistency = self.consistency.map_or("local reads, quorum writes", Consistency::as_str);
+        let consistency = self.consistency.map_or("fresh reads, quorum writes", Consistency::as_str);
         let mut out = format!(
             "{} over {}, {} values, {}, {consistency}; {:.1} s, seed {}\n\n",
             output::count(u64::from(clients), "client"),

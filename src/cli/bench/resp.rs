@@ -1,4 +1,4 @@
-//! The benchmark's Redis commands: AUTH, READONLY or READWRITE, GET and SET, one request at a time.
+//! The benchmark's Redis commands: AUTH, GET and SET, one request at a time.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,27 +14,20 @@ use crate::cli::wire::{Frame, Pipeline, RespConnection};
 /// A connection that opens with its first request.
 pub(super) struct Resp {
     socket: PathBuf,
-    /// The shard as AUTH names it.
-    shard: String,
+    /// The user of AUTH: the shard, and a suffix for the consistency of reads.
+    user: String,
     token: Option<Token>,
-    /// The command that sets the consistency of reads. Fresh ones are a connection's default.
-    reads: Option<&'static [u8]>,
     connection: Option<RespConnection>,
 }
 
 impl Resp {
     pub(super) fn new(socket: &Path, shard: &ShardId, token: Option<Token>, reads: Consistency) -> Self {
-        Self {
-            socket: socket.to_owned(),
-            shard: shard.to_string(),
-            token,
-            reads: match reads {
-                Consistency::Local => Some(b"READONLY"),
-                Consistency::Fresh => None,
-                Consistency::Quorum => Some(b"READWRITE"),
-            },
-            connection: None,
-        }
+        let suffix = match reads {
+            Consistency::Local => "~local",
+            Consistency::Fresh => "",
+            Consistency::Quorum => "~quorum",
+        };
+        Self { socket: socket.to_owned(), user: format!("{shard}{suffix}"), token, connection: None }
     }
 
     /// Returns false if the key has no value.
@@ -79,20 +72,13 @@ impl Resp {
         if self.connection.is_none() {
             let stream = connect(self.socket.as_ref()).await.map_err(|error| self.connection_failure(&error))?;
             self.connection = Some(RespConnection::new(Box::new(stream)));
-            let (shard, reads) = (self.shard.clone(), self.reads);
+            let (user, token) = (self.user.clone(), self.token.clone());
             // AUTH needs a password even if there is no token.
-            let token = self.token.clone();
             let password = token.as_ref().map_or("-", Token::reveal);
-            let login: &[&[u8]] = &[b"AUTH", shard.as_bytes(), password.as_bytes()];
-            for request in [login, reads.as_slice()] {
-                if request.is_empty() {
-                    continue;
-                }
-                let reply = self.round_trip(request).await?;
-                if reply.text().is_none() {
-                    self.close();
-                    return Err(self.unexpected(reply));
-                }
+            let reply = self.round_trip(&[b"AUTH", user.as_bytes(), password.as_bytes()]).await?;
+            if reply.text().is_none() {
+                self.close();
+                return Err(self.unexpected(reply));
             }
         }
         self.round_trip(request).await

@@ -40,11 +40,25 @@ pub(super) struct Layout {
 pub(super) struct NodePaths {
     pub(super) name: String,
     pub(super) admin: SocketAddr,
-    /// The TCP address for clients. It has the same port number as the peers' UDP port.
+    /// The TCP address for clients. By default it has the same port number as the peers' UDP port.
     pub(super) tcp: SocketAddr,
     pub(super) config: PathBuf,
     pub(super) socket: PathBuf,
     pub(super) log: PathBuf,
+}
+
+impl NodePaths {
+    /// Whether other machines can reach its port for clients.
+    pub(super) fn is_open(&self) -> bool {
+        !self.tcp.ip().is_loopback()
+    }
+}
+
+/// Where the first node serves its clients, if not at the port and in the directory that it has by itself.
+#[derive(Debug, Default)]
+pub(super) struct FirstNode {
+    pub(super) listen: Option<SocketAddr>,
+    pub(super) socket: Option<PathBuf>,
 }
 
 /// `dev.toml`.
@@ -62,9 +76,15 @@ struct Ports {
     admin: SocketAddr,
 }
 
-/// Locks `dir` and opens the cluster in it, or creates one. `fresh` deletes an existing cluster first. `nodes` is the requested number of
-/// nodes, which an existing cluster must have.
-pub(super) fn open(dir: &Path, nodes: Option<u8>, fresh: bool, program: &str) -> Result<Layout, Failure> {
+/// Locks `dir` and opens the cluster in it, or creates one. `fresh` deletes an existing cluster first, and keeps only its ports.
+/// `nodes` is the requested number of nodes, which an existing cluster must have.
+pub(super) fn open(
+    dir: &Path,
+    nodes: Option<u8>,
+    fresh: bool,
+    first: &FirstNode,
+    program: &str,
+) -> Result<Layout, Failure> {
     let made = !dir.exists();
     fs::create_dir_all(dir).map_err(|error| cannot("create", dir, error))?;
     let dir = fs::canonicalize(dir).map_err(|error| cannot("find", dir, error))?;
@@ -77,10 +97,13 @@ pub(super) fn open(dir: &Path, nodes: Option<u8>, fresh: bool, program: &str) ->
     }
     let lock = lock(&dir)?;
     let mut roster = read_roster(&roster_file)?;
+    let mut kept_ports = Vec::new();
     if fresh {
         // Nodes that outlived an earlier `dev` would go on writing to files that are gone.
         let running = roster.iter().flat_map(|roster| &roster.node).map(|ports| dir.join(&ports.name));
-        if let Some(node) = running.map(|node| node.join("outrigger.sock")).find(|socket| answers(socket)) {
+        if let Some(node) =
+            running.map(|node| node.join("outrigger.sock")).chain(first.socket.clone()).find(|socket| answers(socket))
+        {
             return Err(Failure::Other(format!("a node still answers at {}; stop it before --fresh", node.display())));
         }
         for ports in roster.iter().flat_map(|roster| &roster.node) {
@@ -88,11 +111,11 @@ pub(super) fn open(dir: &Path, nodes: Option<u8>, fresh: bool, program: &str) ->
         }
         remove(&dir.join("cluster.key"))?;
         remove(&roster_file)?;
-        roster = None;
+        kept_ports = roster.take().map(|roster| roster.node).unwrap_or_default();
     }
     let roster = match roster {
         Some(roster) => roster,
-        None => create_cluster(&dir, nodes.unwrap_or(NODES_DEFAULT))?,
+        None => create_cluster(&dir, nodes.unwrap_or(NODES_DEFAULT), kept_ports)?,
     };
     let count = roster.node.len();
     if let Some(wanted) = nodes.filter(|wanted| usize::from(*wanted) != count) {
@@ -101,7 +124,14 @@ pub(super) fn open(dir: &Path, nodes: Option<u8>, fresh: bool, program: &str) ->
             dir.display()
         )));
     }
-    let nodes = roster.node.iter().map(|ports| place(&dir, &roster, ports)).collect::<Result<_, _>>()?;
+    let usual = FirstNode::default();
+    let wishes = std::iter::once(first).chain(std::iter::repeat(&usual));
+    let nodes = roster
+        .node
+        .iter()
+        .zip(wishes)
+        .map(|(ports, wish)| place(&dir, &roster, ports, wish))
+        .collect::<Result<_, _>>()?;
     Ok(Layout { program: program.to_owned(), nodes, _lock: lock })
 }
 
@@ -148,8 +178,8 @@ fn read_roster(path: &Path) -> Result<Option<Roster>, Failure> {
     Ok(Some(roster))
 }
 
-/// Founds a new cluster: creates its secret, and picks free ports for `count` nodes.
-fn create_cluster(dir: &Path, count: u8) -> Result<Roster, Failure> {
+/// Founds a new cluster: creates its secret, and picks free ports for those of its `count` nodes that have none in `kept`.
+fn create_cluster(dir: &Path, count: u8, kept: Vec<Ports>) -> Result<Roster, Failure> {
     let key = dir.join("cluster.key");
     remove(&key)?;
     let mut secret = [0_u8; SECRET_BYTES];
@@ -158,7 +188,7 @@ fn create_cluster(dir: &Path, count: u8) -> Result<Roster, Failure> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&key);
     file.and_then(|file| write_durably(file, &text)).map_err(|error| cannot("write", &key, error))?;
 
-    let roster = Roster { node: free_ports(usize::from(count)).map_err(Failure::other)? };
+    let roster = Roster { node: free_ports(usize::from(count), kept).map_err(Failure::other)? };
     let body = toml::to_string(&roster).map_err(Failure::other)?;
     let head = "# The nodes of an `outrigger dev` cluster and the ports that they keep.\n\n";
     let (new, path) = (dir.join("dev.toml.new"), dir.join("dev.toml"));
@@ -177,16 +207,16 @@ fn names(count: usize) -> impl Iterator<Item = String> {
     ('a'..='z').take(count).map(String::from)
 }
 
-/// Finds ports that are free now. Each is held until all are found, so that none is picked twice. They are below the ephemeral range, or
+/// Adds ports that are free now to those of `nodes`, up to `count`. Each is held until all are found, so that none is picked twice. They are below the ephemeral range, or
 /// another program might take one while its node is stopped.
-fn free_ports(count: usize) -> io::Result<Vec<Ports>> {
+fn free_ports(count: usize, mut nodes: Vec<Ports>) -> io::Result<Vec<Ports>> {
     const FIRST: u16 = 10_000;
     const COUNT: u16 = 10_000;
     const TRIES: usize = 1_000;
     let random = SystemRandom::new();
     let mut held = Vec::new();
-    let mut nodes = Vec::new();
-    let mut names = names(count).peekable();
+    nodes.truncate(count);
+    let mut names = names(count).skip(nodes.len()).peekable();
     for _ in 0..TRIES {
         let Some(name) = names.peek() else { return Ok(nodes) };
         let mut bytes = [0; 2];
@@ -197,6 +227,7 @@ fn free_ports(count: usize) -> io::Result<Vec<Ports>> {
         let (peer, admin) = (at(port), at(port + COUNT));
         if let bound @ (Ok(_), Ok(_), Ok(_)) =
             (UdpSocket::bind(peer), TcpListener::bind(peer), TcpListener::bind(admin))
+            && nodes.iter().all(|node| node.peer != peer)
         {
             nodes.push(Ports { name: name.clone(), peer, admin });
             held.push(bound);
@@ -207,15 +238,15 @@ fn free_ports(count: usize) -> io::Result<Vec<Ports>> {
 }
 
 /// Writes a node's configuration, and validates it as the node will.
-fn place(dir: &Path, roster: &Roster, ports: &Ports) -> Result<NodePaths, Failure> {
+fn place(dir: &Path, roster: &Roster, ports: &Ports, wish: &FirstNode) -> Result<NodePaths, Failure> {
     let home = dir.join(&ports.name);
     fs::create_dir_all(&home).map_err(|error| cannot("create", &home, error))?;
     let place = NodePaths {
         name: ports.name.clone(),
         admin: ports.admin,
-        tcp: ports.peer,
+        tcp: wish.listen.unwrap_or(ports.peer),
         config: home.join("node.toml"),
-        socket: home.join("outrigger.sock"),
+        socket: wish.socket.clone().unwrap_or_else(|| home.join("outrigger.sock")),
         log: home.join("log"),
     };
     let seeds = roster.node.iter().filter(|other| other.name != ports.name).map(|other| other.peer.to_string());
@@ -224,6 +255,8 @@ fn place(dir: &Path, roster: &Roster, ports: &Ports) -> Result<NodePaths, Failur
         .text("node.data_dir", Some(utf8(&home.join("data"))?))
         .text("socket.path", Some(utf8(&place.socket)?))
         .text("socket.listen", Some(place.tcp.to_string()))
+        .text("socket.open", Some(place.is_open().to_string()))
+        .text("socket.http_without_token", Some(true.to_string()))
         .text("socket.browser", Some(true.to_string()))
         .text("peer.listen", Some(ports.peer.to_string()))
         .list("peer.seeds", seeds.collect())
@@ -274,6 +307,10 @@ mod tests {
         format!("{:?}", opened.unwrap_err())
     }
 
+    fn open(dir: &Path, nodes: Option<u8>, fresh: bool, program: &str) -> Result<Layout, Failure> {
+        super::open(dir, nodes, fresh, &FirstNode::default(), program)
+    }
+
     #[test]
     fn a_directory_keeps_its_nodes_ports_and_secret() {
         let temp = tempfile::tempdir().unwrap();
@@ -303,7 +340,7 @@ mod tests {
         fs::write(dir.join("a/left"), "over").unwrap();
         fs::write(dir.join("mine"), "kept").unwrap();
         let fresh = open(&dir, Some(2), true, "x").unwrap();
-        assert_eq!(fresh.nodes.len(), 2);
+        assert_eq!(fresh.nodes.iter().map(|place| place.admin).collect::<Vec<_>>(), ports[..2]);
         assert_ne!(fs::read_to_string(&key).unwrap(), secret);
         assert!(!dir.join("a/left").exists() && dir.join("mine").exists() && !dir.join("c").exists());
     }

@@ -10,6 +10,7 @@ mod child;
 mod layout;
 
 use std::cell::RefCell;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use super::output::{self, Tone, shell_word};
 use super::progress;
 use super::signals::Signals;
 use child::{ChildExit, Children};
-use layout::{Layout, NODES_MAX, NodePaths};
+use layout::{FirstNode, Layout, NODES_MAX, NodePaths};
 
 /// How long the nodes may take to become ready.
 const READY_WITHIN: Duration = Duration::from_secs(60);
@@ -41,6 +42,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 EXAMPLES
   outrigger dev                      three nodes in ./outrigger-dev; data stays
   outrigger dev --nodes 5 --fresh    five nodes; deletes the earlier data
+  outrigger dev --listen 127.0.0.1:6379              where Redis would be
+  outrigger dev --nodes 1 --listen 0.0.0.0:6379      in a container
   outrigger dev --dir /tmp/demo
 
 It prints the nodes' addresses, and commands that write to one, read from
@@ -50,6 +53,10 @@ pub(super) struct Dev {
     /// How many nodes, 1 to 16 [default: as many as the directory has, else 3]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=NODES_MAX))]
     nodes: Option<u8>,
+    /// The first node's port for Redis and HTTP clients, as in 0.0.0.0:6379. It is open to anyone who reaches it [default: a free one on
+    /// 127.0.0.1, which the directory keeps]
+    #[arg(long, value_name = "ADDRESS")]
+    listen: Option<SocketAddr>,
     /// Where to keep data, logs and sockets
     #[arg(long, default_value = "./outrigger-dev")]
     dir: PathBuf,
@@ -61,7 +68,10 @@ pub(super) struct Dev {
 impl Dev {
     pub(super) async fn run(self, log: &logging::Options) -> Result<(), Failure> {
         let mut stop = Signals::of(&[Signal::INT, Signal::TERM, Signal::HUP])?;
-        let layout = layout::open(&self.dir, self.nodes, self.fresh, &program()?)?;
+        // The image sets this variable, and its health check asks the node there.
+        let socket = std::env::var_os("OUTRIGGER__SOCKET__PATH").and_then(|path| std::path::absolute(path).ok());
+        let first = FirstNode { listen: self.listen, socket };
+        let layout = layout::open(&self.dir, self.nodes, self.fresh, &first, &program()?)?;
         let mut children = Children::default();
         let outcome = tokio::select! {
             ready = start(&layout, &mut children, log) => ready,
@@ -192,7 +202,7 @@ fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
     if let Some(first) = layout.nodes.first() {
         suggest(format!("write on {}", first.name), client(first, "put greeting hello"));
         let reader = layout.nodes.get(1).unwrap_or(first);
-        suggest(format!("read on {}", reader.name), client(reader, "get greeting --consistency fresh"));
+        suggest(format!("read on {}", reader.name), client(reader, "get greeting"));
         suggest("see and change keys in a web browser".to_owned(), format!("http://{}/", first.tcp));
         suggest("see the status of the cluster there".to_owned(), format!("http://{}/", first.admin));
     }
@@ -202,6 +212,12 @@ fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
         suggest(format!("start {} again", last.name), layout.start_command(last));
     }
     text += "\nThese commands and the Redis URLs use the shard _/default. --org and --ns, or a Redis user org/namespace, choose another.";
+    for paths in layout.nodes.iter().filter(|paths| paths.is_open()) {
+        text += &format!(
+            "\n{} is open: anyone who reaches it may read and write everything, without a password.",
+            paths.tcp
+        );
+    }
     if cfg!(debug_assertions) {
         text += "\nThis build is not optimised: to measure speed, build with --release.";
     }

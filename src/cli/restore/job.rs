@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use outrigger::api::is_lock;
 use outrigger::client::{
     self, BATCH_BYTES_SOFT_MAX, BatchDone, BatchOp, Cas, Client, Condition, Expect, Operation, Problem, Written,
 };
@@ -33,6 +34,7 @@ const INTERNAL_ERROR: u16 = 500;
 const UNAVAILABLE: u16 = 503;
 
 /// The settings and counters that all jobs share.
+#[derive(Clone)]
 pub(super) struct RestoreJob {
     pub(super) builder: client::Builder,
     /// Only keys without a value are written.
@@ -135,6 +137,9 @@ impl RestoreJob {
         let mut new_strings = Vec::new();
         for (row, found) in std::mem::take(rows).into_iter().zip(found) {
             match current_value(client, &row.key, found).await {
+                Ok(Some(current)) if is_lock(&row.key, current.expires) => {
+                    self.counts.locks.fetch_add(1, Ordering::Relaxed);
+                }
                 Ok(Some(current)) if current.matches(&row) => {
                     // The value is there. If an earlier write had an unknown outcome, that write counts as the cause.
                     let count = if row.may_be_written { &self.counts.written } else { &self.counts.unchanged };

@@ -1,7 +1,8 @@
 //! `outrigger restore`: writes the rows of a backup through the socket, as any client would.
 //!
 //! The backup is a plain directory of SQLite files, or a repository. Either is verified first. The command then says what will happen, and
-//! asks for confirmation. One reader thread sends the rows in chunks (`rows.rs`) to several concurrent jobs (`job.rs`).
+//! asks for confirmation. It refuses or deletes the keys that the backup lacks (`other_keys.rs`). Then one reader thread sends the rows in
+//! chunks (`rows.rs`) to several concurrent jobs (`job.rs`).
 //!
 //! A job restores a chunk in *rounds* (not those of Paxos), until all its rows are done. Each round reads the current values through a
 //! quorum, and writes only what still differs. So a round may fail in any way and simply be repeated. A large collection is restored
@@ -9,6 +10,7 @@
 
 mod job;
 mod large;
+mod other_keys;
 mod rows;
 
 use std::path::PathBuf;
@@ -18,6 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use outrigger::backup::{BackupId, Location, RestorePlan, RestoreTarget, SavedTree, StagedRows, show_date};
 use outrigger::client::Consistency;
 use outrigger::clock::{Clock, OsClock};
@@ -29,6 +32,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use self::job::RestoreJob;
+use self::rows::BackupRows;
 use super::failure::Failure;
 use super::global::Global;
 use super::manifest::{self, Entry, Manifest};
@@ -44,12 +48,13 @@ const RETRY_FOR: Duration = Duration::from_secs(60);
 /// Write the rows of a backup into this cluster
 ///
 /// Every file is checked against its hash before anything is written. Each row is then written like any other, through the quorum and as a
-/// new version, so other clients can keep working. Existing keys get the backup's value, unless --if-absent is given. Keys that the backup
-/// does not have stay. A row that has the same value already is skipped, unless it is a large collection, so an interrupted restore can
-/// simply be run again.
+/// new version, so other clients can keep working. Existing keys get the backup's value, unless --if-absent is given. A row that has the
+/// same value already is skipped, unless it is a large collection, so an interrupted restore can simply be run again.
 ///
-/// A row that exceeds the nodes' size limits is left out and named at the end, and the exit status is 1. Locks are not restored, as their
-/// holders are out of date.
+/// If a shard has keys that its backup lacks, the restore is refused, because they would mix two states. --replace deletes such keys, and
+/// --merge or --if-absent keeps them. Shards that the backup lacks stay as they are. Locks are neither restored nor deleted.
+///
+/// A row that exceeds the nodes' size limits is left out and named at the end, and the exit status is 1.
 ///
 /// From a repository it restores the latest state, or the state at the time --at. It first reads and checks all objects, into a temporary
 /// file as large as the rows.
@@ -58,18 +63,25 @@ const RETRY_FOR: Duration = Duration::from_secs(60);
 EXAMPLES
   outrigger restore /backups/monday                 shows the plan, then asks
   outrigger restore /backups/monday --yes           does not ask: for scripts
+  outrigger restore /backups/monday --replace       deletes the newer keys
   outrigger restore /backups/monday --if-absent     only keys without a value
   outrigger --org acme --ns pay restore /backups/monday      one shard of it
   outrigger restore s3://bucket/prefix --list       list the backups
   outrigger restore s3://bucket/prefix --verify     check that it would work
-  outrigger restore s3://bucket/prefix --at 2027-01-31T12:00:00Z")]
+  outrigger restore s3://bucket/prefix --replace --at 2027-01-31T12:00:00Z")]
 pub(super) struct Restore {
     /// The backup: a directory with a _manifest.json; or a repository, s3://bucket/prefix or its directory
     dir: PathBuf,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    /// Write only keys that have no value
+    /// Delete the keys that a shard has and its backup lacks
+    #[arg(long, conflicts_with_all = ["merge", "if_absent", "list", "verify"])]
+    replace: bool,
+    /// Keep the keys that a shard has and its backup lacks
+    #[arg(long, conflicts_with_all = ["list", "verify"])]
+    merge: bool,
+    /// Write only keys that have no value, and keep all others
     #[arg(long)]
     if_absent: bool,
     /// How many batches of rows to write at once
@@ -99,25 +111,22 @@ pub(super) struct Restore {
 }
 
 /// What is about to be restored.
-struct Source<F> {
+struct Source {
     /// The first line of the summary that is shown before the restore.
     about: String,
     /// A line for each thing that the backup is known to lack.
     lacks: Vec<String>,
     /// No damaged object was skipped.
     is_complete: bool,
+    /// It may lack rows that its shards had at the requested moment.
+    is_flawed: bool,
     /// The date of the backup's state. `None` for a plain directory.
     moment: Option<String>,
-    shards: usize,
-    rows: u64,
-    /// Reads the rows, and sends them to the jobs.
-    read: F,
+    /// How many shards are restored, and how many rows.
+    shard_count: usize,
+    row_count: u64,
+    rows: Arc<BackupRows>,
 }
-
-/// A blocking function that reads all rows of the backup, and sends them in chunks to the jobs.
-trait ReadRows: FnOnce(&mpsc::Sender<Chunk>, &Counts) -> Result<(), Failure> + Send + 'static {}
-
-impl<F: FnOnce(&mpsc::Sender<Chunk>, &Counts) -> Result<(), Failure> + Send + 'static> ReadRows for F {}
 
 /// The number of rows with each outcome.
 #[derive(Debug, Default)]
@@ -128,8 +137,12 @@ struct Counts {
     unchanged: AtomicU64,
     /// Another value was there, and was to be left alone.
     kept: AtomicU64,
-    /// Skipped, because the row was a lock.
+    /// Skipped, because the row was a lock, or its key is one now.
     locks: AtomicU64,
+    /// Not rows: the cluster's keys that were looked up in the backup.
+    compared: AtomicU64,
+    /// Not rows: those of them that it lacks, and that were deleted.
+    deleted: AtomicU64,
     /// Not rows: the elements of large collections that were sent.
     elements: AtomicU64,
     /// Skipped, because no node can hold the row, or it is damaged.
@@ -226,9 +239,8 @@ impl Restore {
         let selection = Selection::of(global)?;
         let manifest = Manifest::read(&self.dir)?;
         self.verify(&manifest).await?;
-        let chosen: Vec<Entry> =
-            manifest.shards.iter().filter(|entry| selection.has(&entry.shard())).cloned().collect();
-        let (Manifest { cluster, began: taken, node, version, .. }, dir) = (&manifest, self.dir.clone());
+        let chosen: Vec<&Entry> = manifest.shards.iter().filter(|entry| selection.has(&entry.shard())).collect();
+        let Manifest { cluster, began: taken, node, version, .. } = &manifest;
         let source = Source {
             about: format!(
                 "backup of cluster {cluster:?}, taken at {taken} on node {node} ({version}); all hashes match"
@@ -236,11 +248,12 @@ impl Restore {
             lacks: manifest.warnings(),
             moment: None,
             is_complete: true,
-            shards: chosen.len(),
-            rows: chosen.iter().map(|entry| entry.keys).sum(),
-            read: move |chunks: &_, counts: &_| {
-                chosen.iter().try_for_each(|entry| rows::send_file(&dir, entry, chunks, counts))
-            },
+            is_flawed: chosen.iter().any(|entry| entry.flaw.is_some()),
+            shard_count: chosen.len(),
+            row_count: chosen.iter().map(|entry| entry.keys).sum(),
+            rows: Arc::new(BackupRows::Files(
+                chosen.iter().map(|entry| (entry.shard(), entry.path(&self.dir))).collect(),
+            )),
         };
         self.restore(global, source, stopwatch).await
     }
@@ -276,7 +289,7 @@ impl Restore {
         // To *stage* is to download and check the plan's objects, into the temporary file.
         let staged = self.repository.stage(&repository, &plan).await?;
         let (about, moment, skipped) = (describe(&plan, &staged), show_date(staged.moment), staged.skipped);
-        if let Some(failure) = selection.not_found("in this backup").filter(|_| staged.shards.is_empty()) {
+        if let Some(failure) = selection.not_found("in this backup").filter(|_| staged.known_shards().is_empty()) {
             return Err(failure.with(&format!(", of {moment}; --list shows earlier ones for --at")));
         }
         if self.verify {
@@ -287,30 +300,47 @@ impl Restore {
             is_complete: skipped == 0,
             lacks: staged.lacks.clone(),
             moment: Some(moment),
-            shards: staged.shards.len(),
-            rows: staged.shards.iter().map(|(_, keys)| keys).sum(),
-            read: move |chunks: &_, counts: &_| rows::send_staged(&staged, chunks, counts),
+            is_flawed: !staged.lacks.is_empty(),
+            shard_count: staged.shards.len(),
+            row_count: staged.shards.iter().map(|(_, keys)| keys).sum(),
+            rows: Arc::new(BackupRows::Staged(staged)),
         };
         self.restore(global, source, stopwatch).await
     }
 
     /// Asks for confirmation, writes the rows, and prints a summary. Fails if any row was left out or any object was skipped.
-    async fn restore(
-        &self,
-        global: &Global,
-        source: Source<impl ReadRows>,
-        stopwatch: &dyn Clock,
-    ) -> Result<(), Failure> {
-        if source.shards == 0
+    async fn restore(&self, global: &Global, source: Source, stopwatch: &dyn Clock) -> Result<(), Failure> {
+        if source.rows.shards().is_empty()
             && let Some(failure) = Selection::of(global)?.not_found("in this backup")
         {
             return Err(failure);
         }
         let cluster = global.client()?.build().cluster().await?;
+        let counts = Arc::new(Counts::default());
+        let job = RestoreJob {
+            builder: global.client()?.consistency(Consistency::Quorum),
+            if_absent: self.if_absent,
+            retry_for: self.retry_for.unwrap_or(RETRY_FOR),
+            counts: counts.clone(),
+        };
         self.announce(&source, &cluster.cluster, cluster.node.as_str());
+        if self.replace && source.is_flawed {
+            return Err(Failure::Usage(
+                "this backup may lack rows, so --replace could delete their only copy; choose another --at, use --merge, or drop the \
+                 shard first"
+                    .to_owned(),
+            ));
+        }
+        if !(self.replace || self.merge || self.if_absent) {
+            self.compare_shards(&job, &source.rows, RestoreJob::refuse_other_keys).await?;
+        }
         output::confirm(self.yes, "restored")?;
+        if self.replace {
+            let deleted = self.compare_shards(&job, &source.rows, RestoreJob::delete_other_keys).await;
+            deleted.map_err(|failure| failure.with("; run it again to go on"))?;
+        }
 
-        let (counts, Source { shards, rows, moment, read, is_complete, .. }) = (Arc::new(Counts::default()), source);
+        let Source { shard_count: shards, row_count: rows, moment, rows: backup, is_complete, .. } = source;
         let line = || {
             let of_rows =
                 format!("restore: {} of {}", counts.figures().iter().sum::<u64>(), output::count(rows, "row"));
@@ -319,7 +349,7 @@ impl Restore {
                 elements => format!("{of_rows}, {} of large collections", output::count(elements, "element")),
             }
         };
-        let ended = progress::show(line, self.write_all(global, read, &counts)).await;
+        let ended = progress::show(line, self.write_all(&job, backup)).await;
         let took = stopwatch.now().monotonic;
         let summary = summary((shards, rows, moment), &counts, took, ended.is_ok() && is_complete, global.client.json);
         // The figures matter most if the restore is incomplete.
@@ -331,6 +361,24 @@ impl Restore {
         ended.map_err(|failure| failure.with(&so_far).with("; run it again to go on"))?;
         counts.check_complete()?;
         if is_complete { Ok(()) } else { Err(Failure::Command(super::backup::INCOMPLETE)) }
+    }
+
+    /// Runs `compare` on each shard of the backup, several at a time, and shows the progress.
+    async fn compare_shards(
+        &self,
+        job: &RestoreJob,
+        backup: &Arc<BackupRows>,
+        compare: impl AsyncFn(&RestoreJob, &Arc<BackupRows>, &ShardId) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let shards = backup.shards();
+        let all = stream::iter(&shards)
+            .map(Ok)
+            .try_for_each_concurrent(usize::from(self.jobs), |shard| compare(job, backup, shard));
+        let line = || {
+            let compared = output::count(job.counts.compared.load(Ordering::Relaxed), "key");
+            format!("restore: {compared} of the cluster compared with the backup")
+        };
+        progress::show(line, all).await
     }
 
     /// Compares every file of the backup with the manifest.
@@ -352,41 +400,39 @@ impl Restore {
     }
 
     /// Tells the user what is about to be restored, and what the backup lacks.
-    fn announce(&self, source: &Source<impl ReadRows>, cluster: &str, node: &str) {
+    fn announce(&self, source: &Source, cluster: &str, node: &str) {
         let existing = if self.if_absent {
             "Keys that have a value keep it."
         } else {
             "Keys that exist get the backup's value, as a new version."
         };
+        let others = match (self.replace, self.merge || self.if_absent) {
+            (true, _) => "Keys of these shards that are not in the backup are DELETED. Other shards stay as they are.",
+            (_, true) => "Keys that are not in the backup stay as they are.",
+            _ => "If these shards have keys that are not in the backup, nothing is restored.",
+        };
         let text = format!(
             "{}.\n\
              Into cluster {cluster:?} through node {node}: {}, {}. {existing}\n\
-             Keys that are not in the backup stay as they are. Rows whose value is the same already are not written, but for large collections.\n",
+             {others} Rows whose value is the same already are not written, but for large collections.\n",
             source.about,
-            output::count(source.shards as u64, "shard"),
-            output::count(source.rows, "row"),
+            output::count(source.shard_count as u64, "shard"),
+            output::count(source.row_count, "row"),
         );
         output::print_stderr(&text);
         source.lacks.iter().for_each(|lack| super::failure::print_error(&format!("in this backup, {lack}")));
     }
 
     /// Runs the reader and the jobs, joined by a bounded channel, until all rows are done or one of them fails.
-    async fn write_all(&self, global: &Global, read: impl ReadRows, counts: &Arc<Counts>) -> Result<(), Failure> {
+    async fn write_all(&self, job: &RestoreJob, backup: Arc<BackupRows>) -> Result<(), Failure> {
         let jobs = usize::from(self.jobs);
         let (sender, chunks) = mpsc::channel(jobs);
-        let reader_counts = counts.clone();
-        let reading = tokio::task::spawn_blocking(move || read(&sender, &reader_counts));
+        let counts = job.counts.clone();
+        let reading = tokio::task::spawn_blocking(move || backup.send(&sender, &counts));
         let chunks = Arc::new(tokio::sync::Mutex::new(chunks));
         let mut working: JoinSet<Result<(), Failure>> = JoinSet::new();
         for _ in 0..jobs {
-            let builder = global.client()?.consistency(Consistency::Quorum);
-            let job = RestoreJob {
-                builder,
-                if_absent: self.if_absent,
-                retry_for: self.retry_for.unwrap_or(RETRY_FOR),
-                counts: counts.clone(),
-            };
-            let chunks = chunks.clone();
+            let (job, chunks) = (job.clone(), chunks.clone());
             working.spawn(async move {
                 loop {
                     let next = chunks.lock().await.recv().await;
@@ -427,11 +473,12 @@ fn describe(plan: &RestorePlan, staged: &StagedRows) -> String {
 fn summary(of: (usize, u64, Option<String>), counts: &Counts, took: Duration, complete: bool, json: bool) -> String {
     let (shards, rows, moment) = of;
     let ([written, unchanged, kept], seconds) = (counts.figures(), took.as_secs_f64());
-    let locks = counts.locks.load(Ordering::Relaxed);
+    let (locks, deleted) = (counts.locks.load(Ordering::Relaxed), counts.deleted.load(Ordering::Relaxed));
     if json {
         let (left_out, named) = (counts.left_out.load(Ordering::Relaxed), counts.named.lock().clone());
         let mut summary = json!({ "complete": complete && left_out == 0, "shards": shards, "rows": rows, "written": written,
-            "unchanged": unchanged, "kept": kept, "locks": locks, "left_out": left_out, "left_out_rows": named, "seconds": seconds });
+            "unchanged": unchanged, "kept": kept, "deleted": deleted, "locks": locks, "left_out": left_out,
+            "left_out_rows": named, "seconds": seconds });
         if let Some((fields, moment)) = summary.as_object_mut().zip(moment) {
             fields.insert("moment".to_owned(), moment.into());
         }
@@ -439,7 +486,9 @@ fn summary(of: (usize, u64, Option<String>), counts: &Counts, took: Duration, co
     }
     let (shards, rows) = (output::count(shards as u64, "shard"), output::count(rows, "row"));
     let locks = if locks == 0 { String::new() } else { format!("; {} not restored", output::count(locks, "lock")) };
+    let deleted =
+        if deleted == 0 { String::new() } else { format!("; {} deleted", output::count(deleted, "other key")) };
     format!(
-        "{shards}, {rows} in {seconds:.1} s: {written} written, {unchanged} were there already, {kept} kept{locks}\n"
+        "{shards}, {rows} in {seconds:.1} s: {written} written, {unchanged} were there already, {kept} kept{deleted}{locks}\n"
     )
 }

@@ -2,7 +2,8 @@
 //!
 //! A large collection is stored as a *head*, the row of its key, and a tree of *pages*, which are rows under internal keys.
 
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -20,33 +21,78 @@ use tokio::sync::mpsc;
 
 use super::{Chunk, Counts, LargeRow, Row};
 use crate::cli::failure::{Failure, cannot};
-use crate::cli::manifest::{self, Entry};
+use crate::cli::manifest;
 
 /// Rows in one chunk.
 const CHUNK_ROWS_MAX: usize = 512;
 /// Bytes of keys and values after which a chunk is full.
 const CHUNK_BYTES_SOFT_MAX: usize = 1024 * 1024;
 
-/// Sends the rows of one shard's file. Stops early if the jobs have ended.
-pub(super) fn send_file(
-    dir: &Path,
-    entry: &Entry,
-    chunks: &mpsc::Sender<Chunk>,
-    counts: &Counts,
-) -> Result<(), Failure> {
-    let path = entry.path(dir);
-    let failed = |why: rusqlite::Error| cannot("read", &path, why);
-    let file = manifest::open(&path).map_err(failed)?;
+/// The rows that are to be restored.
+pub(super) enum BackupRows {
+    /// The file of each shard of a plain backup.
+    Files(BTreeMap<ShardId, PathBuf>),
+    /// Those that were read from a repository.
+    Staged(StagedRows),
+}
+
+impl BackupRows {
+    /// The shards that the backup knows, also those that are empty in it.
+    pub(super) fn shards(&self) -> Vec<ShardId> {
+        match self {
+            Self::Files(files) => files.keys().cloned().collect(),
+            Self::Staged(staged) => staged.known_shards(),
+        }
+    }
+
+    /// Sends all rows. Stops early if the jobs have ended.
+    pub(super) fn send(&self, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
+        match self {
+            Self::Files(files) => files.iter().try_for_each(|(shard, path)| send_file(shard, path, chunks, counts)),
+            Self::Staged(staged) => send_staged(staged, chunks, counts),
+        }
+    }
+
+    /// Those of a shard's `keys` that have no value here, or one that has expired since.
+    pub(super) fn lacks(&self, shard: &ShardId, keys: impl Iterator<Item = String>) -> Result<Vec<String>, Failure> {
+        let (now, mut lacked) = (Expiry(OsClock::shared().now().wall), Vec::new());
+        match self {
+            Self::Files(files) => {
+                let path =
+                    files.get(shard).ok_or_else(|| Failure::Other(format!("the backup has no shard {shard}")))?;
+                let failed = |why: rusqlite::Error| cannot("read", path, why);
+                let file = manifest::open(path).map_err(failed)?;
+                let rows = manifest::select_rows_sql(&file).map_err(failed)?;
+                let sql = format!("SELECT 1 FROM ({rows}) WHERE key = ? AND (expires IS NULL OR expires > ?)");
+                let mut statement = file.prepare(&sql).map_err(failed)?;
+                for key in keys {
+                    lacked.extend((!statement.exists((&key, now.0)).map_err(failed)?).then_some(key));
+                }
+            }
+            Self::Staged(staged) => {
+                for key in keys {
+                    lacked.extend((!staged.has(shard, &key, now)?).then_some(key));
+                }
+            }
+        }
+        Ok(lacked)
+    }
+}
+
+/// Sends the rows of one shard's file.
+fn send_file(shard: &ShardId, path: &Path, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
+    let failed = |why: rusqlite::Error| cannot("read", path, why);
+    let file = manifest::open(path).map_err(failed)?;
     let mut statement = manifest::select_rows_sql(&file).and_then(|sql| file.prepare(&sql)).map_err(failed)?;
     let mut stored = statement.query([]).map_err(failed)?;
     // A separate connection, as jobs read pages while this scan continues.
-    let pages = Arc::new(Mutex::new(manifest::open(&path).map_err(failed)?));
+    let pages = Arc::new(Mutex::new(manifest::open(path).map_err(failed)?));
     let tree = |head| {
-        let (pages, path) = (Arc::clone(&pages), path.clone());
+        let (pages, path) = (Arc::clone(&pages), path.to_owned());
         let read_error = move |why| BackupError::Failed(format!("cannot read {}: {why}", path.display()));
         SavedTree::new(head, move |key| page_in(&pages.lock(), key).map_err(&read_error))
     };
-    let mut chunker = Chunker::new(entry.shard(), &tree, chunks, counts);
+    let mut chunker = Chunker::new(shard.clone(), &tree, chunks, counts);
     while let Some(row) = stored.next().map_err(failed)? {
         // The columns are key, value, expiry and type.
         let column = |number: usize| row.get_ref(number).map_err(failed);
@@ -60,7 +106,7 @@ pub(super) fn send_file(
             Ok(key) => key,
             // An unreadable key was written by another program. No node shows it to clients.
             Err(why) => {
-                counts.record_skipped(&entry.shard(), "?".to_owned(), format!("the key cannot be read: {why}"));
+                counts.record_skipped(shard, "?".to_owned(), format!("the key cannot be read: {why}"));
                 continue;
             }
         };
@@ -81,7 +127,7 @@ fn page_in(file: &Connection, key: &Key) -> rusqlite::Result<Option<Bytes>> {
 
 /// Like `send_file`, for the rows that were read from a repository of scheduled backups. `staged.page` returns the next rows after a key,
 /// and has nothing to do with the pages of collections.
-pub(super) fn send_staged(staged: &StagedRows, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
+fn send_staged(staged: &StagedRows, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
     for (shard, _) in &staged.shards {
         let tree = |head| staged.tree(shard, head);
         let (mut chunker, mut page) =

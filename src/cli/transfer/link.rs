@@ -86,7 +86,7 @@ pub(super) struct Link<'a> {
     /// The database of the next commands.
     pub(super) database: u64,
     /// The command that follows the login on each new connection.
-    pub(super) greeting: &'static [u8],
+    pub(super) greeting: Vec<Vec<u8>>,
     /// How many connections it has made. A `WATCH` is lost when its connection breaks.
     pub(super) connection_count: u64,
 }
@@ -94,7 +94,7 @@ pub(super) struct Link<'a> {
 impl<'a> Link<'a> {
     /// A link that is not connected yet. It connects with its first command.
     pub(super) fn new(address: &'a Address) -> Self {
-        Self { address, wire: None, database: 0, greeting: b"PING", connection_count: 0 }
+        Self { address, wire: None, database: 0, greeting: vec![b"PING".into()], connection_count: 0 }
     }
 
     /// Classifies an error reply.
@@ -135,7 +135,7 @@ impl<'a> Link<'a> {
         if !login.is_empty() {
             greeting.push(&[&b"AUTH"[..]].into_iter().chain(login.iter().map(Vec::as_slice)).collect::<Vec<_>>());
         }
-        greeting.push(&[self.greeting]);
+        greeting.push(&self.greeting.iter().map(Vec::as_slice).collect::<Vec<_>>());
         let dialled = with_timeout(CONNECT_TIMEOUT, async {
             let mut wire = RespConnection::new(self.address.connect().await?);
             wire.exchange(&greeting, 0).await.map(|replies| (wire, replies))

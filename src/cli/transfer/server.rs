@@ -17,6 +17,10 @@ pub(super) const NODE_DATABASES: u64 = 16;
 /// How many databases are searched for keys that a server does not count.
 const SEARCHED_DATABASES_MAX: u64 = 256;
 
+/// The latest servers whose values this program knows in full: the field of `INFO` that has the version, and its first two numbers.
+/// Valkey also has a `redis_version`, which stays at 7.2.
+const KNOWN_VERSIONS: [(&str, [u32; 2]); 2] = [("redis_version", [8, 8]), ("valkey_version", [9, 1])];
+
 pub(super) struct Server {
     pub(super) address: Address,
     /// It is an Outrigger node.
@@ -100,11 +104,22 @@ impl Server {
         &self.address.name
     }
 
+    /// Whether its values may have parts that this program does not know to ask for.
+    pub(super) fn is_newer_than_known(&self) -> bool {
+        KNOWN_VERSIONS.iter().any(|(field, known)| {
+            let numbers = self.at_start.info.get(field).unwrap_or_default().split('.').take(known.len());
+            numbers.map(|number| number.parse().unwrap_or(0)).gt(*known)
+        })
+    }
+
     pub(super) fn link(&self) -> Link<'_> {
         let mut link = Link::new(&self.address);
-        if self.is_outrigger || (self.at_start.is_in_cluster() && self.at_start.is_replica()) {
-            // Otherwise a node checks each read and orders the writes of different keys, and a Cluster's replica redirects reads to its primary.
-            link.greeting = b"READONLY";
+        if self.is_outrigger {
+            // Otherwise a node checks each read, and orders the writes of different keys.
+            link.greeting = login_with_local_reads(&self.address.login);
+        } else if self.at_start.is_in_cluster() && self.at_start.is_replica() {
+            // Otherwise a Cluster's replica redirects reads to its primary.
+            link.greeting = vec![b"READONLY".into()];
         }
         link
     }
@@ -114,7 +129,7 @@ impl Server {
     pub(super) fn listing_link(&self) -> Link<'_> {
         let mut link = self.link();
         if self.is_outrigger {
-            link.greeting = b"READWRITE";
+            link.greeting = vec![b"READWRITE".into()];
         }
         link
     }
@@ -228,4 +243,16 @@ fn sentinel_error(address: &Address, sentinel: &Info) -> Failure {
 
 pub(super) fn local_millis() -> i64 {
     OsClock::shared().now().wall / 1_000_000
+}
+
+/// The `AUTH` that repeats the arguments of a `login` to a node, with the suffix `~local` on the user.
+fn login_with_local_reads(login: &[Vec<u8>]) -> Vec<Vec<u8>> {
+    let (user, password): (&[u8], &[u8]) = match login {
+        [user, password] => (user, password),
+        [password] => (b"default", password),
+        // A user that names its shard needs no token, if a rule admits the client without one.
+        _ => (b"_/default", b"-"),
+    };
+    let without_suffix = user.split(|byte| *byte == b'~').next().unwrap_or(user);
+    vec![b"AUTH".into(), [without_suffix, b"~local"].concat(), password.into()]
 }

@@ -23,6 +23,8 @@ use crate::cli::wire::{Frame, Pipeline};
 
 /// How many times a large value is read if it keeps changing. With `--follow`, a notification queues it again instead.
 const LARGE_READS_MAX: usize = 3;
+const UNKNOWN_ENCODINGS: &str = "this program knows the values of Redis up to 8.8 and Valkey up to 9.1, and reads later ones by \
+    ordinary commands; what those do not show, such as the times at which a set's members expire, is not copied";
 
 /// A transfer between two servers.
 pub(super) struct Endpoints {
@@ -141,7 +143,10 @@ impl<'a> Worker<'a> {
                                 records.push(record);
                             }
                             // The encoding is newer than this program. Reading in chunks uses ordinary commands, so it still works.
-                            Err(_) => large.push(key.to_vec()),
+                            Err(_) => {
+                                self.endpoints.target.report.warn_once(UNKNOWN_ENCODINGS);
+                                large.push(key.to_vec());
+                            }
                         }
                     }
                 }
@@ -157,6 +162,9 @@ impl<'a> Worker<'a> {
     /// Copies one value in chunks, and starts over if it changed while it was read.
     async fn copy_large(&mut self, key: &[u8]) -> Result<(), Failure> {
         let Self { endpoints, source, writer } = self;
+        if endpoints.source.is_newer_than_known() {
+            endpoints.target.report.warn_once(UNKNOWN_ENCODINGS);
+        }
         for _ in 0..LARGE_READS_MAX {
             let read = async |chunks| {
                 let metadata = pages::read(&endpoints.source, source, key, chunks).await?;

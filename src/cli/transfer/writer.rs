@@ -204,7 +204,7 @@ impl<'a> Writer<'a> {
         if self.destination.is_dry_run || self.check_database().is_err() {
             return Ok(());
         }
-        // Try one `UNLINK` for all keys: a node deletes one command's keys concurrently, but runs a connection's commands in turn.
+        // Try one `UNLINK` for all keys: a node deletes one command's keys in one write.
         if keys.len() > 1
             && let Frame::Integer(count) = self.link.ask(&[&[&b"UNLINK"[..]], keys].concat()).await?
         {

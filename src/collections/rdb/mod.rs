@@ -2,7 +2,7 @@
 //! object.
 //!
 //! This module writes the plain encodings, which Redis 4 and later read, streams as Redis 7.2 does, and fields that expire as 7.4 does. `file/` reads those, and also
-//! the packed encodings of Redis 2.6 to 8 and Valkey 9.
+//! the packed encodings of Redis 2.6 to 8.8 and Valkey up to 9.1.
 //!
 //! Ziplists, listpacks and intsets are those *packed* encodings: many elements in one string (`packed.rs`). `RawCollection::Flat` is
 //! Outrigger's own encoding of a collection as a single value, a sequence of *cells*.

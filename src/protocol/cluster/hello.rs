@@ -22,7 +22,7 @@ pub const CLUSTER_ID_BYTES_MAX: usize = 256;
 const ROLLS_FROM: OldestRelease = OldestRelease { name: "0.3.0", version: 10, stepping_stone: "0.4.0" };
 /// The protocol versions that this program speaks. The constants below name the version that introduced a feature, and the rules that they
 /// cite are those of docs/protocol.md.
-pub const PROTOCOL_VERSIONS: Versions = Versions { min: ROLLS_FROM.version, max: VERSION_WITH_NAMED_MESSAGES };
+pub const PROTOCOL_VERSIONS: Versions = Versions { min: ROLLS_FROM.version, max: VERSION_WITH_WRITE_PRIORITIES };
 /// From this version on, a ballot shows the kind of its round and a row comes with its lineage, so a copy can detect a *gap*, a part of a
 /// transaction that it lacks (rule 17).
 #[deprecated = "every peer that can connect has this"]
@@ -59,6 +59,8 @@ pub const VERSION_WITH_LEASES: u16 = 12;
 pub const VERSION_WITH_REMOTE_SHARDS: u16 = 13;
 /// From this version on, every message travels under its own name, as a variant of one enum.
 pub const VERSION_WITH_NAMED_MESSAGES: u16 = 14;
+/// From this version on, a node with a full disk says which writes it still has room for.
+pub const VERSION_WITH_WRITE_PRIORITIES: u16 = 15;
 
 struct OldestRelease {
     name: &'static str,

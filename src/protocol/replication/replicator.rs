@@ -47,20 +47,23 @@ pub struct Contended;
 /// May be called once a transaction is certain to take effect with its conditions met, before it is visible. It must not block.
 pub type OnChosen = Box<dyn FnOnce() + Send + Sync>;
 
-/// What a *fresh* read needs besides checks: leases, and to know when to fall back to this node's copy.
+/// What a *fresh* read needs besides checks: leases, and to know when no majority answers.
 #[async_trait]
 pub trait FreshReads: Send + Sync {
     /// Removes the versions that leases show to be current at one moment during the call. Each comes with its position in the read.
     fn remove_leased(&self, shard: &ShardId, versions: &mut Vec<(usize, ReadVersion)>);
 
-    /// Waits until a majority of the shard's replicas has been silent for too long. The caller then reads this node's copy.
+    /// Waits until a majority of the shard's replicas has been silent for too long.
     async fn majority_lost(&self, shard: &ShardId);
 
-    /// Notes that a read was refused. True if the shard's reads have been refused for so long that the caller reads this node's copy.
+    /// Notes that a read was refused. True if the shard's reads have been refused for so long that the majority counts as lost.
     fn on_refused(&self, shard: &ShardId) -> bool;
 
     /// Notes that a majority has answered a read.
     fn on_answered(&self, shard: &ShardId);
+
+    /// Whether `store.copy_shards` names the shard, so that its copy is there to be read in an outage.
+    fn is_named_copy(&self, shard: &ShardId) -> bool;
 }
 
 /// Gets updates agreed on by the nodes, and manages this node's copies of shards. The default methods suit a node without peers.

@@ -181,12 +181,23 @@ impl Transaction {
         ballot: Ballot,
         value_bytes_max: usize,
     ) -> TransactionOutcome {
+        self.evaluate_at(before, ballot, ballot.nanos(), value_bytes_max)
+    }
+
+    /// Like [`Transaction::evaluate`], but judges expiry by `time`, in Unix nanoseconds.
+    pub(crate) fn evaluate_at(
+        &self,
+        before: &BTreeMap<Key, Before>,
+        ballot: Ballot,
+        time: i64,
+        value_bytes_max: usize,
+    ) -> TransactionOutcome {
         let evaluate = |key: &Key, condition: &Condition, change: &Change| {
             let (row, version) = before.get(key).cloned().unwrap_or_default();
             let update = Update { condition: condition.clone(), change: change.clone() };
             // To a client, a garbage collection is no write. A receipt has to take it for one, as it may have removed a cancellation.
             let version = if key.is_internal() { version } else { version_if_written(version) };
-            update.evaluate(row, version, ballot, value_bytes_max)
+            update.evaluate_at(row, version, ballot, time, value_bytes_max)
         };
         let holds = |(key, condition): &(Key, Condition)| {
             evaluate(key, condition, &Change::Read).verdict != Verdict::ConditionFailed

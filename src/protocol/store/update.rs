@@ -345,8 +345,20 @@ impl Update {
         ballot: Ballot,
         value_bytes_max: usize,
     ) -> Outcome {
-        let before = before.filter(|row| !row.value.has_expired(ballot.nanos()));
-        let Some(left) = before.as_ref().and_then(|row| expire_fields(&row.value, ballot.nanos())) else {
+        self.evaluate_at(before, last_version, ballot, ballot.nanos(), value_bytes_max)
+    }
+
+    /// Like [`Update::evaluate`], but judges expiry by `time`, in Unix nanoseconds.
+    pub(crate) fn evaluate_at(
+        &self,
+        before: Option<Row>,
+        last_version: Ballot,
+        ballot: Ballot,
+        time: i64,
+        value_bytes_max: usize,
+    ) -> Outcome {
+        let before = before.filter(|row| !row.value.has_expired(time));
+        let Some(left) = before.as_ref().and_then(|row| expire_fields(&row.value, time)) else {
             return self.evaluate_unexpired(before, last_version, ballot, value_bytes_max);
         };
         let before = before.map(|row| Row { value: left, ..row });

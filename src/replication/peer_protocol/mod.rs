@@ -29,6 +29,7 @@ use super::register::{
 use super::wire::{BATCH_MESSAGES_MAX, GcRound, SHARDS_PER_ANSWER_MAX};
 use crate::cluster::timekeeping::ClockReading;
 use crate::messagepack::at_most;
+use crate::store::WritePriority;
 use crate::store::digest::{Buckets, Fingerprint};
 use crate::types::{Ballot, Key, NodeId, ShardId, StorageId, Value};
 
@@ -107,6 +108,8 @@ pub(crate) enum PeerMessage {
     Clock(ClockReading),
     /// From a node to its peers, for as long as its disk has no room for values. Not answered.
     DiskFull,
+    /// Takes its place from version 15 on, and names the highest priority that is refused.
+    DiskFullUpTo(WritePriority),
     /// From a node to its peers, for as long as its shard files do not keep up. Not answered.
     Backlog,
     /// From a node whose reads wait to the voters. Answered by `ProbeAnswer`, if the receiver can vote in the sender's epoch.

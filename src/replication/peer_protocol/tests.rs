@@ -113,7 +113,8 @@ fn later_calls() -> [PeerMessage; 3] {
     [PeerMessage::LongRequest, PeerMessage::ExpiryAwaited(shard()), highest_ballot]
 }
 
-const LATER_IN_BATCHES: [PeerMessage; 4] = [
+const LATER_IN_BATCHES: [PeerMessage; 5] = [
+    PeerMessage::DiskFullUpTo(crate::store::WritePriority::Worker),
     PeerMessage::LongStep,
     PeerMessage::ExpectPrepare(Ballot(1)),
     PeerMessage::Overdue(Ballot(1)),

@@ -16,10 +16,10 @@ use super::reply::{DecisionSender, RoundOptions, Undecided};
 use super::{QuorumReplicator, flush};
 use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::peer_protocol::PeerMessage;
-use crate::replication::register::{LeaseHolder, OnConflict};
-use crate::replication::{Decision, Replicator as _};
+use crate::replication::register::{Contended, LeaseHolder, OnConflict};
+use crate::replication::{Decision, Proposal, Replicator as _};
 use crate::store::transaction::{Transaction, TransactionOutcome};
-use crate::store::{Rejection, Subscriber};
+use crate::store::{Rejection, Subscriber, WritePriority};
 use crate::transport::{CallError, Link};
 use crate::types::{NodeId, ShardId};
 
@@ -57,6 +57,14 @@ pub(crate) trait DriverAccess: Send + Sync {
         on_conflict: OnConflict,
         options: Option<Box<RoundOptions>>,
     ) -> Result<Decision<TransactionOutcome>, Undecided>;
+
+    /// Proposes an update that may use the disk space that is kept for this priority.
+    async fn try_propose_with(
+        &self,
+        proposal: Proposal,
+        on_conflict: OnConflict,
+        priority: WritePriority,
+    ) -> Result<Decision, Contended>;
 
     /// Deletes all clients' keys of the shard at one moment (rule 31 of docs/protocol.md). After a rejection none is deleted.
     async fn flush(&self, shard: &ShardId) -> Decision<()>;
@@ -110,6 +118,22 @@ impl DriverAccess for QuorumReplicator {
         let (reply, decision) = oneshot::channel();
         let reply = DecisionSender::WithOptions(reply, on_conflict, options);
         self.try_submit(Input::Transact { shard: shard.clone(), transaction, timeout, reply }, decision).await
+    }
+
+    async fn try_propose_with(
+        &self,
+        proposal: Proposal,
+        on_conflict: OnConflict,
+        priority: WritePriority,
+    ) -> Result<Decision, Contended> {
+        self.note_use(&proposal.shard);
+        let (reply, decision) = oneshot::channel();
+        let options = Box::new(RoundOptions { priority, ..RoundOptions::default() });
+        let reply = DecisionSender::WithOptions(reply, on_conflict, Some(options));
+        match self.try_submit(Input::Propose { proposal, reply }, decision).await {
+            Err(_) if on_conflict == OnConflict::Retry => Ok(Decision::Reject(Contended.into())),
+            decision => decision.map_err(|_| Contended),
+        }
     }
 
     async fn flush(&self, shard: &ShardId) -> Decision<()> {

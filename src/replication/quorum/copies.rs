@@ -107,9 +107,13 @@ impl CopyLimit {
         Self { size_max, is_named: Box::new(is_named) }
     }
 
+    pub(super) fn names(&self, shard: &ShardId) -> bool {
+        (self.is_named)(shard)
+    }
+
     /// `None` if only the disk limits it.
     pub(super) fn bytes_max(&self, shard: &ShardId) -> Option<u64> {
-        self.size_max.filter(|_| !(self.is_named)(shard))
+        self.size_max.filter(|_| !self.names(shard))
     }
 }
 
@@ -420,7 +424,7 @@ impl Copies {
     pub(super) fn release_unused(&self, is_watched: impl Fn(&ShardId) -> bool) {
         self.used.write().retain(|shard, copy| {
             copy.recently_used.swap(false, Ordering::Relaxed)
-                || (copy.state.is_held() && (self.limit.is_named)(shard))
+                || (copy.state.is_held() && self.limit.names(shard))
                 || is_watched(shard)
         });
     }

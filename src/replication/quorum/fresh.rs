@@ -17,10 +17,11 @@ use crate::replication::register::{FreshReads, HolderId, LeaseHolder, ReadVersio
 use crate::timers::PROBE_EVERY;
 use crate::types::ShardId;
 
-const FALLBACK_WARNING: &str = "no majority answers: fresh reads fall back to this node's copy, which may be stale";
-const REFUSAL_WARNING: &str =
-    "no majority answers: reads of shards without a copy are refused, except of keys whose lease was never recalled";
-/// Reads fall back once they have been refused for this long, as by replicas that have lost their files. A gap as long ends that.
+const FALLBACK_WARNING: &str = "no majority answers: fresh reads are refused, but over HTTP and in the shards of \
+                                store.copy_shards they fall back to this node's copy, which may be stale";
+const REFUSAL_WARNING: &str = "no majority answers: reads of shards without a copy are refused";
+/// The majority counts as lost once reads have been refused for this long, as by replicas that have lost their files. A gap as long
+/// ends that.
 const REFUSED_FOR_MAX: Duration = Duration::from_secs(1);
 
 /// A time in which all reads of a shard were refused, by the monotonic clock.
@@ -148,5 +149,9 @@ impl FreshReads for FreshReadState {
 
     fn on_answered(&self, shard: &ShardId) {
         self.refusals.lock().remove(shard);
+    }
+
+    fn is_named_copy(&self, shard: &ShardId) -> bool {
+        self.copies.limit.names(shard)
     }
 }

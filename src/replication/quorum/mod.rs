@@ -258,7 +258,7 @@ impl QuorumReplicator {
         })
     }
 
-    /// A message that says that fresh reads are answered from this node's copy, if they are.
+    /// A message that says that fresh reads are refused or answered from this node's copy, if they are.
     pub(crate) fn fallback_warning(&self) -> Option<String> {
         self.fresh.warning()
     }

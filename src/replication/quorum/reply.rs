@@ -6,6 +6,7 @@ use tokio::sync::oneshot;
 
 use crate::replication::Decision;
 use crate::replication::register::{Bundle, Contended, OnConflict};
+use crate::store::WritePriority;
 use crate::store::transaction::TransactionOutcome;
 use crate::store::update::Row;
 use crate::types::{Ballot, Key, NodeId};
@@ -27,6 +28,8 @@ pub(crate) struct RoundOptions {
     pub(crate) known_rows: Vec<(Key, Row)>,
     /// The caller of this read does not want withheld values, but [`Undecided::Withheld`].
     pub(crate) leaves_withheld: bool,
+    /// How full a disk may be for it.
+    pub(crate) priority: WritePriority,
 }
 
 /// Why a request has come back without a decision. It has written nothing.
@@ -57,6 +60,10 @@ impl<T> DecisionSender<T> {
             Self::Retrying(_) => OnConflict::Retry,
             Self::WithOptions(_, on_conflict, _) => *on_conflict,
         }
+    }
+
+    pub(super) fn priority(&self) -> WritePriority {
+        if let Self::WithOptions(.., Some(options)) = self { options.priority } else { WritePriority::default() }
     }
 
     pub(super) fn send(self, decision: Result<Decision<T>, Undecided>) {

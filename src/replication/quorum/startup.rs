@@ -242,7 +242,7 @@ impl QuorumReplicator {
         helpers.spawn(registrar::deregister_vanished(handles.clone()).boxed());
         helpers.spawn(registrar::leave(leave_rx, handles.clone()).boxed());
         helpers.spawn(on_demand::serve(catch_up_rx, handles.clone()).boxed());
-        helpers.spawn(scan::compare_in_joint_epochs(handles.clone()).boxed());
+        helpers.spawn(scan::compare_in_joint_epochs(handles.clone(), config.ceiling_lead).boxed());
         helpers.spawn(changes::serve(voter_change_rx, handles.clone()).boxed());
         helpers.spawn(protocol_level::serve(protocol_raise_rx, handles.clone()).boxed());
         helpers.spawn(protocol_level::rise_to_baseline(self.protocol_raise_tx.clone(), handles.clone()).boxed());

@@ -8,16 +8,17 @@
 //! | --- | --- | --- |
 //! | `Plenty` | | |
 //! | `Tight` | below 5 margins | frames are applied at once, SQLite's WALs are kept short, files give back free pages (`free_space.rs`) |
-//! | `Short` | about 1 margin | clients' values are refused |
+//! | `Short` | about 2.5 margins | clients' values are refused, in the order of their priority (`write_priority.rs`) |
 //! | `Exhausted` | next to nothing, or a write failed | the reserve file is released; no values are taken from peers |
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
 use super::reserve;
+use super::write_priority::WritePriority;
 use crate::disk::{self, Disk};
 use crate::store::Rejection;
 use crate::store::config::StoreConfig;
@@ -25,8 +26,8 @@ use crate::store::memory::backlog::ApplyBacklog;
 use crate::types::ShardId;
 
 /// The error message for clients.
-pub(crate) const DISK_FULL_MESSAGE: &str = "disk full: no room for more values. Deletions still work, and what they free can be used \
-    within seconds; or enlarge the volume";
+pub(crate) const DISK_FULL_MESSAGE: &str = "disk full: no room for more values. Delete keys or take elements out of collections, and what \
+    that frees can be used within seconds; or enlarge the volume";
 
 /// The margin is at most the disk's size divided by this.
 const MARGINS_PER_DISK: u64 = 16;
@@ -71,6 +72,8 @@ pub(crate) struct DiskBudget {
     margin_bytes: AtomicU64,
     /// A `FreeSpace`, as its discriminant.
     free_space: AtomicU8,
+    /// How many priorities are refused, from the lowest.
+    refused_priorities: AtomicUsize,
     /// As of the last measurement.
     free_bytes: AtomicU64,
     /// The bytes that may be admitted before the free space is measured again.
@@ -132,6 +135,7 @@ impl DiskBudget {
             backlog,
             margin_bytes: AtomicU64::new(0),
             free_space: AtomicU8::new(FreeSpace::Plenty as u8),
+            refused_priorities: AtomicUsize::new(0),
             free_bytes: AtomicU64::new(u64::MAX),
             credit_bytes: AtomicU64::new(0),
             admitted_bytes: AtomicU64::new(0),
@@ -209,6 +213,11 @@ impl DiskBudget {
         [FreeSpace::Plenty, FreeSpace::Tight, FreeSpace::Short].get(free_space).copied().unwrap_or(FreeSpace::Exhausted)
     }
 
+    /// The highest priority for which the last check has found no room.
+    pub(crate) fn highest_refused(&self) -> Option<WritePriority> {
+        WritePriority::ALL.into_iter().take(self.refused_priorities.load(Ordering::Relaxed)).next_back()
+    }
+
     /// Records that a write found the disk full.
     pub(crate) fn on_disk_full(&self) {
         self.has_write_failed.store(true, Ordering::Relaxed);
@@ -221,7 +230,12 @@ impl DiskBudget {
     }
 
     /// Reserves space for a client's write of `bytes` of values, to a file that has `reusable_bytes` of free pages.
-    pub(crate) fn admit(&self, bytes: usize, reusable_bytes: u64) -> Result<Admitted<'_>, Rejection> {
+    pub(crate) fn admit(
+        &self,
+        bytes: usize,
+        reusable_bytes: u64,
+        priority: WritePriority,
+    ) -> Result<Admitted<'_>, Rejection> {
         let bytes = bytes_to_store(bytes);
         let in_flight_bytes = self.admitted_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let admitted = Admitted { budget: self, bytes };
@@ -232,14 +246,15 @@ impl DiskBudget {
         {
             return Ok(admitted);
         }
-        let fits = self.measure() >= in_flight_bytes + self.bytes_kept_free(reusable_bytes);
+        let fits = self.measure() >= in_flight_bytes + self.bytes_kept_free(priority, reusable_bytes);
         if fits { Ok(admitted) } else { Err(Rejection::DiskFull(DISK_FULL_MESSAGE.to_owned())) }
     }
 
     /// The bytes that must stay free. A write that ends up in a file's free pages needs new space only briefly, so it
-    /// may use most of the margin.
-    fn bytes_kept_free(&self, reusable_bytes: u64) -> u64 {
-        self.margin_bytes().saturating_sub(reusable_bytes).max(self.margin_bytes() / 4)
+    /// may use most of a margin more.
+    fn bytes_kept_free(&self, priority: WritePriority, reusable_bytes: u64) -> u64 {
+        let (margin, kept) = (self.margin_bytes(), priority.bytes_kept_free(self.margin_bytes()));
+        kept.saturating_sub(reusable_bytes.min(margin * 3 / 4)).max(kept / 4)
     }
 
     /// Measures the free space. Returns what will be left once the frames in memory are in their files.
@@ -249,7 +264,7 @@ impl DiskBudget {
         let free = self.disk.free_bytes(&self.root).unwrap_or(u64::MAX);
         self.free_bytes.store(free, Ordering::Relaxed);
         let bytes_left = free.saturating_sub(unapplied_bytes);
-        let reserved = self.margin_bytes() + self.admitted_bytes.load(Ordering::Relaxed);
+        let reserved = self.bytes_kept_free(WritePriority::NewData, 0) + self.admitted_bytes.load(Ordering::Relaxed);
         self.credit_bytes.store(bytes_left.saturating_sub(reserved), Ordering::Relaxed);
         bytes_left
     }
@@ -284,6 +299,12 @@ impl DiskBudget {
         } else {
             self.classify(bytes_left, reusable_bytes, before)
         };
+        // What only removes data may use the space of the released reserve file, as deletions do.
+        let is_refused = |priority: &WritePriority| match priority {
+            WritePriority::Removal => is_exhausted,
+            _ => free_space == FreeSpace::Exhausted || self.is_short_for(*priority, bytes_left, reusable_bytes),
+        };
+        self.refused_priorities.store(WritePriority::ALL.into_iter().take_while(is_refused).count(), Ordering::Relaxed);
         // Publish the state before the reserve file is released, so that no applier uses its space for values.
         self.free_space.store(free_space as u8, Ordering::Relaxed);
         if free_space == FreeSpace::Exhausted {
@@ -294,11 +315,15 @@ impl DiskBudget {
         self.on_change(before, free_space);
     }
 
+    fn is_short_for(&self, priority: WritePriority, bytes_left: u64, reusable_bytes: u64) -> bool {
+        bytes_left < self.bytes_kept_free(priority, reusable_bytes) + self.margin_bytes() / SHORT_MARGIN_DIVISOR
+    }
+
     /// The state of a disk that is not exhausted, and was in the state `before` at the last check.
     fn classify(&self, bytes_left: u64, reusable_bytes: u64, before: FreeSpace) -> FreeSpace {
         let margin = self.margin_bytes();
         let margins_for_plenty = if before == FreeSpace::Plenty { TIGHT_BELOW_MARGINS } else { PLENTY_FROM_MARGINS };
-        if bytes_left < self.bytes_kept_free(reusable_bytes) + margin / SHORT_MARGIN_DIVISOR {
+        if self.is_short_for(WritePriority::NewData, bytes_left, reusable_bytes) {
             FreeSpace::Short
         } else if bytes_left < margin * margins_for_plenty {
             FreeSpace::Tight
@@ -350,7 +375,7 @@ impl DiskBudget {
         }
         let free_bytes = self.free_bytes();
         if before < FreeSpace::Short && free_space >= FreeSpace::Short {
-            tracing::error!(free_bytes, "the disk is full: only deletions are accepted until there is free space");
+            tracing::error!(free_bytes, "the disk is full: new data is refused until there is free space");
         } else if before >= FreeSpace::Short && free_space < FreeSpace::Short {
             tracing::info!(free_bytes, "the disk has free space again");
         }

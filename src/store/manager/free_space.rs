@@ -6,11 +6,11 @@
 use std::sync::atomic::Ordering;
 
 use super::Store;
-use crate::store::Error;
 use crate::store::directory::disk_budget::FreeSpace;
 use crate::store::directory::files;
 use crate::store::shard::Shard;
 use crate::store::sqlite::writer::ShrinkOutcome;
+use crate::store::{Error, WritePriority};
 use crate::types::ShardId;
 
 /// A closed file that is smaller than this, log included, is not opened to shrink it.
@@ -41,6 +41,11 @@ impl Store {
     /// The state of the disk space at the last check.
     pub(crate) fn free_space(&self) -> FreeSpace {
         self.context.disk_budget.free_space()
+    }
+
+    /// The highest priority for which the last check has found no room.
+    pub(crate) fn highest_refused_priority(&self) -> Option<WritePriority> {
+        self.context.disk_budget.highest_refused()
     }
 
     /// The free bytes at the last check.

@@ -1,11 +1,7 @@
 //! The store's *expiry clock*, by which values expire, and the shards that may hold expired values.
 //!
 //! Values must not expire early or late if an operator sets the system clocks. So a cluster has a clock of its own (a [`SteadyClock`]),
-//! which runs on without a jump. A store without a cluster uses the system's clock in its place. In both cases:
-//!
-//! ```text
-//! expiry clock = max(that clock + correction, the timestamp in the highest known ballot)
-//! ```
+//! which runs on without a jump. A store without a cluster uses the system's clock in its place.
 //!
 //! The *clock offset* is how far the cluster's clock is ahead of the system's. It is zero until system clocks are set. From then on it is
 //! saved in a file, as a number of seconds in text.
@@ -50,7 +46,7 @@ impl Store {
     }
 
     /// Adjusts the expiry clock: `correction_nanos` is added to each reading, and no reading is earlier than the timestamp in
-    /// `highest_ballot`. A node passes no correction. It is for programs that use the store directly, and for tests.
+    /// `highest_ballot`. A node never calls this. It is for programs that use the store directly, and for tests.
     pub fn adjust_expiry_clock(&self, correction_nanos: i64, highest_ballot: Ballot) {
         self.context.expiry_clock.correction_nanos.store(correction_nanos, Ordering::Relaxed);
         self.context.expiry_clock.highest_ballot_nanos.store(highest_ballot.nanos(), Ordering::Relaxed);

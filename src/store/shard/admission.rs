@@ -12,20 +12,29 @@ use crate::store::directory::disk_budget::{Admitted, DISK_FULL_MESSAGE, ROW_DISK
 use crate::store::directory::files;
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Writes};
-use crate::store::{Error, Rejection};
+use crate::store::{Error, Rejection, WritePriority};
 use crate::types::{InvalidInput, Key};
 
 impl Shard {
     /// Checks an update, and reserves disk space for it. Opens no file.
-    pub(crate) fn admit_update(&self, key: &Key, change: &Change) -> Result<Option<Admitted<'_>>, Error> {
+    pub(crate) fn admit_update(
+        &self,
+        key: &Key,
+        change: &Change,
+        priority: WritePriority,
+    ) -> Result<Option<Admitted<'_>>, Error> {
         self.check_usable()?;
         self.check_sizes(key, change)?;
         let value_bytes = change.value_bytes();
-        Ok(self.reserve_space(change.may_write(), value_bytes)?)
+        Ok(self.reserve_space(change.may_write(), value_bytes, priority)?)
     }
 
     /// Checks a transaction, and reserves disk space for it. Opens no file.
-    pub(crate) fn admit_transaction(&self, transaction: &Transaction) -> Result<Option<Admitted<'_>>, Error> {
+    pub(crate) fn admit_transaction(
+        &self,
+        transaction: &Transaction,
+        priority: WritePriority,
+    ) -> Result<Option<Admitted<'_>>, Error> {
         self.check_usable()?;
         transaction.check().map_err(|why| Rejection::Refused(why.to_string()))?;
         for (key, change) in transaction.then.iter().chain(&transaction.otherwise) {
@@ -34,7 +43,7 @@ impl Shard {
         // Only one branch runs, `then` or `otherwise`. A reservation includes the overhead of one row, so add that of the others.
         let further_rows = transaction.then.len().max(transaction.otherwise.len()).saturating_sub(1);
         let bytes = transaction.weight() + further_rows * ROW_DISK_OVERHEAD_BYTES as usize;
-        Ok(self.reserve_space(transaction.may_write(), bytes)?)
+        Ok(self.reserve_space(transaction.may_write(), bytes, priority)?)
     }
 
     /// Refuses a write while the store is overloaded.
@@ -62,8 +71,13 @@ impl Shard {
     }
 
     /// A write to a remote shard does not depend on this disk.
-    fn reserve_space(&self, writes: Writes, bytes: usize) -> Result<Option<Admitted<'_>>, Rejection> {
-        match self.reserve_space_in_file(writes, bytes) {
+    fn reserve_space(
+        &self,
+        writes: Writes,
+        bytes: usize,
+        priority: WritePriority,
+    ) -> Result<Option<Admitted<'_>>, Rejection> {
+        match self.reserve_space_in_file(writes, bytes, priority) {
             Err(_) if self.context().feed.is_remote(self.id()) => Ok(None),
             Err(why @ Rejection::DiskFull(_)) => {
                 self.context().disk_budget.on_refused(self.id(), true);
@@ -75,7 +89,12 @@ impl Shard {
 
     /// Reserves disk space for a write of `bytes`. Refuses a write that would only get stuck, on a full disk or a
     /// locked file.
-    fn reserve_space_in_file(&self, writes: Writes, bytes: usize) -> Result<Option<Admitted<'_>>, Rejection> {
+    fn reserve_space_in_file(
+        &self,
+        writes: Writes,
+        bytes: usize,
+        priority: WritePriority,
+    ) -> Result<Option<Admitted<'_>>, Rejection> {
         if writes == Writes::Nothing {
             return Ok(None);
         }
@@ -94,7 +113,7 @@ impl Shard {
         }
         // Free pages inside the shard's file count as space for this write.
         let reusable_bytes = self.state.reusable_bytes.load(Ordering::Relaxed);
-        self.context().disk_budget.admit(bytes, reusable_bytes).map(Some)
+        self.context().disk_budget.admit(bytes, reusable_bytes, priority).map(Some)
     }
 
     /// If the shard is *stuck*, which means that committed frames cannot be written to its file for now, decides whether one more write

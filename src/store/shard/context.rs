@@ -205,7 +205,7 @@ impl StoreContext {
         if self.has_no_journal() { now } else { now + APPLY_DELAY }
     }
 
-    /// The present time on the expiry clock, in Unix nanoseconds. It never lags behind the highest ballot.
+    /// The present time on the expiry clock, in Unix nanoseconds.
     pub(in crate::store) fn time(&self) -> i64 {
         let ExpiryClock { cluster_clock, correction_nanos, highest_ballot_nanos } = &self.expiry_clock;
         let now = cluster_clock.read().as_ref().map_or_else(|| self.clock.now(), |steady| steady.now());
@@ -234,7 +234,7 @@ pub(in crate::store) struct ExpiryClock {
     pub(in crate::store) cluster_clock: RwLock<Option<Arc<SteadyClock>>>,
     /// Added to each reading. A caller of `Store::adjust_expiry_clock` may set it; a node leaves it at zero.
     pub(in crate::store) correction_nanos: AtomicI64,
-    /// The timestamp in the highest known ballot, in Unix nanoseconds.
+    /// No reading is earlier than this, in Unix nanoseconds. It is set like the correction.
     pub(in crate::store) highest_ballot_nanos: AtomicI64,
 }
 

@@ -353,7 +353,7 @@ impl MemoryTransport {
         }
         self.shared.network.leave(&self.shared);
         for link in self.shared.registry.all() {
-            link.wire.cut("leaving");
+            link.wire.cut(super::LEAVING);
         }
     }
 }

@@ -194,7 +194,7 @@ impl Transport for QuicTransport {
             }
         };
         let _ = timeout(CLOSE_TIMEOUT / 2, flush).await;
-        self.shared.endpoint.close(SHUTTING_DOWN.into(), b"leaving");
+        self.shared.endpoint.close(SHUTTING_DOWN.into(), super::LEAVING.as_bytes());
         let _ = timeout(CLOSE_TIMEOUT / 2, self.shared.endpoint.wait_idle()).await;
     }
 }
@@ -202,6 +202,6 @@ impl Transport for QuicTransport {
 impl Drop for QuicTransport {
     fn drop(&mut self) {
         self.shared.dialer.close();
-        self.shared.endpoint.close(SHUTTING_DOWN.into(), b"leaving");
+        self.shared.endpoint.close(SHUTTING_DOWN.into(), super::LEAVING.as_bytes());
     }
 }

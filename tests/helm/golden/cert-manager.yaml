@@ -1,15 +1,15 @@
 apiVersion: v1
 data:
-  observer.toml: "[admin]\n  listen = \"[::]:9464\"\n\n[cluster]\n  [cluster.tls]\n    ca = \"/etc/outrigger/identity/ca.crt\"\n    cert = \"/etc/outrigger/identity/tls.crt\"\n    key = \"/etc/outrigger/identity/tls.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"[::]:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\", \"app-outrigger-seed:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
-  outrigger.toml: "[admin]\n  listen = \"[::]:9464\"\n\n[cluster]\n  [cluster.tls]\n    ca = \"/etc/outrigger/identity/ca.crt\"\n    cert = \"/etc/outrigger/identity/tls.crt\"\n    key = \"/etc/outrigger/identity/tls.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"[::]:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
+  observer.toml: "[access]\n\n  [[access.rules]]\n    allow = \"write\"\n    anyone = true\n    orgs = [\"*\"]\n\n  [[access.rules]]\n    admin = true\n    allow = \"write\"\n    gid = 65531.0\n    orgs = [\"*\"]\n    uid = 65532.0\n\n[admin]\n  listen = \"[::]:9464\"\n\n[cluster]\n  [cluster.tls]\n    ca = \"/etc/outrigger/identity/ca.crt\"\n    cert = \"/etc/outrigger/identity/tls.crt\"\n    key = \"/etc/outrigger/identity/tls.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"[::]:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
+  outrigger.toml: "[access]\n\n  [[access.rules]]\n    allow = \"write\"\n    anyone = true\n    orgs = [\"*\"]\n\n  [[access.rules]]\n    admin = true\n    allow = \"write\"\n    gid = 65532.0\n    orgs = [\"*\"]\n    uid = 65532.0\n\n[admin]\n  listen = \"[::]:9464\"\n\n[cluster]\n  [cluster.tls]\n    ca = \"/etc/outrigger/identity/ca.crt\"\n    cert = \"/etc/outrigger/identity/tls.crt\"\n    key = \"/etc/outrigger/identity/tls.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"[::]:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
 kind: ConfigMap
 metadata:
   labels:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -28,8 +28,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-founding
   namespace: prod
@@ -41,8 +41,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -88,8 +88,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -108,8 +108,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-nodes
   namespace: prod
@@ -140,8 +140,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-nodes
   namespace: prod
@@ -164,8 +164,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-peers
   namespace: prod
@@ -187,30 +187,6 @@ spec:
     outrigger/cluster: app-outrigger
 ---
 apiVersion: v1
-kind: Service
-metadata:
-  labels:
-    app.kubernetes.io/instance: app
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
-    outrigger/cluster: app-outrigger
-  name: app-outrigger-seed
-  namespace: prod
-spec:
-  ports:
-  - name: peer
-    port: 7117
-    protocol: UDP
-    targetPort: 7117
-  publishNotReadyAddresses: true
-  selector:
-    app.kubernetes.io/instance: app
-    app.kubernetes.io/name: outrigger
-    outrigger/cluster: app-outrigger
----
-apiVersion: v1
 automountServiceAccountToken: false
 kind: ServiceAccount
 metadata:
@@ -218,8 +194,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -232,8 +208,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-observer
   namespace: prod
@@ -245,8 +221,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -265,7 +241,7 @@ spec:
   template:
     metadata:
       annotations:
-        outrigger/config-sha256: 405d9450d3c1b761bcc506d5380585bc11e8535242d562506e0a45407ec7c7e4
+        outrigger/config-sha256: af302ae0247da5a88608c44d509946c3f124f03d99077ab396267767669fd851
       labels:
         app.kubernetes.io/instance: app
         app.kubernetes.io/name: outrigger
@@ -299,17 +275,24 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: status.podIP
+        - name: HOST_IP
+          valueFrom:
+            fieldRef:
+              fieldPath: status.hostIP
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.5.0
+        image: outrigger:0.6.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
+          exec:
+            command:
+            - /usr/bin/outrigger
+            - health
+            - --admin=127.0.0.1:9464
+            - --live
           failureThreshold: 6
-          httpGet:
-            path: /livez?socket
-            port: admin
           periodSeconds: 10
-          timeoutSeconds: 5
+          timeoutSeconds: 10
         name: outrigger
         ports:
         - containerPort: 7117
@@ -338,11 +321,15 @@ spec:
             - ALL
           readOnlyRootFilesystem: true
         startupProbe:
+          exec:
+            command:
+            - /usr/bin/outrigger
+            - health
+            - --admin=127.0.0.1:9464
+            - --live
           failureThreshold: 600
-          httpGet:
-            path: /livez
-            port: admin
           periodSeconds: 1
+          timeoutSeconds: 10
         terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
         - mountPath: /run/outrigger
@@ -459,7 +446,7 @@ spec:
     env:
     - name: OUTRIGGER_SOCKET
       value: /run/outrigger/outrigger.sock
-    image: outrigger:0.5.0
+    image: outrigger:0.6.0
     imagePullPolicy: IfNotPresent
     name: check
     resources:
@@ -506,21 +493,28 @@ spec:
       valueFrom:
         fieldRef:
           fieldPath: status.podIP
+    - name: HOST_IP
+      valueFrom:
+        fieldRef:
+          fieldPath: status.hostIP
     - name: OUTRIGGER_SOCKET
       value: /run/outrigger/outrigger.sock
     - name: OUTRIGGER_EMPTY_DIR_LIMIT
       value: 1GiB
     - name: OUTRIGGER__ACCESS__RULES
       value: '[]'
-    image: outrigger:0.5.0
+    image: outrigger:0.6.0
     imagePullPolicy: IfNotPresent
     livenessProbe:
+      exec:
+        command:
+        - /usr/bin/outrigger
+        - health
+        - --admin=127.0.0.1:9464
+        - --live
       failureThreshold: 6
-      httpGet:
-        path: /livez?socket
-        port: outrigger-admin
       periodSeconds: 10
-      timeoutSeconds: 5
+      timeoutSeconds: 10
     name: outrigger
     ports:
     - containerPort: 7117
@@ -557,11 +551,15 @@ spec:
       seccompProfile:
         type: RuntimeDefault
     startupProbe:
+      exec:
+        command:
+        - /usr/bin/outrigger
+        - health
+        - --admin=127.0.0.1:9464
+        - --live
       failureThreshold: 600
-      httpGet:
-        path: /livez
-        port: outrigger-admin
       periodSeconds: 1
+      timeoutSeconds: 10
     terminationMessagePolicy: FallbackToLogsOnError
     volumeMounts:
     - mountPath: /run/outrigger

@@ -1,15 +1,15 @@
 apiVersion: v1
 data:
-  observer.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\", \"app-outrigger-seed:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
-  outrigger.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
+  observer.toml: "[access]\n\n  [[access.rules]]\n    allow = \"write\"\n    anyone = true\n    orgs = [\"*\"]\n\n  [[access.rules]]\n    admin = true\n    allow = \"write\"\n    gid = 65531.0\n    orgs = [\"*\"]\n    uid = 65532.0\n\n[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
+  outrigger.toml: "[access]\n\n  [[access.rules]]\n    allow = \"write\"\n    anyone = true\n    orgs = [\"*\"]\n\n  [[access.rules]]\n    admin = true\n    allow = \"write\"\n    gid = 65532.0\n    orgs = [\"*\"]\n    uid = 65532.0\n\n[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
 kind: ConfigMap
 metadata:
   labels:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -28,8 +28,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-founding
   namespace: prod
@@ -41,8 +41,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -88,8 +88,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -108,8 +108,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-nodes
   namespace: prod
@@ -140,8 +140,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-nodes
   namespace: prod
@@ -169,8 +169,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-key
   namespace: prod
@@ -183,8 +183,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-peers
   namespace: prod
@@ -206,30 +206,6 @@ spec:
     outrigger/cluster: app-outrigger
 ---
 apiVersion: v1
-kind: Service
-metadata:
-  labels:
-    app.kubernetes.io/instance: app
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
-    outrigger/cluster: app-outrigger
-  name: app-outrigger-seed
-  namespace: prod
-spec:
-  ports:
-  - name: peer
-    port: 7117
-    protocol: UDP
-    targetPort: 7117
-  publishNotReadyAddresses: true
-  selector:
-    app.kubernetes.io/instance: app
-    app.kubernetes.io/name: outrigger
-    outrigger/cluster: app-outrigger
----
-apiVersion: v1
 automountServiceAccountToken: false
 kind: ServiceAccount
 metadata:
@@ -237,8 +213,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -251,8 +227,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-observer
   namespace: prod
@@ -264,8 +240,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -284,7 +260,7 @@ spec:
   template:
     metadata:
       annotations:
-        outrigger/config-sha256: 3b43c486a24724327ef456a0da174692b36bb106a1e7a20d4796d8bb2028fb10
+        outrigger/config-sha256: 1396a546fd6f89a0bff684a72d6b30e24bdf7be39e620de06ab71bcca06a92f8
       labels:
         app.kubernetes.io/instance: app
         app.kubernetes.io/name: outrigger
@@ -318,17 +294,24 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: status.podIP
+        - name: HOST_IP
+          valueFrom:
+            fieldRef:
+              fieldPath: status.hostIP
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.5.0
+        image: outrigger:0.6.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
+          exec:
+            command:
+            - /usr/bin/outrigger
+            - health
+            - --admin=127.0.0.1:9464
+            - --live
           failureThreshold: 6
-          httpGet:
-            path: /livez?socket
-            port: admin
           periodSeconds: 10
-          timeoutSeconds: 5
+          timeoutSeconds: 10
         name: outrigger
         ports:
         - containerPort: 7117
@@ -357,11 +340,15 @@ spec:
             - ALL
           readOnlyRootFilesystem: true
         startupProbe:
+          exec:
+            command:
+            - /usr/bin/outrigger
+            - health
+            - --admin=127.0.0.1:9464
+            - --live
           failureThreshold: 600
-          httpGet:
-            path: /livez
-            port: admin
           periodSeconds: 1
+          timeoutSeconds: 10
         terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
         - mountPath: /run/outrigger
@@ -468,7 +455,7 @@ spec:
     env:
     - name: OUTRIGGER_SOCKET
       value: /run/outrigger/outrigger.sock
-    image: outrigger:0.5.0
+    image: outrigger:0.6.0
     imagePullPolicy: IfNotPresent
     name: check
     resources:
@@ -515,21 +502,28 @@ spec:
       valueFrom:
         fieldRef:
           fieldPath: status.podIP
+    - name: HOST_IP
+      valueFrom:
+        fieldRef:
+          fieldPath: status.hostIP
     - name: OUTRIGGER_SOCKET
       value: /run/outrigger/outrigger.sock
     - name: OUTRIGGER_EMPTY_DIR_LIMIT
       value: 1GiB
     - name: OUTRIGGER__ACCESS__RULES
       value: '[]'
-    image: outrigger:0.5.0
+    image: outrigger:0.6.0
     imagePullPolicy: IfNotPresent
     livenessProbe:
+      exec:
+        command:
+        - /usr/bin/outrigger
+        - health
+        - --admin=127.0.0.1:9464
+        - --live
       failureThreshold: 6
-      httpGet:
-        path: /livez?socket
-        port: outrigger-admin
       periodSeconds: 10
-      timeoutSeconds: 5
+      timeoutSeconds: 10
     name: outrigger
     ports:
     - containerPort: 7117
@@ -566,11 +560,15 @@ spec:
       seccompProfile:
         type: RuntimeDefault
     startupProbe:
+      exec:
+        command:
+        - /usr/bin/outrigger
+        - health
+        - --admin=127.0.0.1:9464
+        - --live
       failureThreshold: 600
-      httpGet:
-        path: /livez
-        port: outrigger-admin
       periodSeconds: 1
+      timeoutSeconds: 10
     terminationMessagePolicy: FallbackToLogsOnError
     volumeMounts:
     - mountPath: /run/outrigger

@@ -1,15 +1,15 @@
 apiVersion: v1
 data:
-  observer.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n  max_skew = \"5s\"\n  replication_factor = \"3\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"shop-peers:7117\", \"shop-0.shop-peers:7117\", \"shop-1.shop-peers:7117\", \"shop-2.shop-peers:7117\", \"shop-3.shop-peers:7117\", \"shop-4.shop-peers:7117\", \"shop-seed:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n\n[store]\n  idle_evict_after = \"1h\"\n\n[timeouts]\n  propose = \"1s\"\n"
-  outrigger.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n  max_skew = \"5s\"\n  replication_factor = \"3\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"shop-peers:7117\", \"shop-0.shop-peers:7117\", \"shop-1.shop-peers:7117\", \"shop-2.shop-peers:7117\", \"shop-3.shop-peers:7117\", \"shop-4.shop-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n\n[store]\n  idle_evict_after = \"1h\"\n\n[timeouts]\n  propose = \"1s\"\n"
+  observer.toml: "[access]\n\n  [[access.rules]]\n    allow = \"write\"\n    anyone = true\n    orgs = [\"*\"]\n\n  [[access.rules]]\n    admin = true\n    allow = \"write\"\n    gid = 65531.0\n    orgs = [\"*\"]\n    uid = 65532.0\n\n[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n  max_skew = \"5s\"\n  replication_factor = \"3\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"shop-peers:7117\", \"shop-0.shop-peers:7117\", \"shop-1.shop-peers:7117\", \"shop-2.shop-peers:7117\", \"shop-3.shop-peers:7117\", \"shop-4.shop-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n\n[store]\n  idle_evict_after = \"1h\"\n\n[timeouts]\n  propose = \"1s\"\n"
+  outrigger.toml: "[access]\n\n  [[access.rules]]\n    allow = \"write\"\n    anyone = true\n    orgs = [\"*\"]\n\n  [[access.rules]]\n    admin = true\n    allow = \"write\"\n    gid = 65532.0\n    orgs = [\"*\"]\n    uid = 65532.0\n\n[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n  max_skew = \"5s\"\n  replication_factor = \"3\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"shop-peers:7117\", \"shop-0.shop-peers:7117\", \"shop-1.shop-peers:7117\", \"shop-2.shop-peers:7117\", \"shop-3.shop-peers:7117\", \"shop-4.shop-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n\n[store]\n  idle_evict_after = \"1h\"\n\n[timeouts]\n  propose = \"1s\"\n"
 kind: ConfigMap
 metadata:
   labels:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -23,9 +23,9 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
     grafana_dashboard: '1'
-    helm.sh/chart: outrigger-0.5.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: shop
   name: shop-dashboard
   namespace: prod
@@ -44,8 +44,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: shop
   name: shop-founding
   namespace: prod
@@ -57,8 +57,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -115,8 +115,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -135,8 +135,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: shop
     release: prometheus
   name: shop
@@ -159,8 +159,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: shop
     release: prometheus
   name: shop-observers
@@ -181,8 +181,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -192,7 +192,7 @@ spec:
     rules:
     - alert: OutriggerNoQuorum
       annotations:
-        description: Only {{ $value }} nodes are ready. Writes and quorum reads are refused. Other reads go on, and may be stale, only in pods that have a copy of the shard.
+        description: Only {{ $value }} nodes are ready. Writes and most reads are refused. Reads over HTTP and of the shards in copyShards go on in pods that have a copy, and may be stale.
         runbook: docs/alerts.md#outriggernoquorum
         summary: Most nodes of prod/shop do not serve
       expr: (sum(outrigger_ready{job="prod/shop"}) or vector(0)) < floor((count(up{job="prod/shop"}) or vector(0)) / 2) + 1
@@ -255,7 +255,7 @@ spec:
         severity: warning
     - alert: OutriggerStaleReads
       annotations:
-        description: '{{ $value | humanize }} keys a second come from its copy or from lapsed leases, and may be stale.'
+        description: '{{ $value | humanize }} keys a second come from its copy, and may be stale.'
         runbook: docs/alerts.md#outriggerstalereads
         summary: Node {{ $labels.pod }} answers reads without a majority
       expr: sum by (pod) (rate(outrigger_fresh_reads_total{job=~"prod/shop(-observers)?", by="fallback"}[3m])) > 0
@@ -264,7 +264,7 @@ spec:
         severity: warning
     - alert: OutriggerRefusedReads
       annotations:
-        description: '{{ $value | humanize }} keys a second are refused, because it has no copy of their shard.'
+        description: '{{ $value | humanize }} keys a second are refused, because no majority confirms them.'
         runbook: docs/alerts.md#outriggerrefusedreads
         summary: Node {{ $labels.pod }} refuses reads without a majority
       expr: sum by (pod) (rate(outrigger_refused_reads_total{job=~"prod/shop(-observers)?"}[3m])) > 0
@@ -494,7 +494,7 @@ spec:
         severity: warning
     - alert: OutriggerVolumeFilling
       annotations:
-        description: A node with a full disk refuses all writes but deletions.
+        description: A node with a full disk refuses new data.
         runbook: docs/alerts.md#outriggervolumefilling
         summary: '{{ $labels.persistentvolumeclaim }} has {{ $value | humanizePercentage }} left'
       expr: kubelet_volume_stats_available_bytes{namespace="prod", persistentvolumeclaim=~"outrigger-data-shop-[0-9]+"} / kubelet_volume_stats_capacity_bytes < 0.15
@@ -509,8 +509,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: shop
   name: shop-nodes
   namespace: prod
@@ -543,8 +543,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: shop
   name: shop-nodes
   namespace: prod
@@ -572,8 +572,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: shop
   name: shop-key
   namespace: prod
@@ -586,8 +586,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: shop
   name: shop-peers
   namespace: prod
@@ -609,30 +609,6 @@ spec:
     outrigger/cluster: shop
 ---
 apiVersion: v1
-kind: Service
-metadata:
-  labels:
-    app.kubernetes.io/instance: app
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
-    outrigger/cluster: shop
-  name: shop-seed
-  namespace: prod
-spec:
-  ports:
-  - name: peer
-    port: 7117
-    protocol: UDP
-    targetPort: 7117
-  publishNotReadyAddresses: true
-  selector:
-    app.kubernetes.io/instance: app
-    app.kubernetes.io/name: outrigger
-    outrigger/cluster: shop
----
-apiVersion: v1
 automountServiceAccountToken: false
 kind: ServiceAccount
 metadata:
@@ -642,8 +618,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -656,8 +632,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: shop
   name: shop-observer
   namespace: prod
@@ -669,8 +645,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -689,8 +665,9 @@ spec:
   template:
     metadata:
       annotations:
+        cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: outrigger-tmp
         kubectl.kubernetes.io/default-container: application
-        outrigger/config-sha256: 099239fa3350871c03b9e6fc70cd7591ade8deab2db5b19806d6508dcbb98bbd
+        outrigger/config-sha256: f6c9bd4545fd937ac91bb032ab0906096393f5d049250c3c9e6421ee554e8206
         team: shop
       labels:
         app.kubernetes.io/instance: app
@@ -788,6 +765,10 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: status.podIP
+        - name: HOST_IP
+          valueFrom:
+            fieldRef:
+              fieldPath: status.hostIP
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
         - name: RUST_BACKTRACE
@@ -795,12 +776,15 @@ spec:
         image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
         imagePullPolicy: IfNotPresent
         livenessProbe:
+          exec:
+            command:
+            - /usr/bin/outrigger
+            - health
+            - --admin=127.0.0.1:9464
+            - --live
           failureThreshold: 6
-          httpGet:
-            path: /livez?socket
-            port: admin
           periodSeconds: 10
-          timeoutSeconds: 5
+          timeoutSeconds: 10
         name: outrigger
         ports:
         - containerPort: 7117
@@ -830,11 +814,14 @@ spec:
             - ALL
           readOnlyRootFilesystem: true
         startupProbe:
+          exec:
+            command:
+            - /usr/bin/outrigger
+            - health
+            - --admin=127.0.0.1:9464
           failureThreshold: 600
-          httpGet:
-            path: /readyz
-            port: admin
           periodSeconds: 1
+          timeoutSeconds: 10
         terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
         - mountPath: /run/outrigger
@@ -1018,6 +1005,10 @@ spec:
       valueFrom:
         fieldRef:
           fieldPath: status.podIP
+    - name: HOST_IP
+      valueFrom:
+        fieldRef:
+          fieldPath: status.hostIP
     - name: OUTRIGGER_SOCKET
       value: /run/outrigger/outrigger.sock
     - name: OUTRIGGER_EMPTY_DIR_LIMIT
@@ -1027,12 +1018,15 @@ spec:
     image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
     imagePullPolicy: IfNotPresent
     livenessProbe:
+      exec:
+        command:
+        - /usr/bin/outrigger
+        - health
+        - --admin=127.0.0.1:9464
+        - --live
       failureThreshold: 6
-      httpGet:
-        path: /livez?socket
-        port: outrigger-admin
       periodSeconds: 10
-      timeoutSeconds: 5
+      timeoutSeconds: 10
     name: outrigger
     ports:
     - containerPort: 7117
@@ -1069,11 +1063,15 @@ spec:
       seccompProfile:
         type: RuntimeDefault
     startupProbe:
+      exec:
+        command:
+        - /usr/bin/outrigger
+        - health
+        - --admin=127.0.0.1:9464
+        - --live
       failureThreshold: 600
-      httpGet:
-        path: /livez
-        port: outrigger-admin
       periodSeconds: 1
+      timeoutSeconds: 10
     terminationMessagePolicy: FallbackToLogsOnError
     volumeMounts:
     - mountPath: /run/outrigger

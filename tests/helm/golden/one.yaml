@@ -1,15 +1,15 @@
 apiVersion: v1
 data:
-  observer.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-seed:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
-  outrigger.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
+  observer.toml: "[access]\n\n  [[access.rules]]\n    allow = \"write\"\n    anyone = true\n    orgs = [\"*\"]\n\n  [[access.rules]]\n    admin = true\n    allow = \"write\"\n    gid = 65531.0\n    orgs = [\"*\"]\n    uid = 65532.0\n\n[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
+  outrigger.toml: "[access]\n\n  [[access.rules]]\n    allow = \"write\"\n    anyone = true\n    orgs = [\"*\"]\n\n  [[access.rules]]\n    admin = true\n    allow = \"write\"\n    gid = 65532.0\n    orgs = [\"*\"]\n    uid = 65532.0\n\n[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
 kind: ConfigMap
 metadata:
   labels:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -26,8 +26,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-founding
   namespace: prod
@@ -42,8 +42,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-key
   namespace: prod
@@ -56,8 +56,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-peers
   namespace: prod
@@ -78,30 +78,6 @@ spec:
     app.kubernetes.io/name: outrigger
     outrigger/cluster: app-outrigger
 ---
-apiVersion: v1
-kind: Service
-metadata:
-  labels:
-    app.kubernetes.io/instance: app
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
-    outrigger/cluster: app-outrigger
-  name: app-outrigger-seed
-  namespace: prod
-spec:
-  ports:
-  - name: peer
-    port: 7117
-    protocol: UDP
-    targetPort: 7117
-  publishNotReadyAddresses: true
-  selector:
-    app.kubernetes.io/instance: app
-    app.kubernetes.io/name: outrigger
-    outrigger/cluster: app-outrigger
----
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -109,8 +85,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -129,7 +105,7 @@ spec:
   template:
     metadata:
       annotations:
-        outrigger/config-sha256: 4dd1218ae5034ef566cb6de4d5954a279f8394939337336e6702355e9773d778
+        outrigger/config-sha256: d157b0f7d4baa0dde743fea5ff640397dbcbd9c403780aa055078d745168f28f
       labels:
         app.kubernetes.io/instance: app
         app.kubernetes.io/name: outrigger
@@ -161,19 +137,26 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: status.podIP
+        - name: HOST_IP
+          valueFrom:
+            fieldRef:
+              fieldPath: status.hostIP
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
         - name: OUTRIGGER_EMPTY_DIR_LIMIT
           value: 1GiB
-        image: outrigger:0.5.0
+        image: outrigger:0.6.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
+          exec:
+            command:
+            - /usr/bin/outrigger
+            - health
+            - --admin=127.0.0.1:9464
+            - --live
           failureThreshold: 6
-          httpGet:
-            path: /livez?socket
-            port: admin
           periodSeconds: 10
-          timeoutSeconds: 5
+          timeoutSeconds: 10
         name: outrigger
         ports:
         - containerPort: 7117
@@ -202,11 +185,15 @@ spec:
             - ALL
           readOnlyRootFilesystem: true
         startupProbe:
+          exec:
+            command:
+            - /usr/bin/outrigger
+            - health
+            - --admin=127.0.0.1:9464
+            - --live
           failureThreshold: 600
-          httpGet:
-            path: /livez
-            port: admin
           periodSeconds: 1
+          timeoutSeconds: 10
         terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
         - mountPath: /run/outrigger
@@ -288,7 +275,7 @@ spec:
     env:
     - name: OUTRIGGER_SOCKET
       value: /run/outrigger/outrigger.sock
-    image: outrigger:0.5.0
+    image: outrigger:0.6.0
     imagePullPolicy: IfNotPresent
     name: check
     resources:
@@ -335,21 +322,28 @@ spec:
       valueFrom:
         fieldRef:
           fieldPath: status.podIP
+    - name: HOST_IP
+      valueFrom:
+        fieldRef:
+          fieldPath: status.hostIP
     - name: OUTRIGGER_SOCKET
       value: /run/outrigger/outrigger.sock
     - name: OUTRIGGER_EMPTY_DIR_LIMIT
       value: 1GiB
     - name: OUTRIGGER__ACCESS__RULES
       value: '[]'
-    image: outrigger:0.5.0
+    image: outrigger:0.6.0
     imagePullPolicy: IfNotPresent
     livenessProbe:
+      exec:
+        command:
+        - /usr/bin/outrigger
+        - health
+        - --admin=127.0.0.1:9464
+        - --live
       failureThreshold: 6
-      httpGet:
-        path: /livez?socket
-        port: outrigger-admin
       periodSeconds: 10
-      timeoutSeconds: 5
+      timeoutSeconds: 10
     name: outrigger
     ports:
     - containerPort: 7117
@@ -386,11 +380,15 @@ spec:
       seccompProfile:
         type: RuntimeDefault
     startupProbe:
+      exec:
+        command:
+        - /usr/bin/outrigger
+        - health
+        - --admin=127.0.0.1:9464
+        - --live
       failureThreshold: 600
-      httpGet:
-        path: /livez
-        port: outrigger-admin
       periodSeconds: 1
+      timeoutSeconds: 10
     terminationMessagePolicy: FallbackToLogsOnError
     volumeMounts:
     - mountPath: /run/outrigger

@@ -1,15 +1,15 @@
 apiVersion: v1
 data:
-  observer.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\", \"app-outrigger-3.app-outrigger-peers:7117\", \"app-outrigger-4.app-outrigger-peers:7117\", \"app-outrigger-seed:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
-  outrigger.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\", \"app-outrigger-3.app-outrigger-peers:7117\", \"app-outrigger-4.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
+  observer.toml: "[access]\n\n  [[access.rules]]\n    allow = \"write\"\n    anyone = true\n    orgs = [\"*\"]\n\n  [[access.rules]]\n    admin = true\n    allow = \"write\"\n    gid = 65531.0\n    orgs = [\"*\"]\n    uid = 65532.0\n\n[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\", \"app-outrigger-3.app-outrigger-peers:7117\", \"app-outrigger-4.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
+  outrigger.toml: "[access]\n\n  [[access.rules]]\n    allow = \"write\"\n    anyone = true\n    orgs = [\"*\"]\n\n  [[access.rules]]\n    admin = true\n    allow = \"write\"\n    gid = 65532.0\n    orgs = [\"*\"]\n    uid = 65532.0\n\n[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\", \"app-outrigger-3.app-outrigger-peers:7117\", \"app-outrigger-4.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
 kind: ConfigMap
 metadata:
   labels:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -28,8 +28,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-founding
   namespace: prod
@@ -41,8 +41,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -88,8 +88,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -112,8 +112,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-scale-down
   namespace: prod
@@ -129,8 +129,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-scale-down
   namespace: prod
@@ -164,8 +164,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-scale-down
   namespace: prod
@@ -188,8 +188,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-scale-down
   namespace: prod
@@ -255,8 +255,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-key
   namespace: prod
@@ -269,8 +269,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-peers
   namespace: prod
@@ -292,30 +292,6 @@ spec:
     outrigger/cluster: app-outrigger
 ---
 apiVersion: v1
-kind: Service
-metadata:
-  labels:
-    app.kubernetes.io/instance: app
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
-    outrigger/cluster: app-outrigger
-  name: app-outrigger-seed
-  namespace: prod
-spec:
-  ports:
-  - name: peer
-    port: 7117
-    protocol: UDP
-    targetPort: 7117
-  publishNotReadyAddresses: true
-  selector:
-    app.kubernetes.io/instance: app
-    app.kubernetes.io/name: outrigger
-    outrigger/cluster: app-outrigger
----
-apiVersion: v1
 automountServiceAccountToken: false
 kind: ServiceAccount
 metadata:
@@ -323,8 +299,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -337,8 +313,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-observer
   namespace: prod
@@ -350,8 +326,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.5.0
-    helm.sh/chart: outrigger-0.5.0
+    app.kubernetes.io/version: 0.6.0
+    helm.sh/chart: outrigger-0.6.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -371,7 +347,7 @@ spec:
     metadata:
       annotations:
         kubectl.kubernetes.io/default-container: application
-        outrigger/config-sha256: 0f92dc28ca1ab67cadc469bc10785dacbc5e326d8d1a4412ae99242573883e26
+        outrigger/config-sha256: 334330cdff0cd026efd9d7c2c8516665fa9c769997968163a3224e6d6e3185a6
       labels:
         app.kubernetes.io/instance: app
         app.kubernetes.io/name: outrigger
@@ -385,7 +361,7 @@ spec:
         env:
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.5.0
+        image: outrigger:0.6.0
         imagePullPolicy: IfNotPresent
         name: application
         securityContext:
@@ -423,17 +399,24 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: status.podIP
+        - name: HOST_IP
+          valueFrom:
+            fieldRef:
+              fieldPath: status.hostIP
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.5.0
+        image: outrigger:0.6.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
+          exec:
+            command:
+            - /usr/bin/outrigger
+            - health
+            - --admin=127.0.0.1:9464
+            - --live
           failureThreshold: 6
-          httpGet:
-            path: /livez?socket
-            port: admin
           periodSeconds: 10
-          timeoutSeconds: 5
+          timeoutSeconds: 10
         name: outrigger
         ports:
         - containerPort: 7117
@@ -463,11 +446,15 @@ spec:
             - ALL
           readOnlyRootFilesystem: true
         startupProbe:
+          exec:
+            command:
+            - /usr/bin/outrigger
+            - health
+            - --admin=127.0.0.1:9464
+            - --live
           failureThreshold: 600
-          httpGet:
-            path: /livez
-            port: admin
           periodSeconds: 1
+          timeoutSeconds: 10
         terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
         - mountPath: /run/outrigger
@@ -492,7 +479,7 @@ spec:
               fieldPath: metadata.name
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.5.0
+        image: outrigger:0.6.0
         imagePullPolicy: IfNotPresent
         name: outrigger-join
         resources:
@@ -578,7 +565,7 @@ spec:
   - args:
     - health
     - --admin=app-outrigger-0.app-outrigger-peers:9464
-    image: outrigger:0.5.0
+    image: outrigger:0.6.0
     imagePullPolicy: IfNotPresent
     name: node-0
     resources:
@@ -596,7 +583,7 @@ spec:
   - args:
     - health
     - --admin=app-outrigger-1.app-outrigger-peers:9464
-    image: outrigger:0.5.0
+    image: outrigger:0.6.0
     imagePullPolicy: IfNotPresent
     name: node-1
     resources:
@@ -614,7 +601,7 @@ spec:
   - args:
     - health
     - --admin=app-outrigger-2.app-outrigger-peers:9464
-    image: outrigger:0.5.0
+    image: outrigger:0.6.0
     imagePullPolicy: IfNotPresent
     name: node-2
     resources:

@@ -4,5 +4,5 @@ description: A chart of one's own that adds the sidecar to its StatefulSet
 version: 0.1.0
 dependencies:
   - name: outrigger
-    version: 0.5.0
+    version: 0.6.0
     repository: file://../../../helm

@@ -35,8 +35,8 @@ async fn without_a_majority_of_its_replicas_a_shard_refuses_writes_at_once_and_o
         assert!(node.is_ready().await, "the cluster has its quorum");
     }
     // What is left of it is read where it is, and where it is not said so.
-    assert_eq!(listed(&client(&cluster.nodes[left], "s0")).await.unwrap(), filled(0));
-    let error = client(&cluster.nodes[outsider], "s0").get("k0").await.unwrap_err();
+    assert_eq!(listed(&reader(&cluster.nodes[left], "s0")).await.unwrap(), filled(0));
+    let error = reader(&cluster.nodes[outsider], "s0").get("k0").await.unwrap_err();
     assert!(error.is_unavailable() && error.to_string().contains("no copy of acme/s0"), "{error}");
     let (mut served, mut stuck) = (0, 0);
     for (n, replicas) in placed.iter().enumerate() {
@@ -55,7 +55,7 @@ async fn without_a_majority_of_its_replicas_a_shard_refuses_writes_at_once_and_o
         until("writes go on", async || writes.put(&format!("by{n}"), "x").await.is_ok()).await;
     }
     // What was refused was not written.
-    let rows = listed(&client(&cluster.nodes[outsider], "s0")).await.unwrap();
+    let rows = listed(&reader(&cluster.nodes[outsider], "s0")).await.unwrap();
     assert_eq!(rows.len(), KEYS + 2, "{rows:?}");
     assert_eq!(rows.iter().find(|(key, _)| key == "k0").unwrap().1, "0 0");
 }

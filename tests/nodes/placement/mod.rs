@@ -45,6 +45,11 @@ fn client(node: &Node, namespace: &str) -> Client {
     node.shard(ORG, namespace).build()
 }
 
+/// Reads the node's own copy.
+fn reader(node: &Node, namespace: &str) -> Client {
+    node.shard(ORG, namespace).consistency(Consistency::Local).build()
+}
+
 /// By number, who replicates a shard of so many voters, as its name says.
 fn planned(voters: usize, factor: usize, org: &str, namespace: &str) -> BTreeSet<usize> {
     let names = (0..voters).map(|n| NodeId::parse(&format!("n{n}")).unwrap()).collect();
@@ -167,7 +172,7 @@ async fn each_shard_is_on_its_replicas_alone_and_others_read_and_watch_it() {
     }
     // An outsider reads: all at once, and what comes later.
     let (replica, outsider) = (*placed[0].first().unwrap(), outsiders(5, &placed[0])[0]);
-    let (writes, reads) = (client(&cluster.nodes[replica], "s0"), client(&cluster.nodes[outsider], "s0"));
+    let (writes, reads) = (client(&cluster.nodes[replica], "s0"), reader(&cluster.nodes[outsider], "s0"));
     assert_eq!(listed(&reads).await.unwrap(), filled(0));
     writes.put("k0", "later").await.unwrap();
     writes.del("k1").await.unwrap();
@@ -214,7 +219,7 @@ async fn each_shard_is_on_its_replicas_alone_and_others_read_and_watch_it() {
     let replica = *placed[0].first().unwrap();
     client(&cluster.nodes[replica], "s0").put("k3", "missed").await.unwrap();
     cluster.nodes[outsider].start_ready().await;
-    let reads = client(&cluster.nodes[outsider], "s0");
+    let reads = reader(&cluster.nodes[outsider], "s0");
     until("what was missed is there", async || reads.get("k3").await.unwrap().unwrap().value == "missed").await;
     // Nobody else got any of these.
     for (n, replicas) in placed.iter().enumerate().skip(4) {
@@ -226,7 +231,7 @@ async fn each_shard_is_on_its_replicas_alone_and_others_read_and_watch_it() {
     is_exactly_on(&cluster, &users, 0, &rows).await;
     // Of a shard that nobody ever wrote there is nothing, also for outsiders.
     let outsider = outsiders(5, &planned(5, 3, ORG, "never"))[0];
-    assert!(listed(&client(&cluster.nodes[outsider], "never")).await.unwrap().is_empty());
+    assert!(listed(&reader(&cluster.nodes[outsider], "never")).await.unwrap().is_empty());
     assert!(!file(&cluster.nodes[outsider], ORG, "never").exists());
 }
 
@@ -239,31 +244,31 @@ async fn an_observer_holds_what_its_application_uses_and_reads_that_alone() {
     members(&cluster.nodes[0], &["n3"]).await;
     let observer = &cluster.nodes[3];
     assert!(held(observer).is_empty(), "{:?}", held(observer));
-    assert_eq!(listed(&client(observer, "s0")).await.unwrap(), filled(0), "all of it at once");
+    assert_eq!(listed(&reader(observer, "s0")).await.unwrap(), filled(0), "all of it at once");
     assert_eq!(held(observer), BTreeSet::from(["s0".to_owned()]));
     let writes = client(&cluster.nodes[1], "s0");
     let mut rows = filled(0);
     rows[0].1 = "later".to_owned();
     writes.put("k0", "later").await.unwrap();
-    until("an observer sees changes", async || listed(&client(observer, "s0")).await.unwrap() == rows).await;
+    until("an observer sees changes", async || listed(&reader(observer, "s0")).await.unwrap() == rows).await;
     // What it writes comes to the others, and makes it a user of that shard.
     client(observer, "s1").put("k9", "by an observer").await.unwrap();
     let mut written = filled(1);
     written.push(("k9".to_owned(), "by an observer".to_owned()));
     until("its own writes are there, and what was there before", async || {
-        listed(&client(observer, "s1")).await.unwrap() == written
+        listed(&reader(observer, "s1")).await.unwrap() == written
     })
     .await;
     // While its peers stand still it says so, and keeps nobody for longer than was asked for.
     for voter in &cluster.nodes[..3] {
         voter.stop().await;
     }
-    let hasty = observer.shard(ORG, "s2").timeout(Duration::from_secs(1)).build();
+    let hasty = observer.shard(ORG, "s2").consistency(Consistency::Local).timeout(Duration::from_secs(1)).build();
     let error = before_any_timeout("the list", listed(&hasty)).await.unwrap_err();
     assert!(error.is_unavailable() && error.to_string().contains("no copy of acme/s2"), "{error}");
     let error = before_any_timeout("the read", hasty.get("k0")).await.unwrap_err();
     assert!(error.is_unavailable() && error.to_string().contains("no copy of acme/s2"), "{error}");
-    assert_eq!(listed(&client(observer, "s0")).await.unwrap(), rows);
+    assert_eq!(listed(&reader(observer, "s0")).await.unwrap(), rows);
     for voter in &cluster.nodes[..3] {
         voter.signal(Signal::CONT);
     }
@@ -271,10 +276,10 @@ async fn an_observer_holds_what_its_application_uses_and_reads_that_alone() {
     cluster.nodes[..3].iter_mut().for_each(Node::kill);
     cluster.nodes[3].start();
     let observer = &cluster.nodes[3];
-    until("it reads its copy all alone", async || listed(&client(observer, "s0")).await.is_ok_and(|all| all == rows))
+    until("it reads its copy all alone", async || listed(&reader(observer, "s0")).await.is_ok_and(|all| all == rows))
         .await;
-    assert_eq!(client(observer, "s1").get("k9").await.unwrap().unwrap().value, "by an observer");
-    let error = before_any_timeout("the read", client(observer, "s2").get("k0")).await.unwrap_err();
+    assert_eq!(reader(observer, "s1").get("k9").await.unwrap().unwrap().value, "by an observer");
+    let error = before_any_timeout("the read", reader(observer, "s2").get("k0")).await.unwrap_err();
     // What it takes on its own it shows, of whichever shard, and hands on later.
     let alone = observer.shard(ORG, "s3").consistency(Consistency::Local).build();
     alone.put("own", "x").await.unwrap();
@@ -289,10 +294,10 @@ async fn an_observer_holds_what_its_application_uses_and_reads_that_alone() {
         node.ready().await;
     }
     let observer = &cluster.nodes[3];
-    assert_eq!(listed(&client(observer, "s2")).await.unwrap(), filled(2));
+    assert_eq!(listed(&reader(observer, "s2")).await.unwrap(), filled(2));
     client(&cluster.nodes[2], "s0").put("k0", "later still").await.unwrap();
     until("it goes on following", async || {
-        client(observer, "s0").get("k0").await.unwrap().unwrap().value == "later still"
+        reader(observer, "s0").get("k0").await.unwrap().unwrap().value == "later still"
     })
     .await;
     let others = client(&cluster.nodes[2], "s3");

@@ -182,7 +182,7 @@ async fn a_copy_of_yesterday_never_votes_and_starts_over_in_the_same_process() {
         assert_eq!(log.matches("this node stops voting").count(), round + 1, "{log}");
         assert_eq!(log.matches("this disk must not vote any more").count(), round + 1, "{log}");
         until("it has what was written", async || {
-            cluster.nodes[2].client().get("today").await.is_ok_and(|row| row.unwrap().value == round.to_string())
+            cluster.nodes[2].local_reader().get("today").await.is_ok_and(|row| row.unwrap().value == round.to_string())
         })
         .await;
     }

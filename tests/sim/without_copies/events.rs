@@ -63,8 +63,9 @@ pub(super) fn crashes(world: &mut Pods) {
         world.pass(2 * IDLE_LIMIT);
         world.boot(voter);
         world.until_ready(world.pods.len());
+        // If the next voter dies before the pod exchanges messages with this one, the pod is cut off.
+        world.pass(IDLE_LIMIT);
     }
-    world.pass(IDLE_LIMIT);
     check(counters::of(&world.name(POD), EVENT_GAP) > gaps, || "no gap was counted".to_owned());
     check(payloads(&mut events).contains(&"0".to_owned()), || "no gap was reported".to_owned());
     ask(world, &mut writer, "PUBLISH world:news later\r\nSET later value");

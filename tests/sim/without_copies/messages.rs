@@ -49,11 +49,8 @@ pub(super) fn pass_a_voter_without_a_file(world: &mut Pods) {
     }
 }
 
-/// The script's home has read a write that the pod can neither store in time nor ask a majority for. Each voter is taken for the home once.
+/// The transaction's home has read a write that the pod can neither store in time nor ask a majority for. Each voter is taken for the home once.
 pub(super) fn are_dropped_if_unknown(world: &mut Pods) {
-    // On the pod's copy it would write two keys, so it is forwarded.
-    const SCRIPT: &str =
-        "if redis.call('MSETNX', KEYS[1], 0, KEYS[2], 0) == 0 then redis.call('PUBLISH', 'prices', KEYS[1]) end";
     let mut unknown = 0;
     for home in 0..VOTERS {
         rest(world);
@@ -64,14 +61,15 @@ pub(super) fn are_dropped_if_unknown(world: &mut Pods) {
         for voter in (0..VOTERS).filter(|voter| *voter != home) {
             world.weather.cut(&world.name(POD), &world.name(voter));
         }
-        reader.send(&format!("EVAL \"{SCRIPT}\" 2 price:{home} other"));
-        if let [Said::Unknown(_)] = world.hear(&mut reader, 1, "the script").1[..] {
+        // On the pod's copy it would write two keys, so it is forwarded.
+        reader.send(&format!("MULTI\r\nMSETNX price:{home} 0 other 0\r\nPUBLISH prices price:{home}\r\nEXEC"));
+        if let [.., Said::Unknown(_)] = world.hear(&mut reader, 4, "the transaction").1[..] {
             let heard = listener.heard();
             check(heard.is_empty(), || format!("the outcome is unknown, but the subscriber has heard {heard:?}"));
             unknown += 1;
         }
     }
-    check(unknown > 0, || "no script has had an unknown outcome".to_owned());
+    check(unknown > 0, || "no transaction has had an unknown outcome".to_owned());
 }
 
 /// Lets lost files be replaced. From then on, `OTHER_POD` takes long to store a write.

@@ -74,7 +74,7 @@ const COSTS: [Episode; 39] = [
     ("a flush of a few keys changes no epoch", flushes::of_a_few_keys_change_no_epoch),
     ("a scan stays on its replica", costs::scan),
     ("a forwarded transaction keeps its meaning", costs::transactions),
-    ("an outage leaves leased keys readable", outage::leased_keys_are_answered),
+    ("a lapsed lease answers nothing in an outage", outage::lapsed_leases_answer_nothing),
 ];
 
 const COSTS_WITH_COPIES: [Episode; 15] = [
@@ -90,7 +90,7 @@ const COSTS_WITH_COPIES: [Episode; 15] = [
     ("with copies, a write that has failed holds nothing up", copies::failed_writes_are_dropped),
     ("with copies, a message follows the write of a node that lost its file", messages::follow_writes_without_a_file),
     ("with copies, a message follows its write past a voter that lost its file", messages::pass_a_voter_without_a_file),
-    ("with copies, a message of a script with an unknown outcome is not sent", messages::are_dropped_if_unknown),
+    ("with copies, a message of a transaction with an unknown outcome is not sent", messages::are_dropped_if_unknown),
     ("with copies, a message follows a flush", flushes::come_before_later_messages),
     ("with copies, an old receipt prolongs no wait", outage::old_receipt_prolongs_no_wait),
 ];

@@ -14,7 +14,7 @@ use crate::story;
 const PATIENCE: Duration = Duration::from_millis(200);
 const COUNT: &str = "INCR rate\r\nEXPIRE rate 60";
 
-pub(super) fn leased_keys_are_answered(world: &mut Pods) {
+pub(super) fn lapsed_leases_answer_nothing(world: &mut Pods) {
     let (mut voter, mut pod) = (world.connect(0), world.connect(POD));
     expect(world, &mut voter, "MSET flag on session old cold never", &["OK"]);
     // A key is leased once it is read again and again without a write.
@@ -26,8 +26,7 @@ pub(super) fn leased_keys_are_answered(world: &mut Pods) {
     world.pass(2 * IDLE_LIMIT);
     let count = |world: &Pods| [BY_FALLBACK, REFUSED].map(|state| counters::of(&world.name(POD), state));
     let [answered, refused] = count(world);
-    expect(world, &mut pod, "GET flag", &["on"]);
-    for command in ["GET session", "GET cold"] {
+    for command in ["GET flag", "GET session", "GET cold"] {
         let began = story::now();
         pod.send(command);
         let (ended, said) = world.hear(&mut pod, 1, command);
@@ -36,7 +35,7 @@ pub(super) fn leased_keys_are_answered(world: &mut Pods) {
             format!("{command}: {said:?} after {:?}", ended - began)
         });
     }
-    check(count(world) == [answered + 1, refused + 2], || format!("{:?} were answered and refused", count(world)));
+    check(count(world) == [answered, refused + 3], || format!("{:?} were answered and refused", count(world)));
 }
 
 /// The next home has not noticed the death yet, and may lack the last write. It must not wait for the dead one's lease.

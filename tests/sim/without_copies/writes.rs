@@ -42,7 +42,7 @@ const WRITES: &str = "
     XCLAIM {stream} group you 0 1-0 7-0; XAUTOCLAIM {stream} group me 0 0; XACK {stream} group 1-0 7-0; XDEL {stream} 1500
     XDELEX {stream} DELREF IDS 1 2000; XCLAIM {stream} group me 0 7-0 FORCE; XACKDEL {stream} group IDS 1 7-0
     XTRIM {stream} MINID 8; XSETID {stream} 9000000000000-0
-    HSET {new} field 1|EXPIRE {new} 600; MULTI|SADD {set} {new}|LPUSH {list} job|EXEC";
+    HSET {new} field 1|EXPIRE {new} 600; MULTI|SADD {set} {new}|LPUSH {list} job|EXEC; DELIFEQ {old} 1; INCREX {old} EX 600";
 /// The first two are not one transaction, and `RESTORE` takes bytes that do not fit into a line.
 const UNCOUNTED: [&str; 3] = ["flushdb", "flushall", "restore"];
 const ADD_JOB: &str = "\"redis.call('HSET', KEYS[1], 'data', 1) return redis.call('LPUSH', KEYS[2], KEYS[1])\"";

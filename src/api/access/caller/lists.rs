@@ -37,18 +37,21 @@ impl Caller {
     /// Brings every acknowledged write into this node's copy. The list that follows is not charged to the rate limit again.
     pub(crate) async fn catch_up_to_list(
         &mut self,
-        scope: &Scope,
+        List { scope, prefix, .. }: &List,
         consistency: ReadConsistency,
         timeout: Duration,
     ) -> Result<(), ApiError> {
-        let Scope::Shard(shard) = scope else {
-            let why = "consistency=quorum is not supported for the list of an org, nor is fresh; list its namespaces one by one";
-            return Err(ApiError::NotSupported(why.to_owned()));
+        self.admit_list(scope)?;
+        self.is_prepaid = true;
+        let (service, fallback) = (&self.service, &self.fallback);
+        let is_visible = |shard: &ShardId| self.can_read(shard);
+        let catch_up = async {
+            match scope {
+                Scope::Shard(shard) => service.catch_up_for(shard, consistency, fallback).await,
+                Scope::Org(org) => service.catch_up_org_for(org, prefix, consistency, fallback, &is_visible).await,
+            }
         };
-        self.check(Permission::Read(shard))?;
-        self.prepay(shard, 1)?;
-        let caught_up = tokio::time::timeout(timeout, self.service.catch_up_for(shard, consistency)).await;
-        caught_up.map_err(|_| self.list_timeout_error(scope, timeout))?
+        tokio::time::timeout(timeout, catch_up).await.map_err(|_| self.list_timeout_error(scope, timeout))?
     }
 
     /// One page of a list.

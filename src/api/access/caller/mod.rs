@@ -29,6 +29,7 @@ use crate::api::admission::fair::FairPermit;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Scope;
+use crate::api::execution::fallback::Fallback;
 use crate::api::execution::key_locks::KeyLocks;
 use crate::api::execution::service::{Service, ServiceConfig};
 use crate::api::listening::presence::ClientProbe;
@@ -54,6 +55,7 @@ pub(crate) struct Caller {
     is_prepaid: bool,
     /// It puts back what a pop has removed, which no quota may refuse.
     is_undoing: bool,
+    fallback: Fallback,
 }
 
 /// Methods that any caller may use. They reveal nothing about any tenant, or leave out what the caller may not see. Most just call the
@@ -72,6 +74,7 @@ impl Caller {
             client_probe: presence,
             is_prepaid: false,
             is_undoing: false,
+            fallback: Fallback::IfNamed,
         }
     }
 
@@ -85,6 +88,21 @@ impl Caller {
         Self { identity: ClientIdentity { token, ..self.identity }, ..self.clone() }
     }
 
+    /// The same caller, for one request whose answer can say that it is stale.
+    pub(crate) fn with_marked_fallback(&self) -> Self {
+        Self { fallback: Fallback::marked(), ..self.clone() }
+    }
+
+    /// Whether its fresh reads may come from this node's copy while no majority answers.
+    pub(crate) fn fallback(&self) -> &Fallback {
+        &self.fallback
+    }
+
+    /// Whether the node has any tokens against which to check a password.
+    pub(crate) fn takes_tokens(&self) -> bool {
+        self.authorizer.takes_tokens()
+    }
+
     /// True if the caller is unauthenticated: no rule matches anything that is known about it.
     pub(crate) fn is_unauthenticated(&self) -> bool {
         !self.may(Permission::Anything)
@@ -92,11 +110,6 @@ impl Caller {
 
     pub(crate) fn has_known_token(&self) -> bool {
         self.identity.token.is_some_and(|token| self.authorizer.knows_token(&token))
-    }
-
-    /// Whether the key browser's web page is served.
-    pub(crate) fn serves_key_browser(&self) -> bool {
-        self.service.serves_key_browser()
     }
 
     pub(crate) fn tracer(&self) -> Option<&Arc<Tracer>> {

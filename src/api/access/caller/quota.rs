@@ -11,7 +11,7 @@ use super::Caller;
 use crate::api::error::ApiError;
 use crate::api::quota::account::{HeldBytes, Quota};
 use crate::api::quota::state::{Evictable, ShardBound};
-use crate::store::COUNTED_BYTES_PER_ROW;
+use crate::store::{COUNTED_BYTES_PER_ROW, WritePriority};
 use crate::types::{Key, ShardId};
 
 /// The least margin of `QuotaLimit::WithMargin`. Writes in flight alone can exceed a small quota by far more than a quarter.
@@ -24,8 +24,8 @@ const EVICTION_WAIT_MAX: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy)]
 pub(super) enum QuotaLimit {
     Exact,
-    /// The quota may be exceeded by a quarter. This is for commands that move data to a new key, such as `LMOVE` and `RENAME`, so that
-    /// workers can still take jobs from a full queue.
+    /// The quota may be exceeded by a quarter. This is for commands that move data to a new key, such as `LMOVE` and `RENAME`, and
+    /// for workers' bookkeeping, so that they can still take jobs from a full queue.
     WithMargin,
 }
 
@@ -92,14 +92,14 @@ impl Caller {
         }
     }
 
-    /// Charges `added_bytes` to the quotas, or fails if they do not fit. `is_move` says that the command only moves data to a new key.
+    /// Charges `added_bytes` to the quotas, or fails if they do not fit.
     pub(crate) fn reserve_bytes(
         &self,
         shard: &ShardId,
         added_bytes: u64,
-        is_move: bool,
+        priority: WritePriority,
     ) -> impl Future<Output = Result<QuotaCharge, ApiError>> {
-        let limit = if is_move { QuotaLimit::WithMargin } else { QuotaLimit::Exact };
+        let limit = if priority >= WritePriority::Worker { QuotaLimit::WithMargin } else { QuotaLimit::Exact };
         self.reserve_bytes_within(shard, added_bytes, None, limit)
     }
 

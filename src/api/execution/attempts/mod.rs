@@ -24,7 +24,7 @@
 //! batch. So the work is admitted for the first command, and only that command's stops are resolved.
 //!
 //! The `deadline` begins as the usual timeout of a request. It is raised for a large transaction, and for a command that asks for the long
-//! timeout. Apart from that, a write that is already proposed may get an `OutageGrace` (`propose.rs`).
+//! timeout. Apart from that, a write that is already proposed may get an `OutageGrace`, or wait for its outcome (`propose.rs`).
 //!
 //! Resources are acquired in a fixed order, so that batches cannot deadlock: the latches of the keys (by the caller), the `wide_permit`,
 //! and then the `load_permit` and memory. A batch releases the `load_permit` before it waits for memory.
@@ -35,6 +35,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use futures_util::FutureExt;
+use tokio::sync::oneshot;
 
 use self::propose::ProposalResult;
 pub(in crate::api) use self::propose::send_version;
@@ -52,6 +53,7 @@ use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::replication::quorum::RoundOptions;
 use crate::replication::register::OnConflict;
+use crate::store::WritePriority;
 use crate::store::transaction::{BASELINE_KEYS_MAX, SMALL_BYTES_MAX, Transaction};
 use crate::store::update::{Condition, Row, Writes};
 use crate::types::{Ballot, Key, ShardId};
@@ -106,8 +108,12 @@ pub(in crate::api) struct Attempts<'a> {
     has_waited: bool,
     /// `None` if writes have only the usual timeout.
     pub(in crate::api) outage_grace: Option<OutageGrace>,
+    /// Set if the next write [waits for its outcome](Self::wait_for_outcome).
+    overdue_tx: Option<oneshot::Sender<()>>,
     /// For the next write, if that is of several keys.
     pub(in crate::api) round_options: Option<Box<RoundOptions>>,
+    /// That of the next write.
+    pub(in crate::api) priority: WritePriority,
 }
 
 /// Lets a write wait for a majority beyond the usual timeout, so that its outcome is known after an outage.
@@ -147,7 +153,9 @@ impl Service {
             wide_permit: None,
             has_waited: false,
             outage_grace: None,
+            overdue_tx: None,
             round_options: None,
+            priority: WritePriority::default(),
         })
     }
 
@@ -211,6 +219,13 @@ impl Attempts<'_> {
     /// Whether the work has the usual timeout, holds little memory, and has not had to wait.
     pub(in crate::api) fn is_light(&self) -> bool {
         !self.load_permit.is_heavy() && self.wide_permit.is_none() && !self.has_waited
+    }
+
+    /// Lets the next write go on beyond its timeout, until its outcome is known. The receiver is told when the timeout has passed.
+    pub(in crate::api) fn wait_for_outcome(&mut self) -> oneshot::Receiver<()> {
+        let (overdue_tx, overdue_rx) = oneshot::channel();
+        self.overdue_tx = Some(overdue_tx);
+        overdue_rx
     }
 
     /// Whether a quorum has returned rows for the next attempt.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::{Attempts, RowsByKey};
-use crate::api::error::ApiError;
+use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Address;
 use crate::api::execution::transact;
 use crate::api::execution::transaction_buffer::unchanged_since;
@@ -17,6 +17,7 @@ use crate::replication::quorum::OnOutcomeChosen;
 use crate::replication::register::OnConflict;
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Change, Condition, Outcome, Update, Verdict};
+use crate::timers::OUTCOME_WAIT;
 use crate::types::{Ballot, Key};
 
 /// The outcome of a proposed transaction.
@@ -32,6 +33,8 @@ pub(super) enum ProposalResult {
 impl Attempts<'_> {
     /// [`Self::propose`] within the usual timeout, or until the end of the grace period for outages, if there is one. If the write has
     /// taken longer than the usual timeout, that timeout starts again afterwards.
+    ///
+    /// A write that [waits for its outcome](Self::wait_for_outcome) goes on after that, unless the node stops.
     pub(super) async fn propose_with_grace(
         &mut self,
         transaction: Transaction,
@@ -39,20 +42,32 @@ impl Attempts<'_> {
         on_conflict: OnConflict,
     ) -> Result<ProposalResult, ApiError> {
         let usual_timeout = self.deadline.replication_timeout();
-        let Some(grace) = &self.outage_grace else {
-            return self.propose(transaction, keys, usual_timeout, on_conflict).await;
-        };
-        let (grace_timeout, overdue_writes) = (grace.deadline.left(), Weak::clone(&grace.overdue_writes));
-        if grace_timeout <= usual_timeout {
+        let (service, overdue_tx) = (self.service, self.overdue_tx.take());
+        let grace = self.outage_grace.as_ref().map(|grace| (grace.deadline.left(), Weak::clone(&grace.overdue_writes)));
+        let (timeout, overdue_writes) =
+            grace.filter(|(left, _)| *left > usual_timeout).unwrap_or((usual_timeout, Weak::new()));
+        if timeout == usual_timeout && overdue_tx.is_none() {
             return self.propose(transaction, keys, usual_timeout, on_conflict).await;
         }
-        let mut proposing = Box::pin(self.propose(transaction, keys, grace_timeout, on_conflict));
+        let driver_timeout = if overdue_tx.is_some() { timeout.max(OUTCOME_WAIT) } else { timeout };
+        let mut proposing = Box::pin(self.propose(transaction, keys, driver_timeout, on_conflict));
         if let Ok(result) = tokio::time::timeout(usual_timeout, &mut proposing).await {
             return result;
         }
         // The usual timeout has passed. This write counts as overdue for as long as it holds this strong reference.
-        let _overdue = overdue_writes.upgrade();
-        let result = proposing.await;
+        let counted = overdue_writes.upgrade();
+        let give_up = async {
+            let Some(overdue_tx) = overdue_tx else { return std::future::pending().await };
+            tokio::time::sleep(timeout.saturating_sub(usual_timeout)).await;
+            drop(counted);
+            let _ = overdue_tx.send(());
+            service.drain_begun().await;
+        };
+        let result = tokio::select! {
+            biased;
+            result = proposing => result,
+            () = give_up => Err(ApiError::Timeout(Written::Unknown)),
+        };
         if let Some(grace) = &mut self.outage_grace {
             grace.is_used = true;
         }
@@ -91,8 +106,10 @@ impl Attempts<'_> {
             let is_unchanged = condition == unchanged_since(row.as_ref().map(|row| row.upd));
             (is_unchanged.then_some(Ballot::ZERO), row)
         } else {
-            let outcome =
-                self.service.write_admitted(&mut self.load_permit, address, update, timeout, on_conflict).await?;
+            let outcome = self
+                .service
+                .write_admitted(&mut self.load_permit, address, update, timeout, on_conflict, self.priority)
+                .await?;
             let Ok(outcome) = outcome else { return Ok(ProposalResult::Contended) };
             let version = if is_refused(&outcome) { None } else { Some(version_of([&outcome])) };
             (version, outcome.before)
@@ -128,6 +145,9 @@ impl Attempts<'_> {
             transaction.otherwise = read_all_keys;
         }
         transact::check(&transaction)?;
+        if !transaction.is_read() {
+            self.round_options.get_or_insert_default().priority = self.priority;
+        }
         let proposing = self.service.transact_admitted(
             &mut self.load_permit,
             &self.copy.shard,

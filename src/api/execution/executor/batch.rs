@@ -14,6 +14,7 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::batch_execution::{BatchEvaluator, BatchExecution, EntryResult};
 use super::batched_transaction::EvaluatedTransaction;
@@ -23,7 +24,7 @@ use super::queue_entry::{EntrySource, ForwardError, QueueEntry};
 use super::response::CommandResponse;
 use super::state::RunningBatch;
 use super::workers::retry_in_outage;
-use super::{contention, origin, outage};
+use super::{contention, origin, outage, overdue};
 use crate::api::admission::budget::Stop;
 use crate::api::error::ApiError;
 use crate::api::execution::attempts::{Attempts, CommitResult};
@@ -31,6 +32,7 @@ use crate::api::execution::command::{Address, Consistency, Write};
 use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::RowVersion;
 use crate::blocking::polled_in_place_if;
+use crate::store::WritePriority;
 use crate::types::{Ballot, Key};
 
 /// After this many refused attempts, the entries on the conflicting keys run alone, and what fits the Paxos proposer is left to that.
@@ -38,6 +40,10 @@ const SPLIT_AFTER_REFUSALS: usize = 2;
 
 /// Each pass over so many rows takes milliseconds, in which a home's other tasks have to go on sending heartbeats.
 const WIDE_ROWS_MIN: usize = 4_096;
+
+/// A write that only removes data waits this long for disk space, at most `SPACE_WAITS_MAX` times.
+const SPACE_WAIT: Duration = Duration::from_millis(100);
+const SPACE_WAITS_MAX: usize = 10;
 
 pub(super) enum BatchEnd {
     /// The run has ended. Entries that are still in the batch are left to a later one.
@@ -54,6 +60,8 @@ enum ProposalEnd {
     Finished,
     /// Nothing was written, because of a conflict on these keys. The batch has to be executed again.
     Conflict(Vec<Key>),
+    /// Nothing was written, for lack of the space that the journal and SQLite's log are about to give back.
+    NeedsSpace,
 }
 
 /// Executes the batch and proposes its write, again and again, until that is agreed on, fails, or is better forwarded.
@@ -94,7 +102,7 @@ async fn attempt_until_done(
         if evaluated.is_err() {
             batch.wait_for_earlier_batches().await;
         }
-        let execution = match evaluated {
+        let mut execution = match evaluated {
             Ok(execution) => execution,
             Err(Stop::NeedsProposer) => return BatchEnd::ForProposer,
             Err(Stop::NeedsPages(_) | Stop::NeedsCatchUp)
@@ -118,12 +126,22 @@ async fn attempt_until_done(
         }
         contention::record_local_use(batch, &execution);
         // Step 3: propose and reply.
+        if let Some(key) = hot.first() {
+            batch.add_witness(&mut execution, key);
+        }
         let is_wide = execution.buffer.rows() >= WIDE_ROWS_MIN;
         let end = polled_in_place_if(is_wide, pin!(propose(batch, attempts, execution, first))).await;
         if attempts.outage_grace.as_ref().is_some_and(|timeout_extension| timeout_extension.is_used) {
             outage::record_wait(batch);
         }
-        let ProposalEnd::Conflict(conflicts) = end else { return BatchEnd::Finished };
+        let conflicts = match end {
+            ProposalEnd::Finished => return BatchEnd::Finished,
+            ProposalEnd::Conflict(conflicts) => conflicts,
+            ProposalEnd::NeedsSpace => {
+                tokio::time::sleep(SPACE_WAIT).await;
+                continue;
+            }
+        };
         // Step 4: after a conflict, choose where to try again: at the home, in the Paxos proposer, or here.
         add_new_arrivals(batch, attempts);
         let hot_after_conflict = batch.executor.hot_among(&batch.shard, conflicts.iter().chain(&hot));
@@ -218,6 +236,10 @@ async fn propose(
             contention::record_conflicts(batch, &overwritten_keys, conflict_count);
             version
         }
+        not_done if batch.is_overdue => {
+            fail_executed(batch, execution, &not_done.err().unwrap_or_else(overdue::not_written_error));
+            return ProposalEnd::Finished;
+        }
         // Rows that the batch has read have changed.
         Ok(CommitResult::Refused { changed_by_others: changed_keys }) => {
             if attempts.proposals() >= SPLIT_AFTER_REFUSALS && !changed_keys.is_empty() {
@@ -241,6 +263,16 @@ async fn propose(
             outage::pause_and_keep_queued(batch, &why).await;
             return ProposalEnd::Finished;
         }
+        // Pops rewrite pages, so workers can drain a full disk faster than it is compacted. They exit on an error.
+        // A forwarded pop does not wait: its receipt may never fit, and at its origin it needs none.
+        Err(ApiError::DiskFull(_))
+            if execution.priority == WritePriority::Removal
+                && batch.entries().all(|entry| matches!(entry.source, EntrySource::Client(..)))
+                && attempts.proposals() <= SPACE_WAITS_MAX
+                && attempts.deadline.left() > 2 * SPACE_WAIT =>
+        {
+            return ProposalEnd::NeedsSpace;
+        }
         Err(why) => {
             fail_attempt(batch, execution, &why);
             return ProposalEnd::Finished;
@@ -249,7 +281,7 @@ async fn propose(
     // The write is agreed on. Publish its messages, reply to the blocked clients that it has popped elements for, and then to its entries.
     let BatchExecution { entry_results, served_waiters: served, messages, .. } = execution;
     if !messages.is_empty() {
-        Box::pin(first.caller.messages().publish_all(messages)).await;
+        Box::pin(first.caller.messages().publish_all(messages, first.caller.timeout(None))).await;
     }
     for (waiter, result) in served {
         waiter.finish(result);
@@ -317,16 +349,22 @@ fn may_be_caused_by_one_command(why: &ApiError) -> bool {
 }
 
 /// Handles an attempt whose write has failed.
-fn fail_attempt(
-    batch: &mut RunningBatch,
-    BatchExecution { entry_results, served_waiters: served, .. }: BatchExecution,
-    why: &ApiError,
-) {
+fn fail_attempt(batch: &mut RunningBatch, execution: BatchExecution, why: &ApiError) {
+    let BatchExecution { entry_results, served_waiters: served, .. } = &execution;
     if may_be_caused_by_one_command(why) && entry_results.len() + served.len() > 1 {
         // One command may be to blame, so each entry runs again by itself. The waiters are retried by the tasks that watch their keys.
         let entries = batch.latched.entries.iter_mut().take(entry_results.len());
         return entries.for_each(|queued| queued.entry.must_run_alone = true);
     }
+    fail_executed(batch, execution, why);
+}
+
+/// Fails the entries and waiters that the attempt has run.
+fn fail_executed(
+    batch: &mut RunningBatch,
+    BatchExecution { entry_results, served_waiters: served, .. }: BatchExecution,
+    why: &ApiError,
+) {
     for (waiter, result) in served {
         waiter.finish(result.and(Err(why.clone())));
     }

@@ -28,6 +28,7 @@ use crate::api::execution::attempts::Attempts;
 use crate::api::execution::command::Address;
 use crate::api::execution::transaction_buffer::{CommandEffect, TransactionBuffer};
 use crate::api::messages::Publication;
+use crate::store::WritePriority;
 use crate::types::{Key, ValueType};
 
 /// No further command joins an attempt that has run for this long.
@@ -46,6 +47,8 @@ pub(super) struct BatchExecution {
     pub(super) messages: Vec<Publication>,
     /// A command has needed a thread of its own.
     pub(super) was_long: bool,
+    /// The lowest of its writes.
+    pub(super) priority: WritePriority,
 }
 
 /// The result of an entry: a local client's command, or a forwarded batch.
@@ -106,6 +109,7 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             served_waiters: Vec::new(),
             messages: Vec::new(),
             was_long: false,
+            priority: WritePriority::Removal,
         };
         let (closes_at, slice) = (batch.service.monotonic() + WORK_MAX, TimeSlice::default());
         Self {
@@ -167,13 +171,21 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
         {
             Box::pin(self.serve_waiters(command.keys.clone())).await;
         }
-        let result = match self.run_entry_command(command).await {
+        let mut result = match self.run_entry_command(command).await {
             CommandRun::Done(response, _) => Ok(response),
             CommandRun::Failed(why) => Err(why),
             CommandRun::Deferred => return Ok(None),
             CommandRun::Interrupted(stop) => return Err(stop),
         };
-        self.execution.messages.extend(self.execution.buffer.take_messages());
+        let messages = self.execution.buffer.take_messages();
+        // Without a write, nothing else shows that this node still reaches the voters.
+        if let Ok(Some(response)) = &mut result
+            && !messages.is_empty()
+            && !self.execution.buffer.has_writes()
+        {
+            response.published_after = Some(command.caller.messages().last_number());
+        }
+        self.execution.messages.extend(messages);
         // The command may have pushed elements.
         if result.is_ok() && self.should_serve_waiters() {
             let used =

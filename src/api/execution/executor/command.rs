@@ -27,6 +27,7 @@ use crate::api::execution::local_copy::LocalCopy;
 use crate::api::execution::pages::RequestResources;
 use crate::api::execution::transaction_buffer::{CommandEffect, TransactionBuffer};
 use crate::api::listening::presence::{client_disconnected, client_hung_up};
+use crate::store::WritePriority;
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
 use crate::store::update::{Outcome, Update};
 use crate::traces::SpanParent;
@@ -69,6 +70,11 @@ pub(in crate::api) struct QueuedCommand {
     pub(in crate::api) wants_versions: bool,
     /// No later command of its batch may write what it writes, and its response is to name those keys.
     pub(in crate::api) wants_sole_writes: bool,
+    /// It may take something that only its reply hands over, as a pop does, or it puts that back. So it waits for the outcome of
+    /// its write (`overdue.rs`).
+    pub(in crate::api) takes: bool,
+    /// The shard has a [worker](super::workers) on the node of its client.
+    pub(in crate::api) is_beside_worker: bool,
 }
 
 pub(in crate::api) enum CommandWork {
@@ -176,6 +182,8 @@ impl QueuedCommand {
             stored_bytes: None,
             wants_versions: false,
             wants_sole_writes: false,
+            takes: false,
+            is_beside_worker: false,
         };
         // A blocked pop was charged for its first try, and a transaction before it was queued.
         if command.is_blocked_pop_retry() || command.kind().is_none() { command.prepaid() } else { command }
@@ -261,6 +269,26 @@ impl QueuedCommand {
         effect.growth.filter(|_| matches!(self.kind(), Some(CommandKind::Atomic | CommandKind::Pop { .. })))
     }
 
+    /// How full a disk or a quota may be for a run with this effect.
+    pub(super) fn priority(&self, effect: CommandEffect) -> WritePriority {
+        // What a pop has taken must be able to go back.
+        if !effect.writes || self.caller.is_undoing() {
+            return WritePriority::Removal;
+        }
+        let CommandWork::Dialect(kind, command) = &self.work else {
+            return if effect.adds_no_data { WritePriority::Removal } else { WritePriority::NewData };
+        };
+        let is_bookkeeping = match (kind, command.as_update()) {
+            (_, Some(update)) => return WritePriority::of_update(update, self.is_beside_worker),
+            (CommandKind::Edit { growth: None }, _) => return WritePriority::Removal,
+            // By itself, an entry of a stream is a job. Among other writes, it is a job's event or result.
+            (CommandKind::Edit { .. }, _) => effect.is_bookkeeping && !effect.adds_to_stream,
+            _ if effect.adds_no_data => return WritePriority::Removal,
+            _ => effect.is_bookkeeping,
+        };
+        WritePriority::of_addition(is_bookkeeping, self.is_beside_worker)
+    }
+
     /// Whether this is `Atomic` work, such as a script or a `MULTI`. Only its run shows what it reads and writes, so it is charged to its
     /// org afterwards. Other work is charged beforehand.
     pub(super) fn is_atomic(&self) -> bool {
@@ -321,7 +349,7 @@ impl QueuedCommand {
         if let Some(growth) = self.actual_growth(effect) {
             // Release what an earlier run holds.
             *self.quota_charge.lock() = QuotaCharge::default();
-            let charge = self.caller.reserve_bytes(&self.shard, growth, effect.adds_no_data).await?;
+            let charge = self.caller.reserve_bytes(&self.shard, growth, self.priority(effect)).await?;
             *self.quota_charge.lock() = charge;
         }
         Ok(())
@@ -399,7 +427,8 @@ impl QueuedCommand {
                 may_write: true,
                 keys: self.keys.clone(),
                 work: ForwardedWork::Transaction(transaction.clone()),
-                wants_sole_writes: false,
+                wants_sole_writes: Some(false),
+                is_beside_worker: false,
             }),
             CommandWork::Lease { .. } => None,
         }

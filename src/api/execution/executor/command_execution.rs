@@ -66,6 +66,7 @@ impl BatchEvaluator<'_, '_> {
                 match command.admit_effect(effect).await {
                     Ok(()) => {
                         self.has_written |= effect.writes;
+                        self.execution.priority = self.execution.priority.min(command.priority(effect));
                         if let Some(response) = response.as_mut().filter(|_| command.wants_sole_writes) {
                             response.sole_writes = self.execution.buffer.claim_sole_writes(&command.keys);
                         }

@@ -172,9 +172,13 @@ pub(in crate::api) struct ForwardedCommand {
     /// The keys that the command names.
     pub(in crate::api) keys: Vec<Key>,
     pub(in crate::api) work: ForwardedWork,
-    /// See `QueuedCommand::wants_sole_writes`. Nodes before 0.5.0 read only commands without it.
+    /// See `QueuedCommand::wants_sole_writes`. Nodes before 0.5.0 read only commands without it. Fields go by position, so it is `None`
+    /// only for those nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::api) wants_sole_writes: Option<bool>,
+    /// See `QueuedCommand::is_beside_worker`. Nodes before 0.6.0 read only commands without it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(in crate::api) wants_sole_writes: bool,
+    pub(in crate::api) is_beside_worker: bool,
 }
 
 /// How the keys of a command's connection map to shards.

@@ -19,6 +19,7 @@ use futures_util::TryFutureExt;
 use futures_util::future::{OptionFuture, try_join_all};
 use metrics::counter;
 use serde::de::IgnoredAny;
+use tokio::sync::Notify;
 
 use super::command::{CommandResult, QueuedCommand, missing_outcome_error};
 use super::forwarded_batch::{
@@ -39,7 +40,7 @@ use crate::replication::forwarding::{AfterCall, CancelStep, EndedBatch, Receipt,
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::{NoAnswer, WatchedCall};
 use crate::store::update::Row;
-use crate::timers::{HOME_PATIENCE, LARGE_PATIENCE, Patience};
+use crate::timers::{HOME_PATIENCE, LARGE_PATIENCE, OUTAGE_BACK_OFF, OUTCOME_WAIT, Patience};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 use crate::{messagepack, telemetry};
 
@@ -50,6 +51,8 @@ pub(super) struct Forwarder {
     pub(super) service: Arc<Service>,
     pub(super) executor: Arc<Executor>,
     pub(super) shard: ShardId,
+    /// Set for a request that may take something, whose outcome is sought beyond the timeout. It is notified when that has passed.
+    pub(super) overdue: Option<Arc<Notify>>,
 }
 
 /// Reports the forwarder as lost if its task is dropped before it has finished.
@@ -118,14 +121,19 @@ type CallEnd = Result<BatchAnswer, NoAnswer>;
 
 impl Executor {
     pub(super) fn forwarder(self: &Arc<Self>, shard: &ShardId) -> Forwarder {
-        Forwarder { service: Arc::clone(&self.service), executor: Arc::clone(self), shard: shard.clone() }
+        Forwarder {
+            service: Arc::clone(&self.service),
+            executor: Arc::clone(self),
+            shard: shard.clone(),
+            overdue: None,
+        }
     }
 }
 
 impl Forwarder {
     /// The node to which the shard's commands are forwarded. `None` if they have to run on this node.
     pub(super) fn home(&self) -> Option<NodeId> {
-        let Self { service, executor, shard } = self;
+        let Self { service, executor, shard, .. } = self;
         // The receipt is read from this node's copy, or sent to a node that will have none.
         let gets_receipt = service.replicator.has_copy(shard) || service.replicator.is_remote(shard);
         // A home would not see this node's local writes, which are not agreed on yet.
@@ -155,26 +163,43 @@ impl Forwarder {
             if batches.is_empty() {
                 return;
             }
-            let commands: Vec<_> = batches.iter().flat_map(|batch| &batch.commands).collect();
-            let hot = batches.iter().flat_map(|batch| &batch.hot_keys).cloned().collect();
-            let mut receipt = outbound.take_receipt(&self.shard, self.service.monotonic());
-            let forwarded = self.forward(&commands, hot, &mut receipt).await;
-            outbound.return_receipt(&self.shard, receipt);
-            let ForwardResult { results, mut next_runs_locally } = match forwarded {
-                Ok(forwarded) => forwarded,
-                Err(why) => {
-                    batches.into_iter().for_each(|batch| drop(batch.result_tx.send(Err(why.clone()))));
-                    continue;
+            let takes = batches.iter().flat_map(|batch| &batch.commands).any(|command| command.takes);
+            let to_notify: Vec<_> = batches.iter().map(|batch| Arc::clone(&batch.overdue)).collect();
+            let overdue = Arc::<Notify>::default();
+            let forwarder =
+                Self { overdue: takes.then(|| Arc::clone(&overdue)), ..self.executor.forwarder(&self.shard) };
+            let mut request = Box::pin(forwarder.forward_batches(batches));
+            tokio::select! {
+                biased;
+                () = &mut request => {}
+                // Later batches do not wait for its outcome.
+                () = overdue.notified() => {
+                    to_notify.iter().for_each(|batch| batch.notify_one());
+                    tokio::spawn(request);
                 }
-            };
-            // The results cover a prefix of all the commands. Deal them out to the batches. `next_runs_locally` is about the first
-            // command without a result, so only that command's batch gets it.
-            let mut results = results.into_iter();
-            for OutboundBatch { commands, result_tx: done, .. } in batches {
-                let results: Vec<_> = results.by_ref().take(commands.len()).collect();
-                let next_runs_locally = results.len() < commands.len() && std::mem::take(&mut next_runs_locally);
-                let _ = done.send(Ok(ForwardResult { results, next_runs_locally }));
             }
+        }
+    }
+
+    /// Forwards the batches as one request, and sends each its result.
+    async fn forward_batches(self, batches: Vec<OutboundBatch>) {
+        let outbound = &self.executor.outbound;
+        let commands: Vec<_> = batches.iter().flat_map(|batch| &batch.commands).collect();
+        let hot = batches.iter().flat_map(|batch| &batch.hot_keys).cloned().collect();
+        let mut receipt = outbound.take_receipt(&self.shard, self.service.monotonic());
+        let forwarded = self.forward(&commands, hot, &mut receipt).await;
+        outbound.return_receipt(&self.shard, receipt);
+        let ForwardResult { results, mut next_runs_locally } = match forwarded {
+            Ok(forwarded) => forwarded,
+            Err(why) => return batches.into_iter().for_each(|batch| drop(batch.result_tx.send(Err(why.clone())))),
+        };
+        // The results cover a prefix of all the commands. Deal them out to the batches. `next_runs_locally` is about the first
+        // command without a result, so only that command's batch gets it.
+        let mut results = results.into_iter();
+        for OutboundBatch { commands, result_tx: done, .. } in batches {
+            let results: Vec<_> = results.by_ref().take(commands.len()).collect();
+            let next_runs_locally = results.len() < commands.len() && std::mem::take(&mut next_runs_locally);
+            let _ = done.send(Ok(ForwardResult { results, next_runs_locally }));
         }
     }
 
@@ -222,6 +247,9 @@ impl Forwarder {
             wants_versions: commands.iter().any(|command| command.wants_versions),
             silent: peers.liveness().silent_peers(),
         };
+        if !peers.knows_write_priorities(&home) {
+            request.commands.iter_mut().for_each(|command| command.is_beside_worker = false);
+        }
         request.scripts.retain(|text| self.executor.outbound.is_new_script(&home, &self.shard.org, text));
         let mut end = self.call(&home, is_current, &request, commands, receipt).await;
         // Scripts are named by their digests. A text is sent again only if the home asks for it.
@@ -276,7 +304,7 @@ impl Forwarder {
         match (receipt.on_call_end(last), commands.first()) {
             (AfterCall::Cancel, _) => {
                 counter!(telemetry::SHIPMENTS_TAKEN_BACK).increment(1);
-                let cancelled = self.with_outage_retry(|| self.cancel(&*receipt)).await;
+                let cancelled = self.find_out(|| self.cancel(&*receipt)).await;
                 let ended = cancelled.ok().flatten().ok_or(ApiError::Timeout(Written::Unknown))?;
                 let (Receipt { replies, keys, still_hot, .. }, version) =
                     receipt.finish(ended, self.service.monotonic());
@@ -285,7 +313,9 @@ impl Forwarder {
             }
             (AfterCall::FailFirst(reply), Some(first)) => {
                 let is_visible = true;
-                Ok(ForwardResult::of(vec![self.result_of_reply(first, reply, is_visible).await]))
+                let mut result = self.result_of_reply(first, reply, is_visible).await;
+                result.iter_mut().flatten().for_each(|response| response.is_own_error = true);
+                Ok(ForwardResult::of(vec![result]))
             }
             (AfterCall::RunLocally, _) => Ok(ForwardResult::run_locally()),
             (AfterCall::TryAgain | AfterCall::FailFirst(_), _) => Ok(ForwardResult::try_again()),
@@ -297,7 +327,23 @@ impl Forwarder {
         self.executor.outage_wait(&self.shard)
     }
 
-    /// Retries `attempt` during an outage, if the shard has workers. Only for idempotent steps that find out the outcome of commands.
+    /// Runs an idempotent step that finds out the outcome of commands. If they may have taken something, it goes on after a failure.
+    async fn find_out<T, F: Future<Output = Result<T, ApiError>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, ApiError> {
+        let Some(overdue) = &self.overdue else { return self.with_outage_retry(attempt).await };
+        let deadline = self.service.deadline(OUTCOME_WAIT);
+        let mut result = self.with_outage_retry(&attempt).await;
+        while result.is_err() && !self.service.is_draining() && !deadline.left().is_zero() {
+            overdue.notify_one();
+            tokio::time::sleep(OUTAGE_BACK_OFF).await;
+            result = attempt().await;
+        }
+        result
+    }
+
+    /// Retries `attempt` during an outage, if the shard has workers.
     async fn with_outage_retry<T, F: Future<Output = Result<T, ApiError>>>(
         &self,
         attempt: impl Fn() -> F,
@@ -410,8 +456,7 @@ impl Forwarder {
     async fn read_by_quorum(&self, keys: Vec<Key>) -> bool {
         let read =
             |key| self.service.get(Get { at: self.address(key), consistency: Consistency::Quorum, timeout: None });
-        keys.is_empty()
-            || self.with_outage_retry(|| try_join_all(keys.iter().map(read).collect::<Vec<_>>())).await.is_ok()
+        keys.is_empty() || self.find_out(|| try_join_all(keys.iter().map(read).collect::<Vec<_>>())).await.is_ok()
     }
 
     /// The results of the first commands. `version` is that of their write.
@@ -452,7 +497,7 @@ impl Forwarder {
             return Err(ApiError::Timeout(Written::Unknown));
         }
         if !reply.messages.is_empty() {
-            caller.messages().publish_all(reply.messages).await;
+            caller.messages().publish_all(reply.messages, caller.timeout(None)).await;
         }
         // Only a pop that has found nothing has no reply.
         let Some(encoded_reply) = reply.out else { return Ok(None) };

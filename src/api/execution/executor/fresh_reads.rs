@@ -11,6 +11,7 @@ use crate::api::admission::budget::Stop;
 use crate::api::error::ApiError;
 use crate::api::execution::attempts::Attempts;
 use crate::api::execution::checked::{IfWithheld, SnapshotRead};
+use crate::api::execution::fallback::Fallback;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::store::transaction::SMALL_KEYS_MAX;
 
@@ -58,7 +59,8 @@ impl FreshReadPlan {
         }
         let keys: Vec<_> = keys.into_iter().cloned().collect();
         batch.wait_for_earlier_writes(&keys).await;
-        let access = match batch.service.read_fresh(&batch.shard, &keys, None, None, IfWithheld::Load).await? {
+        let read = batch.service.read_fresh(&batch.shard, &keys, None, None, IfWithheld::Load, &Fallback::IfNamed);
+        let access = match read.await? {
             // Only the fallback promises no order.
             Some(_) if batch.entry(0).is_some_and(QueueEntry::may_be_overtaken) => {
                 let why = "a write of this pipeline has an unknown outcome, and may overtake this read; try again";

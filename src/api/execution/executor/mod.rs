@@ -42,6 +42,7 @@ mod older_homes;
 mod origin;
 mod outage;
 mod outbound;
+mod overdue;
 mod overlap;
 mod parked;
 mod queue_entry;

@@ -55,7 +55,11 @@ pub(super) fn request(request: &BatchRequest) -> Option<PeerRequest> {
             ForwardedWork::PopFromAny(_) | ForwardedWork::MultiAfterAbsence { .. } | ForwardedWork::Undo(_)
         )
     };
-    let as_known = |command: &ForwardedCommand| ForwardedCommand { wants_sole_writes: false, ..command.clone() };
+    let as_known = |command: &ForwardedCommand| ForwardedCommand {
+        wants_sole_writes: None,
+        is_beside_worker: false,
+        ..command.clone()
+    };
     let batch = OlderBatch {
         shard: request.shard.clone(),
         receipt,

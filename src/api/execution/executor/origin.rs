@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use super::batch_execution::BatchExecution;
 use super::command::{QueuedCommand, missing_outcome_error};
@@ -16,6 +16,7 @@ use super::forwarded_batch::FORWARDED_BYTES_MAX;
 use super::forwarder::Forwarder;
 use super::large_write::is_large_write;
 use super::outbound::OutboundBatch;
+use super::overdue::not_written_error;
 use super::queue_entry::{EntrySource, QueueEntry};
 use super::state::RunningBatch;
 use crate::collections::stream::Stream;
@@ -112,8 +113,9 @@ pub(super) async fn forward(batch: &mut RunningBatch, mut hot: Vec<Key>) {
         // The home then sees whether several nodes use the key, whose lone writes have to go there too.
         hot.extend(commands.iter().find_map(|command| command.latched_keys().first()).cloned());
     }
-    let outbound = &batch.executor.outbound;
-    if outbound.push(&batch.shard, OutboundBatch { commands, bytes, hot_keys: hot, result_tx }, may_wait) {
+    let (outbound, overdue) = (&batch.executor.outbound, Arc::<Notify>::default());
+    let sent = OutboundBatch { commands, bytes, hot_keys: hot, overdue: Arc::clone(&overdue), result_tx };
+    if outbound.push(&batch.shard, sent, may_wait) {
         tokio::spawn(forwarder(batch).start());
     }
     let early = if may_wait { tokio::time::timeout(HOME_PATIENCE.heartbeat, &mut result_rx).await.ok() } else { None };
@@ -122,7 +124,14 @@ pub(super) async fn forward(batch: &mut RunningBatch, mut hot: Vec<Key>) {
     }
     let received = match early {
         Some(received) => received,
-        None => result_rx.await,
+        None => tokio::select! {
+            biased;
+            received = &mut result_rx => received,
+            () = overdue.notified() => {
+                batch.on_overdue(count);
+                result_rx.await
+            }
+        },
     };
     let forwarded = match received.unwrap_or_else(|_| Err(missing_outcome_error())) {
         Ok(forwarded) => forwarded,
@@ -135,6 +144,9 @@ pub(super) async fn forward(batch: &mut RunningBatch, mut hot: Vec<Key>) {
         if let Some(entry) = batch.take_first() {
             entry.finish(result);
         }
+    }
+    if batch.is_overdue {
+        return batch.fail_entries(|_| Some(not_written_error()));
     }
     // The home may have handed the next command back without running it. That one must run on this node, and not be forwarded again.
     let now = batch.service.monotonic();

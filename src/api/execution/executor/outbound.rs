@@ -44,6 +44,8 @@ pub(super) struct OutboundBatch {
     pub(super) bytes: usize,
     /// The hot keys because of which the commands are forwarded.
     pub(super) hot_keys: Vec<Key>,
+    /// Notified if the result is overdue (`overdue.rs`).
+    pub(super) overdue: Arc<Notify>,
     pub(super) result_tx: oneshot::Sender<Result<ForwardResult, ApiError>>,
 }
 

@@ -4,11 +4,15 @@
 //! The order holds, because every round and check on the keys of a chosen bundle finds it (rules 14 and 19 of docs/protocol.md). What does
 //! not ask the replicas has to wait: a local read of those keys, a list, a message, and a reply to a node with a copy.
 //!
-//! If a chosen batch is not settled in time, the clients that still wait get `TIMEOUT`. It takes effect all the same, so the next one goes on, with its messages.
+//! If a chosen batch is not settled in time, the clients that still wait get `TIMEOUT` (but see `overdue.rs`).
+//! It takes effect all the same, so the next one goes on, with its messages.
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
@@ -42,6 +46,7 @@ impl RunningBatch {
     ) -> (Result<CommitResult, ApiError>, OverlapGuards) {
         let (buffer, mut guards) = (&execution.buffer, OverlapGuards::default());
         let earlier_writes = self.service.chosen_writes.of_keys(&self.shard, buffer.keys());
+        let overdue = self.takes(execution).then(|| attempts.wait_for_outcome());
         let overlap = if buffer.rows() > 1 && buffer.has_writes() {
             let ((chosen_tx, chosen), (noted_tx, noted)) = (oneshot::channel(), oneshot::channel());
             attempts.round_options = Some(self.round_options(execution, send_version(chosen_tx), noted_tx));
@@ -55,17 +60,28 @@ impl RunningBatch {
             }
             None
         };
+        attempts.priority = execution.priority;
         let mut committing = pin!(attempts.try_commit(buffer));
-        let mut result = tokio::select! {
+        let in_time = tokio::select! {
             biased;
-            result = &mut committing => result,
-            Some(()) = OptionFuture::from(overlap) => committing.await,
+            result = &mut committing => Some(result),
+            Some(Ok(())) = OptionFuture::from(overdue) => None,
+            never = OptionFuture::from(overlap).then(|_| pending::<Infallible>()) => match never {},
+        };
+        let is_chosen = guards.sequence.is_some() || guards.keys.is_some();
+        let mut result = match in_time {
+            Some(result) => result,
+            None => {
+                guards.keys = None;
+                self.on_overdue(execution.entry_results.len());
+                committing.await
+            }
         };
         earlier_writes.ended().await;
         if guards.sequence.is_none() {
             self.wait_for_earlier_batches().await;
         }
-        if guards.sequence.is_some() || guards.keys.is_some() {
+        if is_chosen {
             result = result.map_err(|_| ApiError::Timeout(Written::Unknown));
         }
         (result, guards)
@@ -162,7 +178,11 @@ impl RunningBatch {
     pub(super) async fn wait_for_earlier_writes(&mut self, keys: &[Key]) {
         let is_held =
             |key| self.executor.schedule.lock().is_held_by_other(&self.latched, &LatchName::of(&self.shard, key));
-        if keys.iter().any(is_held) || !self.service.chosen_writes.of_keys(&self.shard, keys).is_empty() {
+        let mut sequences = self.latched.entries.iter().filter_map(|queued| queued.entry.sequence.as_ref());
+        if keys.iter().any(is_held)
+            || sequences.any(|sequence| sequence.has_had_overdue_write())
+            || !self.service.chosen_writes.of_keys(&self.shard, keys).is_empty()
+        {
             self.wait_for_earlier_batches().await;
         }
     }

@@ -15,6 +15,8 @@ pub(in crate::api) struct CommandResponse {
     pub(in crate::api) encoded_reply: BytesMut,
     /// The error's label, if the reply is an error.
     pub(in crate::api) error: Option<&'static str>,
+    /// That error comes from the node, and not from the command's arguments or data.
+    pub(in crate::api) is_own_error: bool,
     /// The reply's share of the memory budget for replies, if the reply may be large.
     pub(in crate::api) reservation: Option<Reservation>,
     /// For a read that a batch on this node has run: whether each of its keys had a value.
@@ -31,6 +33,8 @@ pub(in crate::api) struct CommandResponse {
     pub(in crate::api) has_blocked: bool,
     /// No later command of the connection runs.
     pub(in crate::api) closes_connection: bool,
+    /// The reply has to wait until the voters have confirmed this node's messages after this number.
+    pub(in crate::api) published_after: Option<u64>,
     /// The result of an HTTP transaction, in place of `encoded_reply`.
     pub(in crate::api) transaction: Option<Box<EvaluatedTransaction>>,
 }

@@ -18,6 +18,7 @@ use crate::api::error::{ApiError, Written};
 use crate::api::execution::checked::{FoundRows, rows_of};
 use crate::api::execution::command::{Address, ClientGet, Consistency, ReadConsistency, Write};
 use crate::replication::register::{Contended, OnConflict};
+use crate::store::WritePriority;
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction, TransactionOutcome};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::timers::REPLICATOR_TIMEOUT_MARGIN;
@@ -47,7 +48,8 @@ impl Executor {
         stored_bytes: Option<usize>,
     ) -> Result<Result<Outcome, Contended>, ApiError> {
         let at = write.at.clone();
-        let outcome = self.service.try_write(write, stored_bytes, self.on_conflict(&at.shard)).await?;
+        let priority = WritePriority::of_update(&write.update, self.workers.has_any_in(&at.shard));
+        let outcome = self.service.try_write(write, stored_bytes, self.on_conflict(&at.shard), priority).await?;
         if outcome.is_err() {
             Box::pin(self.record_lost_round(at)).await;
         }

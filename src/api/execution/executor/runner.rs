@@ -59,7 +59,17 @@ impl Executor {
     /// Queues a command, after the earlier commands of its `sequence`. The command is queued on return, before the future is polled.
     pub(in crate::api) fn submit(
         self: &Arc<Self>,
-        command: QueuedCommand,
+        mut command: QueuedCommand,
+        sequence: Option<&mut Sequence>,
+    ) -> impl Future<Output = CommandResult> + use<> {
+        command.is_beside_worker = self.workers.has_any_in(&command.shard);
+        self.submit_shared(Arc::new(command), sequence)
+    }
+
+    /// [`Self::submit`] for a command that may be queued again.
+    pub(super) fn submit_shared(
+        self: &Arc<Self>,
+        command: Arc<QueuedCommand>,
         sequence: Option<&mut Sequence>,
     ) -> impl Future<Output = CommandResult> + use<> {
         let (result_tx, result) = oneshot::channel();
@@ -70,7 +80,7 @@ impl Executor {
         let latches = connection.into_iter().chain(keys).collect();
         let (stored_bytes, wait_span) =
             (command.stored_bytes, command.span.as_ref().map(|span| span.child("wait for key")));
-        let mut entry = QueueEntry::new(EntrySource::Client(Arc::new(command), result_tx), self.service.monotonic());
+        let mut entry = QueueEntry::new(EntrySource::Client(command, result_tx), self.service.monotonic());
         entry.sequence = sequence.as_ref().map(|sequence| Arc::clone(&sequence.tag));
         entry.wait_span = wait_span;
         let ready = self.schedule.lock().push(latches, entry);

@@ -13,6 +13,7 @@ pub(super) struct SequenceTag {
     /// When the last reply arrived, by the monotonic clock. A command's wait is counted from there.
     pub(super) last_reply: Mutex<Duration>,
     has_unknown_outcome: AtomicBool,
+    has_had_overdue_write: AtomicBool,
     /// Locked by a batch that has let the next one begin, until its own write is visible and its messages are published.
     pub(super) settling: Arc<tokio::sync::Mutex<()>>,
 }
@@ -24,6 +25,15 @@ impl SequenceTag {
 
     pub(super) fn on_failure(&self, why: &ApiError) {
         self.has_unknown_outcome.fetch_or(why.row().written == Written::Unknown, Ordering::Relaxed);
+    }
+
+    pub(super) fn on_overdue_write(&self) {
+        self.has_had_overdue_write.store(true, Ordering::Relaxed);
+    }
+
+    /// If so, free latches do not show that the connection's earlier writes are visible.
+    pub(super) fn has_had_overdue_write(&self) -> bool {
+        self.has_had_overdue_write.load(Ordering::Relaxed)
     }
 
     /// Whether a command has failed that may yet take effect. The commands behind it could overtake it.

@@ -21,12 +21,12 @@ use super::parked::WAITERS_MAX;
 use super::receipt::RecordedReply;
 use super::waiter_group::{SharedTries, WaiterGroup};
 use super::{CONDITIONAL_REPLICAS_MAX, Executor};
-use crate::api::error::ApiError;
+use crate::api::error::{ApiError, Written};
 use crate::replication::forwarding::claim::{Finished, PopClaim};
 use crate::replication::forwarding::{AfterCall, Receipt, ReceiptHandle};
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::NoAnswer;
-use crate::timers::{HOME_PATIENCE, OUTAGE_BACK_OFF, STANDING_PATIENCE};
+use crate::timers::{HOME_PATIENCE, OUTAGE_BACK_OFF, OUTCOME_WAIT, STANDING_PATIENCE};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
 /// The most shards with a standing request. Each keeps a call open, and a peer takes 32.
@@ -54,6 +54,7 @@ struct ShardWaiters {
 struct StandingGroup {
     pop: Arc<QueuedCommand>,
     bytes: usize,
+    can_be_undone: bool,
     clients: WaiterGroup<WaiterEntry>,
 }
 
@@ -62,15 +63,18 @@ pub(in crate::api) struct StandingPop {
     name: Arc<[u8]>,
     bytes: usize,
     command: QueuedCommand,
+    /// What it takes can be put back, or it takes nothing.
+    can_be_undone: bool,
 }
 
 impl StandingPop {
     /// `None` if it cannot be forwarded.
-    pub(in crate::api) fn new(command: QueuedCommand) -> Option<Self> {
+    pub(in crate::api) fn new(command: QueuedCommand, can_be_undone: bool) -> Option<Self> {
         Some(Self {
             name: rmp_serde::to_vec(&command.pack()?).ok()?.into(),
             bytes: command.forwarded_bytes()?,
             command,
+            can_be_undone,
         })
     }
 }
@@ -157,7 +161,7 @@ impl Executor {
     /// The `guard` is kept for as long as the home may take an element for the client, even if that has left.
     pub(in crate::api) fn wait_at_home(
         self: &Arc<Self>,
-        StandingPop { name, bytes, command: pop }: StandingPop,
+        StandingPop { name, bytes, command: pop, can_be_undone }: StandingPop,
         has_tried: bool,
         guard: Box<dyn Send>,
     ) -> Option<StandingWaiter> {
@@ -166,7 +170,7 @@ impl Executor {
             if by_shard.len() >= SHARDS_MAX {
                 return None;
             }
-            tokio::spawn(self.forwarder(&shard).keep_standing());
+            tokio::spawn(Forwarder { overdue: Some(Arc::default()), ..self.forwarder(&shard) }.keep_standing());
         }
         let waiters = by_shard.entry(shard.clone()).or_default();
         if !waiters.groups.contains_key(&name) {
@@ -180,7 +184,9 @@ impl Executor {
             // This node's own pushes go to the home too.
             self.hot_keys.lock().pin(&shard, &pop.keys);
             let clients = if pop.is_quorum_read() { WaiterGroup::of_readers() } else { WaiterGroup::of_takers() };
-            waiters.groups.insert(Arc::clone(&name), StandingGroup { pop: Arc::new(pop), bytes, clients });
+            waiters
+                .groups
+                .insert(Arc::clone(&name), StandingGroup { pop: Arc::new(pop), bytes, can_be_undone, clients });
         }
         let (group, (result_tx, result_rx)) = (waiters.groups.get_mut(&name)?, oneshot::channel());
         waiters.last_arrival += 1;
@@ -254,15 +260,15 @@ impl Forwarder {
         Some((offer.collect(), Arc::clone(&waiters.outdated)))
     }
 
-    fn for_each_group(&self, change: impl FnMut(&mut WaiterGroup<WaiterEntry>)) {
+    fn for_each_group(&self, change: impl FnMut(&mut StandingGroup)) {
         let mut by_shard = self.executor.standing.0.lock();
         let groups = by_shard.get_mut(&self.shard).into_iter().flat_map(|waiters| waiters.groups.values_mut());
-        groups.map(|group| &mut group.clients).for_each(change);
+        groups.for_each(change);
     }
 
     /// Makes all clients wait on this node.
     fn hand_back(&self) {
-        self.for_each_group(WaiterGroup::hand_back);
+        self.for_each_group(|group| group.clients.hand_back());
     }
 
     /// Sends a request, and waits for its last answer. Withdraws it once it is `outdated`.
@@ -341,27 +347,43 @@ impl Forwarder {
     /// Finds out what was popped by a request without an answer. The home may put that back by the receipt's next batch, so that is
     /// cancelled too (rule 25 of docs/protocol.md).
     async fn claim(&self, receipt: &mut ReceiptHandle) -> PoppedReplies {
-        let claim = self.cancel_standing(receipt).await.ok().and_then(PopClaim::after_first_cancel);
-        let Some(claim) = claim else { return PoppedReplies::default() };
+        let Ok(popped) = self.cancel_standing(receipt).await else { return self.report_unknown() };
+        let Some(claim) = PopClaim::after_first_cancel(popped) else { return PoppedReplies::default() };
         receipt.begin(self.service.store().time());
         let finished = claim.after_second_cancel(self.cancel_standing(receipt).await.ok().flatten());
-        finished.map_or_else(
-            || {
-                tracing::warn!(shard = %self.shard, "it is unknown whether a silent home has popped elements for this node");
-                PoppedReplies::default()
-            },
-            PoppedReplies::of,
-        )
+        finished.map_or_else(|| self.report_unknown(), PoppedReplies::of)
     }
 
-    /// Cancels the receipt's batch, however long an outage lasts. `None` if the row has gone on to a later number, or has expired.
+    /// Answers `TIMEOUT` to the clients for which the request still stands, since nil would tell them that nothing was taken.
+    fn report_unknown(&self) -> PoppedReplies {
+        tracing::warn!(shard = %self.shard, "it is unknown whether a silent home has popped elements for this node");
+        let mut waiters = Vec::new();
+        self.for_each_group(|StandingGroup { pop, clients, .. }| {
+            while clients.is_offered() && !pop.is_quorum_read() {
+                waiters.extend(clients.take());
+            }
+        });
+        for WaiterEntry { guard, result_tx } in waiters {
+            drop(guard);
+            drop(result_tx.send(Err(ApiError::Timeout(Written::Unknown))));
+        }
+        PoppedReplies::default()
+    }
+
+    /// Cancels the receipt's batch, and waits out an outage for that. `None` if the row has gone on to a later number, or has expired.
     async fn cancel_standing(&self, receipt: &mut ReceiptHandle) -> Result<Option<Finished<RecordedReply>>, ApiError> {
+        let deadline = self.service.deadline(OUTCOME_WAIT);
         loop {
             match self.cancel(receipt).await {
                 Ok(ended) => return Ok(ended.map(|ended| receipt.finish(ended, self.service.monotonic()))),
-                Err(why) if self.service.is_draining() => return Err(why),
-                // Clients may time out meanwhile. An element that turns up goes to another, or is put back.
-                Err(_) => self.for_each_group(WaiterGroup::end_offer),
+                Err(why) if self.service.is_draining() || deadline.left().is_zero() => return Err(why),
+                // The clients of a pop may time out meanwhile: an element that turns up goes to another, or is put back. Those of a
+                // move or of a stream's group have to wait.
+                Err(_) => self.for_each_group(|group| {
+                    if group.can_be_undone {
+                        group.clients.end_offer();
+                    }
+                }),
             }
             tokio::time::sleep(OUTAGE_BACK_OFF).await;
         }
@@ -387,7 +409,7 @@ impl Forwarder {
             }
             unwanted.extend(result.and_then(|_| pop.undo(&out)));
         }
-        self.for_each_group(WaiterGroup::end_offer);
+        self.for_each_group(|group| group.clients.end_offer());
         join_all(unwanted.into_iter().rev().map(|undo| self.executor.put_back(undo))).await;
     }
 

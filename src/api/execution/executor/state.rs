@@ -19,6 +19,8 @@ pub(super) struct RunningBatch {
     pub(super) latched: LatchedBatch<LatchName, QueueEntry>,
     /// `None` unless it has a hot key, whose latch it still holds.
     pub(super) anticipation: Option<Anticipation>,
+    /// It only waits for the outcome of its write, and holds no key (`overdue.rs`).
+    pub(super) is_overdue: bool,
 }
 
 /// What a batch expects to come back for its hot key: clients of this node, and at the home also the other nodes (`anticipation.rs`).
@@ -40,6 +42,7 @@ impl RunningBatch {
             shard,
             latched,
             anticipation: None,
+            is_overdue: false,
         })
     }
 

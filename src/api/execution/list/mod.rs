@@ -11,10 +11,12 @@ mod merge;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::OwnedSemaphorePermit;
 
 use self::merge::{KeyAtLimit, ListChunk, Merge, item_bytes};
-use super::command::{List, Scope};
+use super::command::{List, ReadConsistency, Scope};
+use super::fallback::Fallback;
 use super::remote::lists::RemoteRows;
 use super::service::Service;
 use crate::api::admission::fair::FairPermit;
@@ -23,7 +25,7 @@ use crate::api::error::{ApiError, Written};
 use crate::clock::Clock;
 use crate::store::error::Error as StoreError;
 use crate::store::{CROSS_NAMESPACE_KINDS, Item, LIST_WAIT_MAX, ListQuery, Page, PageQuery, Rows, Shard};
-use crate::types::{Key, Namespace, ShardId};
+use crate::types::{Key, Namespace, Org, ShardId};
 
 /// The most keys on one page.
 pub const PAGE_KEYS_MAX: usize = 10_000;
@@ -33,6 +35,8 @@ pub const PAGE_KEYS_DEFAULT: usize = 1_000;
 pub const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The most bytes of keys and values that a whole list of an org may have.
 pub const ORG_LIST_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The most shards of an org that catch up at once for its list.
+const CATCH_UPS_MAX: usize = 16;
 /// How long a snapshot waits for a permit.
 const SNAPSHOT_PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -113,6 +117,33 @@ impl FullListing {
 }
 
 impl Service {
+    /// [`Self::catch_up_for`] of each shard that an org's list with this `prefix` covers.
+    pub(in crate::api) async fn catch_up_org_for(
+        &self,
+        org: &Org,
+        prefix: &str,
+        consistency: ReadConsistency,
+        fallback: &Fallback,
+        is_visible: &(impl Fn(&ShardId) -> bool + Sync),
+    ) -> Result<(), ApiError> {
+        check_spans_namespaces(prefix)?;
+        let ask = || async { Ok(self.replicator.shards().await?) };
+        let of_majority = if consistency == ReadConsistency::Fresh && self.replicator.holds_every_shard() {
+            // The cluster's own shard is on all voters, so it stands for all of this node's copies.
+            self.unless_majority_lost(&ShardId::system(), 1, None, fallback, ask).await?
+        } else {
+            Some(ask().await?)
+        };
+        let Some(mut shards) = of_majority else { return Ok(()) };
+        // The majority does not name a shard whose keys have all been deleted.
+        shards.extend(self.shards_of(org.clone()).await?);
+        shards.retain(|shard| shard.org == *org && is_visible(shard));
+        shards.sort();
+        shards.dedup();
+        let catch_up = |shard: ShardId| async move { self.catch_up_for(&shard, consistency, fallback).await };
+        stream::iter(shards).map(catch_up).buffer_unordered(CATCH_UPS_MAX).try_collect().await
+    }
+
     /// Opens a snapshot of the shard's rows. `None` if nothing is stored in the shard.
     ///
     /// A snapshot keeps its shard open, so it needs one of a limited number of permits, which the orgs share. Otherwise one org's slow

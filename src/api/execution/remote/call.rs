@@ -51,7 +51,7 @@ fn no_answer(replica: &NodeId) -> Rejection {
 }
 
 /// The error for what a copy could have answered without the replicas.
-pub(super) fn without_copy_error(shard: &ShardId, why: &str) -> ApiError {
+pub(in crate::api::execution) fn without_copy_error(shard: &ShardId, why: &str) -> ApiError {
     ApiError::NoQuorum(format!("this node keeps no copy of {shard} (see store.copy_size_max), and {why}"))
 }
 

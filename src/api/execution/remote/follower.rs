@@ -97,6 +97,14 @@ impl Service {
         }
     }
 
+    /// Whether the shard is remote, and no replica has answered the last poll for its changes.
+    pub(in crate::api) fn lacks_events(&self, shard: &ShardId) -> bool {
+        self.follower(shard).is_some_and(|follower| {
+            let progress = follower.progress.borrow();
+            progress.ended > 0 && progress.subscription.is_none()
+        })
+    }
+
     /// Waits for what [`Self::follow_prefixes`] has begun in any shard.
     pub(in crate::api) async fn prefixes_followed(&self) {
         let wait = |follower: &Arc<ShardFollower>| follower.wait_for(follower.interest.lock().prefixes_poll);

@@ -21,3 +21,5 @@ mod reads;
 mod server;
 pub(super) mod state;
 mod subscriptions;
+
+pub(super) use self::call::without_copy_error;

@@ -117,7 +117,7 @@ impl Service {
             }
             ReplicaQuery::Assemble(key, head) => {
                 let at = Address { shard: shard.clone(), key };
-                let get = ClientGet { at, consistency: ReadConsistency::Quorum, timeout: None };
+                let get = ClientGet::new(at, ReadConsistency::Quorum, None);
                 let assembled: AssembledRow = match Box::pin(self.assemble(get, head)).await {
                     Err(ApiError::TooLarge(why)) => Err(why),
                     row => Ok(row.map_err(ApiError::timeout_as_no_quorum)?),

@@ -8,8 +8,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::{BufferedKey, TransactionBuffer, bytes_of};
+use crate::api::access::limits::INTEGER_BYTES_MAX;
 use crate::api::execution::pages::WrittenPages;
-use crate::types::{Ballot, Key};
+use crate::types::{Ballot, Key, Value, ValueType};
 
 /// What one command has done, as far as it counts against its org's limits.
 #[derive(Debug, Clone, Copy)]
@@ -22,6 +23,10 @@ pub(in crate::api) struct CommandEffect {
     /// The command has added no data. If it has any `growth`, that is a new key to which it moved data, or
     /// [overhead](TransactionBuffer::add_overhead).
     pub(in crate::api) adds_no_data: bool,
+    /// It could be what a queue's worker writes about a job: it takes from a list or a sorted set, or else adds no list element and no
+    /// lasting string but a counter.
+    pub(in crate::api) is_bookkeeping: bool,
+    pub(in crate::api) adds_to_stream: bool,
 }
 
 /// A write of a key that no other command of its batch writes.
@@ -50,16 +55,32 @@ pub(super) struct UndoLog {
 pub(super) struct CommandUsage {
     /// The command's current writes only remove or move data, as those of `LPOP` or `RENAME` do.
     is_removing_or_moving: bool,
-    /// The command has stored a value while `is_removing_or_moving` was false.
-    has_added_data: bool,
+    /// How many values the command has stored while `is_removing_or_moving` was false.
+    additions: usize,
+    /// One of them was a list, or a string that neither expires nor is a counter.
+    has_added_new_data: bool,
+    has_added_to_stream: bool,
+    /// It has taken from a list or a sorted set.
+    has_taken: bool,
     /// See `add_overhead`.
     overhead_bytes: usize,
 }
 
 impl CommandUsage {
-    /// Records that the command stores a value. That adds data, unless the command is only removing or moving some.
-    pub(super) fn record_stored_value(&mut self) {
-        self.has_added_data |= !self.is_removing_or_moving;
+    /// Records that the command replaces a value of the type `before`. That adds data, unless the command is only removing or moving some.
+    pub(super) fn record_write(&mut self, before: Option<ValueType>, after: Option<&Value>) {
+        if self.is_removing_or_moving {
+            self.has_taken |= matches!(before, Some(ValueType::List | ValueType::SortedSet));
+        } else if let Some(value) = after {
+            let is_counter = || {
+                let bytes = value.as_bytes();
+                (1..=INTEGER_BYTES_MAX).contains(&bytes.len()) && bytes.iter().all(u8::is_ascii_digit)
+            };
+            let is_lasting_string = !value.is_collection() && value.expires().is_none() && !is_counter();
+            self.additions += 1;
+            self.has_added_new_data |= is_lasting_string || value.value_type() == ValueType::List;
+            self.has_added_to_stream |= value.value_type() == ValueType::Stream;
+        }
     }
 }
 
@@ -91,6 +112,11 @@ impl TransactionBuffer {
     /// Sets whether the following writes only remove or move existing data.
     pub(in crate::api) fn set_removing_or_moving(&mut self, is_removing_or_moving: bool) {
         self.usage.is_removing_or_moving = is_removing_or_moving;
+    }
+
+    /// How many of the last command's writes have added data.
+    pub(in crate::api) fn additions(&self) -> usize {
+        self.usage.additions
     }
 
     /// Records bytes of bookkeeping that a consuming command adds, such as the pending entries of `XREADGROUP`. They count like a move to a
@@ -135,7 +161,7 @@ impl TransactionBuffer {
 
     /// What the last command has done, for charging it to its org.
     pub(in crate::api) fn effect(&self) -> CommandEffect {
-        let adds_no_data = !self.usage.has_added_data;
+        let adds_no_data = self.usage.additions == 0;
         let (mut writes, mut row_bytes, mut stores_charged_row) = (false, 0, false);
         for (key, before) in &self.undo.entries {
             let Some(entry) = self.entries.get(key) else { continue };
@@ -154,6 +180,8 @@ impl TransactionBuffer {
         let grows = stores_charged_row || self.usage.overhead_bytes > 0;
         let page_bytes = self.pages.bytes().saturating_sub(self.undo.pages.bytes());
         let growth = grows.then_some((self.usage.overhead_bytes + row_bytes + page_bytes) as u64);
-        CommandEffect { keys: self.undo.entries.len(), writes, growth, adds_no_data }
+        let is_bookkeeping = self.usage.has_taken || !self.usage.has_added_new_data;
+        let adds_to_stream = self.usage.has_added_to_stream;
+        CommandEffect { keys: self.undo.entries.len(), writes, growth, adds_no_data, is_bookkeeping, adds_to_stream }
     }
 }

@@ -71,6 +71,8 @@ struct BufferedKey {
     is_read: bool,
     /// It also depends on the key not having been written since this version, which an absent row alone does not show.
     absent_since: Option<Ballot>,
+    /// A search has found the key, so the transaction depends on its having a value.
+    is_found: bool,
     is_written: bool,
     /// Only the value's bytes were written, not its expiry.
     keeps_expiry: bool,
@@ -104,12 +106,16 @@ impl BufferedKey {
     }
 
     fn is_used(&self) -> bool {
-        self.is_read || self.is_written
+        self.is_read || self.is_written || self.is_found
     }
 
     fn conditions(&self) -> impl Iterator<Item = Condition> {
         let unwritten = self.absent_since.map(|version| Condition::Below(Ballot(version.0 + 1)));
-        self.is_read.then(|| unchanged_since(self.loaded_version())).into_iter().chain(unwritten)
+        self.is_read
+            .then(|| unchanged_since(self.loaded_version()))
+            .into_iter()
+            .chain(unwritten)
+            .chain(self.is_found.then_some(Condition::Present))
     }
 
     fn change(&self, deletions_are_renames: bool) -> Option<Change> {
@@ -305,6 +311,13 @@ impl TransactionBuffer {
         entry.absent_since = Some(entry.absent_since.map_or(version, |earlier| earlier.min(version)));
     }
 
+    /// Makes the transaction depend on a loaded key having had a value, whichever.
+    pub(in crate::api) fn require_found(&mut self, key: &Key) {
+        let entry = self.entry_to_use(key);
+        // The condition on the version of a row says so already.
+        entry.is_found |= !entry.is_read || entry.loaded.is_none();
+    }
+
     /// The key's current value, without making the transaction depend on it.
     pub(in crate::api) fn peek_value(&self, key: &Key) -> Option<&Value> {
         Some(&self.entries.get(key)?.current.as_ref()?.value)
@@ -364,9 +377,7 @@ impl TransactionBuffer {
     /// Puts a value, or deletes the key, regardless of its current value.
     pub(in crate::api) fn put(&mut self, key: &Key, value: Option<Value>) {
         let (time, upd) = (self.time, Ballot(self.time));
-        if value.is_some() {
-            self.usage.record_stored_value();
-        }
+        self.usage.record_write(self.peek_kind(key), value.as_ref());
         let entry = self.entry_to_use(key);
         entry.is_written = true;
         entry.keeps_expiry = false;
@@ -401,7 +412,8 @@ impl TransactionBuffer {
     /// Puts a value, and keeps the expiry of the previous one.
     pub(in crate::api) fn put_keeping_expiry(&mut self, key: &Key, value: Value) {
         let upd = Ballot(self.time);
-        self.usage.record_stored_value();
+        let value = with_key_expiry(value, self.peek_value(key).and_then(key_expiry));
+        self.usage.record_write(self.peek_kind(key), Some(&value));
         let entry = self.entry_to_read(key);
         // If this is the key's first write, the replicas keep the stored expiry. Otherwise the earlier write has decided that.
         entry.keeps_expiry |= !entry.is_written;
@@ -410,8 +422,7 @@ impl TransactionBuffer {
         entry.written_by = entry.used_by;
         let is_frozen = entry.is_frozen;
         let replaced_bytes = bytes_of(entry.current.as_ref());
-        let expires = entry.current.as_ref().and_then(|row| key_expiry(&row.value));
-        entry.current = Some(Row { value: with_key_expiry(value, expires), upd });
+        entry.current = Some(Row { value, upd });
         self.held_bytes = bytes_of(entry.current.as_ref()) + self.held_bytes - replaced_bytes;
         self.undo.wrote_frozen_key |= is_frozen;
     }

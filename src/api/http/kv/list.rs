@@ -63,7 +63,8 @@ pub(super) async fn list(caller: &Caller, scope: Scope, parts: &Parts) -> Result
     }
     let options: ListOptions = request::query(&parts.uri)?;
     let consistency = request::read_consistency(options.consistency.as_deref())?;
-    let timeout = caller.timeout(request::timeout(options.timeout.as_deref(), caller)?);
+    let requested_timeout = request::timeout(options.timeout.as_deref(), caller)?;
+    let timeout = caller.timeout(requested_timeout);
     let after = options.after.filter(|after| !after.is_empty());
     let list = List {
         scope,
@@ -75,17 +76,20 @@ pub(super) async fn list(caller: &Caller, scope: Scope, parts: &Parts) -> Result
     if !(1..=PAGE_KEYS_MAX).contains(&list.limit) {
         return Err(ApiError::Invalid(format!("limit={} is out of range: want 1 to {PAGE_KEYS_MAX}", list.limit)));
     }
-    let mut caller = caller.clone();
-    if consistency != ReadConsistency::Local {
-        caller.catch_up_to_list(&list.scope, consistency, timeout).await?;
-    }
-    let caller = &caller;
     let format =
         accept::preferred(&parts.headers, &[("application/json", ListFormat::Page), (NDJSON, ListFormat::Stream)]);
-    if format == Some(ListFormat::Stream) {
-        if options.describe {
-            return Err(ApiError::Invalid(format!("describe=true is for pages: ask without Accept: {NDJSON}")));
-        }
+    let is_stream = format == Some(ListFormat::Stream);
+    if is_stream && options.describe {
+        return Err(ApiError::Invalid(format!("describe=true is for pages: ask without Accept: {NDJSON}")));
+    }
+    let mut caller = caller.clone();
+    if consistency != ReadConsistency::Local {
+        // A stream has no timeout unless it names one, so it can wait for the first copy of a large shard.
+        let within = if is_stream { requested_timeout.unwrap_or(caller.config().timeout_max) } else { timeout };
+        Box::pin(caller.catch_up_to_list(&list, consistency, within)).await?;
+    }
+    let caller = &caller;
+    if is_stream {
         return Ok(accept::with_vary_accept(stream(caller, list, options.limit).await?));
     }
     page(caller, list, timeout, options.describe).await

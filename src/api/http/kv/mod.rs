@@ -104,7 +104,7 @@ async fn get(caller: &Caller, executor: &Arc<Executor>, at: Address, parts: &Par
     let conditions = Conditions::of(&parts.headers)?;
     let not_found = ApiError::NotFound(format!("key {:?} has no value in {}", at.key, at.shard));
     let org = at.shard.org.clone();
-    let get = ClientGet { at, consistency, timeout };
+    let get = ClientGet { at, consistency, timeout, fallback: caller.fallback().clone() };
     // The reservation counts the value's bytes in the memory pool for replies. A string keeps it until it is sent. The JSON of a
     // collection gets a reservation of its own from the `JsonConverter`.
     let (mut row, mut reservation) = executor.get_to_send(caller, get.clone()).await?;

@@ -6,6 +6,7 @@ const SILENCE_MS_MAX = 20000;
 const RECONNECT_AFTER_MS = 1000;
 /* No key has a NUL, so a snapshot of this prefix is empty. */
 const NO_KEY_PREFIX = "\0";
+const STALE_NOTE = "No majority of the voters answers. What you see comes from this node's copy, and may be stale.";
 
 /* In memory alone: what a browser stores for localhost, the next program on this port could read. */
 let token = "";
@@ -20,6 +21,7 @@ class Problem extends Error {
 const shardPath = (shard) => shard.split("/").map(encodeURIComponent).join("/");
 
 async function send(path, query, options, condition) {
+  const isOfKeys = /^(kv|batch)\//.test(path);
   const headers = { ...condition, ...(token ? { authorization: "Bearer " + token } : {}) };
   if (options?.body) headers["content-type"] = "application/json";
   const signal = AbortSignal.timeout(ANSWER_WITHIN_MS);
@@ -27,6 +29,7 @@ async function send(path, query, options, condition) {
   const response = await fetch(target, { cache: "no-store", credentials: "omit", headers, signal, ...options }).catch(() => {
     throw new Problem({ detail: "The node does not answer.", written: "unknown" });
   });
+  if (isOfKeys && (response.ok || response.status === 404)) banner("stale", response.headers.has("outrigger-stale") ? STALE_NOTE : "", "bad");
   if (response.ok) return response;
   const unread = { status: response.status, title: `The answer was ${response.status}.`, written: "unknown" };
   throw new Problem(await response.json().catch(() => unread));

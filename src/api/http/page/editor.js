@@ -89,7 +89,7 @@ function showState() {
 }
 
 /* Reads the open key again. What the user has typed stays. */
-async function refreshKey(consistency = "local") {
+async function refreshKey(consistency = "fresh") {
   const mine = opened;
   if (!mine || mine.key === null || mine.isWriting) return;
   const read = ++mine.reads;
@@ -122,7 +122,7 @@ async function write(make, done) {
     return isWritten;
   }
   // Where this fails too, the watch reads the key again once the node is back.
-  await refreshKey(problem?.status === 412 ? "quorum" : "local").catch(() => {});
+  await refreshKey(problem?.status === 412 ? "quorum" : "fresh").catch(() => {});
   if (mine !== opened) return isWritten;
   showState();
   banner("outcome", isWritten ? done : failure(problem, mine), isWritten ? "good" : "bad");

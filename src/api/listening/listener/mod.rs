@@ -117,6 +117,11 @@ impl Server {
     pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, PortError> {
         // Refuse an address that the access rules would leave unprotected from other machines.
         self.accept_context.authorizer.register_port(address)?;
+        self.listen_unguarded(address)
+    }
+
+    /// [`Server::listen`], whatever the access rules are.
+    pub(crate) fn listen_unguarded(&self, address: SocketAddr) -> Result<SocketAddr, PortError> {
         let tls = self.tls.clone().map(PortTls::load).transpose().map_err(|why| PortError::Tls(why.to_string()))?;
         let (listener, bound) = port::bind(address).map_err(|why| PortError::Listen(address, why))?;
         self.accept_context.shared.port.store(bound.port(), Ordering::Relaxed);

@@ -8,7 +8,7 @@ use super::without_transient_error;
 use crate::api::access::Permission;
 use crate::api::execution::command::Address;
 use crate::api::execution::executor::{CommandResult, StandingPop};
-use crate::api::resp::context::Context;
+use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::wait::BlockingPop;
 use crate::types::ShardId;
 
@@ -42,7 +42,8 @@ impl<'a> HomeWait<'a> {
     fn standing_pop(&self) -> Option<StandingPop> {
         let raw_args = self.context.resolved_xread(self.pop).map(Arc::new).or_else(|| self.context.raw_args.clone());
         let context = Context { raw_args, ..self.context.clone() };
-        StandingPop::new(context.pop_from_any_command(self.shard.clone(), Arc::clone(self.pop)))
+        let can_be_undone = self.pop.wait.give_back_command.is_some() || self.pop.wait.awaited.is_read();
+        StandingPop::new(context.pop_from_any_command(self.shard.clone(), Arc::clone(self.pop)), can_be_undone)
     }
 
     /// Tries the pop, unless that is put off.
@@ -79,7 +80,12 @@ impl<'a> HomeWait<'a> {
         waiter.leave();
         let served = match served {
             Some(served) => served,
-            None => waiter.served().await,
+            None => tokio::select! {
+                biased;
+                served = waiter.served() => served,
+                // In an outage the outcome may take long, and nil could be wrong.
+                () = shared.blocked_clients.all_waits_ended() => return Some(Ok(Some(CommandResponse::close_without_reply()))),
+            },
         };
         let result = served.or(over);
         // The client has timed out, or has to wait on this node.

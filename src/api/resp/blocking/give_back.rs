@@ -1,11 +1,12 @@
-//! Puts back the elements that a blocking pop has taken, if its client has left in the meantime. This happens because clients time out
+//! Puts back the elements that a pop has taken, if its client has left in the meantime. This happens because clients time out
 //! while their node waits for a majority.
 
 use std::sync::Arc;
 
-use super::undo::undo_command;
+use super::undo::{undo_command, undo_of_non_blocking};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::executor::QueuedCommand;
+use crate::api::listening::presence::client_disconnected;
 use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::inline::OwnedArgs;
 use crate::api::resp::reparse::parse_request;
@@ -22,7 +23,7 @@ impl Context {
     pub(in crate::api::resp) fn undoing_command(&self, args: Arc<OwnedArgs>) -> Option<QueuedCommand> {
         let caller = self.caller.for_undoing();
         let Ok(Request::OnKey(key, single_key_op)) = parse_request(&args, &caller) else { return None };
-        let context = Context { caller, raw_args: Some(args), ..self.clone() };
+        let context = Context { caller, raw_args: Some(args), takes: true, ..self.clone() };
         Some(context.command_on_key(self.keyspace.address(key).ok()?, single_key_op))
     }
 
@@ -38,14 +39,42 @@ impl Context {
         if !is_unwanted {
             return Ok(response);
         }
-        if let Some(putting_back) =
-            self.undo_of(pop, &response.encoded_reply).map(|undo| self.shared.executor.put_back(undo))
-            && let Err(why) = putting_back.await
-        {
-            // If it is certainly not back, reply with it: a TCP client that has only closed its sending side would still receive it.
-            let is_still_popped = why.row().written == Written::No;
-            return if is_still_popped { Ok(response) } else { Err(why) };
+        let still_popped = match self.undo_of(pop, &response.encoded_reply) {
+            Some(undo) => self.give_back(undo, response).await?,
+            None => None,
+        };
+        Ok(still_popped.unwrap_or_else(CommandResponse::close_without_reply))
+    }
+
+    /// Awaits a non-blocking pop, and undoes it if it has outlasted both the usual timeout and its client. A quicker one stays in
+    /// effect, since a client may send a command and leave without waiting.
+    pub(in crate::api::resp) fn give_back_if_late<F: Future<Output = Result<CommandResponse, ApiError>>>(
+        self,
+        pop: F,
+    ) -> impl Future<Output = Result<CommandResponse, ApiError>> + use<F> {
+        let in_time = self.caller.deadline(self.caller.timeout(None));
+        async move {
+            let response = pop.await?;
+            let is_unwanted = in_time.left().is_zero() && self.caller.client_probe().is_disconnected();
+            let undo = self.raw_args.as_ref().filter(|_| is_unwanted).and_then(|args| {
+                self.undoing_command(Arc::new(undo_of_non_blocking(args.args(), &response.encoded_reply)?))
+            });
+            let Some(undo) = undo else { return Ok(response) };
+            Box::pin(self.give_back(undo, response)).await?.ok_or_else(client_disconnected)
         }
-        Ok(CommandResponse::close_without_reply())
+    }
+
+    /// Returns the pop's `response` if its elements are certainly not back: a TCP client that has only closed its sending side would
+    /// still receive it.
+    async fn give_back(
+        &self,
+        undo: QueuedCommand,
+        response: CommandResponse,
+    ) -> Result<Option<CommandResponse>, ApiError> {
+        match self.shared.executor.put_back(undo).await {
+            Ok(()) => Ok(None),
+            Err(why) if why.row().written == Written::No => Ok(Some(response)),
+            Err(why) => Err(why),
+        }
     }
 }

@@ -30,6 +30,7 @@ use tokio::sync::Notify;
 use self::at_home::HomeWait;
 use self::readiness::Readiness;
 pub(super) use self::readiness::is_ready;
+pub(super) use self::undo::is_plain_pop;
 pub(super) use self::waiters::BlockedClients;
 use self::waiters::{PopRegistration, Waiter, is_transient};
 use crate::api::access::Permission;
@@ -153,25 +154,31 @@ impl Context {
     /// command's timeout.
     async fn prepare_xread(&self, pop: &BlockingPop) -> Result<(), ApiError> {
         let Awaited::EntryAfter(ids) = &pop.wait.awaited else { return Ok(()) };
-        let mut requested = self.read_consistency;
+        let mut is_in_outage = false;
         for (key, ReadStart { after: id, includes_last }) in pop.wait.keys.iter().zip(&**ids) {
             let address = self.keyspace.address(key.clone())?;
-            let consistency = self.caller.read_consistency(&address.shard, requested);
+            let consistency = self.read_consistency_of(&address.shard);
             // An id that is not set yet stands for `$` or `+`. With an explicit id and local reads, there is nothing to do.
             if id.get().is_some() && consistency == ReadConsistency::Local {
                 continue;
             }
-            let value = match self
-                .shared
-                .executor
-                .get(&self.caller, ClientGet { at: address.clone(), consistency, timeout: None })
-                .await
-            {
-                Err(why) if is_outage(&why) => {
-                    requested = ReadConsistency::Local;
-                    self.local_value(&address).await?
+            let get = ClientGet::new(address.clone(), consistency, None);
+            let read = if is_in_outage { None } else { Some(self.shared.executor.get(&self.caller, get).await) };
+            let value = match read.filter(|read| !read.as_ref().is_err_and(is_outage)) {
+                Some(row) => row?.map(|row| row.value),
+                // The client may wait without a majority. But it gets no entry without one, because that may have been deleted.
+                None => {
+                    is_in_outage = true;
+                    let has_entries = |value: &Option<Value>| {
+                        let start = id.get().copied().unwrap_or_else(|| start_in_stream(value.clone(), *includes_last));
+                        start < start_in_stream(value.clone(), false)
+                    };
+                    match self.local_value(&address).await {
+                        Ok(value) if !has_entries(&value) => value,
+                        Err(why) if is_outage(&why) && id.get().is_some() => continue,
+                        _ => self.get_at(address).await?.map(|row| row.value),
+                    }
                 }
-                row => row?.map(|row| row.value),
             };
             id.get_or_init(|| start_in_stream(value, *includes_last));
         }

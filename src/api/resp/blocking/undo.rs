@@ -1,13 +1,44 @@
 //! The command that undoes a pop. Pure.
 
+use crate::api::resp::args::Args;
 use crate::api::resp::inline::OwnedArgs;
 use crate::api::resp::parse::parse_i64;
+
+/// Each non-blocking pop, and the command that puts its elements back.
+const UNDOING_COMMANDS: [(&str, &str); 7] = [
+    ("lpop", "LPUSH"),
+    ("rpop", "RPUSH"),
+    ("lmpop", "LPUSH"),
+    ("zpopmin", "ZADD NX"),
+    ("zpopmax", "ZADD NX"),
+    ("zmpop", "ZADD NX"),
+    ("spop", "SADD"),
+];
+
+/// Whether this is the name of a non-blocking pop that can be undone.
+pub(in crate::api::resp) fn is_plain_pop(name: &str) -> bool {
+    UNDOING_COMMANDS.iter().any(|(pop, _)| *pop == name)
+}
 
 /// Builds the command that undoes a pop, from the pop's reply. The key comes first in the reply. The elements are put back in reverse
 /// order, which also puts each score before its member.
 pub(super) fn undo_command(command: &str, reply: &[u8]) -> Option<OwnedArgs> {
     let texts = strings_of_reply(reply)?;
     let (key, elements) = texts.split_first()?;
+    put_back_command(command, key, elements)
+}
+
+/// The same for the non-blocking command with these arguments. `None` if it is no pop, or has found nothing.
+pub(super) fn undo_of_non_blocking(args: Args<'_>, reply: &[u8]) -> Option<OwnedArgs> {
+    let (_, command) = UNDOING_COMMANDS.iter().find(|(pop, _)| args.is(0, pop))?;
+    if args.is(0, "lmpop") || args.is(0, "zmpop") {
+        let end = usize::try_from(parse_i64(args.at(1))?).ok()? + 2;
+        return undo_command(if args.is(end, "RIGHT") { "RPUSH" } else { command }, reply);
+    }
+    put_back_command(command, args.at(1), &strings_of_reply(reply).filter(|elements| !elements.is_empty())?)
+}
+
+fn put_back_command(command: &str, key: &[u8], elements: &[&[u8]]) -> Option<OwnedArgs> {
     let mut name_and_options = command.split(' ').map(str::as_bytes);
     let mut words = OwnedArgs::default();
     words.push(name_and_options.next()?);
@@ -23,9 +54,9 @@ fn strings_of_reply(mut reply: &[u8]) -> Option<Vec<&[u8]>> {
     while let Some(end) = reply.windows(2).position(|pair| pair == b"\r\n") {
         let (kind, line) = reply.get(..end)?.split_first()?;
         reply = reply.get(end + 2..)?;
-        // RESP's type bytes: `*` begins an array, `,` is a double (a score), and `$` gives the length of the string that follows.
+        // RESP's type bytes: `*` begins an array and `~` a set, `,` is a double (a score), and `$` gives the length of the string that follows.
         match kind {
-            b'*' => {}
+            b'*' | b'~' => {}
             b',' => texts.push(line),
             b'$' => {
                 let (text, rest) = reply.split_at_checked(usize::try_from(parse_i64(line)?).ok()?)?;
@@ -55,6 +86,24 @@ mod tests {
         ] {
             let expected = line.and_then(|line| OwnedArgs::parse_inline(line.as_bytes()));
             assert_eq!(undo_command(command, reply.replace(' ', "\r\n").as_bytes()), expected, "{reply}");
+        }
+    }
+
+    #[test]
+    fn a_non_blocking_pop_is_undone_at_its_own_end() {
+        let parse = |line: &str| OwnedArgs::parse_inline(line.as_bytes());
+        for (pop, reply, line) in [
+            ("rpop l", "$1 a ", Some("RPUSH l a")),
+            ("LPOP l 2", "*2 $1 a $1 b ", Some("LPUSH l b a")),
+            ("LMPOP 2 right l LEFT", "*2 $1 l *1 $1 a ", Some("LPUSH l a")),
+            ("LMPOP 1 l right COUNT 1", "*2 $1 l *1 $1 a ", Some("RPUSH l a")),
+            ("ZPOPMAX z", "*2 $1 a ,2 ", Some("ZADD z NX 2 a")),
+            ("SPOP s 1", "~1 $1 a ", Some("SADD s a")),
+            ("SPOP s 1", "*0 ", None),
+            ("LPOP l", "$-1 ", None),
+        ] {
+            let undo = undo_of_non_blocking(parse(pop).unwrap().args(), reply.replace(' ', "\r\n").as_bytes());
+            assert_eq!(undo, line.and_then(parse), "{pop}");
         }
     }
 }

@@ -7,7 +7,7 @@ use twox_hash::XxHash3_64;
 
 use super::spec::{O_LENGTH, ONE_KEY, Spec};
 use crate::api::admission::budget::copy_steps;
-use crate::api::resp::args::{Args, Limits, Refusal, copy, wrong_arity};
+use crate::api::resp::args::{Args, Limits, Refusal, copy, wrong_arity, wrong_type};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
 use crate::api::resp::views::{OutcomeReply, ReadCommand, string_or_nil};
@@ -19,6 +19,9 @@ pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("delex", -2, "write", ONE_KEY, delete_if)
         .creates_no_key()
         .about("string", "8.4.0", O_LENGTH, "Deletes a key, if its value or that value's digest is as expected"),
+    Spec::new("delifeq", 3, "write", ONE_KEY, delete_if_equal)
+        .creates_no_key()
+        .about("string", "9.0.0", O_LENGTH, "Deletes a key, if its value is as expected"),
     Spec::new("digest", 2, "readonly", ONE_KEY, |a, l| Ok(Request::costly_read(l.key(a.at(1))?, DigestRead)))
         .about("string", "8.4.0", O_LENGTH, "The hash of a value"),
 ];
@@ -108,13 +111,23 @@ fn delete_if(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         4 => StringComparison::at(args, 2),
         _ => return Err(wrong_arity("delex")),
     };
-    Ok(Request::edit(key, 0, move |key, workspace, reply| {
+    let not_a_string = Refusal::new("ERR Key should be of string type if conditions are specified");
+    Ok(conditional_deletion(key, comparison, not_a_string))
+}
+
+/// `DELIFEQ`, which is Valkey's `DELEX … IFEQ`.
+fn delete_if_equal(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let comparison = StringComparison { operand: copy(args.at(2)), is_of_digest: false, wants_equal: true };
+    Ok(conditional_deletion(limits.key(args.at(1))?, Some(comparison), wrong_type()))
+}
+
+/// `comparison` is `None` if the condition is not one that exists.
+fn conditional_deletion(key: Key, comparison: Option<StringComparison>, not_a_string: Refusal) -> Request {
+    Request::edit(key, 0, move |key, workspace, reply| {
         workspace.budget.charge(copy_steps(workspace.buffer.peek(key).len()))?;
         let holds = match (workspace.buffer.get(key), &comparison) {
             (None, _) => Ok(false),
-            (Some(value), _) if value.is_collection() => {
-                Err(Refusal::new("ERR Key should be of string type if conditions are specified"))
-            }
+            (Some(value), _) if value.is_collection() => Err(not_a_string.clone()),
             (Some(value), Some(comparison)) => comparison.holds(&value),
             (Some(_), None) => Err(Refusal::new("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE")),
         };
@@ -126,5 +139,5 @@ fn delete_if(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             Err(refusal) => reply.refusal(&refusal),
         }
         Ok(())
-    }))
+    })
 }

@@ -34,9 +34,9 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("connection", "6.2.0", O_1, "Makes the connection as it was at its beginning"),
     Spec::new("quit", -1, "fast", NO_KEY, |_, _| Ok(Request::setting(|session| session.is_closing = true)))
         .about("connection", "1.0.0", O_1, "Ends the connection"),
-    Spec::new("readonly", 1, "fast", NO_KEY, |_, _| Ok(read_from(Consistency::Local)))
-        .about("cluster", "3.0.0", O_1, "Reads are of this node's copy, and writes keep their order by key alone"),
-    Spec::new("readwrite", 1, "fast", NO_KEY, |_, _| Ok(read_from(Consistency::Quorum)))
+    Spec::new("readonly", 1, "fast", NO_KEY, |_, _| Ok(Request::constant(|reply| reply.ok())))
+        .about("cluster", "3.0.0", O_1, "Does nothing"),
+    Spec::new("readwrite", 1, "fast", NO_KEY, |_, _| Ok(Request::setting(|session| session.set_consistency(Consistency::Quorum))))
         .about("cluster", "3.0.0", O_1, "Reads are linearizable, through a quorum"),
 ];
 
@@ -52,11 +52,6 @@ fn echo(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     Ok(Request::constant(move |reply| reply.bulk(&text)))
 }
 
-/// A request that sets the consistency of the connection's reads, and answers `OK`.
-fn read_from(consistency: Consistency) -> Request {
-    Request::setting(move |session| session.set_consistency(consistency))
-}
-
 /// The suffixes of a user name. No name contains a `~`, and a URL need not escape one.
 const SUFFIXES: [(&[u8], Consistency); 2] = [(b"~quorum", Consistency::Quorum), (b"~local", Consistency::Local)];
 
@@ -66,12 +61,12 @@ fn login(name: &[u8], password: &[u8]) -> Result<Login, Refusal> {
     let (without_suffix, consistency) =
         SUFFIXES.iter().find_map(|(suffix, consistency)| Some((name.strip_suffix(*suffix)?, *consistency))).unzip();
     let keyspace = Keyspace::of_user(without_suffix.unwrap_or(name))?;
-    Ok(Login { keyspace, consistency, token: TokenDigest::of(password) })
+    Ok(Login { keyspace, consistency, token: TokenDigest::of(password), is_password_only: false })
 }
 
 fn auth(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let login = match args.len() {
-        2 => login(b"default", args.at(1))?,
+        2 => Login { is_password_only: true, ..login(b"default", args.at(1))? },
         3 => login(args.at(1), args.at(2))?,
         _ => return Err(syntax()),
     };

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use super::float::Float;
 use super::spec::{O_1, ONE_KEY, Spec};
 use crate::api::admission::budget::{ITEM_STEPS, LARGE_ITEM_STEPS, SLICE_STEPS};
-use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, Refusal, integer};
 use crate::api::resp::parse::parse_i64;
 use crate::api::resp::request::Request;
@@ -68,20 +67,20 @@ fn add_float(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
                 reply.bulk(&sum);
                 workspace.buffer.put_keeping_expiry(key, Value::from(sum));
             }
-            Err(why) => reply.failure(&why),
+            Err(refusal) => reply.refusal(&refusal),
         }
         Ok(())
     }))
 }
 
-fn float_sum(key: &Key, increment: Float, workspace: &mut Workspace<'_>) -> Result<Bytes, ApiError> {
+fn float_sum(key: &Key, increment: Float, workspace: &mut Workspace<'_>) -> Result<Bytes, Refusal> {
     let number = workspace.buffer.get(key).map_or(Some(Float::ZERO), |value| Float::parse(value.as_bytes()));
     let sum = number.ok_or_else(not_a_float)?.plus(increment);
-    let sum = sum.ok_or_else(|| ApiError::Invalid("increment would produce NaN or Infinity".to_owned()))?.to_string();
+    let sum = sum.ok_or_else(|| Refusal::new("ERR increment would produce NaN or Infinity"))?.to_string();
     workspace.check_length(sum.len())?;
     Ok(sum.into())
 }
 
-fn not_a_float() -> ApiError {
-    ApiError::Invalid("value is not a valid float".to_owned())
+fn not_a_float() -> Refusal {
+    Refusal::new("ERR value is not a valid float")
 }

@@ -141,6 +141,7 @@ fn random_key_in_transaction(
     workspace.budget.charge(LARGE_ITEM_STEPS)?;
     let key = copy.random_key(workspace.buffer.random(), workspace.buffer)?;
     reply.bulk_or_nil(key.as_ref().map(decode_key).as_deref());
+    workspace.found_keys = key.into_iter().collect();
     Ok(())
 }
 
@@ -165,7 +166,8 @@ fn keys_in_transaction(pattern: Bytes) -> KeySearch {
     Box::new(move |copy, workspace, reply| {
         let (glob, mut keys, mut bytes) = (Glob::new(&pattern), Vec::new(), 0);
         workspace.budget.charge(LARGE_ITEM_STEPS)?;
-        copy.each_key(prefix_in(copy, workspace.keyspace, &pattern)?, workspace.buffer, |key| {
+        workspace.searched_prefix = prefix_in(copy, workspace.keyspace, &pattern)?;
+        copy.each_key(workspace.searched_prefix.clone(), workspace.buffer, |key| {
             workspace.budget.charge(ITEM_STEPS)?;
             if glob.matches(&decode_key(&key), workspace.budget)? {
                 bytes += size_of::<Key>() + key.as_str().len();
@@ -175,6 +177,7 @@ fn keys_in_transaction(pattern: Bytes) -> KeySearch {
         })?;
         reply.array(keys.len());
         keys.iter().for_each(|key| reply.bulk(&decode_key(key)));
+        workspace.found_keys = keys;
         Ok(())
     })
 }
@@ -190,7 +193,7 @@ fn prefix_in(copy: &LocalCopy, keyspace: &Keyspace, pattern: &[u8]) -> Result<St
 pub(super) struct Scan {
     pub(super) pattern: Option<Bytes>,
     pub(super) count: usize,
-    /// `NOVALUES`.
+    /// `NOVALUES` or `NOSCORES`.
     pub(super) omits_values: bool,
     /// False if `TYPE` asks for a type that no key here can have.
     is_type_known: bool,
@@ -215,6 +218,11 @@ impl Scan {
             } else if options.take_flag("NOVALUES") {
                 if scanned != Some(ValueType::Hash) {
                     return Err(Refusal::new("ERR NOVALUES option can only be used in HSCAN"));
+                }
+                scan.omits_values = true;
+            } else if options.take_flag("NOSCORES") {
+                if scanned != Some(ValueType::SortedSet) {
+                    return Err(Refusal::new("ERR NOSCORES option can only be used in ZSCAN"));
                 }
                 scan.omits_values = true;
             } else if scanned.is_none() && options.take_with_operands("TYPE", 1) {
@@ -270,6 +278,7 @@ fn scan_in_transaction(cursor: u64, scan: Scan) -> KeySearch {
     Box::new(move |copy, workspace, reply| {
         let (pattern, limit) = (scan.pattern.as_deref().unwrap_or(b"*"), scan.count.min(PAGE_KEYS_MAX));
         let prefix = prefix_in(copy, workspace.keyspace, pattern)?;
+        workspace.searched_prefix.clone_from(&prefix);
         workspace.budget.charge(LARGE_ITEM_STEPS + limit * ITEM_STEPS)?;
         let listed = copy.scan_page((prefix, scan.type_filter), cursor, limit, workspace.buffer, workspace.budget)?;
         let keys = if scan.is_type_known {
@@ -281,6 +290,7 @@ fn scan_in_transaction(cursor: u64, scan: Scan) -> KeySearch {
         reply.bulk(listed.cursor.to_string().as_bytes());
         reply.array(keys.len());
         keys.iter().for_each(|key| reply.bulk(&decode_key(key)));
+        workspace.found_keys = keys;
         Ok(())
     })
 }

@@ -239,11 +239,11 @@ fn refusal_of(why: Unreadable, max: usize) -> Refusal {
         Unreadable::WrongChecksum => Refusal::new("ERR DUMP payload version or checksum are wrong"),
         Unreadable::Malformed => Refusal::new("ERR Bad data format"),
         Unreadable::OtherType | Unreadable::ExpiringFields => {
-            Refusal::new("ERR Bad data format: this type cannot be restored here")
+            ApiError::Invalid("Bad data format: this type cannot be restored here".to_owned()).into()
         }
-        Unreadable::LongName => Refusal::new(format!(
-            "ERR Bad data format: a name has at most {STREAM_NAME_BYTES_MAX} bytes in a stream; remove that group or consumer first"
-        )),
+        Unreadable::LongName => ApiError::Invalid(format!(
+            "Bad data format: a name has at most {STREAM_NAME_BYTES_MAX} bytes in a stream; remove that group or consumer first"
+        )).into(),
         Unreadable::TooLarge { bytes } => ApiError::from(InvalidInput::ValueTooLarge { bytes, max }).into(),
     }
 }

@@ -1,6 +1,7 @@
 //! Commands that set or report when values expire, with Redis' own limits and error messages. Pure.
 
 use super::spec::{O_1, ONE_KEY, Spec};
+use crate::api::execution::locks::plain_expiry;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, excerpt, integer, syntax};
 use crate::api::resp::request::Request;
 use crate::api::resp::views::OutcomeReply;
@@ -101,11 +102,11 @@ pub(super) fn expiry(
     let millis = if unit == Unit::Seconds { count.checked_mul(1_000) } else { Some(count) };
     let millis = millis.ok_or_else(|| invalid(command))?;
     if since == TtlOrigin::Epoch {
-        return Ok(Expiry(limits.clock_offset().time_at(Expiry::at_millis(millis).0)));
+        return Ok(plain_expiry(limits.clock_offset().time_at(Expiry::at_millis(millis).0)));
     }
     let now = limits.time();
     Expiry(now).millis().checked_add(millis).ok_or_else(|| invalid(command))?;
-    Ok(Expiry(millis.saturating_mul(1_000_000).saturating_add(now)))
+    Ok(plain_expiry(millis.saturating_mul(1_000_000).saturating_add(now)))
 }
 
 pub(super) fn invalid(command: &str) -> Refusal {

@@ -3,6 +3,7 @@
 //! With the 64 bits of an `f64`, the sum of 0.1 and 0.2 would be 0.30000000000000004.
 
 use std::fmt;
+use std::ops::Neg;
 
 use rustc_apfloat::ieee::X87DoubleExtended;
 use rustc_apfloat::{Float as _, Round, Status, StatusAnd};
@@ -15,11 +16,16 @@ const DIGITS_MAX: usize = 5_000;
 const DECIMAL_SCALE: u128 = 100_000_000_000_000_000;
 
 /// A finite or infinite number, never NaN.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
 pub(super) struct Float(X87DoubleExtended);
 
 impl Float {
     pub(super) const ZERO: Self = Self(X87DoubleExtended::ZERO);
+
+    /// The largest finite one.
+    pub(super) fn largest() -> Self {
+        Self(X87DoubleExtended::largest())
+    }
 
     /// Parses what C's `strtold` parses, except NaN, which Redis refuses.
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
@@ -47,6 +53,14 @@ impl Float {
     pub(super) fn plus(self, more: Self) -> Option<Self> {
         let sum = (self.0 + more.0).value;
         sum.is_finite().then_some(Self(sum))
+    }
+}
+
+impl Neg for Float {
+    type Output = Self;
+
+    fn neg(self) -> Self {
+        Self(-self.0)
     }
 }
 

@@ -241,7 +241,8 @@ fn key_positions(spec: &Spec, args: Args<'_>) -> Option<Vec<usize>> {
     match spec.movable {
         Some(MovableKeys::Counted { index: count_index, step }) => {
             let count = usize::try_from(parse_i64(args.at(count_index))?).ok()?.checked_mul(step.into())?;
-            if count >= args.len() - count_index {
+            // Only a script may have no keys.
+            if count >= args.len() - count_index || (count == 0 && !spec.name.starts_with("eval")) {
                 return None;
             }
             indexes.extend((count_index + 1..=count_index + count).step_by(step.into()));

@@ -2,6 +2,7 @@
 
 use super::introspection::help;
 use super::spec::{ALL_KEYS, NO_KEY, O_1, O_KEYS, ONE_KEY, SECOND_KEY, Spec, TWO_KEYS};
+use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, database, integer, syntax};
 use crate::api::resp::keyspace::several_databases_error;
 use crate::api::resp::operation::{MultiKeyOp, MultiReadReply};
@@ -44,7 +45,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("generic", "4.0.0", O_1, "An error: nobody counts reads"),
     Spec::new("object|help", 2, "", NO_KEY, |_, _| Ok(help("object")))
         .about("generic", "6.2.0", O_1, "The subcommands of OBJECT"),
-    Spec::new("object|idletime", 3, "readonly", SECOND_KEY, |a, l| object(a, l, |_, reply| reply.error(NO_IDLE_TIME)))
+    Spec::new("object|idletime", 3, "readonly", SECOND_KEY, |a, l| object(a, l, |_, reply| reply.failure(&no_idle_time())))
         .about("generic", "2.2.3", O_1, "An error: reads leave no trace on keys"),
     Spec::new("object|refcount", 3, "readonly", SECOND_KEY, |a, l| object(a, l, |_, reply| reply.integer(1)))
         .about("generic", "2.2.3", O_1, "1 for every value"),
@@ -60,7 +61,9 @@ pub(super) static COMMANDS: &[Spec] = &[
 const EMBEDDED_BYTES_MAX: usize = 44;
 
 const NO_FREQUENCY: &str = "ERR An LFU maxmemory policy is not selected, access frequency not tracked";
-const NO_IDLE_TIME: &str = "ERR idle time not tracked: reads leave no trace on keys";
+fn no_idle_time() -> ApiError {
+    ApiError::Invalid("idle time not tracked: reads leave no trace on keys".to_owned())
+}
 
 fn del(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if args.len() == 2 {

@@ -7,7 +7,6 @@ use std::ops::RangeInclusive;
 use super::bits::{bit, put_bit};
 use super::spec::{Spec, TWO_KEYS};
 use crate::api::admission::budget::{Budget, Stop};
-use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
@@ -77,17 +76,17 @@ fn parse(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
                 reply.error("ERR The specified keys must contain string values");
             }
             Ok(()) => Lcs::of(one.as_bytes(), other.as_bytes(), form, workspace.budget)?.answer(form, reply),
-            Err(why) => reply.failure(&why),
+            Err(refusal) => reply.refusal(&refusal),
         }
         Ok(())
     }))
 }
 
 /// Refuses values that are too long together.
-fn check(one: &[u8], other: &[u8]) -> Result<(), ApiError> {
+fn check(one: &[u8], other: &[u8]) -> Result<(), Refusal> {
     if (one.len() + 1).saturating_mul(other.len() + 1) > PAIRS_MAX {
-        let why = "Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len";
-        return Err(ApiError::TooLarge(why.to_owned()));
+        let why = "ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len";
+        return Err(Refusal::new(why));
     }
     Ok(())
 }

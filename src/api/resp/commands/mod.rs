@@ -7,6 +7,7 @@
 
 mod bitfield;
 mod bits;
+mod bounded_counters;
 mod channels;
 mod client;
 mod collections;
@@ -37,7 +38,7 @@ use std::sync::LazyLock;
 use crate::api::resp::args::{Args, Limits, Refusal, SHOWN_BYTES_MAX, excerpt, wrong_arity};
 use crate::api::resp::request::Request;
 
-pub(super) use self::missing::with_unsupported_reason;
+pub(super) use self::missing::{is_for_scripts_in_redis, unknown_command};
 pub(super) use self::spec::Spec;
 pub(super) use self::transactions::EXEC;
 
@@ -70,6 +71,7 @@ static FAMILIES: &[&[Spec]] = &[
     bitfield::COMMANDS,
     hyperloglog::COMMANDS,
     conditional::COMMANDS,
+    bounded_counters::COMMANDS,
     lcs::COMMANDS,
     dump::COMMANDS,
     database::COMMANDS,
@@ -159,8 +161,8 @@ pub(super) fn spec_named(args: Args<'_>) -> Result<&'static Spec, Refusal> {
 fn subcommand(spec: &Spec, args: Args<'_>) -> Result<&'static Spec, Refusal> {
     specs().find(|sub| sub.subcommand_of(spec.name).is_some_and(|word| args.is(1, word))).ok_or_else(|| {
         let what = excerpt(args.at(1));
-        let line = format!("ERR unknown subcommand '{what}'. Try {} HELP.", spec.name.to_uppercase());
-        Refusal::new(with_unsupported_reason(line, &format!("{}|{what}", spec.name)))
+        let why = format!("unknown subcommand '{what}'. Try {} HELP.", spec.name.to_uppercase());
+        unknown_command(&why, &format!("{}|{what}", spec.name))
     })
 }
 
@@ -174,10 +176,7 @@ fn unknown(args: Args<'_>) -> Refusal {
         beginning.extend(["'", &*argument, "' "]);
     }
     let name = excerpt(args.at(0));
-    Refusal::new(with_unsupported_reason(
-        format!("ERR unknown command '{name}', with args beginning with: {beginning}"),
-        &name,
-    ))
+    unknown_command(&format!("unknown command '{name}', with args beginning with: {beginning}"), &name)
 }
 
 #[cfg(test)]

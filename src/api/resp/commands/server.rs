@@ -9,6 +9,7 @@ use super::introspection::help;
 use super::spec::{NO_KEY, O_1, O_NAMES, Spec, look_up_steps};
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::Budget;
+use crate::api::error::ApiError;
 use crate::api::glob::Glob;
 use crate::api::quota::state::Evictable;
 use crate::api::resp::args::{Args, DATABASES, Limits, Refusal, excerpt, queried_names, syntax};
@@ -262,10 +263,10 @@ fn config_set(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
                 Some((_, value)) => format!("it is '{value}'"),
                 None => "there is no such setting".to_owned(),
             };
-            return reply.error(&format!(
-                "ERR CONFIG SET cannot change '{}': {state} (Outrigger takes its settings from a file: see docs/guide/redis.md)",
+            return reply.failure(&ApiError::Invalid(format!(
+                "CONFIG SET cannot change '{}': {state} (Outrigger takes its settings from a file: see docs/guide/redis.md)",
                 excerpt(name)
-            ));
+            )));
         }
         reply.ok();
     }))

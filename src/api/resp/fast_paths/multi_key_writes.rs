@@ -1,4 +1,5 @@
-//! `MSET` and `DEL` of keys that may be too many or too large for one transaction. They are then written one by one, many at a time.
+//! `MSET` and `DEL`. Each is one transaction, unless the connection has asked for what none can do: local writes, or keys of several
+//! shards. The keys are then written one by one, many at a time.
 //!
 //! CPU work is counted in *steps* of about a nanosecond, so that a long command yields to other tasks after each time slice.
 
@@ -14,8 +15,6 @@ use crate::api::resp::atomic::AtomicGroup;
 use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::operation::MultiKeyOp;
 use crate::api::resp::watched::Watched;
-use crate::cluster::protocol::ProtocolLevel;
-use crate::store::transaction::{BASELINE_KEYS_MAX, SMALL_BYTES_MAX, SMALL_KEYS_MAX};
 use crate::store::update::{Change, Condition, Update, Verdict};
 use crate::types::{Key, Value};
 
@@ -30,15 +29,8 @@ impl Context {
     ) -> Result<CommandResponse, ApiError> {
         // Charge all keys to the org's rate limit at once.
         self.caller.prepay(&self.keyspace.shard, pairs.len())?;
-        let bytes: usize = pairs.iter().map(|(key, value)| key.as_str().len() + value.as_bytes().len()).sum();
-        if bytes <= self.caller.service().memory_bounds().transaction
-            && self.fits_transaction(pairs.iter().map(|(key, _)| key))
-        {
-            let result = self.try_atomically(MultiKeyOp::PutEach(pairs.clone())).await;
-            // A small `MSET` never gives up its atomicity: it gets the error.
-            if (pairs.len() <= SMALL_KEYS_MAX && bytes <= SMALL_BYTES_MAX) || !self.is_too_large(&result) {
-                return result;
-            }
+        if self.is_atomic_on(pairs.iter().map(|(key, _)| key)) {
+            return self.atomically(AtomicGroup::of(MultiKeyOp::PutEach(pairs)), Watched::default(), None).await;
         }
         // If a key is given twice, the last value wins, as if the keys were set in order.
         let (mut last_values, mut slice) = (BTreeMap::new(), TimeSlice::default());
@@ -53,9 +45,11 @@ impl Context {
     /// `DEL`. Replies with the number of keys that had a value.
     pub(in crate::api::resp) async fn delete_each(mut self, keys: Vec<Key>) -> Result<CommandResponse, ApiError> {
         self.caller.prepay(&self.keyspace.shard, keys.len())?;
-        if self.fits_transaction(keys.iter()) {
-            let result = self.try_atomically(MultiKeyOp::DeleteEach(keys.clone())).await;
-            if !self.is_too_large(&result) {
+        if self.is_atomic_on(keys.iter()) {
+            let group = AtomicGroup::of(MultiKeyOp::DeleteEach(keys.clone()));
+            let result = self.clone().atomically(group, Watched::default(), None).await;
+            // One key needs no transaction, so a node can delete a value that is too large for its own.
+            if keys.len() > 1 || !matches!(result, Err(ApiError::TooLarge(_))) {
                 return result;
             }
         }
@@ -63,21 +57,8 @@ impl Context {
         Ok(self.answer(|reply| reply.count(count)))
     }
 
-    /// Whether the connection may write these keys in one transaction, as far as their names tell.
-    fn fits_transaction<'a>(&self, keys: impl ExactSizeIterator<Item = &'a Key>) -> bool {
-        keys.len() <= BASELINE_KEYS_MAX
-            && self.shard_and_keys(keys.collect(), false).and_then(|(shard, _)| self.check_edit(&shard)).is_ok()
-    }
-
-    /// Whether the keys hold too much for one transaction, although each of them may get through. The replicas reject values that are
-    /// too large to be read together. Below the level of large transactions, the rejection names the member to upgrade, and stands.
-    fn is_too_large(&self, result: &Result<CommandResponse, ApiError>) -> bool {
-        let has_level = || self.caller.service().replicator.protocol_level() >= ProtocolLevel::LARGE_TRANSACTIONS;
-        matches!(result, Err(ApiError::TooLarge(_))) || (matches!(result, Err(ApiError::Rejected(_))) && has_level())
-    }
-
-    async fn try_atomically(&self, multi_key_op: MultiKeyOp) -> Result<CommandResponse, ApiError> {
-        self.clone().atomically(AtomicGroup::of(multi_key_op), Watched::default(), None).await
+    fn is_atomic_on<'a>(&self, keys: impl Iterator<Item = &'a Key>) -> bool {
+        self.write_consistency == Consistency::Quorum && self.keyspace.common_shard(&keys.collect::<Vec<_>>()).is_ok()
     }
 
     /// Applies the changes, and returns how many have changed their key. Once one has failed and the request timeout has passed, no

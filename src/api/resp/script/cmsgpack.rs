@@ -128,7 +128,9 @@ fn unpack(args: CallArguments<'_>, limit: i64, offset: i64) -> mlua::Result<Mult
     let mut values = MultiValue::new();
     while !unpacker.rest.is_empty() && (is_all || values.len() < limit) {
         if values.len() == RESULTS_MAX {
-            return Err(args.error(format!("more than {RESULTS_MAX} values to return: use unpack_one or unpack_limit")));
+            return Err(
+                args.own_limit(format!("more than {RESULTS_MAX} values to return: use unpack_one or unpack_limit"))
+            );
         }
         values.push_back(decode_within_limit(args.lua, unpacker.rest, || unpacker.value())?);
     }
@@ -187,7 +189,7 @@ impl<'a> LuaUnpacker<'a> {
         loop {
             item = match item {
                 Marked::Open(_) if above.len() == DEPTH_MAX => {
-                    return Err(self.args.error(format!("the input is nested more than {DEPTH_MAX} deep")));
+                    return Err(self.args.own_limit(format!("the input is nested more than {DEPTH_MAX} deep")));
                 }
                 Marked::Open(open) if open.entries == open.length => Marked::Whole(Value::Table(open.table)),
                 Marked::Open(open) => {

@@ -16,6 +16,7 @@ use super::super::operation::Operation;
 use super::super::reply::{Reply, Version};
 use super::super::request::{Exclusive, HandlerContext, Immediate, Job, Request, run_search};
 use super::super::workspace::{Fetch, Workspace};
+use super::searches::Searches;
 use super::source::out_of_memory;
 use super::values;
 use crate::api::access::caller::Caller;
@@ -28,11 +29,11 @@ use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::api::resp::Shared;
 use crate::api::resp::args::{Args, Limits, Refusal, excerpt};
 use crate::api::resp::clients::Client;
-use crate::api::resp::commands::{Spec, spec_of, with_unsupported_reason};
+use crate::api::resp::commands::{Spec, is_for_scripts_in_redis, spec_of, unknown_command};
 use crate::api::resp::keyspace::{Keyspace, several_databases_error, several_shards_error};
 use crate::api::resp::session::Session;
 
-const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
+const NOT_ALLOWED: &str = "This Redis command is not allowed from script";
 /// The cost of getting one argument from Lua, apart from its bytes.
 const ARGUMENT_STEPS: usize = 64;
 /// Larger buffers are not kept for the next run.
@@ -68,8 +69,7 @@ pub(super) struct ScriptHost<'a> {
     pub(super) keyspace: &'a Keyspace,
     /// The request's memory reservation, and the pages of large collections.
     pub(super) resources: &'a Arc<RequestResources>,
-    /// Why the last command was refused, if a key or string was too long.
-    pub(super) exceeded_limit: Option<Box<ApiError>>,
+    pub(super) searches: Searches,
 }
 
 impl ScriptHost<'_> {
@@ -92,9 +92,8 @@ impl ScriptHost<'_> {
         budget.charge(ITEM_STEPS + arguments.len() * ARGUMENT_STEPS + bytes)?;
         let request = self.parse_call(arguments, buffers);
         buffers.reply.clear();
-        self.exceeded_limit = None;
         let mut reply = Reply::new(&mut buffers.reply, version);
-        // A command's own error goes into the reply, which the script may catch. An `Err` ends the whole run.
+        // An error that Redis raises too goes into the reply, and the script may catch it. Any other ends the whole run.
         match request {
             // A command on one key, such as `GET`.
             Ok(Request::OnKey(key, single)) => self.apply(&Operation::SingleKey(key, single), budget, &mut reply)?,
@@ -103,12 +102,17 @@ impl ScriptHost<'_> {
                 self.apply(&Operation::MultiKey(several), budget, &mut reply)?;
             }
             // A command that lists keys, such as `KEYS`.
-            Ok(Request::Exclusive(Exclusive::Job(Job { in_transaction: Some(list_keys), .. }))) => {
+            Ok(Request::Exclusive(Exclusive::Job(Job { in_transaction: Some(list_keys), may_write, .. }))) => {
                 let fetch: Fetch<'_> = &|key, buffer| self.copy.load(key, self.caller, buffer, budget);
                 let undeclared_keys = Some((&self.copy.shard, fetch));
                 let workspace =
                     &mut Workspace::new(self.buffer, budget, self.keyspace, self.resources, undeclared_keys);
                 run_search(&list_keys, self.copy, workspace, &mut reply)?;
+                // `FLUSHDB` tells the script nothing.
+                if !may_write {
+                    let found = std::mem::take(&mut workspace.found_keys);
+                    self.searches.note(&workspace.searched_prefix, found, workspace.buffer);
+                }
             }
             Ok(Request::Publish(publish)) => {
                 // The message is not sent now. It is kept in the buffer with the script's writes.
@@ -131,11 +135,22 @@ impl ScriptHost<'_> {
                 let client = &Client::new(0, self.caller.monotonic(), None);
                 answer(&mut HandlerContext { session, caller: self.caller, shared: &shared, client }, &mut reply);
             }
-            Ok(_) => reply.error(NOT_ALLOWED),
-            Err(Refusal { line, cause, .. }) => {
-                reply.error(&line);
-                self.exceeded_limit = cause.filter(|cause| matches!(**cause, ApiError::TooLarge(_)));
+            Ok(_) => reply.failure(&ApiError::Invalid(NOT_ALLOWED.to_owned())),
+            Err(refusal) => reply.refusal(&refusal),
+        }
+        Ok(reply.check_no_own_error()?)
+    }
+
+    /// At the end of a run: makes the script's writes depend on the keys that it has found still being there.
+    pub(super) fn require_found_keys(&mut self, budget: &Budget) -> Result<(), Stop> {
+        if !self.buffer.effect().writes {
+            return Ok(());
+        }
+        for key in std::mem::take(&mut self.searches).into_found() {
+            if !self.buffer.is_loaded(&key) {
+                self.copy.load(&key, self.caller, self.buffer, budget)?;
             }
+            self.buffer.require_found(&key);
         }
         Ok(())
     }
@@ -170,17 +185,26 @@ impl ScriptHost<'_> {
             match self.keyspace.shard_of(key.as_str()) {
                 Ok(shard) if *shard == self.copy.shard => self.copy.load(key, self.caller, self.buffer, budget)?,
                 // The key belongs to another shard, or to none.
-                other => {
-                    reply.failure(&other.err().unwrap_or_else(several_shards_error));
-                    return Ok(());
-                }
+                other => return Err(other.err().unwrap_or_else(several_shards_error).into()),
             }
         }
         // Lets the operation load further keys while it runs, which its arguments do not name.
         let fetch: Fetch<'_> = &|key, buffer| self.copy.load(key, self.caller, buffer, budget);
         let extra_key_loader = Some((&self.copy.shard, fetch));
+        let additions_before = self.buffer.additions();
         operation
-            .apply(&mut Workspace::new(self.buffer, budget, self.keyspace, self.resources, extra_key_loader), reply)
+            .apply(&mut Workspace::new(self.buffer, budget, self.keyspace, self.resources, extra_key_loader), reply)?;
+        if self.buffer.additions() > additions_before
+            && operation
+                .keys()
+                .into_iter()
+                .any(|key| self.searches.would_have_found(key) && self.buffer.is_written(key))
+        {
+            let why = "a script may not add a key that its search by KEYS, SCAN, DBSIZE or RANDOMKEY could have found, because other \
+                       clients may add such keys meanwhile; nothing was written: keep the names in a set, and read that instead";
+            return Err(ApiError::Invalid(why.to_owned()).into());
+        }
+        Ok(())
     }
 
     /// Looks the command up, and refuses it if this script may not use it.
@@ -189,13 +213,16 @@ impl ScriptHost<'_> {
             if refusal.line.starts_with("ERR wrong number") {
                 return Refusal::new("ERR Wrong number of args calling Redis command from script");
             }
-            Refusal::new(with_unsupported_reason(
-                "ERR Unknown Redis command called from script".to_owned(),
-                &excerpt(args.at(0)),
-            ))
+            let unknown = unknown_command("Unknown Redis command called from script", &excerpt(args.at(0)));
+            // Only the first refusal knows of a missing subcommand.
+            if unknown.cause.is_none() && refusal.cause.is_some() { refusal } else { unknown }
         })?;
         if !spec.is_for_scripts {
-            return Err(Refusal::new(NOT_ALLOWED));
+            return Err(if is_for_scripts_in_redis(spec.name) {
+                ApiError::Invalid(format!("{NOT_ALLOWED} in Outrigger; nothing was written: send it by itself")).into()
+            } else {
+                Refusal::new(format!("ERR {NOT_ALLOWED}"))
+            });
         }
         if self.is_read_only && (spec.flag == "write" || spec.flag == "pubsub") {
             return Err(Refusal::new("ERR Write commands are not allowed from read-only scripts."));

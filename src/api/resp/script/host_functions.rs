@@ -78,6 +78,7 @@ fn add_redis_functions(library: &Library<'_>, resp_version: &Rc<Cell<Version>>) 
 fn add_error_handling(lua: &Lua, meter: &Rc<Meter>, table: &Table) -> mlua::Result<()> {
     table.raw_set("line", lua.create_function(|lua, ()| Ok(current_line(lua)))?)?;
     table.raw_set("reason", lua.create_function(|_, error: Value| Ok(describe_error(&error)))?)?;
+    table.raw_set("stop", with_meter(lua, meter, |_, meter, why: String| Err::<(), _>(meter.refuse(&why)))?)?;
     table.raw_set("is_stopped", with_meter(lua, meter, |_, meter, ()| Ok(meter.is_stopped()))?)
 }
 

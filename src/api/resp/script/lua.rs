@@ -21,6 +21,7 @@ use super::super::workspace::Workspace;
 use super::call::{ScriptCall, no_script};
 use super::host::ScriptHost;
 use super::meter::{Meter, SCRIPT_NAME};
+use super::searches::Searches;
 use super::source::{Script, compile_error, out_of_memory, runtime_error};
 use super::state::{LuaState, NEW_STATE_STEPS, RunMode};
 use super::{host_functions, values};
@@ -65,7 +66,8 @@ pub(in super::super) fn run(
         resources.memory.reserve(MemoryUse::Script, bytes_max)?;
     }
     let mut state = take_or_create_state(&keyspace.shard.org, budget)?;
-    let host = ScriptHost { copy, caller, shared, is_read_only, buffer, keyspace, resources, exceeded_limit: None };
+    let host =
+        ScriptHost { copy, caller, shared, is_read_only, buffer, keyspace, resources, searches: Searches::default() };
     let has_panicked = Cell::new(false);
     state.meter.has_full_memory_limit.set(has_full_memory_limit);
     let lua_result = state.meter.begin(&state.lua, caller, budget).and_then(|()| {
@@ -166,16 +168,14 @@ fn call_script(
     let (has_succeeded, value): (bool, Value) = lua.scope(|scope| {
         state.run_protected.call((state.loaded(script)?, scope.create_function_mut(redis_call)?, keys, arguments))
     })?;
-    // Redis has no such limit, so a script that does not catch the error does not expect to end with half of its writes.
-    if let Some(why) = host.exceeded_limit.filter(|_| !has_succeeded) {
-        return meter.run_command(budget, || Err(Stop::from(*why)));
+    // Redis would have had the memory, so a script that has caught this error has gone a way that it would not have gone there.
+    if meter.has_lacked_memory() {
+        return Err(mlua::Error::MemoryError(String::new()));
     }
+    meter.run_command(budget, || host.require_found_keys(budget))?;
     // As with Lua's `pcall`, `value` is the script's result if it has succeeded, and otherwise its error.
     if has_succeeded {
         return values::write(&value, version.get(), meter, &host.resources.memory, reply);
-    }
-    if meter.has_lacked_memory() {
-        return Err(mlua::Error::MemoryError(String::new()));
     }
     reply.error(&error_line(&value, &String::from_utf8_lossy(&call.digest_text()))?);
     Ok(())

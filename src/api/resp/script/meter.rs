@@ -209,6 +209,11 @@ impl Meter {
         stopped_error()
     }
 
+    /// Ends the script for a reason that would not end it in Redis. It cannot catch that, and writes nothing.
+    pub(super) fn refuse(&self, why: &impl Display) -> mlua::Error {
+        self.stop(ApiError::Invalid(format!("{why}: the script was stopped, and nothing was written")).into())
+    }
+
     /// The cost of all instructions of this run so far, in steps.
     fn instruction_steps(&self) -> usize {
         self.instruction_count.get().saturating_mul(STEPS_PER_INSTRUCTION)

@@ -43,6 +43,7 @@ mod meter;
 mod native;
 mod patterns;
 mod search;
+mod searches;
 mod source;
 mod state;
 mod structs;

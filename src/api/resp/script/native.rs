@@ -136,11 +136,16 @@ impl<'a> CallArguments<'a> {
         error_with_line(self.lua, &why)
     }
 
+    /// Like `error`, at a limit that Redis does not have. See [`Meter::refuse`].
+    pub(super) fn own_limit(self, why: impl Display) -> mlua::Error {
+        self.meter.refuse(&why)
+    }
+
     /// Adds to a text that is being written. Each byte counts as an instruction.
     pub(super) fn append(self, text: &mut Vec<u8>, bytes: &[u8]) -> mlua::Result<()> {
         if text.len() + bytes.len() > TEXT_BYTES_MAX {
             return Err(
-                self.error(format!("Cannot serialise value: the text would be longer than {TEXT_BYTES_MAX} bytes"))
+                self.own_limit(format!("Cannot serialise value: the text would be longer than {TEXT_BYTES_MAX} bytes"))
             );
         }
         text.extend_from_slice(bytes);

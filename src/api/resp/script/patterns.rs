@@ -17,6 +17,9 @@ pub(super) enum Fault {
     /// With Lua's error message.
     #[error("{0}")]
     Malformed(&'static str),
+    /// Lua 5.1 has no such limit.
+    #[error("pattern too complex")]
+    TooComplex,
     #[error("the script was stopped")]
     Stopped,
 }
@@ -107,7 +110,7 @@ impl Matcher<'_, '_> {
 
     /// Matches the pattern from position `p` against the subject from position `s`, and returns the end of the match.
     fn match_at(&mut self, mut s: usize, mut p: usize, depth: usize) -> Matched<Option<usize>> {
-        let Some(deeper) = depth.checked_sub(1) else { return Err(Fault::Malformed("pattern too complex")) };
+        let Some(deeper) = depth.checked_sub(1) else { return Err(Fault::TooComplex) };
         loop {
             self.pay(1)?;
             match (self.byte(p), self.byte(p + 1)) {

@@ -3,15 +3,21 @@
 local node = ...
 local error, type, tostring, pcall, xpcall, rawset, unpack = error, type, tostring, pcall, xpcall, rawset, unpack
 local select, tonumber, sub = select, tonumber, string.sub
+-- For what would be no error in Redis. A script cannot catch it, and writes nothing.
+local stop = node.stop
+
+local function missing(name) stop("Outrigger's Lua does not have '" .. name .. "' (see docs/guide/redis.md)") end
 
 -- Lua's own counts so many results wrongly. Its stack holds 8,000, of which a call of a command needs a few for itself.
+-- Redis refuses a few values later, so scripts know this error, and Dramatiq catches it to find the limit.
 local RESULTS_MAX = 7980
 -- From here on, places in a list wrap around in Lua's own functions.
 local PLACES = 2 ^ 31
 local function unpack_some(list, first, last)
   first, last = first or 1, last or #list
   if last - first <= -1 then return end
-  if not (last - first < RESULTS_MAX and first ^ 2 < PLACES ^ 2 and last ^ 2 < PLACES ^ 2) then error("too many results to unpack", 2) end
+  if not (last - first < RESULTS_MAX) then error("too many results to unpack", 2) end
+  if not (first ^ 2 < PLACES ^ 2 and last ^ 2 < PLACES ^ 2) then stop("too many results to unpack") end
   return unpack(list, first, last)
 end
 
@@ -83,10 +89,14 @@ local redis = {
   replicate_commands = function() return true end,
   set_repl = function() end,
   REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
+  -- As in Redis outside its debugger.
+  breakpoint = function() return false end,
+  debug = function() end,
+  acl_check_cmd = function() missing("redis.acl_check_cmd") end,
   REDIS_VERSION = node.version, REDIS_VERSION_NUM = node.version_number,
 }
 
-string.dump = nil
+string.dump = function() missing("string.dump") end
 
 -- Lua's own matcher may take for ever: the node has another. What is around it is as in Lua.
 local search, format = node.search, string.format
@@ -207,7 +217,7 @@ local MOVES_MAX = 2 ^ 22
 local function check_moves(list, place)
   place = tonumber(place)
   if place and type(list) == "table" and not (place < PLACES and #list - place <= MOVES_MAX) then
-    error("position out of bounds: at most " .. MOVES_MAX .. " elements can be moved")
+    stop("position out of bounds: at most " .. MOVES_MAX .. " elements can be moved")
   end
 end
 
@@ -281,6 +291,11 @@ function makers.getmetatable()
   has_own_metatable = true
   node.set_string_metatable({ __index = globals.string })
   return getmetatable
+end
+
+-- The globals that only Redis has.
+for _, name in ipairs({ "collectgarbage", "coroutine", "gcinfo", "load" }) do
+  makers[name] = function() missing(name) end
 end
 
 local made, made_count = {}, 0

@@ -4,7 +4,7 @@
 use mlua::{Lua, LuaString, MultiValue, Value};
 
 use super::native::{CallArguments, Library};
-use super::patterns::{Capture, Found, find, find_plain};
+use super::patterns::{Capture, Fault, Found, find, find_plain};
 
 /// Stands for a capture that was never closed. That is an error only if the capture is used.
 const UNFINISHED: Value = Value::Boolean(false);
@@ -87,7 +87,8 @@ fn search(args: CallArguments<'_>, mode: SearchMode) -> mlua::Result<(LuaString,
         let may_anchor = mode != SearchMode::Unanchored;
         find(&text, &pattern, from, may_anchor, &mut charge)
     };
-    Ok((subject.clone(), found.map_err(|fault| args.error(fault))?))
+    let error = |fault| if fault == Fault::TooComplex { args.own_limit(fault) } else { args.error(fault) };
+    Ok((subject.clone(), found.map_err(error)?))
 }
 
 fn number(number: usize) -> Value {

@@ -191,7 +191,7 @@ fn unpack(args: CallArguments<'_>) -> mlua::Result<MultiValue> {
             PackKind::Double => Some(Value::Number(f64::from_bits(unsigned(&number())))),
         });
         if values.len() > RESULTS_MAX {
-            return Err(args.error(format!("more than {RESULTS_MAX} values to return: unpack a part at a time")));
+            return Err(args.own_limit(format!("more than {RESULTS_MAX} values to return: unpack a part at a time")));
         }
     }
     values.push_back(Value::Number((offset + 1) as f64));

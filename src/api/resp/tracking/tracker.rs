@@ -17,6 +17,7 @@ use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::execution::service::Service;
+use crate::api::messages::GapWatch;
 use crate::store::feed::{ChangeSource, KeyChange, Watch, WatchEnd};
 use crate::types::{Key, ShardId};
 
@@ -105,18 +106,23 @@ impl Trackers {
         });
         shards.retain(|_, tracker| tracker.strong_count() > 0);
         shards.insert(shard.clone(), Arc::downgrade(&tracker));
-        tokio::spawn(send_all_changes(Arc::downgrade(&tracker), notifier));
+        tokio::spawn(send_all_changes(Arc::downgrade(&tracker), notifier, caller.messages().watch_gaps()));
         Ok(tracker)
     }
 }
 
 /// The tracker's task: sends invalidations as changes arrive, until the tracker is dropped.
-async fn send_all_changes(tracker: Weak<Tracker>, notifier: Arc<Notify>) {
+async fn send_all_changes(tracker: Weak<Tracker>, notifier: Arc<Notify>, mut gaps: GapWatch) {
     while let Some(has_more) = tracker.upgrade().map(|tracker| tracker.send_changes()) {
         if has_more {
             tokio::task::yield_now().await;
         } else {
-            notifier.notified().await;
+            tokio::select! {
+                biased;
+                // When a gap begins, invalidations stop coming. When it ends, caches may hold what was read locally meanwhile.
+                Ok(()) = gaps.changed() => tracker.upgrade().iter().for_each(|tracker| tracker.invalidate_all()),
+                () = notifier.notified() => {}
+            }
         }
     }
 }
@@ -196,6 +202,10 @@ impl Tracker {
         {
             state.invalidate(id, &key);
         }
+    }
+
+    fn invalidate_all(&self) {
+        self.state.lock().followers.values().for_each(|follower| follower.invalidate(None));
     }
 
     /// Sends the invalidations for a chunk of changes, unless the node is stopping.

@@ -1,5 +1,5 @@
-//! Reads whole files in RDB, Redis' snapshot format, and the output of `DUMP` of any size, in bounded memory. Supports Redis 2.6 to 8 and
-//! Valkey 9.
+//! Reads whole files in RDB, Redis' snapshot format, and the output of `DUMP` of any size, in bounded memory. Supports Redis 2.6 to 8.8
+//! and Valkey up to 9.1.
 //!
 //! ```text
 //!   "REDIS0011" or "VALKEY080" │ entries: an opcode and its operands, or a type, a key and an object │ 0xff │ CRC-64

@@ -14,14 +14,19 @@
 //!
 //! `Timekeeper::update` is the entry point. It keeps this node's time close to that of the others:
 //!
-//! 1. A starting node adopts a clock offset. From then on it is *synchronized*, and its readings count for the others.
-//! 2. A synchronized node finds the *median* of the voters' times, and changes its offset if another brings it nearer to that.
+//! 1. A starting node adopts a clock offset, and the others' time. From then on it is *synchronized*, and its readings count for the others.
+//!    Its time now advances with the monotonic clock.
+//! 2. A synchronized node finds the *median* of the voters' clocks, and changes its offset if another brings it nearer to that.
 //! 3. If its time is far behind the *horizon*, which is how far the ballots on the voters' disks have advanced, it jumps there.
-//! 4. It follows the *fastest* clock that is within `max_skew`, the tolerated difference, of the median.
-//! 5. If that clock falls back, the node *slews*: its time runs a little slower until it has met that clock again.
+//! 4. If a majority of the voters is ahead of its time, it jumps ahead. If it has got ahead of a majority, it returns to their time.
+//! 5. If the cluster's time is ahead of a majority's clocks, all nodes *slew*: their time runs a little slower until it has met them again.
+//!
+//! So no minority of the voters moves the time, and no observer does. Nor does a late reading: to move ahead, a node takes a reading to have
+//! come at once, and to fall back, it takes it to be as late as it can be.
 //!
 //! All dates and times are Unix nanoseconds. An argument `now` is a reading of this node's own clocks, so `now.wall` is the date.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -39,7 +44,7 @@ pub struct ClockReading {
     /// Its date plus its clock offset.
     #[serde(rename = "time")]
     pub base_time: i64,
-    /// How far the node is ahead of `base_time`, because it follows or followed a faster clock. This shrinks at the rate of slewing, also
+    /// How far the node is ahead of `base_time`, or behind it if its clock is fast. A lead shrinks at the rate of slewing, also
     /// in a reading that was sent. Otherwise two nodes that are ahead would follow each other's old readings, and stay ahead for ever.
     #[serde(rename = "past")]
     pub slew_remaining_nanos: i64,
@@ -48,6 +53,13 @@ pub struct ClockReading {
     /// Whether it has found the cluster's time since it started.
     #[serde(rename = "is_agreed")]
     pub is_synchronized: bool,
+    /// Its monotonic clock, in nanoseconds. Releases before 0.6.0 skip this field and the next, and send neither.
+    #[serde(rename = "at", default, skip_serializing_if = "Option::is_none")]
+    pub sent_at: Option<i64>,
+    /// The `sent_at` of the last reading that it has got from the receiver, extrapolated to now. So this lags behind the receiver's monotonic
+    /// clock by one round trip.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub echo: Option<i64>,
 }
 
 impl ClockReading {
@@ -56,9 +68,24 @@ impl ClockReading {
         let elapsed = nanos(elapsed);
         Self {
             base_time: self.base_time.saturating_add(elapsed),
-            slew_remaining_nanos: self.slew_remaining_nanos.saturating_sub(elapsed / SLOWER_BY_ONE_IN).max(0),
+            slew_remaining_nanos: slewed(self.slew_remaining_nanos, elapsed),
+            sent_at: self.sent_at.map(|at| at.saturating_add(elapsed)),
+            echo: self.echo.map(|at| at.saturating_add(elapsed)),
             ..self
         }
+    }
+
+    fn time(self) -> i64 {
+        self.base_time.saturating_add(self.slew_remaining_nanos)
+    }
+
+    /// The most nanoseconds that the reading can have been under way. `None` until a round trip has shown that.
+    fn delay_max(self, now: Now) -> Option<i64> {
+        if self.sent_at.is_none() {
+            // This sender will never tell.
+            return Some(i64::MAX);
+        }
+        Some(nanos(now.monotonic).saturating_sub(self.echo?).max(0))
     }
 }
 
@@ -94,6 +121,8 @@ pub struct Timekeeper {
     clock_offset: ClockOffset,
     /// Whether this node has found the cluster's time since it started.
     is_synchronized: bool,
+    /// Whether it has done [`Timekeeper::make_up_for_delay`] since.
+    has_made_up_for_delay: bool,
     /// The cluster's time at the last update.
     last_time: i64,
     /// The monotonic clock at the last update.
@@ -107,6 +136,7 @@ impl Timekeeper {
             max_skew: nanos(max_skew),
             clock_offset,
             is_synchronized: false,
+            has_made_up_for_delay: false,
             last_time: clock_offset.time_at(now.wall),
             last_update_at: now.monotonic,
         }
@@ -116,12 +146,13 @@ impl Timekeeper {
     pub fn reading(&self, now: Now) -> ClockReading {
         let time = self.clock_offset.time_at(now.wall);
         let elapsed = self.nanos_since_update(now);
-        let slewed_time = self.last_time.saturating_add(elapsed - elapsed / SLOWER_BY_ONE_IN);
         ClockReading {
             base_time: time,
-            slew_remaining_nanos: slewed_time.saturating_sub(time).max(0),
+            slew_remaining_nanos: slewed(self.last_time.saturating_add(elapsed).saturating_sub(time), elapsed),
             clock_offset: self.clock_offset,
             is_synchronized: self.is_synchronized,
+            sent_at: Some(nanos(now.monotonic)),
+            echo: None,
         }
     }
 
@@ -146,15 +177,13 @@ impl Timekeeper {
         } else if self.is_synchronized {
             self.last_time.saturating_add(elapsed)
         } else {
-            self.try_to_synchronize(now, peers);
-            self.clock_offset.time_at(now.wall)
+            self.try_to_synchronize(now, peers).unwrap_or_else(|| self.clock_offset.time_at(now.wall))
         };
         if let Some(median) = self.median(now, peers) {
             self.move_offset_towards(median, now.wall, peers);
-            self.jump_to_horizon_if_far_behind(time, median, now.wall, peers);
-            // The two calls above may have changed the offset, and with it the fastest time.
-            let fastest = self.fastest_time(now.wall, median, peers);
-            time = self.follow(fastest, time, median, elapsed);
+            time = self.follow_majority(time, elapsed, now, peers);
+            time = self.make_up_for_delay(time, now, peers);
+            time = self.jump_to_horizon_if_far_behind(time, now.wall, peers);
         }
         (self.last_time, self.last_update_at) = (time, now.monotonic);
         Now { wall: time, monotonic: now.monotonic }
@@ -173,46 +202,56 @@ impl Timekeeper {
         reachable >= peers.majority && admitting < peers.majority
     }
 
-    /// Adopts a clock offset, if enough is known of the other nodes.
-    fn try_to_synchronize(&mut self, now: Now, peers: &PeerClocks) {
-        let offset =
-            self.offset_from_synchronized_nodes(now.wall, peers).or_else(|| self.offset_at_cold_start(now, peers));
-        if let Some(offset) = offset {
-            (self.clock_offset, self.is_synchronized) = (offset, true);
-        }
+    /// Adopts a clock offset and returns the cluster's time, if enough is known of the other nodes.
+    fn try_to_synchronize(&mut self, now: Now, peers: &PeerClocks) -> Option<i64> {
+        let (offset, time) = self.join_synchronized_nodes(now.wall, peers).or_else(|| self.start_cold(now, peers))?;
+        (self.clock_offset, self.is_synchronized) = (offset, true);
+        (self.last_time, self.last_update_at) = (time, now.monotonic);
+        Some(time)
     }
 
-    /// The offset that gives this node the median time of the synchronized nodes, whatever its clock shows. `None` if there are none.
-    fn offset_from_synchronized_nodes(&self, date: i64, peers: &PeerClocks) -> Option<ClockOffset> {
+    /// The median time of the synchronized nodes, with an offset that brings this node's date near to it. `None` if there are none.
+    fn join_synchronized_nodes(&self, date: i64, peers: &PeerClocks) -> Option<(ClockOffset, i64)> {
         let their_time =
-            nth_lowest(peers.synchronized().map(|other| other.base_time), peers.synchronized().count() / 2 + 1)?;
+            nth_lowest(peers.synchronized().map(|other| other.time()), peers.synchronized().count() / 2 + 1)?;
         // Prefer an offset that some node already has. Compute a new one only if none of those is near enough.
         let existing =
             peers.synchronized().map(|other| other.clock_offset).chain([self.clock_offset, ClockOffset::NONE]);
-        match nearest_offset(existing, date, their_time) {
-            Some(offset) if self.is_near(offset.time_at(date), their_time) => Some(offset),
-            _ => Some(ClockOffset::nearest(their_time.saturating_sub(date))),
-        }
+        let offset = match nearest_offset(existing, date, their_time) {
+            Some(offset) if self.is_near(offset.time_at(date), their_time) => offset,
+            _ => ClockOffset::nearest(their_time.saturating_sub(date)),
+        };
+        Some((offset, their_time))
     }
 
-    /// If no node is synchronized yet, a majority of the voters must have about this node's date. Returns the median of their offsets.
-    /// Of two middle ones it is the lower: a time that is behind lets locks expire late, which is safer than early.
-    fn offset_at_cold_start(&self, now: Now, peers: &PeerClocks) -> Option<ClockOffset> {
-        let has_same_date = |voter: &ClockReading| self.is_near(voter.clock_offset.date_at(voter.base_time), now.wall);
-        let offsets = || self.voter_readings(now, peers).filter(has_same_date).map(|voter| voter.clock_offset);
-        let count = offsets().count();
-        if count < peers.majority { None } else { nth_lowest(offsets(), count.div_ceil(2)) }
+    /// If no node is synchronized yet, a majority of the voters must have about this node's date. Returns the median of their offsets, and
+    /// the time by the median of all dates. Of two middle ones it takes the lower: a time that is behind lets locks expire late, which is
+    /// safer than early. But the time does not go back behind the horizon.
+    fn start_cold(&self, now: Now, peers: &PeerClocks) -> Option<(ClockOffset, i64)> {
+        let date_of = |voter: ClockReading| voter.clock_offset.date_at(voter.base_time);
+        let voters = || self.voter_readings(now, peers);
+        let offsets =
+            || voters().filter(|voter| self.is_near(date_of(*voter), now.wall)).map(|voter| voter.clock_offset);
+        let count = Some(offsets().count()).filter(|count| *count >= peers.majority)?;
+        let offset = nth_lowest(offsets(), count.div_ceil(2))?;
+        let time = offset.time_at(nth_lowest(voters().map(date_of), voters().count().div_ceil(2))?);
+        Some((offset, if self.is_near(time, peers.horizon) { time.max(peers.horizon) } else { time }))
     }
 
     /// The readings of all reachable voters, this node's included if it votes.
     fn voter_readings<'a>(&self, now: Now, peers: &'a PeerClocks) -> impl Iterator<Item = ClockReading> + use<'a> {
-        peers.voters.iter().copied().chain(peers.is_voter.then(|| self.reading(now)))
+        let own = self.reading(now);
+        peers.voters.iter().copied().chain(peers.is_voter.then_some(ClockReading { echo: own.sent_at, ..own }))
     }
 
-    /// The `majority`-th lowest time of the synchronized voters. If only two of three are reachable, that is the later one, since a
+    fn synchronized_voters<'a>(&self, now: Now, peers: &'a PeerClocks) -> impl Iterator<Item = ClockReading> + use<'a> {
+        self.voter_readings(now, peers).filter(|voter| voter.is_synchronized)
+    }
+
+    /// The `majority`-th lowest clock of the synchronized voters. If only two of three are reachable, that is the later one, since a
     /// machine that was paused is behind. `None` until this node and a majority are synchronized.
     fn median(&self, now: Now, peers: &PeerClocks) -> Option<i64> {
-        let times = self.voter_readings(now, peers).filter(|voter| voter.is_synchronized).map(|voter| voter.base_time);
+        let times = self.synchronized_voters(now, peers).map(|voter| voter.base_time);
         nth_lowest(times, peers.majority).filter(|_| self.is_synchronized)
     }
 
@@ -237,44 +276,59 @@ impl Timekeeper {
         }
     }
 
-    /// Sets the offset so that the time continues from the ballots on the voters' disks, if those are far ahead of both this node's `time`
-    /// so far and the fastest clock.
-    fn jump_to_horizon_if_far_behind(&mut self, time: i64, median: i64, date: i64, peers: &PeerClocks) {
-        if time.max(self.fastest_time(date, median, peers)) < self.earliest_usable_time(peers) {
-            self.clock_offset = ClockOffset::nearest(peers.horizon.saturating_sub(date));
+    /// Moves `time` to that of a majority of the voters, `elapsed` nanoseconds after the last update. Between two voters that disagree, it
+    /// runs on unchanged.
+    fn follow_majority(&self, mut time: i64, elapsed: i64, now: Now, peers: &PeerClocks) -> i64 {
+        let voters = || self.synchronized_voters(now, peers);
+        let at_most = |of: fn(ClockReading) -> i64| {
+            let bounds = voters().filter_map(|voter| Some(of(voter).saturating_add(voter.delay_max(now)?)));
+            nth_lowest(bounds, peers.majority)
+        };
+        if let Some((clocks, times)) = at_most(|voter| voter.base_time).zip(at_most(ClockReading::time)) {
+            let slowed = clocks.saturating_add(slewed(time.saturating_sub(clocks), elapsed));
+            // The horizon counts, because the others may not have jumped there yet.
+            time = slowed.min(times.max(clocks).max(peers.horizon));
         }
+        let at_least = |of: fn(ClockReading) -> i64| nth_highest(voters().map(of), peers.majority).unwrap_or(time);
+        time.max(at_least(|voter| voter.base_time)).max(at_least(ClockReading::time))
     }
 
-    /// The latest time of this node and of the synchronized nodes near the median, whose ballots a majority admits. Values expire by
-    /// that time, so their time to live has to be counted from it.
-    fn fastest_time(&self, date: i64, median: i64, peers: &PeerClocks) -> i64 {
-        let own = self.clock_offset.time_at(date);
-        // A node that is itself far from the median follows no other clock. It keeps its own until its date or its offset is corrected.
-        if !self.is_near(own, median) {
-            return own;
-        }
-        let latest_admitted = median.saturating_add(self.max_skew);
-        let others = peers.voters.iter().chain(&peers.observers);
-        let admitted = others.filter(|other| other.is_synchronized && self.is_near(other.base_time, median));
-        admitted
-            .map(|other| other.base_time.saturating_add(other.slew_remaining_nanos).min(latest_admitted))
-            .fold(own, i64::max)
+    /// A starting node has its time from readings, so it is behind by their delay. If the first round trips to a majority of the voters show
+    /// that its own clock may be right, it goes on from that clock. It does so once, because a long round trip makes any clock look right.
+    fn make_up_for_delay(&mut self, time: i64, now: Now, peers: &PeerClocks) -> i64 {
+        let voters = self.synchronized_voters(now, peers);
+        let clocks = voters.filter_map(|voter| Some(voter.base_time.saturating_add(voter.delay_max(now)?)));
+        let Some(latest) = nth_highest(clocks, peers.majority).filter(|_| !self.has_made_up_for_delay) else {
+            return time;
+        };
+        self.has_made_up_for_delay = true;
+        let own = self.clock_offset.time_at(now.wall);
+        if own <= latest { time.max(own) } else { time }
     }
 
-    /// Moves `time` towards the `fastest` clock, `elapsed` nanoseconds after the last update. If `time` is behind, it jumps forward.
-    /// If it is ahead by more than `max_skew`, it jumps back. If it is ahead by less, it slews.
-    fn follow(&self, fastest: i64, time: i64, median: i64, elapsed: i64) -> i64 {
-        if !self.is_near(time, fastest) {
-            return fastest;
+    /// Continues from the ballots on the voters' disks, if those are far ahead of this node's `time`.
+    fn jump_to_horizon_if_far_behind(&mut self, time: i64, date: i64, peers: &PeerClocks) -> i64 {
+        if time >= self.earliest_usable_time(peers) {
+            return time;
         }
-        let slewed = (time - elapsed / SLOWER_BY_ONE_IN).min(median.saturating_add(self.max_skew));
-        fastest.max(slewed)
+        self.clock_offset = ClockOffset::nearest(peers.horizon.saturating_sub(date));
+        self.clock_offset.time_at(date).max(time)
     }
 
     /// Whether two times are within `max_skew` of each other.
     fn is_near(&self, one: i64, other: i64) -> bool {
         one.abs_diff(other) <= self.max_skew.unsigned_abs()
     }
+}
+
+/// What is left of a lead after slewing for `elapsed` nanoseconds. A negative one stays as it is.
+fn slewed(lead: i64, elapsed: i64) -> i64 {
+    lead.saturating_sub(elapsed / SLOWER_BY_ONE_IN).max(lead.min(0))
+}
+
+/// The `n`th highest time, counted from 1. `None` if there are fewer.
+fn nth_highest(times: impl Iterator<Item = i64>, n: usize) -> Option<i64> {
+    nth_lowest(times.map(Reverse), n).map(|Reverse(time)| time)
 }
 
 /// The `n`th lowest item, counted from 1. `None` if there are fewer.

@@ -5,8 +5,8 @@
 //! Most assertions are on `run`, which returns by how many whole seconds each node's time is ahead of the true time. So `[0, 0, 0]` means
 //! that all are right.
 //!
-//! Nodes follow the fastest clock that is within `MAX_SKEW` of the median. When that clock is corrected, their time does not jump back. It
-//! runs slower, and loses one second in every 32.
+//! Nodes follow the median of the voters' clocks. When that falls back, their time does not jump back. It runs slower, and loses one second
+//! in every 32.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -77,20 +77,19 @@ impl SimulatedVoters {
     /// Updates node `n` with the readings (reported times) of the voters that it reaches, each delayed by `delay`. Returns how far its time
     /// is then ahead of the true time. Both are in nanoseconds.
     fn update(&mut self, n: usize, delay: i64) -> i64 {
+        let (date, evidence) = (self.date(n), PeerClocks { is_voter: true, ..self.evidence(n, delay) });
+        self.timekeepers[n].update(date, &evidence).wall - self.true_time()
+    }
+
+    /// What node `n` knows of the voters. An observer's number is no voter's.
+    fn evidence(&self, n: usize, delay: i64) -> PeerClocks {
         let count = self.timekeepers.len();
         let is_connected = |node: usize| self.cut_off != Some(node);
         let others = (0..count).filter(|other| *other != n && is_connected(n) && is_connected(*other));
         let voters = others.map(|other| self.timekeepers[other].reading(self.date(other)));
-        let voters = voters.map(|reading| ClockReading { base_time: reading.base_time - delay, ..reading }).collect();
-        let evidence = PeerClocks {
-            voters,
-            is_voter: true,
-            majority: count / 2 + 1,
-            horizon: self.horizon,
-            ..PeerClocks::default()
-        };
-        let date = self.date(n);
-        self.timekeepers[n].update(date, &evidence).wall - self.true_time()
+        let echo = Some(nanos(self.elapsed) - delay);
+        let voters = voters.map(|reading| ClockReading { base_time: reading.base_time - delay, echo, ..reading });
+        PeerClocks { voters: voters.collect(), majority: count / 2 + 1, horizon: self.horizon, ..PeerClocks::default() }
     }
 
     /// How many seconds each node's time is ahead of the true time after this many seconds.
@@ -162,12 +161,57 @@ fn a_restart_after_a_small_step_moves_nothing() {
     }
 }
 
-/// All follow node 2, which is 9 s ahead. It restarts with the right date, but takes the others' time, and falls back slowly with them.
+/// Two clocks are 9 s ahead. Their nodes restart with the right date, but take the others' time, and fall back slowly with them.
 #[test]
 fn a_starting_node_joins_the_others_while_they_are_still_ahead() {
-    let mut cluster = SimulatedVoters::start(&[0, 0, 9]);
-    cluster.restart(2, 0, 0);
-    assert_eq!(cluster.run(16), [8, 8, 8]);
+    let mut cluster = SimulatedVoters::start(&[0, 9, 9]);
+    assert_eq!(cluster.run(1), [9, 9, 9]);
+    for n in [1, 2] {
+        cluster.restart(n, 0, 0);
+        assert_eq!(cluster.run(8), [8, 8, 8]);
+    }
+    assert_eq!(cluster.run(300), [0, 0, 0]);
+}
+
+/// Regression: all nodes followed a clock that was ahead by less than `MAX_SKEW`.
+#[test]
+fn one_wrong_clock_moves_no_time_even_if_a_right_one_is_away() {
+    for (seconds, cut_off) in [(9, None), (9, Some(2)), (-9, None), (-9, Some(2))] {
+        let mut cluster = SimulatedVoters { cut_off, ..SimulatedVoters::start(&[0, 0, 0]) };
+        for n in [0, 1] {
+            cluster.restart(n, if n == 0 { seconds } else { 0 }, 0);
+            assert_eq!(cluster.run(1), [0, 0, 0], "{seconds} {cut_off:?}");
+            assert_eq!(cluster.run(400), [0, 0, 0], "{seconds} {cut_off:?}");
+        }
+    }
+    for skew_seconds in [[9, 0, 0], [0, 9, 0], [0, 0, 9], [-9, 0, 9]] {
+        assert_eq!(SimulatedVoters::start(&skew_seconds).run(1), [0, 0, 0], "{skew_seconds:?}");
+    }
+}
+
+/// A wrong clock leaves the observer behind by the delay of a reading. A right one makes up for that.
+#[test]
+fn an_observer_takes_the_voters_time() {
+    const DELAY: i64 = SECOND / 100;
+    for (skew, expected) in [(9 * SECOND, -DELAY), (SECOND / 10, -DELAY), (-9 * SECOND, -DELAY), (0, 0)] {
+        let mut cluster = SimulatedVoters::start(&[9, 0, 0]);
+        let date = |cluster: &SimulatedVoters| Now { wall: cluster.true_time() + skew, monotonic: cluster.elapsed };
+        let mut observer = Timekeeper::new(date(&cluster), ClockOffset::NONE, MAX_SKEW);
+        for delay in [DELAY, 20 * SECOND, DELAY] {
+            let time = observer.update(date(&cluster), &cluster.evidence(usize::MAX, delay));
+            assert_eq!(time.wall - cluster.true_time(), expected, "{skew} {delay}");
+            cluster.run(1);
+        }
+    }
+}
+
+/// The time was 9 s ahead when all nodes stopped, as it could be under releases before 0.6.0.
+#[test]
+fn a_restart_of_all_nodes_takes_the_time_no_further_back_than_the_disks() {
+    let mut cluster = SimulatedVoters::start(&[0, 0, 0]);
+    cluster.horizon = cluster.true_time() + 9 * SECOND;
+    (0..3).for_each(|n| cluster.restart(n, 0, 0));
+    assert_eq!(cluster.run(2), [7, 7, 7]);
     assert_eq!(cluster.run(300), [0, 0, 0]);
 }
 
@@ -209,15 +253,16 @@ fn late_readings_move_nothing() {
     }
 }
 
-/// Nodes 0 and 2 are 18 s apart, but each is within `MAX_SKEW` of the median, node 1. So both are tolerated.
 #[test]
-fn all_follow_the_fastest_tolerated_clock_and_fall_back_slowly() {
-    let mut cluster = SimulatedVoters::start(&[-9, 0, 9]);
-    assert_eq!((cluster.run(1), cluster.clock_offsets()), (vec![9, 9, 9], vec![0, 0, 0]));
-    cluster.set_clock(0, 0);
-    cluster.set_clock(2, 0);
-    assert_eq!((cluster.run(32), cluster.clock_offsets()), (vec![8, 8, 8], vec![0, 0, 0]));
-    assert_eq!(cluster.run(300), [0, 0, 0]);
+fn all_follow_the_median_and_fall_back_slowly() {
+    for skew_seconds in [&[0, 9, 9][..], &[9]] {
+        let (mut cluster, count) = (SimulatedVoters::start(skew_seconds), skew_seconds.len());
+        assert_eq!((cluster.run(1), cluster.clock_offsets()), (vec![9; count], vec![0; count]));
+        // Unlike `set_clock`, this is not noticed as a step.
+        cluster.skew_seconds.fill(0);
+        assert_eq!((cluster.run(32), cluster.clock_offsets()), (vec![8; count], vec![0; count]));
+        assert_eq!(cluster.run(300), vec![0; count]);
+    }
 }
 
 /// Node 2's date drifts an hour ahead without its noticing, unlike with `set_clock`. The other two keep the right time.
@@ -226,17 +271,18 @@ fn a_clock_that_runs_away_takes_no_other_along() {
     for cut_off in [None, Some(1)] {
         let mut cluster = SimulatedVoters { cut_off, ..SimulatedVoters::start(&[0, 0, 0]) };
         cluster.skew_seconds[2] = HOUR;
-        assert_eq!(cluster.run(3)[..2], [0, 0]);
+        assert_eq!(cluster.run(3), [0, 0, 0]);
     }
 }
 
-/// Node 0 loses a minute without noticing, as a suspended machine does. When its date is corrected, its time jumps to that of the others.
+/// Node 0 loses a minute without noticing, as a suspended machine does. Its time jumps to that of a majority, or else when its date is corrected.
 #[test]
 fn a_machine_that_stood_still_catches_up_once_its_date_is_right() {
-    for cut_off in [None, Some(2)] {
+    for (cut_off, behind) in [(None, 0), (Some(2), -60)] {
         let mut cluster = SimulatedVoters { cut_off, ..SimulatedVoters::start(&[0, 0, 0]) };
         cluster.skew_seconds[0] = -60;
-        assert_eq!(cluster.run(2), [-60, 0, 0]);
+        cluster.timekeepers[0].last_time -= 60 * SECOND;
+        assert_eq!(cluster.run(2), [behind, 0, 0]);
         cluster.set_clock(0, 0);
         assert_eq!((cluster.run(1), cluster.clock_offsets()), (vec![0, 0, 0], vec![0, 0, 0]));
     }

@@ -8,11 +8,18 @@ use std::collections::BTreeMap;
 
 use super::message::Refusal;
 use super::record::{Lineage, Record, Vote};
+use crate::clock::Now;
 use crate::cluster::membership::Quorums;
 use crate::store::field_expiry::{is_due, value_at};
 use crate::store::is_flushed;
 use crate::store::update::{Op, Row};
 use crate::types::Ballot;
+
+/// The time by which the round of `ballot` judges expiry (rule 15). The ballot alone would not do: it has to exceed floors and other
+/// ballots, which may lie in the future.
+pub(super) fn round_time(ballot: Ballot, now: Now) -> i64 {
+    ballot.nanos().min(now.wall)
+}
 
 /// The highest record among a majority's answers about a key, or the key's absence.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -176,21 +183,21 @@ impl Base {
         Record { ballot, upd: ballot, op: Op::Del, lineage: self.child_lineage() }
     }
 
-    /// Whether its value, or a field of that, may have expired by the time of this ballot (rule 15).
-    pub(super) fn has_expired(&self, ballot: Ballot) -> bool {
+    /// Whether its value, or a field of that, may have expired by this [`round_time`].
+    pub(super) fn has_expired(&self, time: i64) -> bool {
         let value = self.version_and_op.as_ref().and_then(|(_, op)| op.value());
-        value.is_some_and(|value| is_due(value, ballot.nanos()))
+        value.is_some_and(|value| is_due(value, time))
     }
 
     /// What a round of this ballot writes unasked, and at which version: the deletion of a value that was flushed or has expired, or a hash
     /// without its expired fields.
-    pub(super) fn due_write(&self, ballot: Ballot) -> Option<(Ballot, Op)> {
+    pub(super) fn due_write(&self, ballot: Ballot, time: i64) -> Option<(Ballot, Op)> {
         let (upd, op) = self.version_and_op.as_ref()?;
         let value = op.value()?;
         if is_flushed(*upd, self.flushed_up_to) {
             return Some((self.flushed_up_to, Op::Del));
         }
-        self.has_expired(ballot).then(|| (ballot, value_at(value.clone(), ballot.nanos()).map_or(Op::Del, Op::Put)))
+        self.has_expired(time).then(|| (ballot, value_at(value.clone(), time).map_or(Op::Del, Op::Put)))
     }
 }
 

@@ -17,7 +17,7 @@
 
 use std::time::Duration;
 
-use super::base::Base;
+use super::base::{Base, round_time};
 use super::message::Address;
 use super::proposer::Proposer;
 use super::record::Record;
@@ -87,7 +87,7 @@ impl Proposer {
         // Ballots that are issued from now on must be above this one.
         let _ = self.clock.merge(ballot, now.wall);
         // `fold` applies the updates in order, and yields the row to write and the outcome of each update.
-        let folded = fold(round.updates.clone(), &base, ballot, self.config.value_bytes_max);
+        let folded = fold(round.updates.clone(), &base, ballot, round_time(ballot, now), self.config.value_bytes_max);
         let Some((upd, op)) = folded.written else { return false };
         self.counts.direct += 1;
         round.updates.clear();

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use super::acceptor::Acceptor;
 use super::action::Action;
-use super::base::{Base, NoWritePlan, VoteTally};
+use super::base::{Base, NoWritePlan, VoteTally, round_time};
 use super::bundles::Transactions;
 use super::contention::{OnConflict, check_quorum};
 use super::message::{Address, Body, Message};
@@ -378,13 +378,13 @@ impl Proposer {
         // A read made by `Update::read_above` names the lowest ballot that the record must have.
         let is_too_old = round.updates.iter().any(|pending| base.ballot < pending.update.min_chosen_ballot());
         // A Read writes nothing, so it cannot complete a record, raise its ballot or delete an expired value.
-        if !base.is_chosen || is_too_old || base.has_expired(round.ballot) {
+        if !base.is_chosen || is_too_old || base.has_expired(round_time(round.ballot, now)) {
             self.begin_prepare(now, address, round);
             return RoundStatus::Running;
         }
-        // Reads write no version, and the expiry was checked above, so the evaluation needs no ballot.
+        // Reads write no version, and the expiry was checked above, so the evaluation needs no ballot and no time.
         let updates = std::mem::take(&mut round.updates);
-        let folded = fold(updates, &base, Ballot::ZERO, self.config.value_bytes_max);
+        let folded = fold(updates, &base, Ballot::ZERO, 0, self.config.value_bytes_max);
         self.answer_from_chosen(address, &base, folded.outcomes);
         RoundStatus::Ended
     }
@@ -428,7 +428,7 @@ impl Proposer {
         // The first try moves the updates out of the round, so a retry takes them from the history.
         let updates = if history.tries.is_empty() { std::mem::take(&mut round.updates) } else { history.updates() };
         let mut history = history.emptied_if_no_try_is_open(base);
-        let folded = fold(updates, base, round.ballot, self.config.value_bytes_max);
+        let folded = fold(updates, base, round.ballot, round_time(round.ballot, now), self.config.value_bytes_max);
         let (ballot, outcomes) = (round.ballot, folded.outcomes);
         if let Some((upd, op)) = folded.written {
             let record = Record { ballot, upd, op, lineage: base.child_lineage() };

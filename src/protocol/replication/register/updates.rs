@@ -36,13 +36,19 @@ pub(super) struct Folded {
 
 /// Evaluates `updates` in order on `base`, as the round of `ballot` would write them.
 ///
-/// A value that has expired by the time of `ballot` counts as absent, and its deletion is written if nothing else is. So no
+/// A value that has expired by the round's `time` counts as absent, and its deletion is written if nothing else is. So no
 /// client sees it again, whatever its node's clock says (rule 15). A flushed value goes in the same way, and so do a hash's fields.
-pub(super) fn fold(updates: Vec<PendingUpdate>, base: &Base, ballot: Ballot, value_bytes_max: usize) -> Folded {
+pub(super) fn fold(
+    updates: Vec<PendingUpdate>,
+    base: &Base,
+    ballot: Ballot,
+    time: i64,
+    value_bytes_max: usize,
+) -> Folded {
     let (mut row, mut version) = (base.row(), base.version());
     let mut outcomes: Vec<(PendingUpdate, Outcome)> = Vec::with_capacity(updates.len());
     for pending in updates {
-        let outcome = pending.update.evaluate(row, version, ballot, value_bytes_max);
+        let outcome = pending.update.evaluate_at(row, version, ballot, time, value_bytes_max);
         row = outcome.after.clone();
         if outcome.verdict == Verdict::Written {
             version = pending.update.version(ballot);
@@ -50,11 +56,11 @@ pub(super) fn fold(updates: Vec<PendingUpdate>, base: &Base, ballot: Ballot, val
         outcomes.push((pending, outcome));
     }
     let Some(last_write) = outcomes.iter().rposition(|(_, outcome)| outcome.verdict == Verdict::Written) else {
-        return Folded { outcomes, written: base.due_write(ballot) };
+        return Folded { outcomes, written: base.due_write(ballot, time) };
     };
     mark_intermediate_versions(&mut outcomes, last_write, ballot);
     // A value that has already expired when it is written is deleted at once.
-    let row = row.filter(|row| !row.value.has_expired(ballot.nanos()));
+    let row = row.filter(|row| !row.value.has_expired(time));
     Folded { outcomes, written: Some((version, row.map_or(Op::Del, |row| Op::Put(row.value)))) }
 }
 
@@ -106,7 +112,7 @@ mod tests {
                 settles_vote_of: None,
                 on_conflict: OnConflict::Retry,
             };
-            let Folded { mut outcomes, written } = fold(vec![pending], &base, ballot, usize::MAX);
+            let Folded { mut outcomes, written } = fold(vec![pending], &base, ballot, ballot.nanos(), usize::MAX);
             return (
                 outcomes.remove(0).1,
                 written.map_or(record.clone(), |(upd, op)| Record { upd, op, ..record.clone() }),
@@ -120,7 +126,7 @@ mod tests {
         let mut outcome =
             transaction.evaluate(&[(key.clone(), (base.row(), base.version()))].into(), ballot, usize::MAX);
         let writes = transaction.writes(&outcome).map(|(key, op)| (key.clone(), op)).collect();
-        (outcome.outcomes.remove(0), new_records(ballot, [(key, base)].into(), writes).remove(0).1)
+        (outcome.outcomes.remove(0), new_records(ballot, ballot.nanos(), [(key, base)].into(), writes).remove(0).1)
     }
 
     #[test]

@@ -23,7 +23,6 @@ impl Proposer {
     }
 
     /// The latest timestamp among all ballots that this node has issued itself or has seen from other nodes, in the form of a ballot.
-    /// A value counts as expired once this is past its expiry (rule 15 of docs/protocol.md).
     #[must_use]
     pub fn latest_ballot_time(&self) -> Ballot {
         self.clock.latest_tick()

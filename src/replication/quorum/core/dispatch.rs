@@ -10,6 +10,7 @@ use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::serve::CallPool::{Listings, LongLists, Others, ShortLists, Unlimited};
 use crate::replication::quorum::serve::ServedCall;
 use crate::replication::register::LeaseMessage;
+use crate::store::WritePriority;
 use crate::types::NodeId;
 
 /// How a message has come.
@@ -70,7 +71,8 @@ pub(in crate::replication::quorum) fn dispatch(message: PeerMessage, it: Arrival
         M::LeaseConfirm(holder, upto) => it.of_member(lease(LeaseMessage::Confirm(holder, upto)))?,
 
         M::Clock(reading) => it.of_node(|core, _, node| core.members.on_clock_reading(node, reading, &mut core.rounds))?,
-        M::DiskFull => it.of_member(|core, now, from| core.members.on_peer_full(now, from))?,
+        M::DiskFull => it.of_member(|core, now, from| core.members.on_peer_full(now, from, WritePriority::Removal))?,
+        M::DiskFullUpTo(priority) => it.of_member(|core, now, from| core.members.on_peer_full(now, from, priority))?,
         M::Backlog => it.of_member(|core, now, from| core.members.on_peer_backlog(now, from))?,
         M::Probe => it.of_member(|core, now, from| core.members.on_probe(now, from))?,
         M::ProbeAnswer => it.of_member(|core, now, from| _ = core.members.accept_answer(now, from, None))?,

@@ -33,7 +33,7 @@ impl Core {
             Input::Transact { shard, transaction, timeout, reply } => {
                 members.apply_backpressure(&shard, rounds);
                 self.run_step(now, transaction.cost(), |Self { files, rounds, members, requests, .. }| match requests
-                    .rejection_of_transaction(&shard, &transaction, members, rounds, files)
+                    .rejection_of_transaction(&shard, &transaction, reply.priority(), members, rounds, files)
                 {
                     Some(rejection) => requests.send_reply(reply, Decision::Reject(rejection)),
                     None => requests.transact(now, shard, transaction, timeout, reply, rounds),

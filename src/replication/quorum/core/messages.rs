@@ -78,7 +78,8 @@ impl Core {
     pub(super) fn on_batch(&mut self, now: Now, node: &NodeId, from: usize, mut batch: PeerBatch) {
         // A node is busy while rounds reach it, and while a peer's notices have to expire in time.
         let is_activity = |message: &PeerMessage| {
-            message.shard().is_some() || matches!(message, PeerMessage::DiskFull | PeerMessage::Backlog)
+            message.shard().is_some()
+                || matches!(message, PeerMessage::DiskFull | PeerMessage::DiskFullUpTo(_) | PeerMessage::Backlog)
         };
         self.has_received_messages |= !batch.messages.is_empty() || batch.others.iter().any(is_activity);
         self.members.on_batch_header(now, from, &batch, &mut self.rounds);

@@ -141,6 +141,19 @@ async fn a_node_joins_gets_a_vote_and_is_removed_again_under_load() {
     load.stop_and_verify(&cluster.nodes[d]).await;
 }
 
+/// Regression: new voters refused ballots up to ceilings that were still in the future, so versions jumped there.
+#[tokio::test(start_paused = true)]
+async fn versions_keep_to_the_time_through_a_change() {
+    let mut cluster = Cluster::start_with_latency_ms(3).await;
+    let d = cluster.join("d", &NAMES).await;
+    cluster.nodes[d].wait_until_member().await;
+    cluster.nodes[1].replicator.change(add("d")).await.unwrap();
+    for node in &cluster.nodes {
+        let upd = node.update_ok("k", put("v")).await.after.unwrap().upd;
+        assert!(upd.nanos() <= now(), "{} ns ahead", upd.nanos() - now());
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_observer_that_knows_only_addresses_reads_and_writes() {
     let mut cluster = Cluster::start().await;

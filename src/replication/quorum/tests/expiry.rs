@@ -77,38 +77,39 @@ async fn a_quiet_shard_waits_for_no_backlog() {
     assert!(left(&busy[0], 6_000).await > 1_000);
 }
 
-/// A node joins whose clock is seconds ahead. Once it has found a value expired, the others do not see the value
-/// either.
+/// Regression: rounds judged expiry by their ballots, so a disk whose ceiling was seconds ahead freed every lock.
 #[tokio::test(start_paused = true)]
-async fn an_expired_value_is_not_seen_again_by_a_clock_that_is_behind() {
+async fn ballots_that_are_ahead_of_the_time_expire_nothing() {
     let mut cluster = Cluster::start().await;
-    cluster.nodes[0].update_ok("lock", put_with_ttl(&cluster.nodes[0], "theirs", Duration::from_secs(3))).await;
-    cluster.restart_with_skew(1, 5).await;
-    let (behind, ahead) = (&cluster.nodes[0], &cluster.nodes[1]);
-    ahead.wait_ready().await;
-    // The lock lives for 3 s and this clock is 5 s ahead, so the read finds it expired. From then on the other node must too.
-    let seen = ahead.update_ok("lock", Update::read()).await;
-    assert_eq!((seen.after, seen.verdict), (None, Verdict::Unchanged), "it has expired by the time of who reads");
-    assert_eq!(behind.update_ok("lock", Update::read()).await.after, None, "and so for everybody");
-    let taken = Update { condition: Condition::Absent, change: Change::Put(Value::from("mine")) };
-    assert_eq!(behind.update_ok("lock", taken).await.verdict, Verdict::Written);
-    assert_eq!(ahead.update_ok("lock", Update::read()).await.after.unwrap().value, Value::from("mine"));
+    let ceiling = Entry::Ceiling(Ballot(now() + 9_000_000_000));
+    cluster.restart_after(0, |dir| journal_at(dir).append(&[ceiling], Lsn(1)).map(drop).unwrap()).await;
+    cluster.nodes[0].wait_ready().await;
+    let take = |node| Update { condition: Condition::Absent, ..put_with_ttl(node, "v", Duration::from_secs(2)) };
+    let taken = cluster.nodes[0].update_ok("lock", take(&cluster.nodes[0])).await.after.unwrap();
+    assert!(taken.value.has_expired(taken.upd.nanos()), "the ballot must be ahead");
+    for node in &cluster.nodes {
+        assert_eq!(node.update_ok("lock", take(node)).await.verdict, Verdict::ConditionFailed);
+        assert_eq!(node.update_ok("lock", Update::read()).await.after.as_ref(), Some(&taken));
+    }
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(cluster.nodes[1].update_ok("lock", take(&cluster.nodes[1])).await.verdict, Verdict::Written);
 }
 
-/// A clock that is an hour ahead, set while its node runs or before it starts, does not take a lock from its holder.
+/// A clock that is ahead, set while its node runs or before it starts, does not take a lock from its holder.
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_not_free_to_a_clock_that_is_an_hour_ahead() {
-    for restarts in [false, true] {
+async fn a_lock_is_not_free_to_a_clock_that_is_ahead() {
+    for (restarts, seconds) in [(false, 9), (true, 9), (false, 3_600), (true, 3_600)] {
         let mut cluster = Cluster::start().await;
-        let take =
-            |node: &Node, name| Update { condition: Condition::Absent, ..put_with_ttl(node, name, TEST_TIMEOUT * 2) };
+        let ttl = Duration::from_secs(seconds - 1);
+        let seconds = i64::try_from(seconds).unwrap();
+        let take = |node: &Node, name| Update { condition: Condition::Absent, ..put_with_ttl(node, name, ttl) };
         let taken = cluster.nodes[1].update_ok("lock", take(&cluster.nodes[1], "theirs")).await;
         assert_eq!(taken.verdict, Verdict::Written);
         if restarts {
-            cluster.restart_with_skew(0, 3_600).await;
+            cluster.restart_with_skew(0, seconds).await;
             cluster.nodes[0].wait_for_status("connected to a peer", |status| status.reachable > 1).await;
         } else {
-            cluster.nodes[0].clock.set_skew_seconds(3_600);
+            cluster.nodes[0].clock.set_skew_seconds(seconds);
         }
         let tried = cluster.nodes[0].update("lock", take(&cluster.nodes[0], "mine")).await;
         let is_taken = matches!(&tried, Decision::Accept(outcome) if outcome.verdict == Verdict::Written);

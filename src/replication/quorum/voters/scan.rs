@@ -15,9 +15,11 @@
 //! for its progress. Progress is kept only in memory, so after a restart a voter compares again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
+use crate::clock::Clock;
 use crate::cluster::membership::{Member, Membership};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::catch_up::comparison::fetch_from_old_voter;
@@ -28,14 +30,14 @@ use crate::timers::VOTER_CHANGE_RETRY;
 use crate::types::{Ballot, ShardId};
 
 /// Compares in every joint epoch in which this node is among the new voters. Ends with the driver.
-pub(in crate::replication::quorum) async fn compare_in_joint_epochs(handles: Handles) {
+pub(in crate::replication::quorum) async fn compare_in_joint_epochs(handles: Handles, ceiling_lead: Duration) {
     let (mut changes, mut lost_files) = (handles.membership.subscribe(), handles.lost_shards.subscribe());
     loop {
         let membership = changes.borrow_and_update().clone();
         lost_files.mark_unchanged();
         let me = handles.own_slot();
         let compare_then_wait = async {
-            compare_with_old_voters(&membership, me, &handles).await;
+            compare_with_old_voters(&membership, me, ceiling_lead, &handles).await;
             std::future::pending::<()>().await;
         };
         // Start over only if the epoch or this node's slot changes. An observer that joins changes the configuration, but neither of these.
@@ -53,14 +55,20 @@ pub(in crate::replication::quorum) async fn compare_in_joint_epochs(handles: Han
 
 /// Compares with all old voters at once, and records in `caught_up_with` each one that is done. `me` is the slot of this node. Does nothing
 /// unless the epoch is joint and this node is among the new voters.
-async fn compare_with_old_voters(membership: &Membership, me: Option<usize>, handles: &Handles) {
+async fn compare_with_old_voters(
+    membership: &Membership,
+    me: Option<usize>,
+    ceiling_lead: Duration,
+    handles: &Handles,
+) {
     let epoch = membership.epoch();
     *handles.caught_up_with.lock() = CaughtUpWith { epoch, old_voters: BTreeSet::new() };
     let Some(me) = me.filter(|me| membership.is_joint() && membership.will_vote(*me)) else { return };
     // Wait until no copy of a shard is in the middle of being dropped.
     handles.copies.wait_for_drops().await;
     let old = membership.voters().filter(|voter| membership.old_voters().contains(&voter.slot_index()));
-    let mut comparing: FuturesUnordered<_> = old.map(|old| compare_until_done(old, membership, me, handles)).collect();
+    let mut comparing: FuturesUnordered<_> =
+        old.map(|old| compare_until_done(old, membership, me, ceiling_lead, handles)).collect();
     while let Some(slot) = comparing.next().await {
         handles.caught_up_with.lock().old_voters.insert(slot);
         tracing::info!(epoch, slot, "rows compared with a voter of the old epoch");
@@ -69,13 +77,19 @@ async fn compare_with_old_voters(membership: &Membership, me: Option<usize>, han
 
 /// Compares with one old voter, retrying until it succeeds, and returns that voter's slot. If the old voter is this node, it only has to
 /// settle its own earlier votes.
-async fn compare_until_done(old: &Member, membership: &Membership, me: usize, handles: &Handles) -> usize {
+async fn compare_until_done(
+    old: &Member,
+    membership: &Membership,
+    me: usize,
+    ceiling_lead: Duration,
+    handles: &Handles,
+) -> usize {
     let (epoch, old_slot) = (membership.epoch(), old.slot_index());
     loop {
         let compared = if me == old_slot {
             settle_old_epoch_votes(handles, epoch, old_slot).await
         } else {
-            compare_with_peer(old, membership, me, handles).await
+            compare_with_peer(old, membership, me, ceiling_lead, handles).await
         };
         match compared {
             Ok(()) => return old_slot,
@@ -93,6 +107,7 @@ async fn compare_with_peer(
     old: &Member,
     membership: &Membership,
     me: usize,
+    ceiling_lead: Duration,
     handles: &Handles,
 ) -> Result<(), HelperError> {
     let old_slot = old.slot_index();
@@ -102,6 +117,10 @@ async fn compare_with_peer(
             && membership.new_replicas(shard).contains(&me)
     };
     let ceiling = fetch_from_old_voter(handles, &old.node, membership.epoch(), old_slot, moves_here).await?;
+    // A ceiling leads the time. Wait for it as a restarted node does, or versions would have to jump into the future, and watchers would
+    // take a value that is replaced shortly before its expiry for one that has expired.
+    let ahead = u64::try_from(ceiling.nanos().saturating_sub(handles.clock.now().wall)).unwrap_or(0);
+    tokio::time::sleep(Duration::from_nanos(ahead).min(ceiling_lead)).await;
     raise_promise_floor(handles, ceiling).await
 }
 

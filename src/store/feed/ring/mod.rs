@@ -252,7 +252,7 @@ impl<Notifier: Clone> Ring<Notifier> {
         previous_expiry: Option<Expiry>,
         replaced: Option<Ballot>,
     ) -> Vec<Notifier> {
-        // Rounds judge expiry by their ballots, and take a fresh one for a value that has expired (rules 5 and 15).
+        // A round deletes an expired value only under a ballot that is past the expiry (rules 5 and 15).
         let has_expired =
             *op == Op::Del && previous_expiry.is_some_and(|previous_expiry| previous_expiry.is_past(upd.nanos()));
         let event =

@@ -212,9 +212,11 @@ fn set_and_expire(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal
     AccessOptions::of_hsetex(args, FieldClock::new(limits.time(), limits.clock_offset()))?;
     edit_request(args, limits, QuotaGrowth::Arguments, |hash: &Hash, context, reply| {
         let (args, clock) = (context.args, clock_of(context));
-        let AccessOptions { time, must_exist, fields } = AccessOptions::of_hsetex(args, clock)?;
+        let AccessOptions { time, must_exist, key_must_exist, fields } = AccessOptions::of_hsetex(args, clock)?;
         let pairs = fields.step_by(2).map(|index| (args.at(index), args.at(index + 1)));
-        if must_exist.is_some_and(|must_exist| pairs.clone().any(|(field, _)| hash.get(field).is_some() != must_exist))
+        if key_must_exist == Some(hash.is_empty())
+            || must_exist
+                .is_some_and(|must_exist| pairs.clone().any(|(field, _)| hash.get(field).is_some() != must_exist))
         {
             reply.count(0);
             return Ok(());

@@ -151,6 +151,8 @@ pub(super) struct AccessOptions {
     pub(super) time: NewTime,
     /// `FXX` or `FNX`: whether all fields have to exist, or none may.
     pub(super) must_exist: Option<bool>,
+    /// `XX` or `NX`, as Valkey has them: whether the key has to exist, or must not.
+    pub(super) key_must_exist: Option<bool>,
     pub(super) fields: FieldRange,
 }
 
@@ -173,11 +175,15 @@ impl AccessOptions {
             too_few: wrong_arity(command),
             bad_count: "invalid number of fields",
         };
-        let (mut time, mut must_exist) = (None, None);
+        let (mut time, mut must_exist, mut key_must_exist) = (None, None, None);
         let fields = fields_among_options(args, 2, syntax, |index| {
             if sets_values && (args.is(index, "FXX") || args.is(index, "FNX")) {
                 let is_second = must_exist.replace(args.is(index, "FXX")).is_some();
                 return if is_second { refuse("Only one of FXX or FNX arguments can be specified") } else { Ok(1) };
+            }
+            if sets_values && (args.is(index, "XX") || args.is(index, "NX")) {
+                let given = args.is(index, "XX");
+                return if key_must_exist.replace(given) == Some(!given) { refuse("syntax error") } else { Ok(1) };
             }
             let timed = OPTIONS.iter().find(|(name, ..)| args.is(index, name));
             match timed {
@@ -193,6 +199,6 @@ impl AccessOptions {
             }
             Ok(1 + usize::from(timed.is_some()))
         })?;
-        Ok(Self { time: time.unwrap_or(default), must_exist, fields })
+        Ok(Self { time: time.unwrap_or(default), must_exist, key_must_exist, fields })
     }
 }

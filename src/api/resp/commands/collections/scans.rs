@@ -53,7 +53,7 @@ fn checksum_range(start: u64, count: usize, length: usize) -> Range<u64> {
     start..start.saturating_add(CHECKSUM_COUNT.div_ceil(batches as u64)).min(CHECKSUM_COUNT)
 }
 
-/// Parses `key cursor [MATCH pattern] [COUNT n] [NOVALUES]`. `format_value` is `None` for a set, whose reply has only names.
+/// Parses `key cursor [MATCH pattern] [COUNT n] [NOVALUES | NOSCORES]`. `format_value` is `None` for a set, whose reply has only names.
 fn scan<C: Collection>(
     args: Args<'_>,
     limits: Limits<'_>,

@@ -94,8 +94,10 @@ impl<'a> Decoder<'a> {
             other => return Err(self.expected("value", &other)),
         };
         let (depth, at) = (self.open.len() + 1, self.at);
-        if depth > self.settings.decode_depth_max.min(DEPTH_MAX) {
-            return Err(self.args.error(format!("Found too many nested data structures ({depth}) at character {at}")));
+        let depth_max = self.settings.decode_depth_max;
+        if depth > depth_max.min(DEPTH_MAX) {
+            let why = format!("Found too many nested data structures ({depth}) at character {at}");
+            return Err(if depth > depth_max { self.args.error(why) } else { self.args.own_limit(why) });
         }
         let table = self.args.lua.create_table()?;
         self.open.push(DecodingTable { table: table.clone(), end, entries: 0 });

@@ -98,7 +98,8 @@ impl Encoder<'_> {
         let Settings { converts_sparse, sparse_ratio, sparse_safe, encode_depth_max, .. } = self.settings;
         let depth = self.open.len() + 1;
         if depth > encode_depth_max.min(DEPTH_MAX) {
-            return Err(self.args.error(format!("Cannot serialise, excessive nesting ({depth})")));
+            let why = format!("Cannot serialise, excessive nesting ({depth})");
+            return Err(if depth > encode_depth_max { self.args.error(why) } else { self.args.own_limit(why) });
         }
         // The highest index and the number of entries. Both are 0 if any key is not a positive integer.
         let (length, count) = self.args.array_extent(&table)?.unwrap_or_default();

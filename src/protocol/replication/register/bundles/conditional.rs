@@ -23,6 +23,7 @@ use crate::clock::Now;
 use crate::cluster::membership::Quorums;
 use crate::replication::register::acceptor::Acceptor;
 use crate::replication::register::action::Action;
+use crate::replication::register::base::round_time;
 use crate::replication::register::contention::OnConflict;
 use crate::replication::register::message::Refusal;
 use crate::replication::register::proposer::Proposer;
@@ -81,7 +82,7 @@ impl Proposer {
     pub(super) fn on_own_answer(&mut self, now: Now, ballot: Ballot, mut round: Box<BundleRound>, answer: BundleBody) {
         if let BundleBody::Promised { votes, bundles, .. } = answer {
             let own = Promise { votes, bundles };
-            let bundle = self.try_on_own_promise(ballot, &mut round, &own);
+            let bundle = self.try_on_own_promise(now, ballot, &mut round, &own);
             let promises = BTreeMap::from([(self.config.me, own)]);
             if let Some(bundle) = bundle {
                 let voting = Voting { bundle: bundle.clone(), own_try: Some(0), agreed: BTreeSet::new() };
@@ -99,20 +100,21 @@ impl Proposer {
     }
 
     /// The round's first try. `None` if another round is under way on its keys, or if a Prepare alone may answer the client.
-    fn try_on_own_promise(&self, ballot: Ballot, round: &mut BundleRound, own: &Promise) -> Option<Bundle> {
+    fn try_on_own_promise(&self, now: Now, ballot: Ballot, round: &mut BundleRound, own: &Promise) -> Option<Bundle> {
         let me = self.config.me;
         let bases = find_bases(&round.keys, &std::iter::once((me, own.votes.as_slice())), &Quorums::majority_of([me]))?;
         let bases = self.all_after_flush(&round.job.shard, round.build_on_predecessors(bases, own)?);
         if !bases.values().all(|base| base.reported_chosen) {
             return None;
         }
-        let outcome = self.evaluate(round, &bases, ballot);
+        let time = round_time(ballot, now);
+        let outcome = self.evaluate(round, &bases, ballot, time);
         let writes: BTreeMap<_, _> =
             round.job.transaction.writes(&outcome).map(|(key, op)| (key.clone(), op)).collect();
         if writes.is_empty() {
             return None;
         }
-        let records = new_records(ballot, bases, writes);
+        let records = new_records(ballot, time, bases, writes);
         let bundle = Bundle { shard: round.job.shard.clone(), id: ballot, ballot, records };
         (bundle.processing_cost() < HEAVY_BYTES).then(|| {
             round.tries.push(BundleTry { ballots: vec![ballot], outcome, took_effect: None });

@@ -25,7 +25,7 @@ use super::{Bundle, BundleBody, BundleMessage, address};
 use crate::clock::Now;
 use crate::replication::Decision;
 use crate::replication::register::action::Action;
-use crate::replication::register::base::Base;
+use crate::replication::register::base::{Base, round_time};
 use crate::replication::register::proposer::Proposer;
 use crate::replication::register::tries::TrySearch;
 use crate::replication::register::updates::OpId;
@@ -173,11 +173,12 @@ impl Proposer {
         let BundlePhase::Reading(replies) = &round.phase else { return };
         if let Some(bases) = snapshot(&round.keys, replies, &round.replica_set.quorums) {
             let bases = self.all_after_flush(&round.job.shard, bases);
-            if bases.values().any(|base| base.has_expired(ballot)) {
+            let time = round_time(ballot, now);
+            if bases.values().any(|base| base.has_expired(time)) {
                 // The deletion of an expired value has to be written (rule 15 of docs/protocol.md).
                 return self.begin_bundle_prepare(now, round);
             }
-            let outcome = self.evaluate(&round, &bases, ballot);
+            let outcome = self.evaluate(&round, &bases, ballot, time);
             return self.answer_without_vote(now, &round, &bases, outcome);
         }
         // No agreement yet. Wait for the remaining answers. With all of them in, read again, and in the end fall back to a Prepare.
@@ -269,6 +270,7 @@ impl Proposer {
     fn run_transaction(&mut self, now: Now, ballot: Ballot, mut round: Box<BundleRound>, base_state: BaseState) {
         let certainty = BaseCertainty { are_final: base_state.is_certain, are_of_one_moment: base_state.is_snapshot };
         let bases = self.adopt_base_state(&round, base_state);
+        let time = round_time(ballot, now);
         let earlier_tries = tries::search(&round.tries, &bases);
         let (outcome, writes) = match earlier_tries {
             // An earlier try may or may not have taken effect, so evaluating again could apply the transaction twice.
@@ -280,17 +282,17 @@ impl Proposer {
             },
             // No try has taken effect, so the transaction is evaluated anew.
             TrySearch::NoneInBase => {
-                let outcome = self.evaluate(&round, &bases, ballot);
+                let outcome = self.evaluate(&round, &bases, ballot, time);
                 let writes = round.job.transaction.writes(&outcome).map(|(key, op)| (key.clone(), op)).collect();
                 (outcome, writes)
             }
         };
         let took_effect = matches!(earlier_tries, TrySearch::TookEffect(_));
-        if writes.is_empty() && !needs_vote_without_writes(&round, ballot, &bases, certainty, took_effect) {
+        if writes.is_empty() && !needs_vote_without_writes(&round, ballot, time, &bases, certainty, took_effect) {
             return self.answer_without_vote(now, &round, &bases, outcome);
         }
 
-        let records = new_records(ballot, bases, writes);
+        let records = new_records(ballot, time, bases, writes);
         let bundle = Bundle { shard: round.job.shard.clone(), id: ballot, ballot, records };
         if bundle.payload_bytes() > BUNDLE_BYTES_MAX && round.job.has_client() {
             // A rejection says that nothing was written, which is certain only if no try was sent.
@@ -311,9 +313,10 @@ impl Proposer {
         round: &BundleRound,
         bases: &BTreeMap<Key, Base>,
         ballot: Ballot,
+        time: i64,
     ) -> TransactionOutcome {
         let before = bases.iter().map(|(key, base)| (key.clone(), (base.row(), base.version()))).collect();
-        round.job.transaction.evaluate(&before, ballot, self.config.value_bytes_max)
+        round.job.transaction.evaluate_at(&before, ballot, time, self.config.value_bytes_max)
     }
 
     /// Answers from records that are already chosen, and commits them here, so that later local reads are no older.
@@ -381,6 +384,7 @@ struct BaseCertainty {
 fn needs_vote_without_writes(
     round: &BundleRound,
     ballot: Ballot,
+    time: i64,
     bases: &BTreeMap<Key, Base>,
     certainty: BaseCertainty,
     took_effect: bool,
@@ -404,5 +408,5 @@ fn needs_vote_without_writes(
         return true;
     }
     // The deletion of an expired or flushed value has to be written.
-    bases.values().any(|base| base.due_write(ballot).is_some())
+    bases.values().any(|base| base.due_write(ballot, time).is_some())
 }

@@ -116,11 +116,12 @@ pub(super) fn drop_superseded(tries: &mut Vec<BundleTry>, bases: &BTreeMap<Key, 
 /// the vote also confirms the read.
 pub(in super::super) fn new_records(
     ballot: Ballot,
+    time: i64,
     bases: BTreeMap<Key, Base>,
     mut writes: BTreeMap<Key, Op>,
 ) -> Vec<(Key, Record)> {
     let record = |(key, base): (Key, Base)| {
-        let written = writes.remove(&key).map(|op| (ballot, op)).or_else(|| base.due_write(ballot));
+        let written = writes.remove(&key).map(|op| (ballot, op)).or_else(|| base.due_write(ballot, time));
         let (upd, op) = match (written, &base.version_and_op) {
             (Some(written), _) => written,
             (None, Some((upd, op))) => (*upd, op.clone()),

@@ -133,14 +133,6 @@ impl LeaseHolder {
         });
     }
 
-    /// Whether a majority has granted a lease on this version, and no recall of it has come. It was current when a term last ran.
-    #[must_use]
-    pub fn is_unrecalled(&self, shard: &ShardId, read: &ReadVersion) -> bool {
-        self.leases.get(&KeyHash::of(shard, read.key())).is_some_and(|lease| {
-            lease.version == *read && *lease.shard == *shard && lease.grantors.count_ones() >= lease.needed
-        })
-    }
-
     /// Whether the key had another version when it was last read without a lease.
     #[must_use]
     pub fn has_changed_since_last_read(&self, shard: &ShardId, read: &ReadVersion) -> bool {

@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | `Plenty` | none |
 //! | `Tight` | the journal is compacted early |
-//! | `Short` | clients' values are refused |
+//! | `Short` | clients' values are refused, in the order of their priority |
 //! | `Exhausted`, or the journal cannot write | peers' values are refused too |
 //!
 //! Deletions, and writes to the cluster's own shard, are refused only once the journal has been unable to write for a while.
@@ -16,7 +16,7 @@ use super::Files;
 use crate::clock::Now;
 use crate::replication::journal::SEGMENT_BYTES_FALLBACK;
 use crate::store::update::Op;
-use crate::store::{DISK_FULL_MESSAGE, FreeSpace};
+use crate::store::{DISK_FULL_MESSAGE, FreeSpace, WritePriority};
 use crate::types::ShardId;
 
 impl Files {
@@ -39,9 +39,18 @@ impl Files {
         }
     }
 
-    /// Whether clients' values are refused for lack of disk space.
+    /// The highest priority that is refused for lack of disk space.
+    pub(crate) fn highest_refused(&self) -> Option<WritePriority> {
+        if self.is_journal_full() { Some(WritePriority::Removal) } else { self.store.highest_refused_priority() }
+    }
+
+    pub(crate) fn refuses(&self, priority: WritePriority) -> bool {
+        self.highest_refused() >= Some(priority)
+    }
+
+    /// Whether any of clients' values are refused for lack of disk space.
     pub(crate) fn refuses_client_values(&self) -> bool {
-        self.journal.full_error().is_some() || self.store.free_space() >= FreeSpace::Short
+        self.refuses(WritePriority::NewData)
     }
 
     /// Whether the disk refuses values, but a round of this shard stores none here.

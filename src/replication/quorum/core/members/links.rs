@@ -32,6 +32,8 @@ impl Members {
         // Cannot fail: the transport decoded the hello before it reported the connection.
         let Ok(hello) = Hello::decode(hello_bytes) else { return };
         self.record_hello(node, &hello, files);
+        // A reading from an earlier connection may be that of a process which has ended.
+        self.time.on_peer_down(node);
         if let Some(reading) = messagepack::decode_second(hello_bytes) {
             self.on_clock_reading(node, reading, rounds);
         }

@@ -12,6 +12,7 @@ use super::batch_queue::BatchQueue;
 use super::peer_clock::PeerClock;
 use crate::replication::quorum::handshake::NodeHandshake;
 use crate::replication::repair::ComparisonScheduler;
+use crate::store::WritePriority;
 use crate::telemetry;
 use crate::types::{Ballot, NodeId, StorageId};
 
@@ -40,8 +41,8 @@ pub(super) struct PeerState {
     pub(super) voted_at: Option<Duration>,
     /// When this node last heard of a write from the peer, on its current connection.
     pub(super) wrote_at: Option<Duration>,
-    /// Until when the peer's disk counts as full.
-    pub(super) disk_full_until: Option<Duration>,
+    /// Until when the peer's disk counts as full, and the highest priority that it refuses.
+    pub(super) disk_full_until: Option<(Duration, WritePriority)>,
     /// Until when the peer counts as nearly overloaded.
     pub(super) backlog_until: Option<Duration>,
     /// Until when it may be in a long step that it has announced.

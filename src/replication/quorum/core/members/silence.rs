@@ -1,5 +1,5 @@
-//! Finds the voters that are *silent*: for too long they have been out of reach, or have not answered since a probe. Fresh reads fall back
-//! to this node's copy while the others are no majority.
+//! Finds the voters that are *silent*: for too long they have been out of reach, or have not answered since a probe. Fresh reads are refused,
+//! or fall back to this node's copy, while the others are no majority.
 //!
 //! Any answer counts, so a voter with a long queue is not silent. Nor is one that has announced a long step.
 //! Probes are sent only while reads wait.

@@ -100,6 +100,10 @@ impl Members {
         if previous.is_none_or(|(previous, _)| has_changed(previous, reading)) {
             self.update_time(rounds);
         }
+        if previous.is_none() {
+            // The peer needs an echo to tell how late this node's readings are.
+            self.announce_time_to([node]);
+        }
     }
 
     /// Notifies the timekeeper that the wall time has jumped, and recomputes the time.
@@ -126,21 +130,8 @@ impl Members {
             self.update_reachable(rounds);
         }
         self.handles.handshake.set_time_reading(reading, cluster_time.monotonic);
-        let highest_ballot_of_voters = Ballot(evidence.horizon);
-        self.set_expiry_time(cluster_time, highest_ballot_of_voters, rounds);
-        self.publish_clock_offset(reading.clock_offset, highest_ballot_of_voters.0.saturating_sub(wall_time.wall));
+        self.publish_clock_offset(reading.clock_offset, evidence.horizon.saturating_sub(wall_time.wall));
         self.announce_time_if_due(cluster_time, reading);
-    }
-
-    /// Sets the lower bound of the time by which the store expires values. Normally that is the highest ballot that this node has issued or
-    /// seen. If the peers refuse this node's ballots as too far ahead, it is `highest_ballot_of_voters` instead.
-    fn set_expiry_time(&self, cluster_time: Now, highest_ballot_of_voters: Ballot, rounds: &Rounds) {
-        let own_ballots_are_refused = rounds.proposer().excess_skew(cluster_time).is_some();
-        let highest_ballot =
-            if own_ballots_are_refused { highest_ballot_of_voters } else { rounds.proposer().latest_ballot_time() };
-        // The store's clock shows the cluster's time already, so nothing is added to it.
-        let added_nanos = 0;
-        self.handles.store.adjust_expiry_clock(added_nanos, highest_ballot);
     }
 
     /// Sends a changed reading to all peers at once. An unchanged one is repeated, more often between voters.
@@ -193,8 +184,10 @@ impl Members {
         let wall_time = self.time.wall_clock.now();
         let reading = self.time.timekeeper.reading(wall_time);
         for node in nodes {
+            let last = self.time.readings.get(node);
+            let echo = last.and_then(|(last, at)| last.after(wall_time.monotonic.saturating_sub(*at)).sent_at);
             // A peer whose queue is full hears the next one.
-            self.send_at_once_to_node(wall_time, node, PeerMessage::Clock(reading));
+            self.send_at_once_to_node(wall_time, node, PeerMessage::Clock(ClockReading { echo, ..reading }));
         }
     }
 
@@ -249,5 +242,6 @@ impl Members {
 
 /// Whether two readings of a node differ in more than the time that has passed.
 fn has_changed(previous: ClockReading, current: ClockReading) -> bool {
-    (previous.clock_offset, previous.is_synchronized) != (current.clock_offset, current.is_synchronized)
+    let state = |reading: ClockReading| (reading.clock_offset, reading.is_synchronized, reading.echo.is_some());
+    state(previous) != state(current)
 }

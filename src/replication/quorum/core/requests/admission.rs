@@ -13,9 +13,9 @@ use crate::clock::Now;
 use crate::replication::quorum::reply::{DecisionSender, Undecided};
 use crate::replication::register::{Address, OnConflict, OpId, REFUSED_AS_AHEAD, check_transaction_size};
 use crate::replication::{Decision, Proposal};
-use crate::store::Rejection;
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Outcome, Writes};
+use crate::store::{Rejection, WritePriority};
 use crate::types::{Key, ShardId};
 
 impl Requests {
@@ -30,7 +30,8 @@ impl Requests {
         files: &Files,
     ) {
         let Proposal { shard, key, update, timeout } = proposal;
-        if let Some(rejection) = self.rejection_of_proposal(&shard, update.change.may_write(), members, rounds, files) {
+        let (writes, priority) = (update.change.may_write(), reply.priority());
+        if let Some(rejection) = self.rejection_of_proposal(&shard, writes, priority, members, rounds, files) {
             return self.send_reply(reply, Decision::Reject(rejection));
         }
         let (timeout, on_conflict) = (timeout.unwrap_or(self.propose_timeout), reply.on_conflict());
@@ -77,6 +78,7 @@ impl Requests {
         &self,
         shard: &ShardId,
         writes: Writes,
+        priority: WritePriority,
         members: &Members,
         rounds: &Rounds,
         files: &Files,
@@ -96,7 +98,7 @@ impl Requests {
         // A nearly full disk refuses clients' values, but still takes deletions and writes to the cluster's own shard.
         let disk_full = match writes {
             Writes::Nothing => return None,
-            Writes::Values if !shard.is_system() => files.disk_full_error(),
+            Writes::Values if !shard.is_system() => files.disk_full_error().filter(|_| files.refuses(priority)),
             Writes::Values | Writes::Deletions => files.deletions_refused_error().map(str::to_owned),
         };
         let busy = || Rejection::Busy("committed frames wait for the disk; try again soon".to_owned());
@@ -112,15 +114,17 @@ impl Requests {
         &self,
         shard: &ShardId,
         writes: Writes,
+        priority: WritePriority,
         members: &Members,
         rounds: &Rounds,
         files: &Files,
     ) -> Option<Rejection> {
-        let peers_full =
-            || if writes == Writes::Values { members.reject_if_peers_full(shard, rounds, files) } else { None };
+        let peers_full = || {
+            if writes == Writes::Values { members.reject_if_peers_full(shard, priority, rounds, files) } else { None }
+        };
         let writes_here =
             if writes == Writes::Values && files.is_full_but_remote(shard) { Writes::Deletions } else { writes };
-        self.general_rejection(shard, writes_here, members, rounds, files)
+        self.general_rejection(shard, writes_here, priority, members, rounds, files)
             .or_else(|| members.is_too_far_ahead().then(|| Rejection::Refused(REFUSED_AS_AHEAD.to_owned())))
             .or_else(|| members.reject_if_no_quorum_without_file(shard, rounds))
             .or_else(peers_full)
@@ -128,7 +132,7 @@ impl Requests {
 
     /// Whether this node would take a quorum read of the shard now.
     pub(crate) fn may_read(&self, shard: &ShardId, members: &Members, rounds: &Rounds, files: &Files) -> bool {
-        self.rejection_of_proposal(shard, Writes::Nothing, members, rounds, files).is_none()
+        self.rejection_of_proposal(shard, Writes::Nothing, WritePriority::default(), members, rounds, files).is_none()
     }
 
     /// Why this node cannot take this transaction. Beyond `rejection_of_proposal`: it is too large, or is for the cluster's own shard.
@@ -136,12 +140,13 @@ impl Requests {
         &self,
         shard: &ShardId,
         transaction: &Transaction,
+        priority: WritePriority,
         members: &Members,
         rounds: &Rounds,
         files: &Files,
     ) -> Option<Rejection> {
         let refused = || Rejection::Refused("the cluster's own shard takes no transactions".to_owned());
-        self.rejection_of_proposal(shard, transaction.may_write(), members, rounds, files)
+        self.rejection_of_proposal(shard, transaction.may_write(), priority, members, rounds, files)
             .or_else(|| {
                 check_transaction_size(transaction, self.value_bytes_max, |key: &Key| files.value_size(shard, key))
                     .err()

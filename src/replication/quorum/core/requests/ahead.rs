@@ -15,8 +15,8 @@ use super::{Files, Members, Requests, Rounds};
 use crate::clock::Now;
 use crate::replication::Decision;
 use crate::replication::register::{Address, Body, Message, OpId};
-use crate::store::Rejection;
 use crate::store::update::Update;
+use crate::store::{Rejection, WritePriority};
 use crate::types::Ballot;
 
 /// Forwarded updates remembered of each peer.
@@ -113,9 +113,14 @@ impl Requests {
         if !self.seen_forwards.insert(from, number) {
             return;
         }
-        if let Some(rejection) =
-            self.general_rejection(&address.shard, update.change.may_write(), members, rounds, files)
-        {
+        if let Some(rejection) = self.general_rejection(
+            &address.shard,
+            update.change.may_write(),
+            WritePriority::NewData,
+            members,
+            rounds,
+            files,
+        ) {
             return answer_peer(now, from, number, address, Decision::Reject(rejection), Ballot::ZERO, members);
         }
         let timeout = Duration::from_millis(u64::from(within_ms));

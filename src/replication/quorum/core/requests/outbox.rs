@@ -25,7 +25,7 @@ use crate::replication::quorum::status::OutboxStatus;
 use crate::replication::register::{Address, Commit, LocalWrite, OpId, Sealed};
 use crate::replication::{Decision, Proposal};
 use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict};
-use crate::store::{Rejection, Stored, StoredRow};
+use crate::store::{Rejection, Stored, StoredRow, WritePriority};
 use crate::timers::OUTBOX_PROPOSAL_TIMEOUT;
 use crate::types::Ballot;
 
@@ -42,7 +42,14 @@ impl Requests {
     ) -> Option<Task> {
         let Proposal { shard, key, update, timeout } = proposal;
         let address = Address { shard, key };
-        let checked = match self.general_rejection(&address.shard, update.change.may_write(), members, rounds, files) {
+        let checked = match self.general_rejection(
+            &address.shard,
+            update.change.may_write(),
+            WritePriority::NewData,
+            members,
+            rounds,
+            files,
+        ) {
             Some(rejection) => Err(rejection),
             None => self.unconditional_op(&address, &update),
         };
@@ -95,7 +102,7 @@ impl Requests {
             Some(earlier) => earlier.op.value().map(|value| Row { value: value.clone(), upd: earlier.upd }),
             None => stored_row.cloned().and_then(StoredRow::into_row),
         };
-        let before = before.and_then(|row| row.at(upd.nanos()));
+        let before = before.and_then(|row| row.at(now.wall));
         let write = LocalWrite { upd, op };
         let stored_version = stored_row.map_or(Ballot::ZERO, |row| row.upd);
         self.outbox.put(address.clone(), write.clone(), stored_version);
@@ -162,7 +169,7 @@ impl Requests {
             }
             if write.op != Op::Del
                 && (files.refuses_client_values()
-                    || members.reject_if_peers_full(&address.shard, rounds, files).is_some())
+                    || members.reject_if_peers_full(&address.shard, WritePriority::NewData, rounds, files).is_some())
             {
                 // The value waits for disk space. Deletions may overtake it.
                 self.retry_outbox_write_later(now, id, files);
