@@ -185,6 +185,33 @@ def test_a_voter_that_was_cut_off_learns_what_it_has_taken_from_a_busy_queue(ins
     assert not any(str(reply).startswith("TIMEOUT") for reply in replies[home])
 
 
+def test_a_node_that_was_cut_off_learns_what_it_has_taken_from_a_queue_that_it_had_to_itself(install) -> None:
+    installation, is_over = install("").start(), threading.Event()
+    voter, other, pod = *installation.voters[:2], installation.pods[0]
+    # The cut catches some of them between their write and its answer.
+    workers = [Client(node, f"{node.name}:{number}") for node in (voter, pod) for number in range(8)]
+    replies: dict[Client, list[object]] = {worker: [] for worker in workers}
+
+    def work(worker: Client) -> None:
+        worker.ask("RPUSH KEY a b")
+        while not is_over.is_set():
+            replies[worker].append(worker.ask("LMOVE KEY KEY LEFT RIGHT"))
+
+    with ThreadPoolExecutor(len(workers)) as pool:
+        working = [pool.submit(work, worker) for worker in workers]
+        try:
+            until(lambda: all(len(each) > 3 for each in replies.values()))
+            with installation.cut_off(voter, pod):
+                is_over.set()
+                for producer in [Client(other, worker.key) for worker in workers]:
+                    # More writes than a key's lineage holds.
+                    until(lambda producer=producer: producer.ask("RPUSH KEY later") in range(22, 100))
+        finally:
+            is_over.set()
+    assert [each.result() for each in working] == [None] * len(workers)
+    assert [worker.key for worker in workers if str(replies[worker][-1]).startswith("TIMEOUT")] == []
+
+
 def test_only_errors_that_redis_lacks_disconnect_a_client_without_replies(install) -> None:
     voter = install().start().voters[0]
     muted = Client(voter)

@@ -126,9 +126,7 @@ async fn attempt_until_done(
         }
         contention::record_local_use(batch, &execution);
         // Step 3: propose and reply.
-        if let Some(key) = hot.first() {
-            batch.add_witness(&mut execution, key);
-        }
+        batch.add_witness(&mut execution);
         let is_wide = execution.buffer.rows() >= WIDE_ROWS_MIN;
         let end = polled_in_place_if(is_wide, pin!(propose(batch, attempts, execution, first))).await;
         if attempts.outage_grace.as_ref().is_some_and(|timeout_extension| timeout_extension.is_used) {

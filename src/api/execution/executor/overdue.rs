@@ -45,15 +45,17 @@ impl RunningBatch {
         (executed.any(QueueEntry::takes) || !execution.served_waiters.is_empty()) && execution.buffer.has_writes()
     }
 
-    /// Adds a *witness* to a write that takes from this hot key: an internal key that only this node uses, and only reads.
+    /// Adds a *witness* to a write that takes: an internal key that only this node uses, and only reads.
     ///
     /// A proposer learns the outcome from the lineages of its keys (rule 4 of docs/protocol.md). While it is cut off, other nodes soon
-    /// push its try out of a hot key's lineage, but not out of the witness's.
-    pub(super) fn add_witness(&self, execution: &mut BatchExecution, hot: &Key) {
+    /// push its try out of a queue's lineage, but not out of the witness's.
+    pub(super) fn add_witness(&self, execution: &mut BatchExecution) {
         let Some(peers) = self.service.peers.get() else { return };
         let allows_internal_keys = self.service.replicator.protocol_level() >= ProtocolLevel::PAGED_VALUES;
         if self.takes(execution) && execution.buffer.rows() < SMALL_KEYS_MAX && allows_internal_keys {
-            let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((&peers.identity().0, hot));
+            // The batch has that key to itself, and so the witness too.
+            let first_key = execution.buffer.keys().find(|key| !key.is_internal());
+            let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((&peers.identity().0, first_key));
             let witness = Key::internal(format_args!("w{hash:016x}"));
             execution.buffer.begin_command();
             execution.buffer.load(&witness, None);
