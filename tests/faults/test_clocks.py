@@ -10,7 +10,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 import redis
@@ -142,3 +142,29 @@ def test_fast_clocks_of_pods_and_of_one_voter_free_no_lock(install):
     cluster.voters[1].stop()
     for node in [fast, *cluster.pods]:
         check(node)
+
+
+@pytest.mark.skipif(not FAKETIME, reason="needs libfaketime")
+def test_a_pod_that_starts_in_an_outage_counts_no_time_to_live_by_its_slow_clock(install):
+    # A worker's writes wait for the voters. They were then acknowledged, and had expired.
+    skew = 'max_skew = "1h"\n'
+    cluster = install(skew, voters=skew).start()
+    voter, (pod,) = cluster.voters[0], cluster.pods
+    pod.stop()
+    with ThreadPoolExecutor(5) as pool:
+        with cluster.cut_off(pod):
+            start_with_clock(pod, -1200)
+            until(lambda: pod.run("health").stdout or pod.run("status").returncode == 0)
+            worker, client = pod.redis(), pod.redis()
+            worker.connection.send_command("BRPOP", "jobs", 0)
+            until(lambda: client.info()["blocked_clients"])
+            locks = [pool.submit(pod.redis().set, "key", 1, nx=True, ex=900)]
+            locks += [pool.submit(pod.redis().eval, "return redis.call('setex', KEYS[1], 900, 1)", 1, "script")]
+            locks += [pool.submit(pod.redis().execute_command, "HSETEX", "field", "EX", 900, "FIELDS", 1, "lock", 1)]
+            wait(locks, timeout=1)
+            assert pod.http("PUT", "/v1/kv/_/default/http?ttl=900s", b"1").status == 503
+            assert pod.http("PUT", "/v1/kv/_/default/local?ttl=1h&consistency=local", b"1").status < 300
+        until(pod.is_ready)
+    for name, lock in zip(["key", "script", "field"], locks, strict=True):
+        assert bool(lock.exception()) != bool(voter.redis().exists(name)), name
+    assert client.set("later", 1, ex=900) and voter.redis().ttl("later") > 900 - PATIENCE_SECONDS

@@ -30,7 +30,8 @@ use crate::types::{Ballot, Expiry, Key, Value};
 /// What the keys of locks begin with.
 pub const PREFIX: &str = "lock/";
 /// Tells a lock from a client's own key with that prefix: every other key expires at a whole microsecond. Every format carries this
-/// mark as it is, since the clock offset is in whole seconds. Releases before 0.6.0 rounded nothing, so their locks have it too.
+/// mark as it is, since the clock offset is in whole seconds. Releases before 0.6.0 rounded nothing, so one in a thousand of their
+/// locks lacks it until it is renewed.
 const MICROSECOND: i64 = 1_000;
 /// The largest text that names a holder, in bytes.
 pub(in crate::api) const HOLDER_BYTES_MAX: usize = 1024;
@@ -216,8 +217,7 @@ impl Caller {
         if self.is_time_in_doubt() {
             // No write follows that would check the caller's permission, and a refusal of access takes precedence.
             self.check(Permission::Write(&at.shard))?;
-            let why = "since this node started, no majority has agreed on the time; `outrigger status` shows the voters and their clocks";
-            return Err(ApiError::NoQuorum(why.to_owned()));
+            return Err(unknown_time_error());
         }
         // An odd time is no whole microsecond.
         Ok(Lease { since: self.monotonic(), ttl, expires: Expiry(self.time().saturating_add(nanos(ttl)) | 1) })
@@ -250,6 +250,12 @@ impl Caller {
             expires: holder_row.and_then(|row| row.value.expires()).map(|expires| self.clock_offset().to_date(expires)),
         })
     }
+}
+
+/// For a lock or a time to live while the cluster's time is in doubt. By a slow clock, it would end early.
+pub(in crate::api) fn unknown_time_error() -> ApiError {
+    let why = "since this node started, no majority has agreed on the time; `outrigger status` shows the voters and their clocks";
+    ApiError::NoQuorum(why.to_owned())
 }
 
 /// The expiry of any other key than a lock, at this time in nanoseconds or right after it.

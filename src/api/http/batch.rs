@@ -156,7 +156,8 @@ pub(super) async fn handle(
     caller.check(Permission::Read(&shard))?;
     let body = request::body(&caller, request.into_body(), BODY_BYTES_MAX, "the batch").await?;
     // `_input` keeps the body's memory reserved until the request ends.
-    let (ops, _input) = body.parse(&caller, &shard.org, move |body, caller| parse(format, body, caller)).await?;
+    let (ops, _input) =
+        body.parse(&caller, &shard.org, move |body, caller| parse(format, body, caller, writes)).await?;
     let is_get: Vec<_> = ops.iter().map(|op| matches!(op, BatchOp::Get(_))).collect();
     // A local write must be *blind*: independent of the key's current value.
     let is_refused = |op: &BatchOp| matches!(op, BatchOp::Write(_, update) if update.blind().is_none());
@@ -183,19 +184,19 @@ pub(super) async fn handle(
     Ok(entries::list_response(answer_format, &ResultsBody { results: Placeholder::default() }, results, reservation))
 }
 
-fn parse(format: Format, body: &[u8], caller: &Caller) -> Result<Vec<BatchOp>, ApiError> {
+fn parse(format: Format, body: &[u8], caller: &Caller, writes: Consistency) -> Result<Vec<BatchOp>, ApiError> {
     let batch: BatchBody = format.read(body, "the batch").map_err(|why| match why {
         ApiError::Invalid(why) if why.contains(TOO_LONG) => {
             ApiError::TooLarge(format!("the batch has more than {OPS_MAX} operations; send them as several batches"))
         }
         why => why,
     })?;
-    let placed = |(n, op)| checked(op, caller).map_err(|why| with_field_path(&format!("ops[{n}]"), why));
+    let placed = |(n, op)| checked(op, caller, writes).map_err(|why| with_field_path(&format!("ops[{n}]"), why));
     batch.ops.into_iter().enumerate().map(placed).collect()
 }
 
 /// Validates one operation of the body, and converts it for the service.
-fn checked(op: BatchOpBody, caller: &Caller) -> Result<BatchOp, ApiError> {
+fn checked(op: BatchOpBody, caller: &Caller, writes: Consistency) -> Result<BatchOp, ApiError> {
     let config = caller.config();
     let parse_key = |key: String| Key::parse_bytes(key.as_bytes(), config.key_bytes_max);
     Ok(match op {
@@ -216,7 +217,7 @@ fn checked(op: BatchOpBody, caller: &Caller) -> Result<BatchOp, ApiError> {
             let (_, bytes) = content(put.text, put.value)?;
             let value = typed::parse(put.kind, bytes, config.value_bytes_max, caller.clock_offset())?;
             let lifetime = TtlOptions { ttl: put.ttl, keep_ttl: put.keep_ttl };
-            let change = lifetime.to_change(value, lifetime.expires(caller)?);
+            let change = lifetime.to_change(value, lifetime.expires(caller, writes)?);
             BatchOp::Write(parse_key(put.key)?, Update { condition, change })
         }
     })

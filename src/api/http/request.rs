@@ -15,7 +15,7 @@ use crate::api::access::caller::Caller;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::{ApiError, Written, shortened};
 use crate::api::execution::command::{Consistency, ReadConsistency, parse_org};
-use crate::api::execution::locks::plain_expiry;
+use crate::api::execution::locks::{plain_expiry, unknown_time_error};
 use crate::store::field_expiry::with_key_expiry;
 use crate::store::update::Change;
 use crate::types::{Expiry, Namespace, Org, ShardId, Value, ValueType};
@@ -94,7 +94,7 @@ pub(super) struct TtlOptions {
 
 impl TtlOptions {
     /// Validates the lifetime and computes the expiry. It can be called before the value is read.
-    pub(super) fn expires(&self, caller: &Caller) -> Result<Option<Expiry>, ApiError> {
+    pub(super) fn expires(&self, caller: &Caller, consistency: Consistency) -> Result<Option<Expiry>, ApiError> {
         let Some(text) = &self.ttl else { return Ok(None) };
         if self.keep_ttl {
             return Err(ApiError::Invalid("ttl and keep_ttl: want one of them".to_owned()));
@@ -106,6 +106,9 @@ impl TtlOptions {
         })?;
         if ttl.is_zero() {
             return Err(ApiError::Invalid(format!("ttl={}: want more than 0", shown())));
+        }
+        if consistency == Consistency::Quorum && caller.is_time_in_doubt() {
+            return Err(unknown_time_error());
         }
         let nanos = i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX);
         Ok(Some(plain_expiry(caller.time().saturating_add(nanos))))

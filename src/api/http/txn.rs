@@ -323,7 +323,7 @@ impl TxnParser<'_> {
                     let value = value.map_err(|why| with_field_path(&format!("{location}.{field}"), why))?;
                     let ttl_options = TtlOptions { ttl: put.ttl, keep_ttl: put.keep_ttl };
                     let expires = ttl_options
-                        .expires(self.caller)
+                        .expires(self.caller, Consistency::Quorum)
                         .map_err(|why| with_field_path(&format!("{location}.ttl"), why))?;
                     (location, put.key, ttl_options.to_change(value, expires))
                 }

@@ -19,6 +19,7 @@ use super::typed::{self, JSON_EXPANSION_MAX};
 use crate::api::access::Permission;
 use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
+use crate::api::execution::command::Consistency;
 use crate::api::execution::pages::{Destination, Upload};
 use crate::types::{Key, ValueType};
 
@@ -92,7 +93,7 @@ pub(super) async fn finish(caller: Caller, request: Request) -> Result<Response,
     let to = Destination {
         key: Key::parse_bytes(key.as_bytes(), caller.config().key_bytes_max)?,
         condition: Conditions::of(request.headers())?.write_condition(),
-        expires: TtlOptions { ttl, keep_ttl }.expires(&caller)?,
+        expires: TtlOptions { ttl, keep_ttl }.expires(&caller, Consistency::Quorum)?,
         keeps_expiry: keep_ttl,
     };
     write_response(&Box::pin(caller.finish_upload(&upload, length, &to)).await?)

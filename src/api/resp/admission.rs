@@ -196,6 +196,7 @@ mod tests {
             value_bytes_max: 100,
             creates_keys: true,
             is_undo: false,
+            may_set_ttl: true,
             clock: &Default::default,
         };
         let tell = |command: &&str| match admission

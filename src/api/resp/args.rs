@@ -9,6 +9,7 @@ use super::key_encoding::{encode_for_lookup, encode_key};
 use super::parse::parse_i64;
 use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
+use crate::api::execution::locks::unknown_time_error;
 use crate::clock::ClockOffset;
 use crate::types::{Key, Value};
 
@@ -107,6 +108,8 @@ pub(super) struct Limits<'a> {
     pub(super) creates_keys: bool,
     /// The command puts back what a pop has removed.
     pub(super) is_undo: bool,
+    /// The node knows the cluster's time, or the client has asked for local writes, which go by the node's own.
+    pub(super) may_set_ttl: bool,
     /// Returns the time by which values expire, and its clock offset. Called only if a command needs them.
     pub(super) clock: &'a dyn Fn() -> (i64, ClockOffset),
 }
@@ -114,7 +117,12 @@ pub(super) struct Limits<'a> {
 impl<'c> Limits<'c> {
     pub(super) fn of(caller: &Caller, clock: &'c dyn Fn() -> (i64, ClockOffset)) -> Self {
         let (key_bytes_max, value_bytes_max) = (caller.config().key_bytes_max, caller.config().value_bytes_max);
-        Self { key_bytes_max, value_bytes_max, creates_keys: true, is_undo: caller.is_undoing(), clock }
+        let (is_undo, may_set_ttl) = (caller.is_undoing(), !caller.is_time_in_doubt());
+        Self { key_bytes_max, value_bytes_max, creates_keys: true, is_undo, may_set_ttl, clock }
+    }
+
+    pub(super) fn check_ttl_allowed(&self) -> Result<(), Refusal> {
+        if self.may_set_ttl { Ok(()) } else { Err(unknown_time_error().into()) }
     }
 
     /// The time by which values expire, in Unix nanoseconds.

@@ -110,7 +110,8 @@ impl Connection {
             return None;
         }
         let clock = || (self.caller.time(), self.caller.clock_offset());
-        let limits = Limits::of(&self.caller, &clock);
+        let mut limits = Limits::of(&self.caller, &clock);
+        limits.may_set_ttl |= !self.has_quorum_writes();
         let parsed = self.multi_and_login.parse_request(args, is_subscribed, limits);
         let size = bytes + args.len() * ARG_BYTES;
         // Copy what is needed of the arguments, before their input is consumed.

@@ -75,7 +75,7 @@ impl Connection {
         keyspace.common_shard(&keys).ok()
     }
 
-    fn has_quorum_writes(&self) -> bool {
+    pub(super) fn has_quorum_writes(&self) -> bool {
         self.session.write_consistency == Consistency::Quorum
     }
 

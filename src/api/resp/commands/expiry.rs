@@ -104,6 +104,7 @@ pub(super) fn expiry(
     if since == TtlOrigin::Epoch {
         return Ok(plain_expiry(limits.clock_offset().time_at(Expiry::at_millis(millis).0)));
     }
+    limits.check_ttl_allowed()?;
     let now = limits.time();
     Expiry(now).millis().checked_add(millis).ok_or_else(|| invalid(command))?;
     Ok(plain_expiry(millis.saturating_mul(1_000_000).saturating_add(now)))

@@ -129,6 +129,7 @@ fn expire(
     unit: Unit,
     origin: TtlOrigin,
 ) -> Result<Request, Refusal> {
+    limits.check_ttl_allowed()?;
     edit_request(args, limits, QuotaGrowth::Nothing, move |hash: &Hash, context, reply| {
         let (args, clock) = (context.args, clock_of(context));
         let time = clock.parse(command, args.at(2), unit, origin)?;
@@ -181,6 +182,7 @@ fn ttl(args: Args<'_>, limits: Limits<'_>, unit: Unit, origin: TtlOrigin) -> Res
 }
 
 fn get_and_expire(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    limits.check_ttl_allowed()?;
     edit_request(args, limits, QuotaGrowth::Nothing, |hash: &Hash, context, reply| {
         let AccessOptions { time, fields, .. } = AccessOptions::of_hgetex(context.args, clock_of(context))?;
         get_and_change(hash, &fields, time, context, reply)
@@ -210,6 +212,7 @@ fn get_and_change(
 fn set_and_expire(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     // This one checks its arguments first.
     AccessOptions::of_hsetex(args, FieldClock::new(limits.time(), limits.clock_offset()))?;
+    limits.check_ttl_allowed()?;
     edit_request(args, limits, QuotaGrowth::Arguments, |hash: &Hash, context, reply| {
         let (args, clock) = (context.args, clock_of(context));
         let AccessOptions { time, must_exist, key_must_exist, fields } = AccessOptions::of_hsetex(args, clock)?;
