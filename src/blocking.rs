@@ -155,14 +155,6 @@ impl Drop for Worker {
     }
 }
 
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::add_simulated_delay as owe;
-#[doc(hidden)]
-pub use self::run_then_delay as timed;
-#[doc(hidden)]
-pub use self::with_simulated_delay as owing;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -57,7 +57,6 @@ pub mod clock;
 pub mod cluster;
 #[doc(hidden)]
 pub mod collections;
-mod compat;
 pub mod config;
 #[doc(hidden)]
 pub mod disk;

@@ -48,7 +48,3 @@ pub use listening::port::PortError;
 pub use listening::socket_file::Error;
 #[doc(hidden)]
 pub use resp::{cut, encode_key};
-
-// An alias that keeps the released name working.
-#[doc(hidden)]
-pub use access::authorizer::Authorizer as Gate;

@@ -51,11 +51,3 @@ pub(crate) use scheduler::{BackupHealth, BackupScheduler, SchedulerContext, give
 pub use staging::StagedRows;
 pub use tree::SavedTree;
 pub use typos::location_typo;
-
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::BackupStats as RunFigures;
-#[doc(hidden)]
-pub use self::BackupTemplate as Maker;
-#[doc(hidden)]
-pub use self::StagedRows as Staged;

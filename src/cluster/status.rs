@@ -32,8 +32,6 @@ pub trait ClusterAdmin: Send + Sync + 'static {
 pub struct ValueBound {
     pub(crate) node: NodeId,
     pub(crate) bytes: usize,
-    /// It runs a release before 0.5.0, whose bound is only assumed.
-    pub(crate) is_older_release: bool,
 }
 
 /// The source of the status that a node's listeners (socket, admin port) report.
@@ -107,9 +105,3 @@ pub trait StatusSource: Send + Sync + 'static {
     /// The connected nodes that held the same rows as this one when all were last compared.
     fn in_step(&self) -> Vec<NodeId>;
 }
-
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::ClusterAdmin as Govern;
-#[doc(hidden)]
-pub use self::StatusSource as Observe;

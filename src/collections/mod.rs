@@ -161,13 +161,3 @@ pub fn redis_encoding(value: &Value) -> &'static str {
         _ => "listpack",
     }
 }
-
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::EncodeOptions as Storing;
-#[doc(hidden)]
-pub use self::RawCollection as Form;
-#[doc(hidden)]
-pub use self::count_elements as len_of;
-#[doc(hidden)]
-pub use self::count_flat_elements as len;

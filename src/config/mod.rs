@@ -134,24 +134,11 @@ pub struct Setup {
     pub(crate) traces: Option<TraceSettings>,
     /// `[backup]`, if it names a location: for `Node::builder`.
     pub backup: Option<BackupConfig>,
-    pub(crate) older_value_size_max: OlderValueSize,
-}
-
-/// What a release before 0.5.0 would make of `store.value_size_max`, whose default was lower. All are equal, because a default that is
-/// written out makes no other configuration.
-#[derive(Debug, Clone, Eq)]
-pub(crate) struct OlderValueSize(pub(crate) usize);
-
-impl PartialEq for OlderValueSize {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
 }
 
 impl From<Config> for Setup {
     fn from(config: Config) -> Self {
         Self {
-            older_value_size_max: OlderValueSize(config.store.value_size_max),
             config,
             listen: None,
             connections_max: None,
@@ -206,7 +193,6 @@ impl Setup {
             traces: traces::settings(&layers, environment)?,
             org_metrics_max: validate::org_metrics_max(&layers)?,
             backup: validate::backup(&layers)?,
-            older_value_size_max: OlderValueSize(validate::older_value_size_max(&layers)?),
             config,
         })
     }

@@ -33,7 +33,6 @@ pub(super) fn to_toml(
         backup,
         stateful_set: _,
         is_in_pod: _,
-        older_value_size_max: _,
     }: &Setup,
 ) -> String {
     let mut out = String::new();

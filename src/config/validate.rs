@@ -76,10 +76,6 @@ pub(super) fn validate(layers: &Layers, pod_ip: Option<&str>, memory: &MemoryBou
     })
 }
 
-pub(super) fn older_value_size_max(layers: &Layers) -> Result<usize, ConfigError> {
-    layers.size("store.value_size_max", "1MiB", VALUE_BYTES_LIMIT)
-}
-
 pub(super) fn optional_size(layers: &Layers, key: &str, bytes_min: u64) -> Result<Option<u64>, ConfigError> {
     let want = format!("a size of at least {}, as in \"1GiB\"", size(bytes_min as usize));
     let text = layers.scalar(key, String::new(), &want)?;

@@ -45,12 +45,6 @@ pub use files::{OPEN_FILES_MIN, OPEN_FILES_WANTED};
 pub use member::{Member, Network, NodeEnvironment};
 pub use rules::{ConfigReader, SetupReader};
 
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::ConfigReader as Reader;
-#[doc(hidden)]
-pub use member::NodeEnvironment as Surroundings;
-
 #[doc(inline)]
 pub use crate::api::PortError;
 

@@ -51,8 +51,6 @@ pub(super) struct NodeView {
     pub(super) replicator: Arc<QuorumReplicator>,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) gossip: parking_lot::RwLock<Option<Arc<Gossip>>>,
-    /// The `value_size_max` of a release before 0.5.0 with the same configuration.
-    older_value_bytes_max: usize,
     /// The latest measurements of resource usage.
     pub(super) samples: parking_lot::Mutex<Samples>,
     replay: ReplayProgress,
@@ -90,7 +88,7 @@ impl ReplayProgress {
 impl NodeView {
     /// A view without gossip and without a socket. Those are set once they are started.
     pub(super) fn new(
-        Setup { config, older_value_size_max, .. }: &Setup,
+        Setup { config, .. }: &Setup,
         advertise: SocketAddr,
         handshake: Arc<NodeHandshake>,
         store: Arc<Store>,
@@ -102,7 +100,6 @@ impl NodeView {
             cluster: config.cluster.id.clone(),
             node: config.node.name.clone(),
             advertise,
-            older_value_bytes_max: older_value_size_max.0,
             handshake,
             store,
             replicator,
@@ -364,7 +361,7 @@ impl StatusSource for NodeView {
     }
 
     fn lowest_value_bound(&self) -> Option<ValueBound> {
-        self.gossip.read().as_ref()?.lowest_value_bound(self.older_value_bytes_max)
+        self.gossip.read().as_ref()?.lowest_value_bound()
     }
 
     fn protocol_level(&self) -> Option<u16> {

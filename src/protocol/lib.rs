@@ -20,7 +20,6 @@
 pub mod clock;
 #[doc(hidden)]
 pub mod cluster;
-mod compat;
 #[doc(hidden)]
 pub mod replication;
 pub mod store;

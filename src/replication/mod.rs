@@ -29,7 +29,7 @@ pub(crate) mod writes;
 
 pub use local::LocalReplicator;
 pub use outrigger_protocol::replication::{
-    Decision, Proposal, Replicator, collection, outbox, register, repair, scrub, tombstone_gc, wire,
+    Decision, Proposal, Replicator, outbox, register, repair, scrub, tombstone_gc, wire,
 };
 pub(crate) use outrigger_protocol::replication::{catch_up, forwarding};
 pub use quorum::QuorumReplicator;

@@ -83,28 +83,6 @@ pub use sqlite::writer::RowRepair;
 pub(crate) use throttle::{ROW_OVERHEAD_BYTES, Throttle};
 
 // The former name of `RowRepair`, kept because a release has exported it.
-#[doc(hidden)]
-pub use sqlite::writer::RowRepair as Mend;
 
 pub use crate::released::replicator;
 pub use crate::types::SENTINEL_ORG;
-
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::BUFFERED_FRAMES_MAX as GATHERED_FRAMES_MAX;
-#[doc(hidden)]
-pub use self::COPY_FREE_BYTES_MIN as COPY_ROOM_KEPT_BYTES;
-#[doc(hidden)]
-pub use self::CommittedChunk as Agreed;
-#[doc(hidden)]
-pub use self::FingerprintedRow as Printed;
-#[doc(hidden)]
-pub use self::KeyPage as Walked;
-#[doc(hidden)]
-pub use self::RowState as Seen;
-#[doc(hidden)]
-pub use self::VisibleValue as Shown;
-#[doc(hidden)]
-pub use self::should_fetch as is_missed;
-#[doc(hidden)]
-pub use self::was_collected_by_peer as is_forgotten;

@@ -178,10 +178,6 @@ pub trait Handshake: Send + Sync + 'static {
     }
 }
 
-// `Handshake` was released under this name, which is kept for compatibility.
-#[doc(hidden)]
-pub use self::Handshake as Greeter;
-
 /// One connection as `status` shows it.
 #[derive(Debug, Clone)]
 pub struct Link {

@@ -76,8 +76,7 @@ fn seeds() -> Vec<Vec<u8>> {
     };
     let barred = |journal: &mut Journal| {
         short(journal);
-        #[expect(deprecated, reason = "the method is public under this name alone")]
-        journal.header_mut().bar("its disk forgot").unwrap();
+        journal.header_mut().fence("its disk forgot").unwrap();
     };
     let runs: [&dyn Fn(&mut Journal); 4] = [&|_| {}, &short, &long, &barred];
     runs.iter().map(|run| seed(*run)).collect()

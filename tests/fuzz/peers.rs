@@ -16,12 +16,12 @@ use outrigger::cluster::membership::Membership;
 use outrigger::replication::QuorumReplicator;
 use outrigger::replication::journal::{Durability, Journal, JournalConfig};
 use outrigger::replication::outbox::OutboxBounds;
-use outrigger::replication::quorum::{Foundations, InstalledMembership, NodeHandshake, QuorumConfig, QuorumStatus};
+use outrigger::replication::quorum::{DriverParts, InstalledMembership, NodeHandshake, QuorumConfig, QuorumStatus};
 use outrigger::replication::register::{
-    Address, Body, Bundle, BundleBody, BundleMessage, LeaseMessage, Lineage, Message, Record, Refusal, Vote,
+    Address, Body, Bundle, BundleBody, BundleMessage, Lineage, Message, Record, Refusal, Vote,
 };
-use outrigger::replication::wire::{self, Answer, Batch, GcRound, Request};
-use outrigger::store::digest::{Digest, Sum};
+use outrigger::replication::wire::{self, Answer, Batch, GcRound};
+use outrigger::store::digest::{Buckets, Digest, Sum};
 use outrigger::store::replicator::{Decision, Op, Proposal, Replicator};
 use outrigger::store::transaction::Transaction;
 use outrigger::store::update::{Change, Update};
@@ -108,6 +108,10 @@ fn hello() -> Hello {
     }
 }
 
+fn call(name: &str, content: impl Serialize) -> Vec<u8> {
+    [&[PATCHES][..], &wire::encode(&HashMap::from([(name, content)])).unwrap()].concat()
+}
+
 /// One of each thing that a peer may say.
 fn seeds() -> Vec<Vec<u8>> {
     let address = || Address { shard: ShardId::parse("hostile", "x").unwrap(), key: Key::parse("k").unwrap() };
@@ -138,23 +142,20 @@ fn seeds() -> Vec<Vec<u8>> {
     seeds.extend(bundles(&shard).into_iter().map(of_several));
     let wanted = json!({"e": 1, "t": [1, 1], "w": [shard, [[key, 0, 0]]]});
     let notice = json!({"n": 2, "r": [7, 8], "g": wanted});
-    for lease in [json!({"Request": [1, wanted]}), json!({"Notice": [1, notice]}), json!({"Confirm": [1, 2]})] {
-        let trailer = wire::encode(&lease).unwrap();
-        wire::decode::<LeaseMessage>(&trailer).unwrap();
-        seeds.push([batch(Vec::new(), Vec::new()), trailer.to_vec()].concat());
-    }
-    let collection = GcRound { shard: shard.clone(), floor: Ballot(0xfff), epoch: 1 };
-    let requests = [
-        Request::Refuse(collection.clone()),
-        Request::Old(collection.clone(), Ballot::ZERO),
-        Request::Forget(collection, StorageId(7)),
-        Request::DiskOf(NodeId::parse("a").unwrap()),
-        Request::Shards,
-        Request::Digest(shard.clone()),
-        Request::Pairs(shard.clone(), [0, 1, 1023].into_iter().collect()),
-        Request::Rows(shard.clone(), vec![key.clone(), key.clone()]),
-    ];
-    seeds.extend(requests.iter().map(|request| wire::encode(request).unwrap().to_vec()));
+    let leases =
+        [json!({"LeaseRequest": [1, wanted]}), json!({"LeaseNotice": [1, notice]}), json!({"LeaseConfirm": [1, 2]})];
+    seeds
+        .extend(leases.map(|lease| [wire::encode(&[lease]).unwrap().to_vec(), batch(Vec::new(), Vec::new())].concat()));
+    let round = GcRound { shard: shard.clone(), floor: Ballot(0xfff), epoch: 1 };
+    seeds.extend([
+        call("RefuseOldBallots", &round),
+        call("OldRowsDigest", (&round, Ballot::ZERO)),
+        call("RaiseGcFloor", (&round, StorageId(7))),
+        call("DiskOf", node("a")),
+        call("Digest", &shard),
+        call("ListVersions", (&shard, [0, 1, 1023].into_iter().collect::<Buckets>())),
+        call("Rows", (&shard, [&key, &key].to_vec())),
+    ]);
     let mut digest = Digest::new(Ballot::ZERO);
     digest.add(7, Sum { live: u64::MAX, dead: 1 });
     let answers = [
@@ -235,7 +236,7 @@ impl Sound {
         };
         let (manager_too, transport_too) = (manager.clone(), transport.clone());
         let foundations =
-            Foundations { clock, greeter: handshake, manager, transport, events, calls, journal, recovered, installed };
+            DriverParts { clock, greeter: handshake, manager, transport, events, calls, journal, recovered, installed };
         let replicator = QuorumReplicator::start(config, foundations).await.unwrap();
         Self { dir, manager: manager_too, replicator, transport: transport_too }
     }
@@ -348,18 +349,11 @@ impl World {
                 batch.bundles.iter().map(|several| format!("several {:?}", std::mem::discriminant(&several.body))),
             );
             self.send(batch, rng);
-            // A message about a check or a lease follows its batch, and is lost when that is encoded anew.
-            if ["Check", "Request", "Notice", "Confirm"]
-                .iter()
-                .any(|name| String::from_utf8_lossy(input).contains(name))
-            {
-                self.tell(Bytes::copy_from_slice(input), rng);
-            }
         } else if matches!(input, [PATCHES | 0x91..=0x9f, ..]) || rng.random_ratio(1, 16) {
-            // Since version 14, a batch begins with a list.
+            // A batch begins with a list.
             self.tell(Bytes::copy_from_slice(input), rng);
         }
-        // Since then, a call begins with the same byte as patches do.
+        // A call begins with the same byte as patches do.
         if input.starts_with(&[PATCHES]) {
             self.ask(Bytes::copy_from_slice(input), rng);
         }
@@ -368,10 +362,6 @@ impl World {
             let mut heard = self.heard.lock();
             heard.answers.push(Bytes::copy_from_slice(input));
             heard.answers.truncate(16);
-        }
-        if let Some(request) = roundtrip::<Request>(input) {
-            kinds.push(format!("{:?}", std::mem::discriminant(&request)));
-            self.ask(Bytes::copy_from_slice(input), rng);
         }
         if let Ok(hello) = Hello::decode(input) {
             kinds.push(format!("hello {}", hello.voters.len()));
@@ -411,12 +401,9 @@ impl World {
         });
         batch.messages.retain(|message| message.address.shard != shard());
         self.last = batch.messages.last().map(|message| message.address.clone()).or(self.last.take());
-        // Half of the batches are as version 14 has them: a list of named messages, and then those about one key.
-        let mut bytes = Vec::new();
-        if rng.random() {
-            let named: Vec<_> = batch.bundles.drain(..).map(|message| HashMap::from([("Bundle", message)])).collect();
-            bytes.extend(wire::encode(&named).unwrap());
-        }
+        // A list of named messages, and then those about one key.
+        let named: Vec<_> = batch.bundles.drain(..).map(|message| HashMap::from([("Bundle", message)])).collect();
+        let bytes = wire::encode(&named).unwrap().to_vec();
         if let Ok(bytes) = batch.append_to(bytes) {
             self.tell(bytes, rng);
         }
@@ -457,12 +444,10 @@ impl World {
         let to = node(["a", "b"][rng.random_range(0..2)]);
         self.runtime.block_on(async {
             let answered = tokio::time::timeout(TEST_TIMEOUT, async {
-                let is_released_request = wire::decode::<Request>(&request).is_ok();
                 let Ok(mut answers) = self.transport.call(&to, request).await else { return };
                 while let Some(Ok(answer)) = answers.recv().await {
-                    // The answers to other requests have types that are not public.
+                    // Some answers have types that are not public.
                     wire::decode::<serde::de::IgnoredAny>(&answer).expect("an answer that is no MessagePack");
-                    assert!(!is_released_request || wire::decode::<Answer>(&answer).is_ok(), "an answer that is none");
                 }
             });
             answered.await.expect("a call that never ended");

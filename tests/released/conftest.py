@@ -8,9 +8,6 @@ from pathlib import Path
 import pytest
 from node import Member, Node, at_once, cluster
 
-# Run by hand, because `build` makes those programs only on request.
-collect_ignore = [] if "PROGRAM_A84AA74" in os.environ else ["test_oldest_programs.py"]
-
 
 @pytest.fixture
 def built() -> Callable[[str], str]:

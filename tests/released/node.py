@@ -19,7 +19,7 @@ from ports import free_port
 HERE = Path(__file__).resolve().parent
 RELEASES = [HERE / "a84aa74", HERE / "2a3430ef", HERE / "486adcdb", HERE / "441ff3f6", HERE / "f5b4aa96"]
 # The commits of the releases from which this one upgrades node by node.
-ROLLED_FROM = ["486adcdb", "441ff3f6"]
+ROLLED_FROM = ["f5b4aa96"]
 # The recorded observer copies acme/shop, and uses acme/large without a copy.
 RECORDED_COPY_SIZE_MAX = "256KiB"
 # In the recorded hashes named `sessions`, in Unix seconds.
@@ -185,7 +185,7 @@ class Member(Node):
     process: subprocess.Popen[bytes] | None = None
 
     def limit_copies(self, size: str) -> None:
-        """From its next start on. Programs before 0.4.0 refuse this."""
+        """From its next start on."""
         with (self.directory / "outrigger.toml").open("a") as configuration:
             configuration.write(f"store = {{ copy_size_max = '{size}' }}\n")
 

@@ -7,17 +7,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from node import HERE, ROLLED_FROM, Node, until
-
-MARK = b"journal-format-2"
+from node import ROLLED_FROM, Node, until
 
 
 def segments(node: Node) -> set[Path]:
     return set(node.directory.glob("outrigger-data/.outrigger/journal-*.log"))
-
-
-def is_marked(node: Node) -> bool:
-    return any(MARK in segment.read_bytes() for segment in segments(node))
 
 
 def outlive_segments(node: Node) -> None:
@@ -39,21 +33,11 @@ def fill(node: Node, *flags: str) -> None:
 
 
 @pytest.mark.parametrize("flags", [[], ["--ttl=1h"]])
-def test_only_values_that_expire_leave_a_mark(node: Node, flags: list[str]) -> None:
-    """Once the journal had forgotten such values, builds before expiry started, and served them for ever."""
+def test_files_have_the_lowest_format_that_holds_their_values(node: Node, flags: list[str]) -> None:
     fill(node, *flags)
-    assert is_marked(node) == bool(flags)
     assert (node.backup_format(), node.backup_format("manifest.json")) == (1, 2 if flags else 1)
     with contextlib.closing(sqlite3.connect(node.directory / "outrigger-data/_/default.db")) as file:
         assert file.execute("SELECT value FROM outrigger_meta WHERE key = 'format'").fetchall() == [(1,)]
-
-
-def test_a_directory_of_the_first_release_gets_the_mark(node: Node) -> None:
-    node.unpack(HERE / "a84aa74/data.tar.xz")
-    with node.serving():
-        node.rows()
-        node.run("put", "k", "v")
-    assert is_marked(node)
 
 
 @pytest.mark.parametrize("flags", [[], ["--ttl=1h"]])

@@ -1,10 +1,7 @@
-"""Clusters are at protocol level 10, from their start or once all members can. That leaves the way back to 0.3.0 open."""
+"""Clusters are at protocol level 10, from their start or once all members can."""
 
-import concurrent.futures
-import contextlib
 import json
-import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import pytest
 import redis
@@ -25,41 +22,6 @@ def set_many(node: Node) -> None:
     pipeline = client(node).pipeline()
     pipeline.mset(MANY)
     assert pipeline.execute() == [True]
-
-
-class Load:
-    """Counts in two keys at once, through one node."""
-
-    def __init__(self, node: Node) -> None:
-        self.node, self.keys = node, [f"{node.directory.name}/{n}" for n in range(2)]
-        self.tried = self.acknowledged = 0
-
-    def run(self, is_over: threading.Event) -> None:
-        while not is_over.wait(0.01):
-            self.tried += 1
-            with contextlib.suppress(redis.RedisError), client(self.node).pipeline() as pipeline:
-                for key in self.keys:
-                    pipeline.incr(key)
-                one, other = pipeline.execute()
-                self.acknowledged += 1
-                assert self.acknowledged <= one == other <= self.tried
-
-    def goes_on(self) -> None:
-        before = self.acknowledged
-        until(lambda: self.acknowledged > before + 10)
-
-
-@contextlib.contextmanager
-def under_load(members: list[Member]) -> Iterator[list[Load]]:
-    loads, is_over = [Load(member) for member in members], threading.Event()
-    with concurrent.futures.ThreadPoolExecutor(len(loads)) as threads:
-        running = [threads.submit(load.run, is_over) for load in loads]
-        try:
-            yield loads
-        finally:
-            is_over.set()
-            for one in running:
-                one.result()
 
 
 def start(members: list[Member], program: str) -> None:
@@ -92,38 +54,6 @@ def test_a_new_cluster_begins_at_level_10_and_can_go_back(
         member.start(earlier)
         await_whole(members)
     assert client(members[1]).dbsize() == len(MANY)
-
-
-@pytest.mark.parametrize("commit", ROLLED_FROM)
-def test_an_earlier_cluster_rises_by_itself_under_load_and_can_go_back(
-    node: Node, members: list[Member], built: Callable[[str], str], commit: str
-) -> None:
-    earlier, (a, b, c) = built(commit), members
-    start(members, earlier)
-    await_whole(members)
-    assert a.level() == 1
-    c.stop()
-    with under_load([a, b]) as loads:
-
-        def roll(member: Member, program: str) -> None:
-            member.start(program)
-            await_whole(members)
-            for load in loads:
-                load.goes_on()
-
-        a.start(node.program)
-        until(lambda: b.level() == 10)
-        # Its directory has not heard of the level.
-        assert c.saved_level() == 1
-        roll(c, node.program)
-        until(lambda: c.level() == 10)
-        roll(b, node.program)
-        set_many(a)
-        for member in members:
-            roll(member, earlier)
-    assert [member.level() for member in members] == [10] * 3
-    assert client(c).mget(MANY) == [b"%d" % n for n in MANY.values()]
-    assert not any("a batch was dropped" in member.log.read_text() for member in members)
 
 
 @pytest.mark.parametrize(("release", "level"), STOPPED_AT.items())

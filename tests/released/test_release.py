@@ -308,8 +308,9 @@ def test_backups_go_on_in_the_repository(went_on: WentOn) -> None:
 def test_the_release_reads_what_this_build_has_added(went_on: WentOn, built: Callable[[str], str]) -> None:
     release, node, due = went_on
     if release.name not in ROLLED_FROM:
-        # Its program is not built. It knows the format of the backup, and the level if it has fields that expire.
-        assert (node.saved_level(), node.backup_format()) == ((14, 6) if release.name == "f5b4aa96" else (10, 4))
+        # Its program is not built. It knows this level, and the format of this backup.
+        has_streams = any(kind == "stream" for kind, _ in due["acme/shop"].values())
+        assert (node.saved_level(), node.backup_format()) == (10, 5 if has_streams else 4)
         return
     earlier = Node(built(release.name), node.directory)
     assert restored(node, earlier.program) == due

@@ -83,13 +83,7 @@ def lay_ballast(node: Node) -> None:
 
 
 def own_copy(node: Node) -> redis.Redis:
-    """Reads locally. 0.3.0 knows no `~local`, and its reads are local anyway."""
-    local = client(node, "acme/shop~local")
-    try:
-        local.ping()
-    except (redis.ResponseError, redis.AuthenticationError):
-        return client(node)
-    return local
+    return client(node, "acme/shop~local")
 
 
 def marks(source: redis.Redis, pattern: str) -> list[str]:
@@ -230,14 +224,11 @@ def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
     commit: str,
 ) -> None:
     earlier, voter = built(commit), members[0]
-    # Observers without a copy came with 0.4.0.
-    without_copy = [] if commit == "486adcdb" else [second_observer]
-    for member in without_copy:
-        member.limit_copies("0B")
+    second_observer.limit_copies("0B")
     # Observers go first both ways, so those of each build meet voters of the other.
-    steps = [[observer, *without_copy], *([member] for member in members)]
+    steps = [[observer, second_observer], *([member] for member in members)]
     members = [member for step in steps for member in step]
-    with_copy = [member for member in members if member not in without_copy]
+    with_copy = [member for member in members if member is not second_observer]
 
     def await_forwarding(before: dict[Member, float]) -> None:
         """Until all nodes but the shard's home have had more commands run there."""
@@ -282,8 +273,7 @@ def test_a_rolling_upgrade_and_the_way_back_lose_and_double_nothing(
             until(all_know_versions)
             before = {one: one.forwarded() for one in members}
             goes_on()
-            if without_copy:
-                assert second_observer.is_remote("acme/shop") and not observer.is_remote("acme/shop")
+            assert second_observer.is_remote("acme/shop") and not observer.is_remote("acme/shop")
             # After the last step only the earlier build runs, and its forwarding is not under test.
             if (program, step) != (earlier, steps[-1]):
                 await_forwarding(before)

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use outrigger::cluster::hello::{Hello, PROTOCOL_VERSIONS};
 use outrigger::cluster::identity::IdentifiedHello;
 use outrigger::replication::wire::{self, Answer, Batch};
-use outrigger::transport::memory::Words;
+use outrigger::transport::memory::TrafficKind;
 use outrigger::types::StorageId;
 use rmpv::Value;
 use serde::Serialize;
@@ -23,28 +23,28 @@ const FIELD: &str = "later";
 const ONLY_FIELDS: [&str; 3] = ["ballot", "record", "hellos"];
 
 /// What a later program says where this one says `bytes`. This one must be able to read it: otherwise the seed fails.
-pub(crate) fn said(words: Words, bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn said(words: TrafficKind, bytes: &[u8]) -> Vec<u8> {
     // A node's reading of the time follows a hello, a payload follows some requests, and the rest of a batch follows its list.
     let mut rest = bytes;
     let mut value = rmpv::decode::read_value(&mut rest).expect("what the program says is MessagePack");
     let bytes = &bytes[..bytes.len() - rest.len()];
     // Answers to the calls of the API have a version of their own.
-    if words == Words::Answer && understood::<Answer>(bytes).is_err() && !is_census(&value) {
+    if words == TrafficKind::Answer && understood::<Answer>(bytes).is_err() && !is_census(&value) {
         return [bytes, rest].concat();
     }
     let mut added = 0;
     add_to(&mut value, &mut added);
-    if words == Words::Hello {
+    if words == TrafficKind::Hello {
         speak_one_more(&mut value);
     }
     let mut later = Vec::new();
     rmpv::encode::write_value(&mut later, &value).expect("memory takes anything");
-    let is_list = words == Words::Message && value.is_array();
+    let is_list = words == TrafficKind::Message && value.is_array();
     later.extend(if is_list { said(words, rest) } else { rest.to_vec() });
     let understood = match words {
-        Words::Hello => Some(hello(&later)),
-        Words::Message if !is_list => Some(understood::<Batch>(&later)),
-        Words::Answer if !is_census(&value) => Some(understood::<Answer>(&later)),
+        TrafficKind::Hello => Some(hello(&later)),
+        TrafficKind::Message if !is_list => Some(understood::<Batch>(&later)),
+        TrafficKind::Answer if !is_census(&value) => Some(understood::<Answer>(&later)),
         // Only the driver can read these. A unit test does so for each message.
         _ => None,
     };
@@ -58,10 +58,10 @@ pub(crate) fn said(words: Words, bytes: &[u8]) -> Vec<u8> {
             story::fail(format!("what a later version says cannot be read: {words:?}: {error}: {value}"));
         }
     }
-    sometimes!(added > 0 && words == Words::Hello, "a hello held what only a later version knows");
-    sometimes!(added > 0 && words == Words::Message, "a message held what only a later version knows");
-    sometimes!(added > 0 && words == Words::Request, "a request held what only a later version knows");
-    sometimes!(added > 0 && words == Words::Answer, "an answer held what only a later version knows");
+    sometimes!(added > 0 && words == TrafficKind::Hello, "a hello held what only a later version knows");
+    sometimes!(added > 0 && words == TrafficKind::Message, "a message held what only a later version knows");
+    sometimes!(added > 0 && words == TrafficKind::Request, "a request held what only a later version knows");
+    sometimes!(added > 0 && words == TrafficKind::Answer, "an answer held what only a later version knows");
     later
 }
 
@@ -71,10 +71,10 @@ fn is_census(value: &Value) -> bool {
 }
 
 /// The marker before a request, or the patches that stand before a batch. They are lists, which no later version adds to.
-pub(crate) fn enclosure_of(words: Words, bytes: &[u8]) -> Option<&[u8]> {
+pub(crate) fn enclosure_of(words: TrafficKind, bytes: &[u8]) -> Option<&[u8]> {
     let mut rest = bytes.strip_prefix(&[0xc1])?;
-    if words != Words::Message {
-        return (words == Words::Request).then(|| &bytes[..1]);
+    if words != TrafficKind::Message {
+        return (words == TrafficKind::Request).then(|| &bytes[..1]);
     }
     let enclosure = rmpv::decode::read_value(&mut rest).expect("what the program says is MessagePack");
     let has_any = |place: usize| enclosure[place].as_array().is_some_and(|list| !list.is_empty());

@@ -2,7 +2,6 @@
 //! tables are complete, and nothing in the repository knows the machine it was written on.
 
 mod cycles;
-mod hidden;
 mod names;
 mod versions;
 
@@ -14,7 +13,6 @@ use std::path::{Path, PathBuf};
 const LAYERS: &[&[&str]] = &[
     &["main"],
     &["cli"],
-    &["compat"],
     &["node"],
     &["config"],
     &["backup"],

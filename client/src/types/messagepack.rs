@@ -68,10 +68,6 @@ pub fn at_most<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>
     reader.deserialize_seq(AtMost::<T, MAX>(PhantomData))
 }
 
-// The name under which this was released, kept for compatibility.
-#[doc(hidden)]
-pub use self::PREALLOCATED_ENTRIES_MAX as BELIEVED_ENTRIES_MAX;
-
 #[cfg(test)]
 mod tests {
     use serde::Deserialize;

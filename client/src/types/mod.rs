@@ -10,7 +10,6 @@
 
 mod ballot;
 mod causes;
-mod compat;
 mod field_times;
 mod flaw;
 mod kind;
@@ -390,10 +389,6 @@ impl TryFrom<String> for StorageId {
         u64::from_str_radix(&text, 16).map(Self)
     }
 }
-
-// The name under which this was released, kept for compatibility.
-#[doc(hidden)]
-pub use self::KeyspaceEvents as Causes;
 
 #[cfg(test)]
 mod tests {

@@ -14,9 +14,3 @@ pub use self::rules::{
     check,
 };
 pub(crate) use self::rules::{demands_tokens, may_listen};
-
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::Permission as Want;
-#[doc(hidden)]
-pub use self::rules::ClientIdentity as Who;

@@ -19,8 +19,6 @@ use crate::store::update::{Condition, Row};
 use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Key, ShardId};
 
-/// The most bytes of values that one read has checked beside a replica before 0.5.0, which loads a row to see its version.
-const OLDER_CHECKED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// After this many failed checks, a read takes all its keys to a round.
 const CHECKS_MAX: usize = 3;
 
@@ -130,7 +128,6 @@ impl ReadSet {
 
     /// Adds the next key. `None` if the set has outgrown a check, or the memory for replies.
     pub(in crate::api) fn add(&mut self, service: &Service, shard: &ShardId, key: &Key, stored: Stored) -> Option<()> {
-        let was_small = self.bytes <= OLDER_CHECKED_BYTES_MAX;
         self.bytes += stored.row.as_ref().map_or(0, |row| row.op.value_bytes());
         match ReadVersion::of(key, &stored, self.time) {
             Some(version) => self.versions.push((self.rows.len(), version)),
@@ -141,8 +138,7 @@ impl ReadSet {
         if self.bytes > pool.allowance() {
             self.reservation.get_or_insert_with(|| pool.reservation_for(&shard.org)).resize(self.bytes).ok()?;
         }
-        let has_become_large = was_small && self.bytes > OLDER_CHECKED_BYTES_MAX;
-        (!has_become_large || service.peers.get().is_none_or(|peers| !peers.has_older_replica(shard))).then_some(())
+        Some(())
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A shard with many keys is *flushed*: the cluster agrees that they are gone, and removes their rows in the background (rule 31 of
 //! docs/protocol.md). That takes a third of a second and raises the protocol level, so a few keys are deleted as below. So are those of a
-//! shard that cannot be flushed just now, as beside a release before 0.5.0, and those of a node that has never had a peer.
+//! shard that cannot be flushed just now, and those of a node that has never had a peer.
 //!
 //! ```text
 //!   bring this node's copy up to date ─► a page of its keys ─► delete them, in groups ─► the next page ─► the end

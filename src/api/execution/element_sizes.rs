@@ -37,13 +37,12 @@ impl Service {
         if bytes > UNCOMPARED_BYTES_MAX
             && matches!(kind, ValueType::List | ValueType::SortedSet)
             && let Some(peer) = self.cluster_status().lowest_value_bound()
-            && bytes > if peer.is_older_release { peer.bytes } else { added_bytes_max(kind, peer.bytes) }
+            && bytes > added_bytes_max(kind, peer.bytes)
         {
             let (node, max) = (peer.node, peer.bytes);
-            let way_out =
-                if peer.is_older_release { "upgrade it" } else { "give all nodes the same store.value_size_max" };
             return Err(ApiError::TooLarge(format!(
-                "the element has {bytes} bytes, more than value_size_max = {max} on the node {node}, where a worker could lose it: {way_out}"
+                "the element has {bytes} bytes, more than value_size_max = {max} on the node {node}, where a worker could lose it: \
+                 give all nodes the same store.value_size_max"
             )));
         }
         Ok(())

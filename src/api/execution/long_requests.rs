@@ -59,9 +59,6 @@ impl Service {
             let payload = whole.into_inner().into_inner();
             return peers.liveness().call(node, patience.with_transfer_of(payload.len()), kind, &payload).await;
         }
-        if !peers.is_current(node) {
-            return Err(NoAnswer::Refused);
-        }
         let _permit = self.uploads.sending.acquire().await;
         let payload = blocking::in_place(|| rmp_serde::to_vec(request)).map_err(|_| NoAnswer::Ended)?;
         let memory = self.pools.work.new_reservation();

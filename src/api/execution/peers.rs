@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::MutexGuard;
 use serde::Serialize;
 
-use crate::cluster::hello::{VERSION_WITH_NAMED_MESSAGES, VERSION_WITH_QUERIES, VERSION_WITH_WRITE_PRIORITIES};
+use crate::cluster::hello::VERSION_WITH_WRITE_PRIORITIES;
 use crate::cluster::membership::majority;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::{AnswerParts, ApiHandlers, DriverAccess, Liveness, NodeHandshake};
@@ -36,19 +36,12 @@ impl Peers {
         self.driver.leases().lock()
     }
 
-    /// Whether the node is connected, and runs commands for others as this release does: reads, waiting pops, and receipts without a row.
-    pub(in crate::api) fn is_current(&self, node: &NodeId) -> bool {
-        self.handshake().peer_speaks(node, VERSION_WITH_NAMED_MESSAGES)
+    pub(in crate::api) fn is_connected(&self, node: &NodeId) -> bool {
+        self.handshake().connected_disk(node).is_some()
     }
 
     pub(in crate::api) fn knows_write_priorities(&self, node: &NodeId) -> bool {
         self.handshake().peer_speaks(node, VERSION_WITH_WRITE_PRIORITIES)
-    }
-
-    /// Whether a replica of the shard is connected that is not [current](Self::is_current).
-    pub(in crate::api) fn has_older_replica(&self, shard: &ShardId) -> bool {
-        let older = self.handshake().older_than(VERSION_WITH_NAMED_MESSAGES);
-        !older.is_empty() && self.other_replicas(shard).iter().any(|replica| older.contains(replica))
     }
 
     /// For the calls of other nodes.
@@ -113,11 +106,9 @@ impl Peers {
         (self.handshake().node(), self.handshake().slot())
     }
 
-    /// The connected nodes that answer queries. On an observer also the nearest voter among them, which can reach the other observers.
+    /// The connected nodes. On an observer also the nearest voter among them, which can reach the other observers.
     pub(in crate::api) fn to_query(&self) -> (Vec<NodeId>, Option<NodeId>) {
-        let (membership, older) = (self.handshake().membership(), self.handshake().older_than(VERSION_WITH_QUERIES));
-        let mut links = self.driver.links();
-        links.retain(|link| !older.contains(&link.node));
+        let (membership, links) = (self.handshake().membership(), self.driver.links());
         let nearest = links.iter().filter(|link| membership.has_vote(&link.node)).min_by_key(|link| link.round_trip);
         let relay = nearest.filter(|_| !membership.has_vote(&self.handshake().node())).map(|link| link.node.clone());
         (links.into_iter().map(|link| link.node).collect(), relay)

@@ -60,10 +60,6 @@ pub enum WatchEvent {
     Idle(EventId),
 }
 
-// An alias that keeps the released name working.
-#[doc(hidden)]
-pub use self::WatchEvent as Told;
-
 /// A watch under way. Dropping it ends it.
 #[derive(Debug)]
 pub struct Watching {

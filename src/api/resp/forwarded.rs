@@ -90,7 +90,7 @@ impl DialectHooks for Shared {
             ForwardedWork::Undo(raw_args) => context.undoing_command(raw_args).ok_or(UnpackError::Refused)?,
             ForwardedWork::Transaction(_) => return Err(UnpackError::Refused),
         };
-        (command.may_write, command.wants_sole_writes) = (may_write, wants_sole_writes.unwrap_or_default());
+        (command.may_write, command.wants_sole_writes) = (may_write, wants_sole_writes);
         command.is_beside_worker = is_beside_worker;
         Ok(command)
     }

@@ -307,7 +307,7 @@ impl DialectCommand for RedisCommand {
             may_write,
             keys: keys.clone(),
             work,
-            wants_sole_writes: Some(*wants_sole_writes),
+            wants_sole_writes: *wants_sole_writes,
             is_beside_worker: *is_beside_worker,
         })
     }

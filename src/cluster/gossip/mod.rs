@@ -45,10 +45,6 @@ use super::status::{ValueBound, Vitals};
 use crate::transport::Transport;
 use crate::types::NodeId;
 
-// The name under which the type was released, kept for compatibility.
-#[doc(hidden)]
-pub use self::state::GossipedState as Card;
-
 /// The most other nodes that gossip tracks. Further nodes are left out, with a warning in the log.
 pub const PEERS_MAX: usize = 1024;
 /// How many seeds may be configured.
@@ -270,22 +266,14 @@ impl Gossip {
         self.shared.own_state.lock().value_bytes_max = Some(bytes);
     }
 
-    /// The lowest `value_size_max` of the live peers. Those of earlier releases publish none, and are taken to have `assumed_bytes`.
-    pub(crate) fn lowest_value_bound(&self, assumed_bytes: usize) -> Option<ValueBound> {
+    /// The lowest `value_size_max` of the live peers. One that has only just started may not have published its own yet.
+    pub(crate) fn lowest_value_bound(&self) -> Option<ValueBound> {
         let peers = Arc::clone(&self.peers.borrow());
         let details = self.shared.peer_details.lock();
         let bound_of = |peer: &Peer| {
-            let PeerDetails { version, value_bytes_max, .. } = details.get(&peer.node)?;
-            // A node that has only just started may have published neither.
-            let is_older_release = value_bytes_max.is_none() && version.as_deref()? != env!("CARGO_PKG_VERSION");
-            let bytes = value_bytes_max.or(is_older_release.then_some(assumed_bytes))?;
-            Some(ValueBound { node: peer.node.clone(), bytes, is_older_release })
+            Some(ValueBound { node: peer.node.clone(), bytes: details.get(&peer.node)?.value_bytes_max? })
         };
-        peers
-            .iter()
-            .filter(|peer| peer.live)
-            .filter_map(bound_of)
-            .min_by_key(|bound| (bound.bytes, !bound.is_older_release))
+        peers.iter().filter(|peer| peer.live).filter_map(bound_of).min_by_key(|bound| bound.bytes)
     }
 
     /// Follows [`Gossip::peers`].

@@ -51,7 +51,7 @@ const VERSION_BYTES_MAX: usize = 64;
 /// The node's load and resources as JSON, beside its card. Nodes that do not know the key pass it on.
 pub(super) const VITALS: &str = "vitals";
 pub(super) const VITALS_BYTES_MAX: usize = 1024;
-/// Its `store.value_size_max` in bytes, from 0.5.0 on.
+/// Its `store.value_size_max` in bytes.
 pub(super) const VALUE_BYTES_MAX: &str = "value_size_max";
 /// Every key a complete card has.
 const KEYS: [&str; 13] = [

@@ -56,8 +56,6 @@ use super::field_times::summarize;
 use crate::types::{FieldTimes, Key, Value, ValueType};
 
 // The former name of `Generation`, kept because a release has exported it.
-#[doc(hidden)]
-pub use self::keys::Generation as Life;
 
 const FORMAT: u8 = Value::PAGED_FORMAT;
 /// The size of the head's fixed fields: format, generation, next page and rewritten bytes.
@@ -460,9 +458,3 @@ fn encode_head(
     parts.write(&mut head);
     head.into()
 }
-
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::PageRef as WantedPage;
-#[doc(hidden)]
-pub use self::generation_of as life_of;

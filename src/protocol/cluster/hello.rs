@@ -19,46 +19,9 @@ pub const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// The longest cluster id, in bytes.
 pub const CLUSTER_ID_BYTES_MAX: usize = 256;
 /// The oldest release from which this one upgrades node by node. Each release names its own in docs/upgrading.md.
-const ROLLS_FROM: OldestRelease = OldestRelease { name: "0.3.0", version: 10, stepping_stone: "0.4.0" };
-/// The protocol versions that this program speaks. The constants below name the version that introduced a feature, and the rules that they
-/// cite are those of docs/protocol.md.
+const ROLLS_FROM: OldestRelease = OldestRelease { name: "0.5.0", version: 14 };
+/// The protocol versions that this program speaks.
 pub const PROTOCOL_VERSIONS: Versions = Versions { min: ROLLS_FROM.version, max: VERSION_WITH_WRITE_PRIORITIES };
-/// From this version on, a ballot shows the kind of its round and a row comes with its lineage, so a copy can detect a *gap*, a part of a
-/// transaction that it lacks (rule 17).
-#[deprecated = "every peer that can connect has this"]
-pub const VERSION_WITH_GAPS: u16 = 2;
-/// From this version on a node keeps the cluster's time. It appends its clock reading to its hello, and to each batch without messages.
-#[deprecated = "every peer that can connect has this"]
-pub const VERSION_WITH_STEADY_TIME: u16 = 3;
-/// From this version on a node decodes delta-compressed messages (*patches*).
-#[deprecated = "every peer that can connect has this"]
-pub const VERSION_WITH_PATCHES: u16 = 7;
-/// From this version on a node forwards commands on hot keys to their home, and can be a home (rule 18).
-#[deprecated = "every peer that can connect has this"]
-pub const VERSION_WITH_FORWARDING: u16 = 8;
-/// From this version on, a voter that is told to compare rows stays ready meanwhile (rule 8).
-pub const VERSION_WITH_VOTER_REPAIR: u16 = 11;
-/// From this version on, a node whose promise floor is ahead of the clock still answers Prepares on keys with undecided votes (rule 7).
-#[deprecated = "every peer that can connect has this"]
-pub const VERSION_WITH_PROMISES_BELOW_FLOOR: u16 = 8;
-/// From this version on an observer that subscribes to a shard is sent its small records without asking for them, and an observer chooses
-/// the replica that relays its writes.
-#[deprecated = "every peer that can connect has this"]
-pub const VERSION_WITH_RELAYS: u16 = 9;
-/// From this version on a node lists its recent changes of a shard (rule 22), and sends snapshots.
-pub const VERSION_WITH_RECENT_CHANGES: u16 = 12;
-/// From this version on a node answers queries about its Redis clients and scripts.
-pub const VERSION_WITH_QUERIES: u16 = 12;
-/// From this version on a replica vouches for the versions that another node has read (rule 19).
-pub const VERSION_WITH_CHECKS: u16 = 11;
-/// From this version on, replicas answer conditional Accepts (rule 21 of docs/protocol.md).
-pub const VERSION_WITH_CONDITIONAL_ACCEPTS: u16 = 12;
-/// From this version on a replica grants leases on what it vouches for (rule 20).
-pub const VERSION_WITH_LEASES: u16 = 12;
-/// From this version on, a replica serves lists, changes and receipts to nodes without a copy (rule 23).
-pub const VERSION_WITH_REMOTE_SHARDS: u16 = 13;
-/// From this version on, every message travels under its own name, as a variant of one enum.
-pub const VERSION_WITH_NAMED_MESSAGES: u16 = 14;
 /// From this version on, a node with a full disk says which writes it still has room for.
 pub const VERSION_WITH_WRITE_PRIORITIES: u16 = 15;
 
@@ -66,8 +29,6 @@ struct OldestRelease {
     name: &'static str,
     /// The newest protocol version that it speaks.
     version: u16,
-    /// The last release that runs beside all earlier ones.
-    stepping_stone: &'static str,
 }
 
 /// The protocol versions that a program speaks, both ends included.
@@ -278,12 +239,12 @@ pub enum Refusal {
 
 /// What to do about a peer that shares no protocol version with this node.
 fn upgrade_advice(peer: &NodeId, theirs: Versions) -> String {
-    let OldestRelease { name, version, stepping_stone } = ROLLS_FROM;
+    let OldestRelease { name, version } = ROLLS_FROM;
     if theirs.max >= version {
         return "upgrade the older of the two, one release at a time".to_owned();
     }
     format!(
-        "{peer} runs a release before {name}, so either roll all nodes to {stepping_stone} first, or stop all nodes and start the \
+        "{peer} runs a release before {name}, so either roll all nodes to {name} first, or stop all nodes and start the \
          new program"
     )
 }
@@ -342,12 +303,6 @@ fn check_membership(ours: &LocalNode, theirs: &Hello) -> Result<(), Refusal> {
         _ => Ok(()),
     }
 }
-
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::LocalNode as Local;
-#[doc(hidden)]
-pub use self::check_hello as judge;
 
 #[cfg(test)]
 mod tests {
@@ -419,17 +374,17 @@ mod tests {
     }
 
     #[test]
-    fn a_release_before_0_3_0_is_refused_with_both_ways_to_upgrade() {
-        for max in 1..10 {
+    fn a_release_before_0_5_0_is_refused_with_both_ways_to_upgrade() {
+        for max in 1..14 {
             let refusal = refused(|h| h.versions = Versions { min: 1, max });
-            for words in ["b runs a release before 0.3.0", "roll all nodes to 0.4.0 first", "stop all nodes and start"]
+            for words in ["b runs a release before 0.5.0", "roll all nodes to 0.5.0 first", "stop all nodes and start"]
             {
                 assert!(refusal.contains(words), "{refusal:?} lacks {words:?}");
             }
         }
-        assert!(!refused(|h| h.versions = Versions { min: 40, max: 50 }).contains("0.4.0"));
-        let of_0_3_0 = Hello { versions: Versions { min: 1, max: 10 }, ..hello() };
-        assert_eq!(check_hello(&local(), &of_0_3_0, &node("b")), Ok(()));
+        assert!(!refused(|h| h.versions = Versions { min: 40, max: 50 }).contains("0.5.0"));
+        let of_0_5_0 = Hello { versions: Versions { min: 10, max: 14 }, ..hello() };
+        assert_eq!(check_hello(&local(), &of_0_5_0, &node("b")), Ok(()));
     }
 
     #[test]

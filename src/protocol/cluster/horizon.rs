@@ -84,12 +84,6 @@ fn majority_ceiling<'a>(
     None
 }
 
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::UNREACHABLE_GRACE as PATIENCE;
-#[doc(hidden)]
-pub use self::VoterCeiling as Known;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -239,18 +239,6 @@ fn describe_loss(before: &LastSeenDisk, now: &DiskReport) -> Option<String> {
     None
 }
 
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::DiskReport as Figures;
-#[doc(hidden)]
-pub use self::LastSeenDisk as Remembered;
-#[doc(hidden)]
-pub use self::PeerDiskRecords as PeerMemory;
-#[doc(hidden)]
-pub use self::VoteEligibility as Standing;
-#[doc(hidden)]
-pub use self::own_vote_eligibility as self_standing;
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

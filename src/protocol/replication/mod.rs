@@ -25,7 +25,3 @@ pub mod tombstone_gc;
 pub mod wire;
 
 pub use replicator::{Decision, Proposal, Replicator};
-
-// An alias for the name that this module had in an earlier release.
-#[doc(hidden)]
-pub use self::tombstone_gc as collection;

@@ -333,12 +333,6 @@ impl Outbox {
     }
 }
 
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::IN_FLIGHT_MAX as DRAINED_AT_ONCE;
-#[doc(hidden)]
-pub use self::SupersededWrite as Overtaken;
-
 #[cfg(test)]
 mod tests {
     use super::*;

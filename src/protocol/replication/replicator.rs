@@ -203,11 +203,6 @@ pub trait Replicator: Send + Sync + 'static {
     #[doc(hidden)]
     fn flush_to(&self, _peer: &crate::types::NodeId) {}
 
-    /// Returns once every subscriber has been given the commits that the store shows.
-    #[doc(hidden)]
-    #[deprecated = "an internal method of an earlier release, which blocks the thread for as long as a commit takes"]
-    fn wait_for_subscribers(&self) {}
-
     /// Starts collecting the shard's tombstones that are older than `grace`, if this node is responsible for that. Does not wait.
     #[doc(hidden)]
     fn collect_early(&self, _shard: &ShardId, _grace: Duration) {}

@@ -31,10 +31,6 @@ pub struct ReplicaReport {
     pub seen: Option<RowState>,
 }
 
-// An alias for the name that this type had in an earlier release.
-#[doc(hidden)]
-pub use self::ReplicaReport as Told;
-
 /// What is to become of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {

@@ -211,10 +211,6 @@ impl Agreement {
     }
 }
 
-// The name under which this was released, kept for compatibility.
-#[doc(hidden)]
-pub use self::COMPARISONS_MAX as LOOKS_MAX;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,17 +1,4 @@
-//! What travels between the drivers of two nodes, all of it as MessagePack. There are two kinds of traffic:
-//!
-//! - A `Batch` has Paxos messages.
-//! - A `Request` opens a stream, on which the peer sends the parts of its `Answer`.
-//!
-//! The names of the requests are short, because they are part of the wire format:
-//!
-//! | purpose | requests |
-//! | --- | --- |
-//! | find and fetch missed rows | `Shards`, `Digest`, `Pairs` (keys with their versions), `Rows`, `Settle` |
-//! | change the voters | `Inherited` (promises), `Raised` (ballots), `Scanned` (progress), `Level` (catch up), `Register`, `DiskOf` |
-//! | keep a copy up to date | `Follow`, `Root` |
-//! | garbage-collect tombstones | `Refuse` (old ballots), `Old` (digest of old rows), `Forget` (old tombstones) |
-//! | find corrupted values | `Prints` (fingerprints) |
+//! The Paxos messages of a batch and the answers to calls, as MessagePack. `PeerMessage`, in the driver, names the calls.
 //!
 //! In this file a *floor* is a GC floor, the ballot up to which tombstones are removed.
 
@@ -23,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use super::register::{BundleMessage, Message, PackedReader, PackedWriter, Record};
 use crate::cluster::timekeeping::ClockReading;
 use crate::messagepack::{self, at_most};
-use crate::store::digest::{Buckets, Digest, Fingerprint, Summary};
-use crate::types::{Ballot, Key, NodeId, ShardId, StorageId, Value};
+use crate::store::digest::{Digest, Fingerprint, Summary};
+use crate::types::{Ballot, Key, ShardId, StorageId};
 
 /// The most messages of one batch.
 pub const BATCH_MESSAGES_MAX: usize = 131_072;
@@ -54,13 +41,6 @@ impl Batch {
     /// Gives the same bytes as [`encode`], faster.
     pub fn encode(&self, estimated_bytes: usize) -> Result<Bytes, Malformed> {
         self.append_to(Vec::with_capacity(estimated_bytes))
-    }
-
-    /// Encodes the batch for its receiver to pass on to other observers. An empty batch goes first, as the mark for that, and this batch
-    /// follows it. A receiver handles the first value as usual, and looks for a second only if the first is empty.
-    pub fn encode_for_relay(&self) -> Result<Bytes, Malformed> {
-        let empty = Self { messages: Vec::new(), bundles: Vec::new(), ..*self };
-        self.append_to(empty.encode(0)?.into())
     }
 
     /// Appends the encoded batch to the bytes in `encoded`.
@@ -99,88 +79,6 @@ impl Batch {
         };
         Some(Self { epoch, wall, correction, messages, bundles })
     }
-}
-
-/// A request to a peer, sent on a stream of its own. The names of the variants are part of the wire format.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Request {
-    // Repair. Each of the first four requests narrows down what the previous answer showed to differ.
-    /// Asks for the peer's shards, each with a checksum. Answered by [`Answer::Shards`].
-    Shards,
-    /// Asks for the digest of this shard: a checksum for each bucket of keys. Answered by one [`Answer::Digest`].
-    Digest(ShardId),
-    /// Asks for the pairs of key and version in these buckets. Answered by [`Answer::Pairs`], in any order. A key may appear again with
-    /// another version.
-    Pairs(ShardId, Buckets),
-    /// Asks for the rows of these keys. Answered by [`Answer::Rows`].
-    Rows(ShardId, Vec<Key>),
-    /// Asks the peer to answer [`Answer::Done`] once it has committed everything of this shard that it accepted before this request.
-    Settle(ShardId),
-
-    // Changes of voters.
-    /// A new voter has to keep the promises of the old voters, so it asks each for the highest ballot that it may have promised.
-    /// Answered by [`Answer::Ceiling`] once the peer has installed this joint epoch and has committed everything that it voted for before.
-    Inherited {
-        epoch: u64,
-        /// The old voter's slot. The peer's name is not enough, because it may have come back with another disk, and so another slot.
-        slot: usize,
-    },
-    /// Asks for the keys of this shard whose ballot was raised above their version, because a later round chose the same value again.
-    /// Answered by [`Answer::Pairs`] of key and ballot.
-    Raised(ShardId),
-    /// Asks with which old voters the peer has compared its rows in the joint epoch. Answered by [`Answer::Scanned`].
-    Scanned,
-    /// Asks the peer to catch up with a majority on the shards that it newly replicates under this configuration.
-    /// It then answers [`Answer::Done`]. The value is the cluster's configuration, encoded as it is stored.
-    Level(Value),
-    /// Asks to register the sender, on this disk, as a member with a slot. [`Answer::Done`] means that the registration is chosen.
-    Register(StorageId),
-    /// Asks with which disk the named node is connected to the peer. Answered by one [`Answer::Disk`].
-    DiskOf(NodeId),
-
-    // Keeping copies of shards up to date.
-    /// Subscribes the sender to the records that are chosen in these shards from now on. Answered by [`Answer::Done`] once
-    /// everything that was chosen before is visible on the peer.
-    Follow {
-        #[serde(deserialize_with = "at_most::<_, _, SHARDS_PER_ANSWER_MAX>")]
-        shards: Vec<ShardId>,
-        /// Whether these shards replace the sender's earlier subscriptions, instead of adding to them.
-        anew: bool,
-    },
-    /// Asks for one hash of all shards that both nodes hold. Answered by one [`Answer::Root`].
-    Root,
-
-    // Garbage collection of tombstones, in three steps. "The new floor" is `GcRound::floor`.
-    /// Step 1 asks the peer to refuse every ballot up to the new floor from now on. Answered by [`Answer::Refused`] once that is on its
-    /// disk and it has no open vote up to there.
-    Refuse(GcRound),
-    /// Step 2 asks for the digest of the old rows: those with versions up to the new floor. Answered by one [`Answer::Digest`], and only by
-    /// a replica that has done step 1.
-    Old(
-        GcRound,
-        /// The highest floor that any replica already has. That replica has dropped the tombstones up to it, so all digests leave them out.
-        Ballot,
-    ),
-    /// Step 3 tells the peer to set the new floor and to drop the tombstones up to it. Answered by [`Answer::Done`] once that is on its
-    /// disk.
-    Forget(
-        GcRound,
-        /// The disk whose rows were compared. A peer that runs on another disk by now declines.
-        StorageId,
-    ),
-
-    // Scrubs, which look for corrupted values.
-    /// Asks whether the peer has the same live rows in a range of keys, by their fingerprints, which cover the values too. Answered by one
-    /// [`Answer::SamePrints`], or by [`Answer::Prints`] in key order, tombstones included.
-    Prints {
-        shard: ShardId,
-        /// The range starts after this key, or at the first key.
-        after: Option<Key>,
-        /// The range ends at this key, or at the last key.
-        upto: Option<Key>,
-        /// The combined fingerprint of the sender's rows in the range.
-        sum: Fingerprint,
-    },
 }
 
 /// One garbage collection of a shard's tombstones, on all its replicas.
@@ -265,7 +163,7 @@ pub fn encode(message: &impl Serialize) -> Result<Bytes, Malformed> {
     rmp_serde::to_vec_named(message).map(Bytes::from).map_err(Malformed::because)
 }
 
-/// Appends a reading of the node's clock to an encoded handshake message or batch, as a second value. Older nodes ignore it.
+/// Appends a reading of the node's clock to an encoded hello, as a second value.
 pub fn with_reading(encoded: &[u8], reading: ClockReading) -> Bytes {
     [encoded, &encode(&reading).unwrap_or_default()].concat().into()
 }
@@ -274,10 +172,6 @@ pub fn with_reading(encoded: &[u8], reading: ClockReading) -> Bytes {
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Malformed> {
     messagepack::decode(bytes).map_err(Malformed::because)
 }
-
-// The name under which this was released, kept for compatibility.
-#[doc(hidden)]
-pub use self::GcRound as Collection;
 
 #[cfg(test)]
 mod tests {
@@ -322,8 +216,6 @@ mod tests {
             encode(&Answer::Rows(vec![(key(), record())])).unwrap(),
             encode(&Answer::Failed("why".to_owned())).unwrap(),
             encode(&Answer::Prints(Ballot(1), vec![(key(), Ballot(1), Some(Fingerprint::default()))])).unwrap(),
-            encode(&Request::Rows(shard(), vec![key()])).unwrap(),
-            encode(&Request::Pairs(shard(), Buckets::all())).unwrap(),
             encode(&serde_json::json!({ "voters": ["a"], "cluster": "c", "node": "a" })).unwrap(),
         ];
         let before = peak_kib();
@@ -335,7 +227,6 @@ mod tests {
                     let forged = [&valid[..at], header, &valid[at + 1..]].concat();
                     let _ = Batch::decode(&forged);
                     let _ = decode::<Answer>(&forged);
-                    let _ = decode::<Request>(&forged);
                     let _ = Hello::decode(&forged);
                     tried += 1;
                 }

@@ -228,10 +228,6 @@ impl Transaction {
     }
 }
 
-// The name under which this was released, kept for compatibility.
-#[doc(hidden)]
-pub use self::TransactionOutcome as Transacted;
-
 #[cfg(test)]
 mod tests {
     use super::*;

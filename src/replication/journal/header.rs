@@ -253,7 +253,7 @@ impl Header {
     }
 
     /// Records durably that the disk is caught up as of this epoch.
-    pub(crate) fn set_caught_up(&mut self, epoch: u64) -> Result<(), JournalError> {
+    pub fn set_caught_up(&mut self, epoch: u64) -> Result<(), JournalError> {
         self.body.caught_up_epoch = Some(epoch);
         self.write()
     }
@@ -283,7 +283,7 @@ impl Header {
     }
 
     /// Fences this disk: records durably that it must not vote.
-    pub(crate) fn fence(&mut self, why: &str) -> Result<(), JournalError> {
+    pub fn fence(&mut self, why: &str) -> Result<(), JournalError> {
         self.body.fenced = Some(why.to_owned());
         self.write()
     }

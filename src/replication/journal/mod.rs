@@ -26,7 +26,6 @@
 
 mod blocks;
 mod header;
-pub(super) mod mark;
 mod segment;
 mod writer;
 
@@ -171,9 +170,6 @@ pub struct Journal {
     next_number: u64,
     /// The failure after which nothing more may be written.
     poisoned: Option<JournalError>,
-    /// Whether the journal contained the expiry marker when it was opened. The marker is an entry that versions from before key expiry
-    /// cannot decode. It keeps them from starting on this data (`mark.rs`), so the driver must write it again before it drops old segments.
-    had_expiry_marker: bool,
     /// Set through the [`JournalWriter`].
     is_of_observer: Arc<AtomicBool>,
     /// The size of the first batch after the last rotation, which repeats all that is still needed. `None` until that batch is written.
@@ -203,7 +199,6 @@ impl Journal {
             drop(scanned);
             return Self::start_over(config, directory, lock, &header, fresh_storage_id, &why, replay);
         }
-        let was_marked = scanned.iter().flat_map(|segment| &segment.batches).any(|batch| mark::is_in(batch));
         let next_number = first_unused_number(&scanned, &header);
         let mut recovered = replay.finish(header.ceiling());
         recovered.damage.clone_from(&damage);
@@ -211,15 +206,7 @@ impl Journal {
         // A segment is named after its first batch. So one that never got a complete batch will be overwritten by the next: leave it out.
         let segments = scanned.into_iter().filter(|segment| segment.first < next_number);
         let segments = segments.map(segment::Scanned::close).collect();
-        Ok((
-            Self {
-                segments,
-                next_number,
-                had_expiry_marker: was_marked,
-                ..Self::empty(config, directory, header, lock)
-            },
-            recovered,
-        ))
+        Ok((Self { segments, next_number, ..Self::empty(config, directory, header, lock) }, recovered))
     }
 
     fn empty(config: JournalConfig, directory: PathBuf, header: Header, lock: Lock) -> Self {
@@ -231,7 +218,6 @@ impl Journal {
             current: None,
             next_number: 1,
             poisoned: None,
-            had_expiry_marker: false,
             is_of_observer: Arc::default(),
             repeated_bytes: Some(0),
             _lock: lock,
@@ -468,7 +454,3 @@ fn lock(disk: &dyn Disk, directory: &Path, data_dir: &Path) -> Result<Lock, Jour
     let path = directory.join("lock");
     disk.lock(&path).map_err(io("lock", &path))?.ok_or_else(|| JournalError::Locked(data_dir.to_owned()))
 }
-
-// The name under which this was released, kept for compatibility.
-#[doc(hidden)]
-pub use self::SEGMENT_BYTES_FALLBACK as SEGMENT_BYTES_MIN;

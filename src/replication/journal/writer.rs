@@ -70,8 +70,6 @@ pub struct JournalWriter {
     // Dropped first, which tells the thread to end.
     submissions: mpsc::UnboundedSender<Submission>,
     _thread: Worker,
-    /// The journal had the marker of format 2 (`mark.rs`) when it was opened.
-    pub(in crate::replication) had_expiry_marker: bool,
     is_of_observer: std::sync::Arc<AtomicBool>,
 }
 
@@ -92,7 +90,7 @@ impl JournalWriter {
         events: mpsc::UnboundedSender<WriterEvent>,
     ) -> Result<Self, JournalError> {
         let (submissions, inbox) = mpsc::unbounded_channel();
-        let (directory, was_marked) = (journal.directory.clone(), journal.had_expiry_marker);
+        let directory = journal.directory.clone();
         let is_of_observer = journal.is_of_observer.clone();
         let writer = WriterThread {
             journal,
@@ -103,12 +101,7 @@ impl JournalWriter {
             bytes: metrics::gauge!(telemetry::JOURNAL_BYTES),
         };
         let thread = Worker::start("journal", writer.run(inbox));
-        Ok(Self {
-            submissions,
-            had_expiry_marker: was_marked,
-            is_of_observer,
-            _thread: thread.map_err(super::io("start the thread of", &directory))?,
-        })
+        Ok(Self { submissions, is_of_observer, _thread: thread.map_err(super::io("start the thread of", &directory))? })
     }
 
     /// Says whether the next segments are an observer's, and so small.

@@ -25,8 +25,7 @@ pub(super) const PAUSE_TICKS: u64 = 2;
 
 #[derive(Debug, Default)]
 pub(in crate::replication) struct PatchLink {
-    /// The peer's version of the protocol, once it is connected.
-    peer_version: Option<u16>,
+    is_connected: bool,
     /// The number of slow ticks so far.
     tick: u64,
     /// Until this tick, messages are sent in full.
@@ -48,21 +47,17 @@ pub(in crate::replication) struct PatchLink {
 }
 
 impl PatchLink {
-    pub(in crate::replication) fn set_peer_version(&mut self, version: u16) {
-        self.peer_version = Some(version);
-    }
-
-    pub(in crate::replication) fn peer_version(&self) -> u16 {
-        self.peer_version.unwrap_or_default()
+    pub(in crate::replication) fn on_connected(&mut self) {
+        self.is_connected = true;
     }
 
     pub(in crate::replication) fn accepts_patches(&self) -> bool {
-        self.peer_version.is_some() && self.tick >= self.paused_until
+        self.is_connected && self.tick >= self.paused_until
     }
 
     /// Marks the message at index `position` of the next batch to be sent as a patch, if it has one and the peer takes patches.
     pub(in crate::replication) fn offer(&mut self, position: usize, patched: Option<&Arc<PatchedMessage>>) {
-        let patched = patched.filter(|patched| self.accepts_patches() && patched.version <= self.peer_version());
+        let patched = patched.filter(|_| self.accepts_patches());
         self.queued.extend(patched.map(|patched| (position, Arc::clone(patched))));
     }
 
@@ -74,7 +69,7 @@ impl PatchLink {
 
     /// Records that the peer may have missed a chosen record. The next batch tells it to compare rows, if it is connected.
     pub(in crate::replication) fn require_row_comparison(&mut self) {
-        self.peer_must_compare_rows |= self.peer_version.is_some();
+        self.peer_must_compare_rows |= self.is_connected;
     }
 
     /// Whether there is something to report to the peer, even without messages to send.
@@ -104,7 +99,7 @@ impl PatchLink {
         bytes: usize,
     ) -> Result<(Bytes, usize), Malformed> {
         if self.queued.is_empty() && !self.has_pending_report() {
-            return Ok((batch.encode(self.peer_version(), Vec::with_capacity(bytes))?, 0));
+            return Ok((batch.encode(Vec::with_capacity(bytes))?, 0));
         }
         // The result is a marker byte, a prefix with the patches and reports, and then the batch without the patched messages.
         let mut prefix = PatchPrefix {
@@ -128,7 +123,7 @@ impl PatchLink {
         let mut encoded = vec![MARKER];
         rmp_serde::encode::write(&mut encoded, &prefix).map_err(Malformed::because)?;
         let mut rest = PeerBatch { header: batch.header, messages, others };
-        Ok((rest.encode(self.peer_version(), encoded)?, prefix.patches.len()))
+        Ok((rest.encode(encoded)?, prefix.patches.len()))
     }
 
     /// The transport has taken the batch that was encoded last.

@@ -69,8 +69,6 @@ impl<'a> PatchBase<'a> {
 pub(super) struct PatchedMessage {
     /// The full message, which is sent if the receiver cannot restore the patch.
     pub(super) full: PeerMessage,
-    /// The oldest version of the protocol that reads the patch.
-    version: u16,
     patch: Patch,
 }
 
@@ -106,11 +104,11 @@ pub(super) struct PatchPrefix {
     pub(super) must_compare_rows: bool,
 }
 
-/// Decodes a batch from a peer, and the prefix before it if there is one. `sender` is the peer's slot.
-pub(super) fn decode_batch(bytes: &[u8], sender: Option<usize>) -> Result<(Option<PatchPrefix>, PeerBatch), Malformed> {
-    let [MARKER, rest @ ..] = bytes else { return Ok((None, PeerBatch::decode(bytes, sender)?)) };
+/// Decodes a batch from a peer, and the prefix before it if there is one.
+pub(super) fn decode_batch(bytes: &[u8]) -> Result<(Option<PatchPrefix>, PeerBatch), Malformed> {
+    let [MARKER, rest @ ..] = bytes else { return Ok((None, PeerBatch::decode(bytes)?)) };
     let mut rest = rest;
-    Ok((Some(messagepack::decode_next(&mut rest).map_err(Malformed::because)?), PeerBatch::decode(rest, sender)?))
+    Ok((Some(messagepack::decode_next(&mut rest).map_err(Malformed::because)?), PeerBatch::decode(rest)?))
 }
 
 /// The ballot of the bundle's round that this message answers with values. `None` for any other message.
@@ -127,11 +125,10 @@ pub(super) struct Patcher {
 }
 
 impl Patcher {
-    /// Makes a patch of the message from `build_message`, for peers from this protocol `version` on. Returns `None` if a size is out of
-    /// bounds, or it would save less than a quarter.
+    /// Makes a patch of the message from `build_message`. Returns `None` if a size is out of bounds,
+    /// or it would save less than a quarter.
     pub(super) fn patch(
         &mut self,
-        version: u16,
         build_message: impl FnOnce() -> PeerMessage,
         bases: &[PatchBase<'_>],
     ) -> Option<PatchedMessage> {
@@ -142,7 +139,7 @@ impl Patcher {
         }
         let full = build_message();
         let buffer = Vec::with_capacity(full.weight() + PATCHED_BYTES_MIN);
-        let plain = PeerBatch::new(BatchHeader::default(), [full.clone()]).encode(version, buffer).ok()?;
+        let plain = PeerBatch::new(BatchHeader::default(), [full.clone()]).encode(buffer).ok()?;
         if !sizes.contains(&plain.len()) || plain.len() > GROWTH_MAX * base_bytes {
             return None;
         }
@@ -158,7 +155,7 @@ impl Patcher {
             checksum: crc32c::crc32c(&plain),
             frame: Bytes::copy_from_slice(&frame),
         };
-        Some(PatchedMessage { full, version, patch })
+        Some(PatchedMessage { full, patch })
     }
 
     /// Restores the prefix's patches and inserts their messages into the batch. Returns the numbers of those that could not be restored.
@@ -234,7 +231,7 @@ impl Patcher {
         if crc32c::crc32c(&plain) != patch.checksum {
             return None;
         }
-        let PeerBatch { mut messages, mut others, .. } = PeerBatch::decode(&plain, None).ok()?;
+        let PeerBatch { mut messages, mut others, .. } = PeerBatch::decode(&plain).ok()?;
         messages.pop().map(PeerMessage::Key).or_else(|| others.pop())
     }
 }

@@ -10,7 +10,6 @@ use rand::rngs::StdRng;
 
 use super::link::{KEPT_BYTES_MAX, KEPT_TICKS, PAUSE_TICKS};
 use super::*;
-use crate::cluster::hello::PROTOCOL_VERSIONS;
 use crate::replication::register::{Bundle, BundleMessage, Lineage, Record, Vote};
 
 fn address(key: &str) -> Address {
@@ -47,15 +46,13 @@ fn bundle_message(kind: fn(Bundle) -> BundleBody, record: Record) -> PeerMessage
 /// The patch of `message` against `base`, or `None` if a patch would not save enough.
 fn patch_on(base: &Record, message: &PeerMessage) -> Option<Arc<PatchedMessage>> {
     let key = address("k").key;
-    Patcher::default()
-        .patch(PROTOCOL_VERSIONS.max, || message.clone(), &[PatchBase::new(&key, base.upd, &base.op)?])
-        .map(Arc::new)
+    Patcher::default().patch(|| message.clone(), &[PatchBase::new(&key, base.upd, &base.op)?]).map(Arc::new)
 }
 
-/// A link to a peer of this release.
+/// A link to a connected peer.
 fn link() -> PatchLink {
     let mut link = PatchLink::default();
-    link.set_peer_version(PROTOCOL_VERSIONS.max);
+    link.on_connected();
     link
 }
 
@@ -116,7 +113,7 @@ fn receive(bytes: &[u8], stored: &Record) -> Option<ReceivedBatch> {
 
 /// Like `receive`, on a node where only the round with the ballot `awaited_round` waits for answers.
 fn receive_while_awaiting(bytes: &[u8], stored: &Record, awaited_round: Ballot) -> Option<ReceivedBatch> {
-    let (prefix, mut batch) = decode_batch(bytes, None).ok()?;
+    let (prefix, mut batch) = decode_batch(bytes).ok()?;
     let find_base = |_: &Address, upd| stored.op.value().filter(|_| upd == stored.upd).cloned();
     let unrestored = match prefix {
         Some(prefix) => Patcher::default().restore(&prefix, &mut batch, find_base, |round| round == awaited_round),
@@ -172,15 +169,6 @@ fn a_patch_takes_little_at_any_size() {
     }
 }
 
-/// A patch is made for the peers that are connected. An older one may connect before it is sent.
-#[test]
-fn a_peer_gets_no_patch_that_is_newer_than_its_version() {
-    let mut link = link();
-    link.set_peer_version(PROTOCOL_VERSIONS.min);
-    let SentBatch { batch, bytes } = send(&mut link, &[patched_accept(600)]);
-    assert_eq!(crate::replication::wire::Batch::decode(&bytes).unwrap().messages, batch.messages);
-}
-
 #[test]
 fn a_message_that_is_small_or_large_or_all_new_is_sent_in_full() {
     assert!(patched_accept(PATCHED_BYTES_MIN - 1).patch.is_none());
@@ -209,7 +197,7 @@ fn a_base_that_is_missing_or_was_changed_brings_the_whole_message() {
 
         // The link then sends no patches for a few slow ticks.
         let third = send(&mut link, &[patched_accept(600)]);
-        assert!(PeerBatch::decode(&third.bytes, None).is_ok(), "expected a batch without patches");
+        assert!(PeerBatch::decode(&third.bytes).is_ok(), "expected a batch without patches");
         (0..PAUSE_TICKS).for_each(|_| link.on_slow_tick());
         assert!(link.accepts_patches());
     }
@@ -244,7 +232,7 @@ fn a_peer_must_compare_rows_only_if_it_has_lost_a_settled_bundle() {
         assert!(link.has_pending_report(), "a lost settled bundle must start a comparison");
 
         // The next batch tells the peer, even if it has no messages.
-        let (prefix, _) = decode_batch(&send(&mut link, &[]).bytes, None).unwrap();
+        let (prefix, _) = decode_batch(&send(&mut link, &[]).bytes).unwrap();
         assert!(prefix.unwrap().must_compare_rows);
         assert!(!link.has_pending_report());
     }

@@ -1,4 +1,4 @@
-//! The bytes of batches and calls, from version 14 on.
+//! The bytes of batches and calls.
 //!
 //! - A batch is two MessagePack values. The first is the list of the messages that are not about one key. The second is a `wire::Batch`
 //!   without bundles: the header, and the messages about one key. Those are by far the most, and its encoder is written by hand.
@@ -7,16 +7,20 @@
 use bytes::{Buf, Bytes};
 use serde::Deserialize;
 
-use super::{BatchHeader, PeerBatch, PeerMessage, older};
+use super::{BatchHeader, PeerBatch, PeerMessage};
 use crate::messagepack::{self, at_most};
 use crate::replication::register::{PackedReader, PackedWriter};
 use crate::replication::wire::{BATCH_MESSAGES_MAX, Batch, Malformed};
 
-/// No MessagePack value begins with this byte, so no request of an older peer does.
+/// No MessagePack value begins with this byte.
 const MARKER: u8 = 0xc1;
 /// The encoded beginnings of the messages that every transaction sends. They too are written and read by hand.
 const BUNDLE: &[u8] = b"\x81\xa6Bundle";
 const CONDITIONAL_ACCEPT: &[u8] = b"\x81\xb1ConditionalAccept";
+
+#[derive(Debug, thiserror::Error)]
+#[error("the request does not begin with its marker")]
+struct NoMarker;
 
 #[derive(Deserialize)]
 #[serde(transparent)]
@@ -52,11 +56,8 @@ fn read_others(bytes: &mut &[u8]) -> Result<Vec<PeerMessage>, Malformed> {
 }
 
 impl PeerBatch {
-    /// Appends the batch to `encoded`, in the form that a peer of this protocol `version` reads. The batch stays as it is.
-    pub(in crate::replication) fn encode(&mut self, version: u16, mut encoded: Vec<u8>) -> Result<Bytes, Malformed> {
-        if older::is_needed(version) {
-            return older::encode_batch(self, encoded);
-        }
+    /// Appends the batch to `encoded`. The batch stays as it is.
+    pub(in crate::replication) fn encode(&mut self, mut encoded: Vec<u8>) -> Result<Bytes, Malformed> {
         write_others(&mut PackedWriter(&mut encoded), &self.others).map_err(Malformed::because)?;
         let BatchHeader { epoch, wall, correction } = self.header;
         // `Batch` has to own the messages, so they are lent to it.
@@ -67,33 +68,23 @@ impl PeerBatch {
         encoded
     }
 
-    /// Reads a batch of any version, from the member in slot `sender` if it is one.
-    pub(in crate::replication) fn decode(mut bytes: &[u8], sender: Option<usize>) -> Result<Self, Malformed> {
-        let others = match bytes {
-            // The first bytes of MessagePack's lists. Older peers begin with a map.
-            [0x90..=0x9f | 0xdc | 0xdd, ..] => read_others(&mut bytes)?,
-            _ => return older::decode_batch(bytes, sender),
-        };
+    pub(in crate::replication) fn decode(mut bytes: &[u8]) -> Result<Self, Malformed> {
+        let others = read_others(&mut bytes)?;
         let Batch { epoch, wall, correction, messages, .. } = Batch::decode(bytes)?;
         Ok(Self { header: BatchHeader { epoch, wall, correction }, messages, others })
     }
 }
 
 impl PeerMessage {
-    /// The request, in the form that a peer of this protocol `version` reads. `None` if it has no such form. Whether the peer
-    /// knows a request of the driver is for the caller to check.
-    pub(in crate::replication) fn encode_call(&self, version: u16) -> Option<Vec<u8>> {
-        if older::is_needed(version) {
-            return older::encode_call(self, version);
-        }
+    pub(in crate::replication) fn encode_call(&self) -> Result<Vec<u8>, Malformed> {
         let mut encoded = vec![MARKER];
-        rmp_serde::encode::write_named(&mut encoded, self).ok()?;
-        Some(encoded)
+        rmp_serde::encode::write_named(&mut encoded, self).map_err(Malformed::because)?;
+        Ok(encoded)
     }
 
-    /// Reads a request of any version, and leaves its payload in `request`.
+    /// Reads a request, and leaves its payload in `request`.
     pub(in crate::replication) fn decode_call(request: &mut Bytes) -> Result<Self, Malformed> {
-        let Some(mut rest) = request.strip_prefix(&[MARKER]) else { return older::decode_call(request) };
+        let mut rest = request.strip_prefix(&[MARKER]).ok_or_else(|| Malformed::because(NoMarker))?;
         let message = messagepack::decode_next(&mut rest).map_err(Malformed::because)?;
         request.advance(request.len() - rest.len());
         Ok(message)

@@ -5,13 +5,11 @@
 //! - In a *batch*, from one driver to another. Batches arrive in order, or not at all.
 //! - As a *call*, on a stream of its own. The peer serves it beside its driver, and answers with *parts* on that stream.
 //!
-//! `quorum/core/dispatch.rs` hands each message to the code that handles it. `encoding.rs` has the bytes, and `older.rs` translates
-//! for peers before version 14.
+//! `quorum/core/dispatch.rs` hands each message to the code that handles it. `encoding.rs` has the bytes.
 
 mod batch;
 mod call;
 mod encoding;
-pub(super) mod older;
 #[cfg(test)]
 mod tests;
 
@@ -204,11 +202,11 @@ pub(crate) enum PeerMessage {
     Ping,
 
     // Calls that `api/` makes and serves. Its request follows as a second value, and its answers have no `Done`.
-    /// To a shard's home (rules 18 and 25): a `PeerRequest`, which is `Execute`, `Stand`, `Withdraw`, `Lease` or `Hot`, or beside older
-    /// nodes `Run` or `RunWithoutCopy`. Answered by parts of `BatchAnswer`.
+    /// To a shard's home (rules 18 and 25): a `PeerRequest`, which is `Execute`, `Stand`, `Withdraw`, `Lease` or `Hot`.
+    /// Answered by parts of `BatchAnswer`.
     Commands,
     /// Between a node without a copy and a replica (rule 23): a `ReplicaQuery`, which is `Read`, `Search`, `Page`, `Rows`, `Scan`,
-    /// `RandomKey`, `KeyCounts`, `Usage`, `Changes`, `Poll` or `Wake`. Each says what answers it.
+    /// `RandomKey`, `KeyCounts`, `Usage`, `Changes` or `Wake`. Each says what answers it.
     RemoteShard,
     /// In place of a `Commands` or `RemoteShard` that is too long for one call: an `UploadStep`, which is `Begin` or `Part`. Each is
     /// confirmed by one part. The request's own answers follow on the call of `Begin`.
@@ -225,7 +223,7 @@ pub(crate) enum PeerMessage {
 impl PeerMessage {
     /// Names a message that the rounds of the member in slot `sender` have made.
     ///
-    /// `BundleBody` is released, and so cannot gain a variant. The rounds therefore express a conditional Accept as a promise without votes,
+    /// The rounds express a conditional Accept as a promise without votes,
     /// and the release of a claim as a refusal of their own ballot.
     pub(super) fn of_bundle(message: BundleMessage, sender: Option<usize>) -> Self {
         let is_conditional_accept = message.body.as_conditional_accept().is_some();

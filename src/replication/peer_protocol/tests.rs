@@ -1,16 +1,14 @@
-//! Every message in each version that has it, and the forms that earlier releases have fixed.
+//! Every message, and the forms that 0.5.0 has fixed.
 
 use bytes::Bytes;
 use serde_json::{Value as Json, json};
 
 use super::*;
-use crate::cluster::hello::{PROTOCOL_VERSIONS, VERSION_WITH_REMOTE_SHARDS};
 use crate::replication::register::{Address, Body, Lineage, Record};
 use crate::replication::wire;
 use crate::store::update::Op;
 use crate::types::Slot;
 
-const NEWEST: u16 = PROTOCOL_VERSIONS.max;
 const SENDER: usize = 2;
 const HEADER: BatchHeader = BatchHeader { epoch: 3, wall: 4, correction: -5 };
 
@@ -61,68 +59,61 @@ fn batch_messages() -> Vec<PeerMessage> {
         PeerMessage::Backlog,
         PeerMessage::Probe,
         PeerMessage::ProbeAnswer,
+        PeerMessage::DiskFullUpTo(crate::store::WritePriority::Worker),
+        PeerMessage::LongStep,
+        PeerMessage::ExpectPrepare(Ballot(1)),
+        PeerMessage::Overdue(Ballot(1)),
+        PeerMessage::Learners(Ballot(1), BTreeSet::new()),
     ]
 }
 
-/// Each call, with the name by which release 0.4.0 knows it: its variant, its first field, or the text with which it begins.
-fn calls() -> Vec<(PeerMessage, &'static str)> {
+fn calls() -> Vec<PeerMessage> {
     use PeerMessage as M;
     let (round, disk) = (|| GcRound { shard: shard(), floor: ballot(), epoch: 3 }, StorageId(8));
     let changes = ChangesRequest { shard: shard(), settle: true, since: None, depth: 5, buckets: Some(Buckets::all()) };
     vec![
-        (M::Follow { shards: vec![shard()], replaces: true }, "Follow"),
-        (M::Unfollow(shard()), "Unfollow"),
-        (M::SizeOf(shard()), "SizeOf"),
-        (M::Root, "Root"),
-        (M::ListShards, "Shards"),
-        (M::ListChanges(changes), "Changes"),
-        (M::Digest(shard()), "Digest"),
-        (M::ListVersions(shard(), Buckets::all()), "Pairs"),
-        (M::ListRaisedBallots(shard()), "Raised"),
-        (M::Rows(shard(), vec![key()]), "Rows"),
-        (M::SnapshotRange(RangeRequest { range_bytes: 9, ..RangeRequest::empty(&shard()) }), "snapshot_of"),
-        (M::Settle(shard()), "Settle"),
-        (M::Fingerprints { shard: shard(), after: Some(key()), upto: None, sum: Fingerprint::default() }, "Prints"),
-        (M::RefuseOldBallots(round()), "Refuse"),
-        (M::OldRowsDigest(round(), Ballot(1)), "Old"),
-        (M::CatchUp(round()), "CatchUp"),
-        (M::RaiseGcFloor(round(), disk), "Forget"),
-        (M::HasAllRows(shard()), "snapshot_of"),
-        (M::Register(disk), "Register"),
-        (M::Leave(disk), "Leave"),
-        (M::ListConnected, "Present"),
-        (M::DiskOf(NodeId::parse("b").unwrap()), "DiskOf"),
-        (M::HellosSeen, "HellosSeen"),
-        (M::FetchAssignedShards("next".into()), "Level"),
-        (M::AwaitOldVotes { epoch: 3, slot: 1 }, "Inherited"),
-        (M::CaughtUpWith, "Scanned"),
-        (M::VotersLost { epoch: 3, slots: [1].into() }, "epoch"),
-        (M::Chunk(MessageChunk { checksum: 1, offset: 2, is_last: true, bytes: "ab".into() }), "parcel"),
-        (M::Ping, "commands 1"),
-        (M::Commands, "commands 1"),
-        (M::RemoteShard, "remote 1"),
-        (M::Query, "queries 1"),
-        (M::AccessTimes, "access times 1"),
-        (M::Publications, "messages 3"),
+        M::Follow { shards: vec![shard()], replaces: true },
+        M::Unfollow(shard()),
+        M::SizeOf(shard()),
+        M::Root,
+        M::ListShards,
+        M::ListChanges(changes),
+        M::Digest(shard()),
+        M::ListVersions(shard(), Buckets::all()),
+        M::ListRaisedBallots(shard()),
+        M::Rows(shard(), vec![key()]),
+        M::SnapshotRange(RangeRequest { range_bytes: 9, ..RangeRequest::empty(&shard()) }),
+        M::Settle(shard()),
+        M::Fingerprints { shard: shard(), after: Some(key()), upto: None, sum: Fingerprint::default() },
+        M::RefuseOldBallots(round()),
+        M::OldRowsDigest(round(), Ballot(1)),
+        M::CatchUp(round()),
+        M::RaiseGcFloor(round(), disk),
+        M::HasAllRows(shard()),
+        M::Register(disk),
+        M::Leave(disk),
+        M::ListConnected,
+        M::DiskOf(NodeId::parse("b").unwrap()),
+        M::HellosSeen,
+        M::FetchAssignedShards("next".into()),
+        M::AwaitOldVotes { epoch: 3, slot: 1 },
+        M::CaughtUpWith,
+        M::VotersLost { epoch: 3, slots: [1].into() },
+        M::Chunk(MessageChunk { checksum: 1, offset: 2, is_last: true, bytes: "ab".into() }),
+        M::Ping,
+        M::Commands,
+        M::RemoteShard,
+        M::Query,
+        M::AccessTimes,
+        M::Publications,
+        M::LongRequest,
+        M::ExpiryAwaited(shard()),
+        M::HighestBallot { shard: shard(), epoch: 2, slot: 1 },
     ]
 }
 
-/// The messages that release 0.4.0 does not know.
-fn later_calls() -> [PeerMessage; 3] {
-    let highest_ballot = PeerMessage::HighestBallot { shard: shard(), epoch: 2, slot: 1 };
-    [PeerMessage::LongRequest, PeerMessage::ExpiryAwaited(shard()), highest_ballot]
-}
-
-const LATER_IN_BATCHES: [PeerMessage; 5] = [
-    PeerMessage::DiskFullUpTo(crate::store::WritePriority::Worker),
-    PeerMessage::LongStep,
-    PeerMessage::ExpectPrepare(Ballot(1)),
-    PeerMessage::Overdue(Ballot(1)),
-    PeerMessage::Learners(Ballot(1), BTreeSet::new()),
-];
-
-fn encode_alone(message: &PeerMessage, version: u16) -> Bytes {
-    PeerBatch::new(HEADER, [message.clone()]).encode(version, Vec::new()).unwrap()
+fn encode_alone(message: &PeerMessage) -> Bytes {
+    PeerBatch::new(HEADER, [message.clone()]).encode(Vec::new()).unwrap()
 }
 
 fn name_of(message: &PeerMessage) -> String {
@@ -133,30 +124,23 @@ fn name_of(message: &PeerMessage) -> String {
 fn every_message_has_a_sample() {
     let refusal = wire::decode::<PeerMessage>(b"\xa1?").unwrap_err().to_string();
     let names: BTreeSet<_> = refusal.split('`').skip(3).step_by(2).map(str::to_owned).collect();
-    let samples = batch_messages().into_iter().chain(calls().into_iter().map(|(call, _)| call));
-    let samples = samples.chain(later_calls()).chain(LATER_IN_BATCHES);
+    let samples = batch_messages().into_iter().chain(calls());
     assert_eq!(samples.map(|sample| name_of(&sample)).collect::<BTreeSet<_>>(), names);
 }
 
 #[test]
-fn a_batch_is_read_as_it_was_sent_in_every_version() {
-    for version in PROTOCOL_VERSIONS.min..=NEWEST {
-        for message in batch_messages().into_iter().chain(LATER_IN_BATCHES.into_iter().filter(|_| version == NEWEST)) {
-            let read = PeerBatch::decode(&encode_alone(&message, version), Some(SENDER)).unwrap();
-            assert_eq!(format!("{read:?}"), format!("{:?}", PeerBatch::new(HEADER, [message])), "version {version}");
-        }
+fn a_batch_is_read_as_it_was_sent() {
+    for message in batch_messages() {
+        let read = PeerBatch::decode(&encode_alone(&message)).unwrap();
+        assert_eq!(format!("{read:?}"), format!("{:?}", PeerBatch::new(HEADER, [message])));
     }
 }
 
 #[test]
 fn a_call_is_read_as_it_was_sent_and_leaves_its_payload() {
-    for version in [VERSION_WITH_REMOTE_SHARDS, NEWEST] {
-        for (call, _) in calls() {
-            let mut request = Bytes::from(call.encode_call(version).unwrap());
-            assert_eq!(format!("{:?}", PeerMessage::decode_call(&mut request).unwrap()), format!("{call:?}"));
-        }
-        let mut request = [PeerMessage::Commands.encode_call(version).unwrap(), b"payload".to_vec()].concat().into();
-        assert!(matches!(PeerMessage::decode_call(&mut request), Ok(PeerMessage::Commands)));
+    for call in calls() {
+        let mut request = Bytes::from([call.encode_call().unwrap(), b"payload".to_vec()].concat());
+        assert_eq!(format!("{:?}", PeerMessage::decode_call(&mut request).unwrap()), format!("{call:?}"));
         assert_eq!(request, "payload");
     }
 }
@@ -175,7 +159,7 @@ fn a_field_that_this_release_does_not_know_is_skipped() {
             _ => {}
         }
     }
-    for message in batch_messages().into_iter().chain(calls().into_iter().map(|(call, _)| call)) {
+    for message in batch_messages().into_iter().chain(calls()) {
         let (mut value, mut later) =
             (rmpv::decode::read_value(&mut &wire::encode(&message).unwrap()[..]).unwrap(), Vec::new());
         add_field(&mut value);
@@ -190,60 +174,28 @@ fn each_message_travels_under_its_own_name() {
     let (messages, calls) = (batch_messages(), calls());
     // The messages about one key are a list of their own.
     for message in messages.iter().filter(|message| !matches!(message, PeerMessage::Key(_))) {
-        assert!(has_name(&encode_alone(message, NEWEST), message), "{message:?}");
+        assert!(has_name(&encode_alone(message), message), "{message:?}");
     }
-    for (call, _) in &calls {
-        assert!(has_name(&call.encode_call(NEWEST).unwrap(), call), "{call:?}");
-    }
-}
-
-#[test]
-fn an_older_peer_gets_calls_under_the_names_that_it_knows() {
-    for (call, name) in calls() {
-        let request = call.encode_call(VERSION_WITH_REMOTE_SHARDS).unwrap();
-        // A text comes first, perhaps as the first key of a map.
-        let text = if request[0] & 0xf0 == 0x80 { &request[1..] } else { &request[..] };
-        assert_eq!(wire::decode::<&str>(text).unwrap(), name);
-    }
-    for call in [PeerMessage::Query, PeerMessage::AccessTimes, PeerMessage::RemoteShard] {
-        assert_eq!(call.encode_call(10), None, "release 0.3.0 does not know {call:?}");
-    }
-    for call in later_calls() {
-        assert_eq!(call.encode_call(VERSION_WITH_REMOTE_SHARDS), None, "release 0.4.0 does not know {call:?}");
-    }
-}
-
-#[test]
-fn an_older_peer_gets_what_has_no_name_there_in_the_form_that_it_knows() {
-    let as_read = |message| wire::Batch::decode(&encode_alone(&message, VERSION_WITH_REMOTE_SHARDS)).unwrap();
-    assert_eq!(
-        as_read(PeerMessage::ConditionalAccept(bundle())).bundles[0].body.as_conditional_accept(),
-        Some(&bundle())
-    );
-    let release = BundleBody::Refused { ballot: ballot(), above: Ballot(0), why: Refusal::Outbid };
-    assert_eq!(as_read(PeerMessage::ReleaseClaim(shard(), ballot())).bundles[0].body, release);
-    let refusal = |above| Body::Refused { ballot: Ballot(0), above: Ballot(above), why: Refusal::Full };
-    let probe = Body::Read { round: Ballot(0), holds: None };
-    for (message, body) in
-        [(PeerMessage::DiskFull, refusal(0)), (PeerMessage::Backlog, refusal(1)), (PeerMessage::Probe, probe)]
-    {
-        assert_eq!(as_read(message).messages[0].body, body);
+    for call in &calls {
+        assert!(has_name(&call.encode_call().unwrap(), call), "{call:?}");
     }
 }
 
 /// An acceptor that lacks a bundle refuses its `Learn` in the same form as a proposer releases its claim.
 #[test]
 fn only_a_refusal_by_the_rounds_own_proposer_releases_its_claim() {
-    let bytes = encode_alone(&PeerMessage::ReleaseClaim(shard(), ballot()), VERSION_WITH_REMOTE_SHARDS);
+    let body = BundleBody::Refused { ballot: ballot(), above: Ballot(0), why: Refusal::Outbid };
+    let refusal = BundleMessage { shard: shard(), body };
+    assert!(matches!(PeerMessage::of_bundle(refusal.clone(), Some(SENDER)), PeerMessage::ReleaseClaim(..)));
     for sender in [Some(SENDER + 1), None] {
-        assert!(matches!(PeerBatch::decode(&bytes, sender).unwrap().others[..], [PeerMessage::Bundle(_)]));
+        assert!(matches!(PeerMessage::of_bundle(refusal.clone(), sender), PeerMessage::Bundle(_)));
     }
 }
 
 /// The samples pin the format of version 14.
 #[test]
 fn the_samples_of_version_14_are_read() {
-    let batch = PeerBatch::decode(include_bytes!("../../../tests/fuzz/corpus/peers/named-batch"), None).unwrap();
+    let batch = PeerBatch::decode(include_bytes!("../../../tests/fuzz/corpus/peers/named-batch")).unwrap();
     let names: Vec<_> = batch.others.iter().map(name_of).collect();
     assert_eq!(names, ["Check", "LeaseRequest", "LeaseConfirm", "ReleaseClaim", "Backlog", "Probe"]);
     let mut call = Bytes::from_static(include_bytes!("../../../tests/fuzz/corpus/peers/named-call"));

@@ -8,7 +8,6 @@ use parking_lot::RwLock;
 use tokio::sync::mpsc;
 
 use super::handshake::NodeHandshake;
-use crate::cluster::hello::VERSION_WITH_REMOTE_SHARDS;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::transport::{Call, CallError, Link, Transport};
 use crate::types::{NodeId, ShardId};
@@ -36,10 +35,7 @@ impl PeerCaller {
         payload: &[u8],
     ) -> Result<AnswerParts, CallError> {
         let transport = self.transport.upgrade().ok_or_else(|| CallError::NotConnected(to.clone()))?;
-        // A connection can be a moment older than the record of its hello. The forms of this version are read by all that know the message.
-        let version = self.handshake.version_of(to).unwrap_or(VERSION_WITH_REMOTE_SHARDS);
-        let unknown = || CallError::Broken(to.clone(), "its release does not know the request".to_owned());
-        let mut request = message.encode_call(version).ok_or_else(unknown)?;
+        let mut request = message.encode_call().map_err(|why| CallError::Broken(to.clone(), why.to_string()))?;
         request.extend_from_slice(payload);
         transport.call(to, request.into()).await
     }

@@ -45,8 +45,7 @@ struct ChunkedMessageQueue {
 }
 
 impl ChunkSender {
-    /// `version` is the peer's version of the protocol.
-    pub(super) fn start(to: NodeId, version: u16, caller: PeerCaller) -> Self {
+    pub(super) fn start(to: NodeId, caller: PeerCaller) -> Self {
         let queue = Arc::<ChunkedMessageQueue>::default();
         let task_queue = Arc::clone(&queue);
         let task = tokio::spawn(async move {
@@ -56,7 +55,7 @@ impl ChunkSender {
                     task_queue.not_empty.notified().await;
                     continue;
                 };
-                if let Err(why) = deliver(message, &to, version, &caller).await {
+                if let Err(why) = deliver(message, &to, &caller).await {
                     tracing::debug!(peer = %to, why, "a large message was dropped");
                 }
             }
@@ -76,8 +75,8 @@ impl ChunkSender {
 
 type DeliveryError = Box<dyn std::error::Error + Send + Sync>;
 
-async fn deliver(mut batch: PeerBatch, to: &NodeId, version: u16, caller: &PeerCaller) -> Result<(), DeliveryError> {
-    let encode = move || batch.encode(version, Vec::new()).map(|encoded| (crc32c::crc32c(&encoded), encoded));
+async fn deliver(mut batch: PeerBatch, to: &NodeId, caller: &PeerCaller) -> Result<(), DeliveryError> {
+    let encode = move || batch.encode(Vec::new()).map(|encoded| (crc32c::crc32c(&encoded), encoded));
     let (checksum, encoded) = crate::blocking::run(encode).await??;
     for offset in (0..encoded.len()).step_by(CHUNK_BYTES) {
         let end = encoded.len().min(offset + CHUNK_BYTES);

@@ -105,12 +105,6 @@ use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::{Rejection, Subscriber};
 use crate::types::{NodeId, ShardId, Slot};
 
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::InstalledMembership as Installed;
-#[doc(hidden)]
-pub use self::{handshake::NodeHandshake as Greeter, startup::DriverParts as Foundations};
-
 /// Capacity of the driver's inbox: proposals and other inputs.
 const INPUTS_MAX: usize = 16_384;
 
@@ -459,11 +453,6 @@ impl Replicator for QuorumReplicator {
             // If the inbox is full, the queued messages leave with the next batch.
             let _ = self.inputs.try_send(Input::FlushTo(peer.clone()));
         }
-    }
-
-    fn wait_for_subscribers(&self) {
-        // The write lock is granted only once nobody holds the read lock to call the subscribers.
-        drop(self.subscribers.write());
     }
 
     fn collect_early(&self, shard: &ShardId, grace: Duration) {

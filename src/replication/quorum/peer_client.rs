@@ -13,7 +13,6 @@ use super::calls::AnswerParts;
 use super::copies::FollowMode;
 use super::handles::{CaughtUpWith, FINGERPRINTS_MAX, Handles, HelperError, SHARDS_MAX};
 use super::turns::Turn;
-use crate::cluster::hello::VERSION_WITH_RECENT_CHANGES;
 use crate::cluster::membership::Membership;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::register::Record;
@@ -41,11 +40,6 @@ impl<'a> PeerClient<'a> {
     /// A client of another peer, within the same turn.
     pub(super) fn of_other(&self, node: &'a NodeId) -> Self {
         Self { turn: self.turn.clone(), ..Self::new(node, self.handles) }
-    }
-
-    /// Whether the peer knows `ListChanges`, `SnapshotRange` and `CatchUp`.
-    pub(super) fn lists_changes(&self) -> bool {
-        self.handles.handshake.peer_speaks(self.node, VERSION_WITH_RECENT_CHANGES)
     }
 
     /// For a scrub: the *fingerprints*, or hashes, of the peer's rows in a key range (start exclusive, end inclusive). If those of its live

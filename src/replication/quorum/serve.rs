@@ -414,7 +414,7 @@ impl ServedCall {
         let (reassembly, from) = (self.handles.reassembly.clone(), self.call.node.clone());
         let add = move || -> Result<Option<Input>, HelperError> {
             let Some(complete) = reassembly.add(&from, &chunk)? else { return Ok(None) };
-            Ok(Some(Input::ReassembledBatch { from, batch: PeerBatch::decode(&complete, None)? }))
+            Ok(Some(Input::ReassembledBatch { from, batch: PeerBatch::decode(&complete)? }))
         };
         match crate::blocking::run(add).await.map_err(|_| HelperError::Stopping)?? {
             Some(input) => self.handles.inputs.send(input).await.map_err(|_| HelperError::Stopping),

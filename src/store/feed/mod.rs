@@ -452,9 +452,3 @@ impl Drop for Watch {
         self.feed.watchers.decrement(1.0);
     }
 }
-
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::EventBatch as Taken;
-#[doc(hidden)]
-pub use self::WatchEnd as Cut;

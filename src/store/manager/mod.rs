@@ -53,7 +53,7 @@ fn clone_handles(loaded_shards: &LoadedShards) -> Vec<Shard> {
 }
 
 /// Owns the shard files under one directory: opens them on demand, closes them when idle, and takes in every
-/// committed frame. `Manager` is an alias that is kept for compatibility.
+/// committed frame. `Manager` is another name for it.
 pub struct Store {
     context: Arc<StoreContext>,
     shards: Arc<LoadedShards>,

@@ -76,11 +76,6 @@ impl Store {
         self.context.feed.push_expiry((id, key), upd, || self.shard(id).visible_version(key), successor_of);
     }
 
-    /// Whether a value that expires was committed since the start, or found in a file that was opened.
-    pub(crate) fn has_seen_ttl(&self) -> bool {
-        self.context.expiries.has_seen_any.load(Ordering::Relaxed)
-    }
-
     /// The last saved clock offset, or zero if its file is missing or unreadable. The node then learns the offset from its peers or its
     /// journal. Blocking.
     pub(crate) fn saved_clock_offset(&self) -> ClockOffset {

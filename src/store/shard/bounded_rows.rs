@@ -13,7 +13,6 @@ use crate::types::{Ballot, Key};
 /// Which values of more than 4 KiB a read has to bring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LargeValues {
-    All,
     /// All if they fit into a small transaction together, and otherwise none.
     IfFew,
     Never,
@@ -32,7 +31,6 @@ pub(crate) struct BoundedRows {
 impl BoundedRows {
     pub(crate) fn new(wanted: LargeValues) -> Self {
         let large_bytes_max = match wanted {
-            LargeValues::All => usize::MAX,
             LargeValues::IfFew => SMALL_BYTES_MAX,
             LargeValues::Never => 0,
         };

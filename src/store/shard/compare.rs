@@ -62,10 +62,6 @@ pub enum ScanPosition {
     End,
 }
 
-// An alias for the name that this type had in an earlier release.
-#[doc(hidden)]
-pub use self::ScanPosition as Place;
-
 /// A table of this node's versions of many keys, in which it looks up a peer's pairs without a query for each.
 ///
 /// It keeps only a hash of each key, so a row takes 16 bytes. The hash is seeded anew each time, so a difference that a collision hides

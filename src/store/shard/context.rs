@@ -243,14 +243,11 @@ pub(in crate::store) struct ExpiryClock {
 pub(in crate::store) struct Expiries {
     /// For each shard, when to scan it for expired values next: at the earliest expiry, or after `RECHECK_NANOS`.
     pub(in crate::store) earliest_by_shard: Mutex<HashMap<ShardId, Expiry>>,
-    /// A value that expires was seen since the start.
-    pub(in crate::store) has_seen_any: AtomicBool,
 }
 
 impl Expiries {
     /// Records that the shard holds a value with this expiry.
     pub(super) fn record(&self, shard: &ShardId, expires: Expiry) {
-        self.has_seen_any.store(true, Ordering::Relaxed);
         let mut earliest_by_shard = self.earliest_by_shard.lock();
         match earliest_by_shard.get_mut(shard) {
             Some(earliest) => *earliest = expires.min(*earliest),

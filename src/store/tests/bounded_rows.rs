@@ -38,5 +38,4 @@ fn a_value_that_is_left_out_is_withheld_and_never_read_as_empty() {
     // The cache takes only the header of this one.
     write(&shard, "b", 3 * LARGE_BYTES, 10);
     assert_eq!(read(&shard, LargeValues::IfFew), (vec![LARGE_BYTES, 0, 9], vec![(0, Ballot(2)), (1, Ballot(10))]));
-    assert_eq!(read(&shard, LargeValues::All), (vec![LARGE_BYTES, 3 * LARGE_BYTES, 9], Vec::new()));
 }

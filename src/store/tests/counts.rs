@@ -19,7 +19,7 @@ proptest! {
         // With a journal, frames stay in memory until they are flushed.
         store.shard(&shard_a()).state.context.is_journalled.store(true, std::sync::atomic::Ordering::Release);
         let (shard, mut model) = (store.open(&shard_a()).unwrap(), BTreeMap::<Key, Op>::new());
-        let (receipt, _) = crate::replication::forwarding::ReceiptHandle::create(1, Duration::ZERO, 0);
+        let receipt = crate::replication::forwarding::ReceiptHandle::new(1, Duration::ZERO);
         for (version, (step, name, bytes)) in (1..).zip(steps) {
             let name = match name {
                 0 => receipt.key().clone(),

@@ -36,18 +36,6 @@ use link::{MemoryLink, Wire, run_call, run_link_end};
 pub use network_model::{KEEP_ALIVE, MessageOutcome, NetworkModel, TrafficKind};
 use network_model::{PerfectNetwork, deliver_packet};
 
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::KillMode as Ending;
-#[doc(hidden)]
-pub use self::MessageOutcome as Fate;
-#[doc(hidden)]
-pub use network_model::TrafficKind as Words;
-
-// An alias, kept for compatibility with released versions.
-#[doc(hidden)]
-pub use network_model::NetworkModel as Weather;
-
 /// Short, because redialling costs nothing here and a test should not wait.
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
 /// How long `close` waits for queued messages to be delivered.

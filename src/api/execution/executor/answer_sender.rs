@@ -6,7 +6,6 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::forwarded_batch::BatchAnswer;
-use super::older_homes;
 use crate::api::execution::parts::{HEARTBEAT, send_parts};
 use crate::timers::Patience;
 
@@ -16,20 +15,22 @@ pub(super) struct CallAborted;
 /// Sends the answers of one call.
 pub(super) struct HomeAnswerSender {
     pub(super) sender: mpsc::Sender<Bytes>,
-    /// False for the requests that nodes before 0.5.0 know.
+    /// False for a lease, whose answers are bare `HomeAnswer`s.
     pub(super) is_in_parts: bool,
 }
 
 impl HomeAnswerSender {
     /// Fails if the origin has ended the call.
     pub(super) async fn send(&self, answer: impl Into<BatchAnswer>) -> Result<(), CallAborted> {
-        let answer = answer.into();
-        let is_sent = if self.is_in_parts {
-            let encoded = rmp_serde::to_vec(&answer).map_err(|_| CallAborted)?;
-            drop(answer);
-            send_parts(&self.sender, &encoded).await
-        } else {
-            self.sender.send(older_homes::encode_answer(&answer).ok_or(CallAborted)?).await.is_ok()
+        let is_sent = match answer.into() {
+            BatchAnswer::Home(answer) if !self.is_in_parts => {
+                self.sender.send(rmp_serde::to_vec(&answer).map_err(|_| CallAborted)?.into()).await.is_ok()
+            }
+            answer => {
+                let encoded = rmp_serde::to_vec(&answer).map_err(|_| CallAborted)?;
+                drop(answer);
+                send_parts(&self.sender, &encoded).await
+            }
         };
         if is_sent { Ok(()) } else { Err(CallAborted) }
     }

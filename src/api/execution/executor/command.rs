@@ -427,7 +427,7 @@ impl QueuedCommand {
                 may_write: true,
                 keys: self.keys.clone(),
                 work: ForwardedWork::Transaction(transaction.clone()),
-                wants_sole_writes: Some(false),
+                wants_sole_writes: false,
                 is_beside_worker: false,
             }),
             CommandWork::Lease { .. } => None,

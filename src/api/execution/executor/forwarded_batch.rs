@@ -43,16 +43,12 @@ pub(super) fn first_hot_keys(keys: Vec<Key>) -> Vec<Key> {
 /// The request of a call.
 #[derive(Serialize, Deserialize)]
 pub(super) enum PeerRequest {
-    /// `Execute`, from an origin with a copy, if either node is before 0.5.0.
-    Run(OlderBatch),
     /// The sender's writes of these keys are losing to the receiver's. This request has no answer.
     Hot(ShardId, Vec<Key>),
     /// The origin runs a batch itself, and asks the home to hold its latches (per-key locks) of these keys meanwhile: until the origin ends
     /// the call, for at most this duration.
     Lease(ShardId, Vec<Key>, Duration),
-    /// `Run`, from an origin without a copy.
-    RunWithoutCopy(OlderBatch),
-    /// The origin asks the home to run these commands. This and the following need version 14 of the peers' protocol.
+    /// The origin asks the home to run these commands.
     Execute(BatchRequest),
     /// The origin's blocked pops wait at the home, until one finds something.
     Stand(StandingRequest),
@@ -101,18 +97,6 @@ pub(super) struct BatchRequest {
     pub(super) wants_versions: bool,
     /// The replicas that the origin has found silent.
     pub(super) silent: Vec<NodeId>,
-}
-
-/// The [`BatchRequest`] of nodes before 0.5.0 (`older_homes.rs`).
-#[derive(Serialize, Deserialize)]
-pub(super) struct OlderBatch {
-    pub(super) shard: ShardId,
-    pub(super) receipt: Key,
-    pub(super) number: u64,
-    pub(super) hot: Vec<Key>,
-    pub(super) bytes_left: Option<u64>,
-    pub(super) scripts: Vec<Bytes>,
-    pub(super) commands: Vec<ForwardedCommand>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -172,10 +156,8 @@ pub(in crate::api) struct ForwardedCommand {
     /// The keys that the command names.
     pub(in crate::api) keys: Vec<Key>,
     pub(in crate::api) work: ForwardedWork,
-    /// See `QueuedCommand::wants_sole_writes`. Nodes before 0.5.0 read only commands without it. Fields go by position, so it is `None`
-    /// only for those nodes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(in crate::api) wants_sole_writes: Option<bool>,
+    /// See `QueuedCommand::wants_sole_writes`.
+    pub(in crate::api) wants_sole_writes: bool,
     /// See `QueuedCommand::is_beside_worker`. Nodes before 0.6.0 read only commands without it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in crate::api) is_beside_worker: bool,
@@ -200,7 +182,7 @@ pub(in crate::api) enum ForwardedWork {
     Atomic { items: Vec<ForwardedItem>, is_multi: bool, watched: Vec<(Key, RowVersion)> },
     /// A transaction with explicit conditions and changes, as in `/v1/txn`.
     Transaction(Transaction),
-    /// One try of a blocking pop on all its keys. This and the following need version 14 of the peers' protocol.
+    /// One try of a blocking pop on all its keys.
     PopFromAny(Arc<OwnedArgs>),
     /// An `Atomic` `MULTI` that watches keys without a value. Any write of one above its version in `since` is a change.
     MultiAfterAbsence { items: Vec<ForwardedItem>, watched: Vec<(Key, RowVersion)>, since: Vec<(Key, Ballot)> },

@@ -21,6 +21,7 @@ use metrics::counter;
 use serde::de::IgnoredAny;
 use tokio::sync::Notify;
 
+use super::Executor;
 use super::command::{CommandResult, QueuedCommand, missing_outcome_error};
 use super::forwarded_batch::{
     BatchAnswer, BatchRequest, FORWARDED_BYTES_MAX, HomeAnswer, PeerRequest, ReceiptNumber, UnwrittenReplies,
@@ -28,8 +29,7 @@ use super::forwarded_batch::{
 use super::outbound::{ForwardResult, OutboundBatch};
 use super::receipt::{RECORDED_BYTES_MAX, RecordedReply};
 use super::response::CommandResponse;
-use super::workers::{is_outage, retry_in_outage};
-use super::{Executor, older_homes};
+use super::workers::retry_in_outage;
 use crate::api::error::{ApiError, Written, known_label};
 use crate::api::execution::command::{Address, Consistency, Get};
 use crate::api::execution::parts::PartialAnswer;
@@ -78,8 +78,7 @@ impl Drop for ForwarderTask {
 /// A call of which the home's answers are [`BatchAnswer`]s.
 pub(super) struct HomeCall {
     call: WatchedCall,
-    /// `None` for a home before 0.5.0.
-    partial: Option<PartialAnswer>,
+    partial: PartialAnswer,
 }
 
 impl HomeCall {
@@ -90,21 +89,14 @@ impl HomeCall {
         request: &PeerRequest,
     ) -> Result<Self, NoAnswer> {
         let call = service.call_watched(&PeerMessage::Commands, home, patience, request).await?;
-        let is_older = matches!(request, PeerRequest::Run(_) | PeerRequest::RunWithoutCopy(_));
-        Ok(Self { call, partial: (!is_older).then(PartialAnswer::default) })
+        Ok(Self { call, partial: PartialAnswer::default() })
     }
 
     /// `None` for anything but the last answer, or for a part of that. Cancel-safe.
     pub(super) async fn next(&mut self) -> Result<Option<BatchAnswer>, NoAnswer> {
         let part = self.call.next().await?;
-        let answer = match &mut self.partial {
-            None => older_homes::decode_answer(&part),
-            Some(partial) => match partial.add(&part)? {
-                Some(encoded) => messagepack::decode(&encoded).ok(),
-                None => return Ok(None),
-            },
-        };
-        match answer.ok_or(NoAnswer::Ended)? {
+        let Some(encoded) = self.partial.add(&part)? else { return Ok(None) };
+        match messagepack::decode(&encoded).map_err(|_| NoAnswer::Ended)? {
             BatchAnswer::Home(HomeAnswer::Working) => Ok(None),
             BatchAnswer::LargeWrite => {
                 self.call.set_patience(LARGE_PATIENCE);
@@ -223,16 +215,6 @@ impl Forwarder {
         let (Some(home), Some(peers)) = (self.home(), self.service.peers.get()) else {
             return Ok(ForwardResult::try_again());
         };
-        let is_current = peers.is_current(&home);
-        if !is_current && receipt.unwritten_since().is_some() {
-            *receipt = match older_homes::create_receipt(&self.service, &self.shard).await {
-                // A full disk may refuse the receipt and still accept the commands.
-                Err(ApiError::DiskFull(_) | ApiError::Rejected(_)) => return Ok(ForwardResult::run_locally()),
-                // The commands wait for a majority on this node.
-                Err(why) if is_outage(&why) && self.outage_wait().is_some() => return Ok(ForwardResult::run_locally()),
-                created => created?,
-            };
-        }
         let mut request = BatchRequest {
             shard: self.shard.clone(),
             receipt: ReceiptNumber::next(receipt, self.service.store().time()),
@@ -251,11 +233,11 @@ impl Forwarder {
             request.commands.iter_mut().for_each(|command| command.is_beside_worker = false);
         }
         request.scripts.retain(|text| self.executor.outbound.is_new_script(&home, &self.shard.org, text));
-        let mut end = self.call(&home, is_current, &request, commands, receipt).await;
+        let mut end = self.call(&home, &request, commands, receipt).await;
         // Scripts are named by their digests. A text is sent again only if the home asks for it.
         if matches!(&end, Ok(BatchAnswer::Home(answer)) if answer.allows_resend()) {
             request.scripts = script_texts(commands);
-            end = self.call(&home, is_current, &request, commands, receipt).await;
+            end = self.call(&home, &request, commands, receipt).await;
         }
         self.judge_home(&home, &end);
         self.find_results(commands, end, request.has_copy, receipt).await
@@ -364,7 +346,6 @@ impl Forwarder {
     async fn call(
         &self,
         home: &NodeId,
-        is_current: bool,
         request: &BatchRequest,
         commands: &[&Arc<QueuedCommand>],
         receipt: &ReceiptHandle,
@@ -372,9 +353,7 @@ impl Forwarder {
         let peers = self.service.peers.get().ok_or(NoAnswer::Ended)?;
         let watched = request.has_copy.then_some(receipt);
         let receipt_watch = watched.map(|receipt| self.executor.outbound.receipt_watches.listen(receipt.key()));
-        let request =
-            if is_current { Some(PeerRequest::Execute(request.clone())) } else { older_homes::request(request) };
-        let Some(request) = request else { return Ok(HomeAnswer::RunAtOrigin.into()) };
+        let request = PeerRequest::Execute(request.clone());
         let mut call = match HomeCall::open(&self.service, home, HOME_PATIENCE, &request).await {
             Err(NoAnswer::Refused) => return Ok(HomeAnswer::RunAtOrigin.into()),
             opened => opened?,

@@ -73,8 +73,6 @@ async fn serve_call(context: HomeContext, Call { node, request, answers }: Call)
     let answers = HomeAnswerSender { sender: answers, is_in_parts };
     let batch = match request {
         PeerRequest::Execute(batch) => batch,
-        PeerRequest::Run(batch) => batch.into_request(true),
-        PeerRequest::RunWithoutCopy(batch) => batch.into_request(false),
         PeerRequest::Stand(request) => {
             return Box::pin(parked::serve_standing(&context, &node, request, &answers)).await;
         }
@@ -269,9 +267,9 @@ fn queue_forwarded(
         reply_bytes_max,
         receipt_bytes_max,
         wants_versions: request.wants_versions,
-        is_answered_once_chosen: !request.has_copy && answers.is_in_parts,
+        is_answered_once_chosen: !request.has_copy,
         origin_with_copy: request.has_copy.then(|| origin.clone()),
-        large_write: answers.is_in_parts.then(|| LargeWriteNotice {
+        large_write: Some(LargeWriteNotice {
             origin: origin.clone(),
             answers: answers.sender.downgrade(),
             is_sent: false.into(),

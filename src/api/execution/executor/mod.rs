@@ -38,7 +38,6 @@ mod home_answers;
 mod hot_keys;
 mod large_write;
 mod lease;
-mod older_homes;
 mod origin;
 mod outage;
 mod outbound;
@@ -131,7 +130,7 @@ impl Executor {
         self.service.peers.get().filter(|peers| !peers.is_replica(shard)).is_some_and(|peers| {
             let replicas = peers.other_replicas(shard);
             replicas.len() <= CONDITIONAL_REPLICAS_MAX
-                && replicas.iter().all(|replica| peers.is_current(replica))
+                && replicas.iter().all(|replica| peers.is_connected(replica))
                 && !peers.driver().lacks_majority(shard)
         })
     }

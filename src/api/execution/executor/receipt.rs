@@ -34,7 +34,6 @@ pub(super) struct RecordedReply {
     pub(super) growth: Option<u64>,
     /// The result of a transaction. The rows that it reports as written by this batch have no version in it: theirs is the receipt's.
     pub(super) transaction: Option<Box<EvaluatedTransaction>>,
-    /// Nodes before 0.5.0 read only replies without it, and ask for none that has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) note: Option<ReplyNote>,
 }

@@ -142,7 +142,7 @@ impl Executor {
         let peers = self.service.peers.get().filter(|peers| !peers.is_replica(shard))?;
         let pushes_at_home =
             self.service.replicator.is_remote(shard) || peers.other_replicas(shard).len() <= CONDITIONAL_REPLICAS_MAX;
-        self.forwarder(shard).home().filter(|home| pushes_at_home && peers.is_current(home))
+        self.forwarder(shard).home().filter(|home| pushes_at_home && peers.is_connected(home))
     }
 
     /// Whether any client waits at the shard's home.

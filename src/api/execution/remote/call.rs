@@ -70,12 +70,7 @@ impl Service {
             ReplicaQuery::Read(..) if has_other() => HOME_PATIENCE,
             _ => REPLICA_PATIENCE,
         };
-        let older = match query {
-            ReplicaQuery::Changes(poll, _) if !peers.is_current(replica) => Some(ReplicaQuery::Poll(poll.clone())),
-            _ => None,
-        };
-        let request = (shard, older.as_ref().unwrap_or(query));
-        let call = self.call_watched(&PeerMessage::RemoteShard, replica, patience, &request).await;
+        let call = self.call_watched(&PeerMessage::RemoteShard, replica, patience, &(shard, query)).await;
         let call = call.map_err(|why| match why {
             NoAnswer::Refused => {
                 Rejection::Busy(format!("there is no memory to send this long command to {replica}; try again"))

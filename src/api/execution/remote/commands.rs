@@ -15,9 +15,9 @@ impl Service {
         *self.remote.read_handler.write() = Some(handler);
     }
 
-    /// Whether the shard is remote, and its replicas run reads. Those of 0.4.0 do not, so this node then fetches the pages or keys.
+    /// Whether the shard is remote, so that its replicas run this node's reads.
     pub(in crate::api) fn reads_on_replicas(&self, shard: &ShardId) -> bool {
-        self.replicator.is_remote(shard) && self.peers.get().is_some_and(|peers| !peers.has_older_replica(shard))
+        self.replicator.is_remote(shard) && self.peers.get().is_some()
     }
 
     /// Has reads of named keys run. The first of those keys picks the replica, together with this node's name.

@@ -362,7 +362,7 @@ impl Poller {
             service.feed().reset_watchers(shard);
         }
         self.record(changes);
-        let (subscription, end) = ((call.replica().clone(), subscription), end.unwrap_or_default());
+        let subscription = (call.replica().clone(), subscription);
         if catches_up && end.has_more {
             let Some(rest) = self.take_all(&subscription, PollKind::default()).await else {
                 self.on_loss();
@@ -394,8 +394,8 @@ impl Poller {
             let (PolledChanges { changes, upto, end, .. }, _) =
                 self.service.call_replica(replica, &self.shard, &query).await.ok()?;
             self.record(changes);
-            let first_end = *first_end.get_or_insert(end?);
-            if !end?.has_more {
+            let first_end = *first_end.get_or_insert(end);
+            if !end.has_more {
                 return Some((upto, first_end));
             }
             kind.catches_up = false;
@@ -422,7 +422,6 @@ impl Poller {
         let (feed, shard, mut events) = (self.service.feed(), &self.shard, Vec::new());
         let keeps_keys = feed.keeps_keys(shard);
         for PolledChange { number, key, upd, op, has_expired, details } in changes {
-            let details = details.unwrap_or_default();
             let mut interest = self.follower.interest.lock();
             let is_news = interest.on_change(&key, upd) == Some(true);
             // Tracking tells of one change only, unless it skips a connection's own.

@@ -32,15 +32,13 @@ pub(super) enum ReplicaQuery {
     KeyCounts { is_exact: bool },
     /// `StoredUsage`, of the shard or of its org.
     Usage { is_of_org: bool },
-    /// `PolledChanges`. Between nodes of which one is before 0.5.0.
-    Poll(ChangesPoll),
     /// From the replica, and not answered: a poll would find changes.
     Wake,
-    /// `SentReply`s. The key is the first that the reads name. This and the following need version 14 of the peers' protocol.
+    /// `SentReply`s. The key is the first that the reads name.
     Read(Key, ReadRequest),
     /// The `SentReply` to `KEYS`, or to a `SCAN` with this cursor.
     Search(Option<u64>, ReadRequest),
-    /// `PolledChanges`, with their `end`.
+    /// `PolledChanges`.
     Changes(ChangesPoll, PollKind),
     /// `AssembledRow`, from this head of a paged collection, or from a later one if its pages are gone.
     Assemble(Key, Row),
@@ -59,7 +57,7 @@ impl ReplicaQuery {
     }
 
     pub(super) fn is_poll(&self) -> bool {
-        matches!(self, Self::Poll(_) | Self::Changes(..))
+        matches!(self, Self::Changes(..))
     }
 }
 
@@ -113,9 +111,7 @@ pub(super) struct PolledChanges {
     pub(super) keys_bytes_max: usize,
     /// The replica's events up to this number have been sent.
     pub(super) upto: u64,
-    /// `None` in the answer to `Poll`, which leaves it out.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) end: Option<PollEnd>,
+    pub(super) end: PollEnd,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -126,9 +122,7 @@ pub(super) struct PolledChange {
     /// Only for a key under one of the prefixes.
     pub(super) op: Option<Op>,
     pub(super) has_expired: bool,
-    /// `None` in the answer to `Poll`, which leaves it out.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) details: Option<EventDetails>,
+    pub(super) details: EventDetails,
 }
 
 /// Reads of one connection, in its order. Their origin has checked its client's rights and limits.

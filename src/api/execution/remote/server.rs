@@ -74,12 +74,12 @@ impl Service {
                 if poll.subscription.is_none() || !self.is_draining() {
                     self.check_can_serve(shard).await?;
                 }
-                send_parts(answers, &encode(&self.answer_poll(node, shard, poll, Some(kind)).await?)).await;
+                send_parts(answers, &encode(&self.answer_poll(node, shard, poll, kind).await?)).await;
                 return Ok(());
             }
             // They catch up by themselves.
             ReplicaQuery::Read(..) | ReplicaQuery::Search(..) | ReplicaQuery::Assemble(..) => false,
-            ReplicaQuery::Poll(_) | ReplicaQuery::Usage { .. } | ReplicaQuery::KeyCounts { is_exact: false } => false,
+            ReplicaQuery::Usage { .. } | ReplicaQuery::KeyCounts { is_exact: false } => false,
             ReplicaQuery::Scan { cursor, .. } => !self.store().shard(shard).has_issued(cursor),
             _ => true,
         };
@@ -104,11 +104,6 @@ impl Service {
             ReplicaQuery::RandomKey => encode(&self.random_key(shard).await?),
             ReplicaQuery::KeyCounts { .. } => encode(&self.key_counts(shard).await?),
             ReplicaQuery::Usage { is_of_org } => encode(&self.usage_here(shard, is_of_org).await?),
-            // It reserves nothing, because a refusal would lose the changes that it has taken.
-            ReplicaQuery::Poll(poll) => {
-                send_parts(answers, &encode(&self.answer_poll(node, shard, poll, None).await?)).await;
-                return Ok(());
-            }
             ReplicaQuery::Read(_, request) | ReplicaQuery::Search(_, request) => {
                 let reading =
                     self.remote.read_handler.read().as_ref().and_then(|handle| handle(shard.clone(), request));

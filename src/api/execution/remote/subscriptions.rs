@@ -34,29 +34,28 @@ fn is_covered(prefixes: &[String], text: &str) -> bool {
 }
 
 impl Service {
-    /// A node before 0.5.0 names no `kind`.
     pub(super) async fn answer_poll(
         self: &Arc<Self>,
         node: NodeId,
         shard: &ShardId,
         poll: ChangesPoll,
-        kind: Option<PollKind>,
+        PollKind { catches_up, is_last }: PollKind,
     ) -> Result<PolledChanges, ApiError> {
         let id = poll.subscription.map_or_else(|| self.begin_subscription(node, shard), Ok)?;
         let subscription = self.remote.subscriptions.lock().get(&id).cloned();
         let subscription = subscription.ok_or_else(|| ApiError::Busy("the subscription has ended".to_owned()))?;
-        let (PollKind { catches_up, is_last }, mut has_caught_up) = (kind.unwrap_or_default(), false);
+        let mut has_caught_up = false;
         // A write from before a watch would otherwise be reported to it, if its commit arrives here later.
         if catches_up || poll.prefixes.iter().flatten().any(|new| !is_covered(&subscription.prefixes.lock(), new)) {
             has_caught_up = self.catch_up_for_events(shard).await;
         }
         let share = self.memory_bounds().tracking / KEYS_MEMORY_DIVISOR / self.remote.subscriptions.lock().len().max(1);
-        let answer = take_changes(&subscription, kind.is_some()).and_then(|(changes, upto, has_more)| {
+        let answer = take_changes(&subscription).and_then(|(changes, upto, has_more)| {
             let keys_bytes_max = apply(&subscription, poll)?.min(share);
-            let end = kind.map(|_| PollEnd { has_caught_up, has_more, is_leaving: self.is_draining() });
+            let end = PollEnd { has_caught_up, has_more, is_leaving: self.is_draining() };
             Ok(PolledChanges { subscription: id, changes, keys_bytes_max, upto, end })
         });
-        if !answer.as_ref().is_ok_and(|answer| !is_last || answer.end.is_some_and(|end| end.has_more)) {
+        if !answer.as_ref().is_ok_and(|answer| !is_last || answer.end.has_more) {
             self.remote.subscriptions.lock().remove(&id);
         }
         subscription.polled.notify_one();
@@ -113,23 +112,19 @@ impl Service {
             self.drain_begun().await;
             return true;
         }
-        // A node before 0.5.0 cannot move its subscription.
-        if peers.is_current(node) { std::future::pending().await } else { false }
+        if peers.is_connected(node) { std::future::pending().await } else { false }
     }
 }
 
 /// Also returns the number of the last event that they cover, and whether more wait.
-fn take_changes(
-    subscription: &PeerSubscription,
-    sends_details: bool,
-) -> Result<(Vec<PolledChange>, u64, bool), ApiError> {
+fn take_changes(subscription: &PeerSubscription) -> Result<(Vec<PolledChange>, u64, bool), ApiError> {
     let (prefixes, mut changes, mut bytes) = (subscription.prefixes.lock(), Vec::new(), 0);
     loop {
         let (taken, details) = subscription.watch.take_with_details(CHANGES_SOFT_MAX, CHANGES_BYTES_SOFT_MAX)?;
         for (Event { number, key, op, upd, has_expired }, details) in taken.events.into_iter().zip(details) {
             let op = is_covered(&prefixes, key.as_str()).then_some(op);
             bytes += key.as_str().len() + op.as_ref().map_or(0, |op| op.value_bytes());
-            changes.push(PolledChange { number, key, upd, op, has_expired, details: sends_details.then_some(details) });
+            changes.push(PolledChange { number, key, upd, op, has_expired, details });
         }
         if !taken.more || changes.len() >= CHANGES_SOFT_MAX || bytes >= CHANGES_BYTES_SOFT_MAX {
             return Ok((changes, taken.upto, taken.more));

@@ -249,9 +249,3 @@ impl From<Quorums> for ReplicaLookup {
 
 #[cfg(test)]
 mod tests;
-
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::ReplicaLookup as Electorate;
-#[doc(hidden)]
-pub use self::ReplicaSet as Electors;

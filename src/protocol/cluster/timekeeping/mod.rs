@@ -102,9 +102,6 @@ pub struct PeerClocks {
     pub majority: usize,
     /// How far the ballots on the voters' disks have advanced, in nanoseconds. It is ahead of the clocks if they once were ahead.
     pub horizon: i64,
-    /// A node of an older version is connected, which numbers its ballots by the date. The cluster's time is then the date. Nodes from
-    /// 0.5.0 on refuse such peers, and never set this.
-    pub has_older_node: bool,
 }
 
 impl PeerClocks {
@@ -171,10 +168,7 @@ impl Timekeeper {
     /// Updates this node's view from what it knows of the others, and returns the cluster's time in `wall`.
     pub fn update(&mut self, now: Now, peers: &PeerClocks) -> Now {
         let elapsed = self.nanos_since_update(now);
-        let mut time = if peers.has_older_node {
-            (self.clock_offset, self.is_synchronized) = (ClockOffset::NONE, false);
-            now.wall
-        } else if self.is_synchronized {
+        let mut time = if self.is_synchronized {
             self.last_time.saturating_add(elapsed)
         } else {
             self.try_to_synchronize(now, peers).unwrap_or_else(|| self.clock_offset.time_at(now.wall))
@@ -192,7 +186,7 @@ impl Timekeeper {
     /// Whether this node has not found the cluster's time yet, and is so far ahead of the reachable voters that no majority admits
     /// its ballots. Issuing them would only push its own disk into the future.
     pub fn is_too_far_ahead(&self, now: Now, peers: &PeerClocks) -> bool {
-        if self.is_synchronized || peers.has_older_node {
+        if self.is_synchronized {
             return false;
         }
         // A voter admits this node's ballots if its time is at most `max_skew` behind.

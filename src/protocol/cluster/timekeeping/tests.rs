@@ -306,16 +306,3 @@ fn of_two_offsets_that_nodes_start_with_the_lower_counts() {
     cluster.restart(1, 0, -HOUR);
     assert_eq!(cluster.run(1)[..2], [-HOUR, -HOUR]);
 }
-
-/// A node of an older version knows no clock offsets. While one is connected, the time is the plain date.
-#[test]
-fn beside_an_older_node_time_is_the_date() {
-    let mut cluster = SimulatedVoters::start(&[0]);
-    cluster.set_clock(0, HOUR);
-    assert_eq!(cluster.run(1), [0]);
-    let date = cluster.date(0);
-    assert_eq!(
-        cluster.timekeepers[0].update(date, &PeerClocks { has_older_node: true, ..PeerClocks::default() }),
-        date
-    );
-}

@@ -88,8 +88,6 @@ pub struct Situation {
     pub is_filling: bool,
     /// The peer replicates the shard.
     pub is_peer_replica: bool,
-    /// The peer lists its recent changes. An older one answers with a digest alone.
-    pub peer_lists_changes: bool,
 }
 
 /// The result of [`FetchStep::Compare`].
@@ -368,8 +366,7 @@ impl ShardFetch {
         if peer.floor > own.floor {
             return self.begin_pass(Goal::NewerRows);
         }
-        // Against a peer that lists no changes, any write would make the audit list all keys again.
-        let may_audit = self.purpose == FetchPurpose::Routine && self.situation.peer_lists_changes;
+        let may_audit = self.purpose == FetchPurpose::Routine;
         let may_be_disputed = may_audit && peer.floor == own.floor && own.floor > Ballot::ZERO;
         match self.pass.listed.take().filter(|_| may_be_disputed) {
             Some(old_keys) => {
@@ -447,8 +444,7 @@ impl ShardFetch {
         let buckets = unexplained.clone();
         // If the peer knows no earlier changes, the last depth may still find that this node has some which the peer lacks.
         let may_help = |depth: &usize| *depth > last_depth && (!is_all || *depth == LISTED_ROWS_MAX);
-        let may_go_on = !buckets.is_empty() && (self.situation.peer_lists_changes || last_depth == 0);
-        if let Some(depth) = DEPTHS.into_iter().find(may_help).filter(|_| may_go_on) {
+        if let Some(depth) = DEPTHS.into_iter().find(may_help).filter(|_| !buckets.is_empty()) {
             self.pass.depth = depth;
             let settle = self.purpose.needs_open_votes() && self.peer.is_none();
             if depth <= SHALLOW_DEPTH_MAX {

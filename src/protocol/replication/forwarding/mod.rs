@@ -205,12 +205,6 @@ impl ReceiptHandle {
         Self { key, number: 0, is_idle: true, written_at: now, unwritten_since: Some(Ballot::ZERO) }
     }
 
-    /// A new receipt for a home before 0.5.0. The update creates its row, and has to succeed before the first batch begins.
-    #[must_use]
-    pub fn create(token: u128, now: Duration, time: i64) -> (Self, Update) {
-        (Self { unwritten_since: None, ..Self::new(token, now) }, Update::put(without_replies(0, time)))
-    }
-
     /// If the row did not exist when the last batch began: a ballot from before that time.
     #[must_use]
     pub fn unwritten_since(&self) -> Option<Ballot> {

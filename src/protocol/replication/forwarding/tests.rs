@@ -133,15 +133,10 @@ impl World {
         });
     }
 
-    fn forward(&mut self, is_home_older: bool, fault: Option<Fault>) {
+    fn forward(&mut self, fault: Option<Fault>) {
         if !self.handle.as_ref().is_some_and(|handle| handle.is_usable(NOW)) {
             self.rows.push(vec![None]);
             self.handle = Some(ReceiptHandle::new(0, NOW));
-            if is_home_older {
-                let (handle, update) = ReceiptHandle::create(0, NOW, START);
-                self.handle = Some(handle);
-                self.write(self.receipt(), &update);
-            }
         }
         if fault == Some(Fault::NumberUsedAgain) {
             self.handle().number = 0;
@@ -276,9 +271,7 @@ impl Successors<'_> {
     fn of_origin(&mut self) {
         let (world, fault) = (self.world, self.fault);
         if world.origin == Origin::Idle && world.told.len() < COMMANDS && world.sends_left > 0 {
-            for is_home_older in [false, true] {
-                self.add(|next| next.forward(is_home_older, fault));
-            }
+            self.add(|next| next.forward(fault));
         }
         let (Some(handle), Some(local_rows)) = (&world.handle, world.rows.last()) else { return };
         let time = world.time(world.receipt());
@@ -460,7 +453,7 @@ fn each_part_of_the_rule_is_needed() {
 
 #[test]
 fn a_receipt_is_used_again_only_soon_after_its_last_write() {
-    let (mut handle, _) = ReceiptHandle::create(0, NOW, 0);
+    let mut handle = ReceiptHandle::new(0, NOW);
     handle.begin(0);
     handle.on_call_end(Some(CallAnswer::<Reply>::CannotBeHome));
     assert!(handle.is_usable(IDLE_MAX / 2) && !handle.is_usable(IDLE_MAX));

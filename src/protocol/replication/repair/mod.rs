@@ -150,15 +150,3 @@ pub fn split_into_requests(keys: Vec<Key>) -> Vec<Vec<Key>> {
 
 #[cfg(test)]
 mod tests;
-
-// The names under which these were released, kept for compatibility.
-#[doc(hidden)]
-pub use self::ComparisonScheduler as Doubt;
-#[doc(hidden)]
-pub use self::ComparisonStatus as Next;
-#[doc(hidden)]
-pub use self::PASSES_MAX as LOOKS_MAX;
-#[doc(hidden)]
-pub use self::RootVerdict as Seen;
-#[doc(hidden)]
-pub use self::split_into_requests as portions;

@@ -9,7 +9,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::replication::wire::{self, Answer, PAIRS_PER_ANSWER_MAX, Request};
+use crate::replication::wire::{self, Answer, PAIRS_PER_ANSWER_MAX};
 use crate::store::digest::{Sum, bucket_of};
 use crate::store::update::Op;
 use crate::store::{StoredRow, should_fetch, was_collected_by_peer};
@@ -73,7 +73,7 @@ impl Node {
         for shard in shards {
             let peer_digest = peer.digest(&shard);
             let buckets = comparison.buckets(&shard, &self.digest(&shard), &peer_digest);
-            bytes += wire_bytes(&Request::Digest(shard.clone())) + wire_bytes(&Answer::Digest(peer_digest));
+            bytes += wire_bytes(&("Digest", &shard)) + wire_bytes(&Answer::Digest(peer_digest));
             let has_lower_floor = self.floor(&shard) < peer.floor(&shard);
             if comparison.is_first_pass() && (!buckets.is_empty() || has_lower_floor) {
                 let peer_shard = peer.shards.get(&shard).cloned().unwrap_or_default();
@@ -91,7 +91,7 @@ impl Node {
     fn compare_counting_bytes(&mut self, peer: &Self) -> (ComparisonStatus, usize) {
         let (mut comparison, peer_summaries) = (Comparison::default(), peer.summaries());
         let mut bytes =
-            wire_bytes(&Request::Shards) + wire_bytes(&Answer::Shards(peer_summaries.clone().into_iter().collect()));
+            wire_bytes(&"ListShards") + wire_bytes(&Answer::Shards(peer_summaries.clone().into_iter().collect()));
         let mut shards = Comparison::begin(&self.summaries(), &peer_summaries);
         loop {
             bytes += self.run_pass(peer, &mut comparison, shards);
@@ -112,7 +112,7 @@ impl MemoryShard {
     fn fetch_newer_rows(&mut self, id: &ShardId, peer: &Self, buckets: &Buckets) -> usize {
         let in_buckets = peer.rows.iter().filter(|(key, _)| buckets.contains_key(key));
         let peer_versions: Vec<(Key, Ballot)> = in_buckets.map(|(key, row)| (key.clone(), row.upd)).collect();
-        let mut bytes = wire_bytes(&Request::Pairs(id.clone(), buckets.clone()));
+        let mut bytes = wire_bytes(&("ListVersions", id, buckets));
         for chunk in peer_versions.chunks(PAIRS_PER_ANSWER_MAX) {
             bytes += wire_bytes(&Answer::Pairs(chunk.to_vec()));
         }
@@ -124,7 +124,7 @@ impl MemoryShard {
             for key in &keys {
                 self.rows.insert(key.clone(), peer.rows[key].clone());
             }
-            bytes += wire_bytes(&Request::Rows(id.clone(), keys));
+            bytes += wire_bytes(&("Rows", id, keys));
         }
         bytes
     }

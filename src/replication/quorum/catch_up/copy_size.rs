@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering;
 use futures_util::FutureExt;
 
 use super::on_demand::ask_majority;
-use crate::cluster::hello::VERSION_WITH_REMOTE_SHARDS;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::copies::CopyState;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
@@ -22,14 +21,12 @@ use crate::types::{NodeId, ShardId};
 /// A remote shard is copied if this many times its size is allowed.
 pub(super) const RETURN_FACTOR: u64 = 2;
 
-/// Whether the shard must be copied whatever its size: this node is or becomes its replica, or may have to back it up, or a replica
-/// is too old to serve it.
+/// Whether the shard must be copied whatever its size: this node is or becomes its replica, or may have to back it up.
 pub(super) fn needs_copy(handles: &Handles, shard: &ShardId) -> bool {
     let holders = handles.shard_holders();
-    let older = handles.handshake.older_than(VERSION_WITH_REMOTE_SHARDS);
     let backs_up =
         handles.copies.has_backups.load(Ordering::Relaxed) && holders.membership.has_vote(&handles.handshake.node());
-    backs_up || holders.is_assigned_here(shard) || older.iter().any(|peer| holders.is_replicated_by(peer, shard))
+    backs_up || holders.is_assigned_here(shard)
 }
 
 /// Whether to copy the shard, if it had `factor` times the size that a majority reports.
@@ -136,7 +133,5 @@ pub(super) fn has_files_to_discard(handles: &Handles) -> bool {
 
 /// A peer that misses this is told at the next comparison of rows.
 async fn unfollow(handles: Handles, peer: NodeId, shard: ShardId) {
-    if handles.handshake.peer_speaks(&peer, VERSION_WITH_REMOTE_SHARDS) {
-        let _ = PeerClient::new(&peer, &handles).send_acked(&PeerMessage::Unfollow(shard)).await;
-    }
+    let _ = PeerClient::new(&peer, &handles).send_acked(&PeerMessage::Unfollow(shard)).await;
 }

@@ -26,7 +26,7 @@ pub(in crate::replication::quorum) struct Fetched {
     pub(super) rows: u64,
     /// The buckets in which the peer may lack rows.
     pub(super) differing: Buckets,
-    /// The epoch in which the peer has settled its votes. An older peer does not tell.
+    /// The epoch in which the peer has settled its votes.
     pub(super) settled_in_epoch: u64,
 }
 
@@ -107,7 +107,6 @@ impl Steps<'_> {
             file: self.copy.file_id(),
             is_filling: !shard.is_system() && (holders.is_new_here(shard) || self.handles.store.is_missing_rows(shard)),
             is_peer_replica: holders.is_replicated_by(self.peer.node, shard),
-            peer_lists_changes: self.peer.lists_changes(),
         }
     }
 

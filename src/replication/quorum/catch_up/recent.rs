@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 
-use super::rows::own_digest;
 use crate::messagepack::at_most;
 use crate::replication::catch_up::{CopyMark, LISTED_ROWS_MAX, ShardFileId};
 use crate::replication::peer_protocol::{ChangesRequest, PeerMessage};
@@ -36,19 +35,12 @@ pub(in crate::replication::quorum) struct ChangesHead {
     pub(in crate::replication::quorum) checksums: Checksums,
     /// The peer has listed all changes that it knows of.
     pub(in crate::replication::quorum) is_all: bool,
-    /// The peer has not caught up with a majority yet. Releases before 0.5.0 skip this field and the next, and send neither.
-    #[serde(default)]
+    /// The peer has not caught up with a majority yet.
     pub(in crate::replication::quorum) is_behind: bool,
-    #[serde(default)]
     pub(in crate::replication::quorum) file: Option<ShardFileId>,
 }
 
 impl ChangesHead {
-    /// For a peer that has sent its digest alone.
-    pub(in crate::replication::quorum) fn of_digest(digest: Digest) -> Self {
-        Self { epoch: 0, checksums: Checksums::ByBucket(digest), is_all: true, is_behind: false, file: None }
-    }
-
     pub(super) fn mark(&self) -> CopyMark {
         CopyMark { file: self.file, floor: self.checksums.summary().floor }
     }
@@ -85,19 +77,14 @@ pub(in crate::replication::quorum) async fn list(
     Ok(std::iter::once(head).chain(parts.take_while(|part| !part.is_empty()).map(ChangesAnswer::Changed)))
 }
 
-/// This node's part: asks the peer for its list, and compares that with the local copy. An older peer sends its digest instead.
+/// This node's part: asks the peer for its list, and compares that with the local copy.
 pub(super) async fn compare(
     peer: &PeerClient<'_>,
     handles: &Handles,
     request: ChangesRequest,
 ) -> Result<(ChangesHead, Difference), HelperError> {
-    let (head, answers) = ask(peer, &request).await?;
+    let (head, mut answers) = ask(peer, &request).await?;
     let (ChangesRequest { shard, since, depth, buckets, .. }, theirs) = (request, head.checksums.summary());
-    let Some(mut answers) = answers else {
-        let Checksums::ByBucket(digest) = &head.checksums else { return Err(HelperError::UnexpectedAnswer) };
-        let unexplained = own_digest(handles, &shard).await?.differing(digest);
-        return Ok((head, Difference { unexplained, ..Difference::default() }));
-    };
     let mut rows = KeyMap::default();
     while let Some(answer) = answers.next_of().await? {
         match answer {
@@ -121,20 +108,11 @@ pub(super) async fn copy_mark(peer: &PeerClient<'_>, shard: &ShardId) -> Result<
     Ok(ask(peer, &no_changes).await?.0.mark())
 }
 
-/// Returns the first part of the answer, and the others unless the peer is too old to list changes.
-async fn ask(
-    peer: &PeerClient<'_>,
-    request: &ChangesRequest,
-) -> Result<(ChangesHead, Option<PeerAnswers>), HelperError> {
-    if !peer.lists_changes() {
-        if request.settle {
-            peer.send_acked(&PeerMessage::Settle(request.shard.clone())).await?;
-        }
-        return Ok((ChangesHead::of_digest(peer.ask_digest(&PeerMessage::Digest(request.shard.clone())).await?), None));
-    }
+/// Returns the first part of the answer, and the others.
+async fn ask(peer: &PeerClient<'_>, request: &ChangesRequest) -> Result<(ChangesHead, PeerAnswers), HelperError> {
     let mut answers = peer.ask(&PeerMessage::ListChanges(request.clone())).await?;
     match answers.next_of().await? {
-        Some(ChangesAnswer::Head(head)) => Ok((head, Some(answers))),
+        Some(ChangesAnswer::Head(head)) => Ok((head, answers)),
         Some(ChangesAnswer::Loading) => Err(HelperError::PeerIsLoading),
         _ => Err(HelperError::UnexpectedAnswer),
     }

@@ -96,15 +96,15 @@ pub(in crate::replication::quorum) fn is_caught_up(handles: &Handles, shard: &Sh
         && !handles.store.loaded_shard(shard).is_some_and(|copy| copy.lacks_expiry_index())
 }
 
-/// The peer if it can send a snapshot. Otherwise a replica that can, so that an observer's rows do not come key by key.
+/// The peer if it is a replica. Otherwise a connected replica, so that an observer's rows do not come key by key.
 async fn source(peer: &PeerClient<'_>, handles: &Handles, shard: &ShardId) -> Result<Option<NodeId>, HelperError> {
-    if peer.lists_changes() && handles.shard_holders().is_replicated_by(peer.node, shard) {
+    if handles.shard_holders().is_replicated_by(peer.node, shard) {
         return Ok(Some(peer.node.clone()));
     }
     let voters = handles.ask(|reply| Input::GetVoters { reply }).await?.ok_or(HelperError::Stopping)?;
     let replicas = voters.membership.old_replicas(shard);
     let mut nodes = voters.peers.into_iter().filter(|(slot, _)| replicas.contains(slot)).map(|(_, node)| node);
-    Ok(nodes.find(|node| PeerClient::new(node, handles).lists_changes()))
+    Ok(nodes.find(|node| handles.handshake.connected_disk(node).is_some()))
 }
 
 /// A snapshot that is worth loading.

@@ -21,7 +21,6 @@ use std::time::Duration;
 use super::files::BundleHandling;
 use super::{Core, Effect, Task};
 use crate::clock::Now;
-use crate::cluster::hello::VERSION_WITH_NAMED_MESSAGES;
 use crate::replication::peer_protocol::PeerBatch;
 use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, OpId, Refusal, Sealed};
@@ -104,9 +103,9 @@ impl Core {
         let is_successor = rounds.proposer().is_successor(request.ballot());
         let is_ready = |replica| {
             if is_successor {
-                return members.peer_speaks(replica, VERSION_WITH_NAMED_MESSAGES);
+                return members.is_peer_connected(replica);
             }
-            members.takes_conditional_accepts(replica) && (is_forwarded || members.has_voted_lately(now, replica))
+            members.can_peer_vote(replica) && (is_forwarded || members.has_voted_lately(now, replica))
         };
         rounds.recipients(request, |replica| me == Some(replica) || is_ready(replica))
     }
@@ -293,11 +292,7 @@ impl Core {
             self.commit_predecessors(now, bundle);
         }
         let epoch = self.members.epoch();
-        let large_values = self.large_values_for(from, body);
-        if large_values == LargeValues::All && self.files.rows_exceed_read_limit(shard, &keys) {
-            return self.refuse_bundle_request(now, from, message, Refusal::Full);
-        }
-        let rows = match self.rounds.read_rows(shard, &keys, large_values, &mut self.files) {
+        let rows = match self.rounds.read_rows(shard, &keys, LargeValues::IfFew, &mut self.files) {
             Ok(Some(rows)) => rows,
             // The first key is in memory, but another one needs the closed file.
             Ok(None) => return self.park(now, Task::Bundle { from, epoch, address, message, handling }),

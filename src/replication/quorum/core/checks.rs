@@ -10,7 +10,6 @@ use tokio::sync::oneshot;
 
 use super::{Core, Task};
 use crate::clock::Now;
-use crate::cluster::hello::VERSION_WITH_CHECKS;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::register::{Address, Check, CheckAction, CheckAnswer, CheckOutcome, CheckTargets};
 use crate::store::LargeValues;
@@ -79,11 +78,7 @@ impl Core {
         }
     }
 
-    fn end_checked_read(&mut self, now: Now, client: CheckClient, mut outcome: CheckOutcome) {
-        // Older nodes are sent no check, but may complete the majority of a round.
-        if outcome == CheckOutcome::Refused && !self.handles.handshake.older_than(VERSION_WITH_CHECKS).is_empty() {
-            outcome = CheckOutcome::Unavailable;
-        }
+    fn end_checked_read(&mut self, now: Now, client: CheckClient, outcome: CheckOutcome) {
         let counter = match outcome {
             CheckOutcome::Confirmed => {
                 self.requests.count_confirmed_read(now.monotonic.saturating_sub(client.started));

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use super::{Core, Task};
 use crate::clock::Now;
-use crate::cluster::hello::VERSION_WITH_NAMED_MESSAGES;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::register::Address;
 use crate::store::Stored;
@@ -87,7 +86,7 @@ impl Core {
         for to in waiting {
             if self.members.me() == Some(to) {
                 self.members.suspect_proposer(id);
-            } else if self.members.peer_speaks(to, VERSION_WITH_NAMED_MESSAGES) {
+            } else if self.members.is_peer_connected(to) {
                 self.members.send_at_once(now, to, PeerMessage::Overdue(id));
             }
         }

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use super::{Core, Effect};
 use crate::clock::Now;
-use crate::cluster::hello::VERSION_WITH_NAMED_MESSAGES;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::register::{BundleBody, BundleMessage, LearnerStep, Sealed};
 use crate::timers::SPARE_LEARN_DELAY;
@@ -35,10 +34,10 @@ impl Core {
         let Some(options) = self.rounds.proposer().client_of(ballot).and_then(|id| self.requests.options_of(id)) else {
             return;
         };
-        let knows_reports = |slot: &usize| members.peer_speaks(*slot, VERSION_WITH_NAMED_MESSAGES);
+        let is_connected = |slot: &usize| members.is_peer_connected(*slot);
         let learners: BTreeSet<_> =
-            options.learners.iter().filter_map(|node| members.slot_of(node)).filter(knows_reports).collect();
-        if learners.is_empty() || !replicas.iter().all(knows_reports) {
+            options.learners.iter().filter_map(|node| members.slot_of(node)).filter(is_connected).collect();
+        if learners.is_empty() || !replicas.iter().all(is_connected) {
             return;
         }
         if !learners.iter().all(|learner| replicas.contains(learner)) {

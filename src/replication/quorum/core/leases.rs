@@ -8,7 +8,6 @@ use metrics::{Gauge, Histogram};
 
 use super::{BOOT_SHIFT, Core, Task};
 use crate::clock::Now;
-use crate::cluster::hello::VERSION_WITH_LEASES;
 use crate::cluster::placement::ReplicaLookup;
 use crate::replication::quorum::handles::Handles;
 use crate::replication::register::{CheckAnswer, GRANTOR_TERM, KeyHash, LeaseGrantor, LeaseMessage};
@@ -140,7 +139,7 @@ impl Core {
     fn send_lease_message(&mut self, now: Now, to: usize, message: LeaseMessage) {
         if self.members.me() == Some(to) {
             self.on_lease_message(now, to, message);
-        } else if self.members.peer_speaks(to, VERSION_WITH_LEASES) {
+        } else if self.members.is_peer_connected(to) {
             self.members.send_at_once(now, to, message.into());
         }
     }

@@ -14,7 +14,6 @@ use bytes::Bytes;
 
 use super::{Arrival, Core, Effect, Task, dispatch};
 use crate::clock::Now;
-use crate::cluster::hello::VERSION_WITH_NAMED_MESSAGES;
 use crate::replication::peer_protocol::{PeerBatch, PeerMessage};
 use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Body, Learned, Message, OpId, Record, Refusal};
@@ -61,7 +60,7 @@ impl Core {
     /// Decodes and handles what a peer has sent: a batch, perhaps with patches (delta-compressed messages).
     fn on_peer_message(&mut self, now: Now, node: &NodeId, bytes: &Bytes) {
         let slot = self.members.slot_of(node);
-        let (patches, mut batch) = match patch::decode_batch(bytes, slot) {
+        let (patches, mut batch) = match patch::decode_batch(bytes) {
             Ok(decoded) => decoded,
             Err(malformed) => {
                 self.metrics.malformed.increment(1);
@@ -181,7 +180,7 @@ impl Core {
     /// If this Prepare makes this node raise its ceiling, has the `replicas` raise theirs at the same time, and not afterwards.
     pub(super) fn announce_prepare(&self, now: Now, ballot: Ballot, replicas: impl Iterator<Item = usize>) {
         if ballot > self.rounds.acceptor().latest_ceiling() {
-            for to in replicas.filter(|replica| self.members.peer_speaks(*replica, VERSION_WITH_NAMED_MESSAGES)) {
+            for to in replicas.filter(|replica| self.members.is_peer_connected(*replica)) {
                 self.members.send_at_once(now, to, PeerMessage::ExpectPrepare(ballot));
             }
         }

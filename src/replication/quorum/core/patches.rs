@@ -39,7 +39,7 @@ impl Core {
         // Use the row only if the record builds directly on it. Otherwise the row is outdated, and the others no longer have that row.
         let row = row.filter(|row| record.follows(row.ballot))?;
         let base = PatchBase::new(&address.key, row.upd, &row.op)?;
-        self.patcher.patch(self.members.oldest_version(), || PeerMessage::Key(request.clone()), &[base]).map(Arc::new)
+        self.patcher.patch(|| PeerMessage::Key(request.clone()), &[base]).map(Arc::new)
     }
 
     /// Patches a bundle for the replicas. An `Accept` is patched against the rows that it replaces. `Chosen` is patched
@@ -122,7 +122,7 @@ impl Core {
             return None;
         }
         let name = || PeerMessage::of_bundle(message.clone(), self.members.me());
-        self.patcher.patch(self.members.oldest_version(), name, bases).map(Arc::new)
+        self.patcher.patch(name, bases).map(Arc::new)
     }
 
     /// The keys of a member's request, if the answer may be sent as a patch. Only replicas are sure to have the shard.

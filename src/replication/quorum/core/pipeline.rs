@@ -3,7 +3,6 @@
 
 use super::Core;
 use crate::clock::Now;
-use crate::cluster::hello::VERSION_WITH_NAMED_MESSAGES;
 use crate::replication::register::{Bundle, BundleBody, BundleMessage};
 use crate::types::{Ballot, ShardId};
 
@@ -11,9 +10,8 @@ impl Core {
     /// This node's replica has noted the bundle of this ballot. Lets the next one begin, if the round and the replicas allow that.
     pub(super) fn on_own_note(&mut self, now: Now, shard: &ShardId, ballot: Ballot) {
         let Self { rounds, members, requests, .. } = self;
-        let knows_rule =
-            |slot: &usize| members.me() == Some(*slot) || members.peer_speaks(*slot, VERSION_WITH_NAMED_MESSAGES);
-        if rounds.replica_set(shard).replicas.iter().all(knows_rule)
+        let is_connected = |slot: &usize| members.me() == Some(*slot) || members.is_peer_connected(*slot);
+        if rounds.replica_set(shard).replicas.iter().all(is_connected)
             && let Some(bundle) = rounds.allow_successors(now, ballot)
             && let Some(options) = rounds.proposer().client_of(ballot).and_then(|id| requests.options_of(id))
             && let Some(noted_tx) = options.noted_tx.take()

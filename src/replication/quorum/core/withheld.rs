@@ -6,18 +6,17 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Core;
 use crate::clock::Now;
-use crate::cluster::hello::VERSION_WITH_NAMED_MESSAGES;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::Input;
 use crate::replication::quorum::peer_client::PeerClient;
 use crate::replication::quorum::reply::Undecided;
-use crate::replication::register::{BundleBody, WantedValues};
+use crate::replication::register::WantedValues;
 use crate::replication::repair::split_into_requests;
 use crate::replication::wire::Answer;
+use crate::store::Rejection;
 use crate::store::transaction::FOUND_BYTES_MAX;
 use crate::store::update::{Op, Row};
-use crate::store::{LargeValues, Rejection};
 use crate::timers::VALUE_SOURCE_STALL;
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
@@ -27,14 +26,6 @@ const SETTLING_BYTES_MAX: usize = 4 * FOUND_BYTES_MAX;
 const READ_KEYS_MAX: usize = 8;
 
 impl Core {
-    /// Whether the answer to this request of a member has to carry large values. Nodes before 0.5.0 cannot load them.
-    pub(super) fn large_values_for(&self, from: usize, request: &BundleBody) -> LargeValues {
-        let is_needed = matches!(request, BundleBody::Read { .. } | BundleBody::Prepare { .. })
-            && self.members.me() != Some(from)
-            && !self.members.peer_speaks(from, VERSION_WITH_NAMED_MESSAGES);
-        if is_needed { LargeValues::All } else { LargeValues::IfFew }
-    }
-
     pub(super) fn load_wanted_values(&mut self, now: Now) {
         for WantedValues { ballot, shard, versions, has_others_keys, replicas, snapshot } in
             self.rounds.take_wanted_values()

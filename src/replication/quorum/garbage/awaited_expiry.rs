@@ -4,7 +4,6 @@
 //! copy, the replica that serves them does so.
 
 use crate::clock::Clock as _;
-use crate::cluster::hello::VERSION_WITH_NAMED_MESSAGES;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::handles::Handles;
 use crate::timers::{EXPIRY_AWAITED_FOR, GARBAGE_PATIENCE};
@@ -28,7 +27,7 @@ pub(super) fn notify_replicas(handles: &Handles, shard: &ShardId) {
     }
     let membership = handles.handshake.membership();
     let replicas = membership.voters().filter(|member| membership.is_replica(shard, member.slot_index()));
-    for replica in replicas.filter(|member| handles.handshake.peer_speaks(&member.node, VERSION_WITH_NAMED_MESSAGES)) {
+    for replica in replicas.filter(|member| handles.handshake.connected_disk(&member.node).is_some()) {
         let (caller, to, notice) =
             (handles.caller.clone(), replica.node.clone(), PeerMessage::ExpiryAwaited(shard.clone()));
         let call = async move { caller.call(&to, &notice, &[]).await.ok()?.recv().await };

@@ -223,9 +223,7 @@ async fn run_steps(handles: &Handles, gc_round: &GcRound, peers: &[NodeId]) -> R
     }
     // Step 2.
     let are_floors_equal = theirs.iter().all(|refused| refused.floor == mine.floor);
-    let have_caught_up = are_floors_equal
-        && peers.iter().all(PeerClient::lists_changes)
-        && exchange_changes(handles, gc_round, &peers).await.is_ok();
+    let have_caught_up = are_floors_equal && exchange_changes(handles, gc_round, &peers).await.is_ok();
     if !have_caught_up && !old_rows_agree(handles, gc_round, &peers, highest_floor).await? {
         return Ok(Collected::Different);
     }

@@ -10,7 +10,6 @@ use crate::cluster::membership::{Member, Membership};
 use crate::replication::peer_protocol::PeerMessage;
 use crate::replication::quorum::handles::{Handles, connected};
 use crate::replication::quorum::liveness::NoAnswer;
-use crate::replication::quorum::peer_client::PeerClient;
 use crate::replication::wire::{self, Answer};
 use crate::timers::GARBAGE_PATIENCE;
 use crate::types::{Key, ShardId};
@@ -51,10 +50,6 @@ impl Homes {
 }
 
 async fn slot_if_incomplete(handles: &Handles, member: &Member, shard: &ShardId) -> Option<usize> {
-    // A replica of release 0.3.0 cannot say.
-    if !PeerClient::new(&member.node, handles).lists_changes() {
-        return None;
-    }
     let question = PeerMessage::HasAllRows(shard.clone());
     let ask = async { handles.liveness.call(&member.node, GARBAGE_PATIENCE, &question, &[]).await?.next().await };
     let is_incomplete = match ask.await {

@@ -39,21 +39,9 @@ impl NodeHandshake {
         outdated.map(|(peer, _)| peer.clone()).collect()
     }
 
-    /// The connected nodes whose newest version is below `version`, whatever level is required.
-    pub(crate) fn older_than(&self, version: u16) -> Vec<NodeId> {
-        let state = self.state.lock();
-        let older = state.connected.iter().filter(|(_, peer)| peer.version.version() < version);
-        older.map(|(peer, _)| peer.clone()).collect()
-    }
-
     /// Whether the peer is connected, and speaks this version.
     pub(crate) fn peer_speaks(&self, peer: &NodeId, version: u16) -> bool {
-        self.version_of(peer).is_some_and(|spoken| spoken >= version)
-    }
-
-    /// The newest version that the peer speaks, if it is connected.
-    pub(in crate::replication::quorum) fn version_of(&self, peer: &NodeId) -> Option<u16> {
-        self.state.lock().connected.get(peer).map(|peer| peer.version.version())
+        self.state.lock().connected.get(peer).is_some_and(|peer| peer.version.version() >= version)
     }
 
     /// The disk and protocol version in the last hello of each voter and each connected observer, and this node's own.

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::time::timeout;
 
 use super::*;
-use crate::cluster::hello::VERSION_WITH_CHECKS;
 use crate::replication::register::CheckOutcome::{Confirmed, Outdated, Unavailable};
 
 impl Node {
@@ -74,20 +73,6 @@ async fn a_check_goes_around_a_silent_voter_but_needs_a_majority() {
         cluster.isolate(0);
         cluster.nodes[0].wait_for_status("no quorum", |status| status.no_quorum.is_some()).await;
         assert_eq!(cluster.nodes[0].check_copy(&["k"]).await, Unavailable);
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn older_nodes_are_sent_no_check() {
-    let opts = NodeOptions { versions: Versions { min: 1, max: VERSION_WITH_CHECKS - 1 }, ..NodeOptions::default() };
-    let mut cluster = Cluster::start_unconnected(Network::new(), opts).await.connected().await;
-    cluster.put_everywhere("k", "v").await;
-    cluster.opts.versions = PROTOCOL_VERSIONS;
-    for (upgraded, outcome) in [(0, Unavailable), (1, Confirmed)] {
-        cluster.restart(upgraded).await;
-        cluster.nodes[upgraded].wait_ready().await;
-        cluster.nodes[upgraded].wait_reachable(3).await;
-        assert_eq!(cluster.nodes[upgraded].check_copy(&["k"]).await, outcome);
     }
 }
 

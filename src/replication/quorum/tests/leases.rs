@@ -7,7 +7,6 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::*;
-use crate::cluster::hello::VERSION_WITH_LEASES;
 use crate::replication::register::GRANTOR_TERM;
 use crate::store::update::Change;
 
@@ -179,22 +178,6 @@ async fn a_majority_is_lost_after_half_a_second_of_silence_beyond_its_round_trip
     wait_until("the majority is back", async || reader.replicator.fallback_warning().is_none()).await;
     model.more_delay_ms.store(400, Ordering::Relaxed);
     assert!(timeout(5000 * MS, lost()).await.is_err());
-}
-
-#[tokio::test(start_paused = true)]
-async fn older_nodes_grant_no_lease_but_answer_probes() {
-    let opts = NodeOptions { versions: Versions { min: 1, max: VERSION_WITH_LEASES - 1 }, ..NodeOptions::default() };
-    let mut cluster = Cluster::start_unconnected(Network::new(), opts).await.connected().await;
-    cluster.put_everywhere("k", "v").await;
-    cluster.opts.versions = PROTOCOL_VERSIONS;
-    cluster.restart(0).await;
-    let reader = &cluster.nodes[0];
-    reader.wait_ready().await;
-    let read = reader.read_versions(&["k"]).await;
-    for _ in 0..20 {
-        assert!(!reader.is_leased(&read));
-        assert!(timeout(100 * MS, reader.replicator.fresh.majority_lost(&shard())).await.is_err());
-    }
 }
 
 /// Regression: a restarted observer read from its copy beside a majority, because it had no slot yet.

@@ -110,13 +110,11 @@ fn frame(name: &str, op: Op, upd: Ballot) -> Frame {
 
 /// A batch as a node of this release sends it.
 fn encode_batch(epoch: u64, wall: i64, messages: impl IntoIterator<Item = PeerMessage>) -> Bytes {
-    PeerBatch::new(BatchHeader { epoch, wall, correction: 0 }, messages)
-        .encode(PROTOCOL_VERSIONS.max, Vec::new())
-        .unwrap()
+    PeerBatch::new(BatchHeader { epoch, wall, correction: 0 }, messages).encode(Vec::new()).unwrap()
 }
 
 fn encode_call(message: &PeerMessage) -> Bytes {
-    message.encode_call(PROTOCOL_VERSIONS.max).unwrap().into()
+    message.encode_call().unwrap().into()
 }
 
 /// `None` if the bytes are no call.

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use super::changes::add;
 use super::placement::{FIVE, opts};
 use super::*;
-use crate::transport::memory::Words;
+use crate::transport::memory::TrafficKind;
 
 /// How many times a test checks that a state does not change.
 const CHECKS: usize = 30;
@@ -32,14 +32,14 @@ impl CatchUpBlocker {
 }
 
 impl NetworkModel for CatchUpBlocker {
-    fn said(&self, sender: &NodeId, kind: Words, bytes: Bytes) -> Bytes {
+    fn said(&self, sender: &NodeId, kind: TrafficKind, bytes: Bytes) -> Bytes {
         let is_comparison = |bytes: &Bytes| {
             matches!(
                 decode_call(bytes),
                 Some(PeerMessage::ListShards | PeerMessage::Digest(_) | PeerMessage::Settle(_))
             )
         };
-        let is_blocked = kind == Words::Request && self.0.lock().contains(sender) && is_comparison(&bytes);
+        let is_blocked = kind == TrafficKind::Request && self.0.lock().contains(sender) && is_comparison(&bytes);
         // The receiver cannot decode this, and answers with an error.
         if is_blocked { Bytes::from_static(b"?") } else { bytes }
     }

@@ -6,19 +6,19 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::*;
-use crate::transport::memory::Words;
+use crate::transport::memory::TrafficKind;
 use crate::types::ValueType;
 
 const VALUE_BYTES: usize = 16 << 10;
 const WRITES: usize = 20;
 
-/// A network model that counts the bytes of all protocol messages. `said` sees all that a node sends, and `Words` is its kind.
+/// A network model that counts the bytes of all protocol messages. `said` sees all that a node sends, and `TrafficKind` is its kind.
 #[derive(Default)]
 struct ByteMeter(AtomicUsize);
 
 impl NetworkModel for ByteMeter {
-    fn said(&self, _: &NodeId, words: Words, bytes: Bytes) -> Bytes {
-        self.0.fetch_add(if words == Words::Message { bytes.len() } else { 0 }, Ordering::Relaxed);
+    fn said(&self, _: &NodeId, words: TrafficKind, bytes: Bytes) -> Bytes {
+        self.0.fetch_add(if words == TrafficKind::Message { bytes.len() } else { 0 }, Ordering::Relaxed);
         bytes
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of raising the protocol level, the oldest protocol version that a member may speak, while members are older or away.
 //!
-//! The voters a, b and c have the indexes 0 to 2. Nodes with the versions `OF_0_4_0` found their cluster at level 1 (`BASE`), admit older
+//! The voters a, b and c have the indexes 0 to 2. Nodes with the versions `FROM_LEVEL_1` found their cluster at level 1 (`BASE`), admit older
 //! peers, and raise the level only on request. An *older* node is one whose hello claims version 3.
 
 use std::sync::atomic::AtomicUsize;
@@ -14,9 +14,8 @@ use crate::transport::memory::TrafficKind;
 
 /// Level 4, which allows transactions of more than 128 keys.
 const LEVEL: ProtocolLevel = ProtocolLevel::LARGE_TRANSACTIONS;
-const OF_0_3_0: Versions = Versions { min: 1, max: 10 };
-const OF_0_4_0: Versions = Versions { min: 1, max: 13 };
-const BOTH_WAYS: &str = "roll all nodes to 0.4.0 first, or stop all nodes and start the new program";
+const FROM_LEVEL_1: Versions = Versions { min: 1, max: 14 };
+const BOTH_WAYS: &str = "roll all nodes to 0.5.0 first, or stop all nodes and start the new program";
 
 fn speaking(versions: Versions) -> NodeOptions<'static> {
     NodeOptions { versions, ..NodeOptions::default() }
@@ -24,7 +23,7 @@ fn speaking(versions: Versions) -> NodeOptions<'static> {
 
 impl Cluster {
     async fn start_at_base_level(network: Arc<Network>) -> Self {
-        Self::start_unconnected(network, speaking(OF_0_4_0)).await.connected().await
+        Self::start_unconnected(network, speaking(FROM_LEVEL_1)).await.connected().await
     }
 
     /// Restarts voter `n` with these versions.
@@ -107,7 +106,7 @@ async fn an_earlier_cluster_rises_by_itself_and_nodes_that_were_away_learn_it() 
         observer.dial(&cluster.nodes);
         observer
     };
-    let observer = start_observer(&cluster, OF_0_4_0).await;
+    let observer = start_observer(&cluster, FROM_LEVEL_1).await;
     observer.wait_ready().await;
     tokio::time::sleep(TEST_TIMEOUT).await;
     assert_eq!(observer.replicator.protocol_level(), ProtocolLevel::BASE);
@@ -116,16 +115,13 @@ async fn an_earlier_cluster_rises_by_itself_and_nodes_that_were_away_learn_it() 
 
     cluster.restart_speaking(0, PROTOCOL_VERSIONS).await;
     cluster.nodes[1].wait_for_level(ProtocolLevel::STREAMS).await;
-    // The hellos of this build begin at version 10 whatever level it knows, so they do not show that these two have missed the raise.
+    // The hellos of this build begin at version 14 whatever level it knows, so they do not show that these two have missed the raise.
     cluster.start_node(2).await;
     let observer = start_observer(&cluster, PROTOCOL_VERSIONS).await;
     for node in [&cluster.nodes[2], &observer] {
         node.wait_for_level(ProtocolLevel::STREAMS).await;
         assert_eq!(node.replicator.membership().borrow().epoch(), 1);
     }
-    // The level still admits 0.3.0.
-    cluster.restart_speaking(0, OF_0_3_0).await;
-    cluster.nodes[0].wait_reachable(NAMES.len()).await;
     cluster.put_everywhere("k", "v").await;
 }
 
@@ -279,7 +275,7 @@ async fn an_older_node_that_connected_just_before_the_raise_is_disconnected() {
 #[tokio::test(start_paused = true)]
 async fn a_lone_node_keeps_its_level_without_a_configuration_and_hands_it_to_its_first_peer() {
     let (network, dirs) = (Network::new(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
-    let opts = NodeOptions { voters: &["a"], ..speaking(OF_0_4_0) };
+    let opts = NodeOptions { voters: &["a"], ..speaking(FROM_LEVEL_1) };
     let lone = Node::start_as(&network, dirs[0].path(), "a", opts).await;
     lone.replicator.raise_protocol(LEVEL).await.unwrap();
     lone.stop().await;
@@ -307,14 +303,14 @@ impl NetworkModel for Race {
     }
 
     fn said(&self, _: &NodeId, _: TrafficKind, bytes: Bytes) -> Bytes {
-        let Ok(mut batch) = PeerBatch::decode(&bytes, None) else { return bytes };
+        let Ok(mut batch) = PeerBatch::decode(&bytes) else { return bytes };
         let [Message { body: Body::Chosen { record }, .. }] = batch.messages.as_mut_slice() else { return bytes };
         let membership = Membership::decode(record.op.value().unwrap().as_bytes()).unwrap();
         let lineage = std::mem::take(&mut record.lineage);
         if membership.protocol_level() > ProtocolLevel::BASE && lineage == Lineage::default() {
             self.sent_without_lineage.fetch_add(1, Ordering::Relaxed);
         }
-        if self.drops_lineages { batch.encode(PROTOCOL_VERSIONS.max, Vec::new()).unwrap() } else { bytes }
+        if self.drops_lineages { batch.encode(Vec::new()).unwrap() } else { bytes }
     }
 }
 

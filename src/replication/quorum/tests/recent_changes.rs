@@ -85,11 +85,10 @@ async fn repair_after_a_restart_lists_what_was_missed_however_old_its_versions_a
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_row_is_found_behind_many_changes_beyond_the_log_and_beside_older_nodes() {
+async fn a_row_is_found_behind_many_changes_and_beyond_the_log() {
     let small_log =
         NodeOptions { memory: MemoryBounds { feed: 3 << 14, ..MemoryBounds::UNLIMITED }, ..NodeOptions::default() };
-    let older = NodeOptions { versions: Versions { max: 11, ..PROTOCOL_VERSIONS }, ..NodeOptions::default() };
-    for (opts, later_changes) in [(NodeOptions::default(), 5_000), (small_log, 300), (older, 300)] {
+    for (opts, later_changes) in [(NodeOptions::default(), 5_000), (small_log, 300)] {
         let cluster = Cluster::start_unconnected(Network::new(), opts).await.connected().await;
         cluster.all_in_sync().await;
         commit_rows(&cluster.nodes[..2], "missed", 1);

@@ -21,7 +21,6 @@ fn append(journal: &mut Journal, ceiling: i64) -> Result<(), JournalError> {
 
 /// A write that found no room poisoned the journal.
 #[test]
-#[expect(deprecated, reason = "`set_level` is public under this name alone")]
 fn a_batch_that_found_no_room_is_written_again() {
     for seed in 0..24 {
         let world = World::new(seed);
@@ -30,7 +29,7 @@ fn a_batch_that_found_no_room_is_written_again() {
         append(&mut journal, 1).unwrap();
         world.disk.set_free(seed % 3 * 4096);
         assert!(matches!(append(&mut journal, 2), Err(JournalError::Full { .. })));
-        assert!(matches!(journal.header_mut().set_level(7), Err(JournalError::Full { .. })));
+        assert!(matches!(journal.header_mut().set_caught_up(7), Err(JournalError::Full { .. })));
         world.disk.set_free(1 << 20);
         let is_retried = seed % 2 == 0;
         if is_retried {

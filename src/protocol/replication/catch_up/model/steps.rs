@@ -71,7 +71,6 @@ impl World {
             file: ShardFileId(self.nodes[node].rows.file),
             is_filling: self.nodes[node].is_filling(),
             is_peer_replica: self.nodes[peer].is_voter || scenario.fault == Some(Fault::ObserversFillNewDisks),
-            peer_lists_changes: true,
         };
         let (fetch, step) = ShardFetch::begin(purpose, situation);
         let (ticket, answers, expected, compared) = Default::default();

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use crate::clock::Now;
 use crate::cluster::memory::PeerDiskRecords;
-use crate::replication::journal::{JournalError, JournalWriter, Submission, mark};
+use crate::replication::journal::{JournalError, JournalWriter, Submission};
 use crate::replication::register::{Acceptor, Entry};
 use crate::store;
 use crate::types::ShardId;
@@ -53,10 +53,6 @@ pub(in crate::replication::quorum) struct ShardSyncRequest {
 #[derive(Debug)]
 pub(in crate::replication::quorum) struct Appender {
     writer: JournalWriter,
-    /// The journal contains the expiry marker.
-    has_expiry_marker: bool,
-    /// The store has seen a value that expires, so the journal needs the expiry marker.
-    pub(super) needs_expiry_marker: bool,
     in_flight: bool,
     compaction: Compaction,
     /// The shards whose file could not be written when the last compaction began. Their unapplied frames were copied forward, so the sync
@@ -82,8 +78,6 @@ pub(in crate::replication::quorum) struct Appender {
 impl Appender {
     pub(in crate::replication::quorum) fn new(writer: JournalWriter) -> Self {
         Self {
-            has_expiry_marker: writer.had_expiry_marker,
-            needs_expiry_marker: false,
             writer,
             in_flight: false,
             compaction: Compaction::Idle,
@@ -159,12 +153,6 @@ impl Appender {
             acceptor.extend_ceiling(now);
         }
         let (mut entries, lsn) = acceptor.take_entries();
-        let is_first_marker = self.needs_expiry_marker && !self.has_expiry_marker;
-        let is_marker_copied_forward = self.has_expiry_marker && rotate;
-        if is_first_marker || is_marker_copied_forward {
-            entries.extend(mark::entries());
-            self.has_expiry_marker = true;
-        }
         self.has_entries_since_rotation = !rotate;
         if rotate {
             self.compaction = Compaction::Running;

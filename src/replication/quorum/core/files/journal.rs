@@ -38,8 +38,6 @@ impl Files {
                 }
             }
         }
-        // The marker keeps older builds, which would serve expired values for ever, from starting on this data directory.
-        self.journal.needs_expiry_marker = self.store.has_seen_ttl();
         self.journal.append(acceptor, kept, now);
     }
 

@@ -19,13 +19,9 @@ use super::BOOT_SHIFT;
 use crate::replication::quorum::handles::{Handles, Subscribers};
 use crate::replication::quorum::input::Input;
 use crate::replication::register::{Address, Bundle, Commit, LocalWrite, Record};
-use crate::store::transaction::{FOUND_BYTES_MAX, SMALL_KEYS_MAX};
 use crate::store::{self, BoundedRows, Frame, InconsistencyFlag, LargeValues, Store, Stored, StoredRow};
 use crate::telemetry;
 use crate::types::{Ballot, Key, KeyMap, ShardId};
-
-/// A transaction may read its own keys, and those of one conflicting bundle.
-const READ_BYTES_MAX: usize = 2 * FOUND_BYTES_MAX;
 
 pub(super) struct Files {
     store: Arc<Store>,
@@ -149,24 +145,6 @@ impl Files {
     /// The bytes of the key's value, if they are known without waiting for a closed or slow file.
     pub(crate) fn value_size(&self, shard: &ShardId, key: &Key) -> Option<usize> {
         self.store.value_size(shard, key)
-    }
-
-    /// The bytes of the key's row, if they are known without opening a file.
-    fn row_bytes(&self, shard: &ShardId, key: &Key) -> Option<usize> {
-        self.store
-            .value_size(shard, key)
-            .or_else(|| Some(self.store.committed_row_without_opening(shard, key).ok()??.row?.op.value_bytes()))
-    }
-
-    /// Whether the keys' rows together are too large to be sent to a proposer before 0.5.0, which may have no copy of the shard.
-    /// Requests with few keys are not checked.
-    pub(crate) fn rows_exceed_read_limit(&self, shard: &ShardId, keys: &[Key]) -> bool {
-        let mut bytes = 0;
-        keys.len() > SMALL_KEYS_MAX
-            && keys.iter().any(|key| {
-                bytes += self.row_bytes(shard, key).unwrap_or(0);
-                bytes > READ_BYTES_MAX
-            })
     }
 
     /// Makes a chosen record visible.

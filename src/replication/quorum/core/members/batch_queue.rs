@@ -228,7 +228,7 @@ impl BatchQueue {
 
     /// Sends a message that is too large for a batch.
     pub(super) fn send_in_chunks(&mut self, message: PeerMessage, header: BatchHeader, caller: &PeerCaller) {
-        let start = || ChunkSender::start(self.peer.clone(), self.patches.peer_version(), caller.clone());
+        let start = || ChunkSender::start(self.peer.clone(), caller.clone());
         self.chunk_sender.get_or_insert_with(start).send(PeerBatch::new(header, [message]));
     }
 
@@ -264,7 +264,7 @@ impl BatchQueue {
 
     fn flush_for_relay(&mut self, header: BatchHeader, transport: &dyn Transport) {
         let relay = PeerMessage::Relay(self.for_relay.messages.clone(), self.for_relay.bundles.clone());
-        let encoded = PeerBatch::new(header, [relay]).encode(self.patches.peer_version(), Vec::new());
+        let encoded = PeerBatch::new(header, [relay]).encode(Vec::new());
         // If the send fails, they are sent after the next batch.
         if encoded.is_ok_and(|bytes| transport.send(&self.peer, bytes).is_ok()) {
             self.for_relay = ForRelay::default();

@@ -20,7 +20,6 @@ use tokio::task::Id;
 use super::peer::{CaughtUp, PeerState};
 use super::{Files, Members};
 use crate::clock::Now;
-use crate::cluster::hello::VERSION_WITH_VOTER_REPAIR;
 use crate::cluster::membership::Member;
 use crate::replication::peer_protocol::{PeerBatch, PeerMessage};
 use crate::replication::quorum::catch_up::comparison::catch_up;
@@ -91,8 +90,7 @@ impl Members {
         // Observers are many, and earlier writes were relayed to them.
         let is_recent = wrote_at + DISCONNECT_NOTICED_WITHIN >= now.monotonic;
         for peer in self.peers.values_mut().filter(|peer| peer.is_connected()) {
-            let is_told = if peer.is_observer { is_recent } else { peer.version() >= VERSION_WITH_VOTER_REPAIR };
-            if is_told {
+            if !peer.is_observer || is_recent {
                 peer.queue.patches.require_row_comparison();
             }
         }

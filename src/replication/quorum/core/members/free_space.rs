@@ -31,7 +31,10 @@ impl Members {
         }
         let Some(priority) = files.highest_refused() else { return };
         for to in self.connected_slots() {
-            let knows_priorities = self.peer_speaks(to, VERSION_WITH_WRITE_PRIORITIES);
+            let knows_priorities = self
+                .peers
+                .get(&to)
+                .is_some_and(|peer| self.handles.handshake.peer_speaks(&peer.node, VERSION_WITH_WRITE_PRIORITIES));
             self.send_at_once(
                 now,
                 to,

@@ -68,10 +68,9 @@ impl Members {
         }
     }
 
-    /// Records a connected node's disk and protocol versions, whether or not it is a member.
+    /// Records a connected node's disk, whether or not it is a member.
     fn record_hello(&mut self, node: &NodeId, hello: &Hello, files: &mut Files) {
         self.connected.insert(node.clone(), hello.storage_id);
-        self.versions.insert(node.clone(), hello.versions.max);
         self.handles.handshake.on_connected(node, hello);
         self.enforce_protocol_level(files);
     }
@@ -80,11 +79,9 @@ impl Members {
     fn exchange_configuration(&mut self, now: Now, node: &NodeId, hello: &Hello) {
         self.configuration.forget_sent(node);
         self.reconcile_epoch(now, node, hello.epoch);
-        // Slots and the protocol level can change within an epoch, so equal epochs are not enough.
+        // Slots can change within an epoch, so equal epochs are not enough.
         let knows_its_slot = hello.slot.is_some() && hello.slot == self.membership().slot_of(node, hello.storage_id);
-        // From 0.5.0 on, a hello does not show a level up to 10. Such a node gets the configuration when it compares rows.
-        let knows_protocol_level = hello.versions.min >= self.membership().protocol_level().0;
-        if !knows_its_slot || !knows_protocol_level {
+        if !knows_its_slot {
             self.send_configuration(now, node);
         }
     }
@@ -123,7 +120,7 @@ impl Members {
         let Some(peer) = self.peers.get_mut(&slot) else { return };
         peer.storage_id = Some(disk);
         peer.connected_at = now.monotonic;
-        peer.queue.patches.set_peer_version(self.versions.get(node).copied().unwrap_or(0));
+        peer.queue.patches.on_connected();
         peer.label_metrics(&self.handles.handshake);
         match cause {
             LinkCause::NewConnection { peer_wall_time } => {
@@ -160,7 +157,6 @@ impl Members {
     pub(crate) fn on_down(&mut self, node: &NodeId) -> Option<usize> {
         let slot = self.slot_of(node);
         self.connected.remove(node);
-        self.versions.remove(node);
         self.configuration.forget_sent(node);
         self.handles.handshake.on_disconnected(node);
         self.handles.reassembly.discard_unfinished(node);

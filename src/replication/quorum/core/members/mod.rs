@@ -53,8 +53,6 @@ pub(super) struct Members {
     peers: BTreeMap<usize, PeerState>,
     /// The connected nodes, members or not, and their disks.
     connected: BTreeMap<NodeId, StorageId>,
-    /// The newest version of the protocol that each of them speaks.
-    versions: BTreeMap<NodeId, u16>,
     /// Nodes whose calls to compare rows arrived before the driver heard of their connection, each with a channel to wake the waiting call.
     /// The limit on concurrent calls bounds this list.
     calls_awaiting_connection: Vec<(NodeId, oneshot::Sender<()>)>,
@@ -92,7 +90,6 @@ impl Members {
             peers: others.map(|member| (member.slot_index(), new_peer(member))).collect(),
             configuration: Configuration::new(membership, row),
             connected: BTreeMap::new(),
-            versions: BTreeMap::new(),
             calls_awaiting_connection: Vec::new(),
             messages_to_self: VecDeque::new(),
             bundles_to_self: VecDeque::new(),

@@ -10,7 +10,6 @@ use std::time::Duration;
 use super::Members;
 use super::peer::PeerState;
 use crate::clock::Now;
-use crate::cluster::hello::VERSION_WITH_CHECKS;
 use crate::replication::patch::PatchedMessage;
 use crate::replication::peer_protocol::{BatchHeader, PeerBatch, PeerMessage};
 use crate::replication::quorum::chunked::CHUNKED_BYTES_MIN;
@@ -67,19 +66,13 @@ impl Members {
         }
     }
 
-    /// Whether the member, which may be this node, can vote now and knows checks.
+    /// Whether the member, which may be this node, can vote now.
     pub(crate) fn answers_checks(&self, member: usize) -> bool {
-        self.active_slot() == Some(member)
-            || self.peers.get(&member).is_some_and(|peer| peer.can_vote() && peer.version() >= VERSION_WITH_CHECKS)
+        self.active_slot() == Some(member) || self.can_peer_vote(member)
     }
 
-    pub(crate) fn peer_speaks(&self, member: usize, version: u16) -> bool {
-        self.peers.get(&member).is_some_and(|peer| peer.is_connected() && peer.version() >= version)
-    }
-
-    /// The oldest version of the protocol that a connected node speaks.
-    pub(crate) fn oldest_version(&self) -> u16 {
-        self.versions.values().copied().min().unwrap_or_default()
+    pub(crate) fn is_peer_connected(&self, member: usize) -> bool {
+        self.peers.get(&member).is_some_and(|peer| peer.is_connected())
     }
 
     /// Sends a message in a batch of its own, past the peer's queue. Returns false if it has not left.
@@ -90,10 +83,8 @@ impl Members {
     /// [`Members::send_at_once`] to any connected node. Without a message, the batch tells only this node's epoch and time.
     pub(crate) fn send_at_once_to_node(&self, now: Now, to: &NodeId, message: impl Into<Option<PeerMessage>>) -> bool {
         const USUAL_BYTES: usize = 256;
-        let Some(version) = self.versions.get(to) else { return false };
-        let encoded =
-            PeerBatch::new(self.batch_header(now), message.into()).encode(*version, Vec::with_capacity(USUAL_BYTES));
-        encoded.is_ok_and(|bytes| self.handles.transport.send(to, bytes).is_ok())
+        let encoded = PeerBatch::new(self.batch_header(now), message.into()).encode(Vec::with_capacity(USUAL_BYTES));
+        self.connected.contains_key(to) && encoded.is_ok_and(|bytes| self.handles.transport.send(to, bytes).is_ok())
     }
 
     pub(crate) fn accepts_patches(&self, member: usize) -> bool {

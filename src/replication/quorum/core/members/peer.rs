@@ -143,11 +143,6 @@ impl PeerState {
         };
     }
 
-    /// The newest protocol version that the peer speaks, or 0 while it is not connected.
-    pub(super) fn version(&self) -> u16 {
-        self.queue.patches.peer_version()
-    }
-
     pub(super) fn is_connected(&self) -> bool {
         self.link != LinkState::Down
     }

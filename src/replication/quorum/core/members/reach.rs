@@ -13,9 +13,7 @@ use std::time::Duration;
 use super::peer::{CaughtUp, LinkState, PeerState};
 use super::{Members, Rounds};
 use crate::clock::Now;
-use crate::cluster::hello::VERSION_WITH_CONDITIONAL_ACCEPTS;
 use crate::cluster::membership::{FIRST_EPOCH, Member, NO_EPOCH};
-use crate::replication::peer_protocol::older;
 use crate::replication::quorum::input::{AvailableVoters, Replicas};
 use crate::replication::quorum::liveness;
 use crate::replication::quorum::status::PeerStatus;
@@ -49,9 +47,8 @@ impl Members {
         self.peers.get(&slot).is_some_and(PeerState::can_vote)
     }
 
-    /// Whether the peer can vote, and knows conditional Accepts.
-    pub(crate) fn takes_conditional_accepts(&self, slot: usize) -> bool {
-        self.peers.get(&slot).is_some_and(|peer| peer.can_vote() && peer.version() >= VERSION_WITH_CONDITIONAL_ACCEPTS)
+    pub(crate) fn can_peer_vote(&self, slot: usize) -> bool {
+        self.peers.get(&slot).is_some_and(|peer| peer.can_vote())
     }
 
     pub(crate) fn has_voted_lately(&self, now: Now, slot: usize) -> bool {
@@ -102,13 +99,7 @@ impl Members {
 
     /// The slot of the shard's home among the replicas that pass `is_eligible`.
     pub(super) fn shard_home(&self, shard: &ShardId, is_eligible: impl Fn(&Member) -> bool) -> Option<usize> {
-        // The voters have to agree on it, or none might collect the shard's tombstones.
-        let home = if self.other_voters().any(|(_, voter)| voter.is_connected() && older::is_needed(voter.version())) {
-            older::shard_home(self.membership(), shard, is_eligible)
-        } else {
-            liveness::shard_home(self.membership(), shard, is_eligible)
-        };
-        home.map(Member::slot_index)
+        liveness::shard_home(self.membership(), shard, is_eligible).map(Member::slot_index)
     }
 
     /// The slot of the key's best replica among the peers that are reachable and not leaving.

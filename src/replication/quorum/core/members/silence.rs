@@ -10,7 +10,6 @@ use std::time::Duration;
 use super::peer::LinkState;
 use super::{Files, Members};
 use crate::clock::Now;
-use crate::cluster::hello::VERSION_WITH_NAMED_MESSAGES;
 use crate::cluster::membership::Member;
 use crate::replication::peer_protocol::PeerMessage;
 use crate::timers::COUNTED_GAP_MAX;
@@ -47,7 +46,7 @@ impl Members {
     /// Called before a step of a transaction, with its processing cost.
     pub(crate) fn announce_if_long_step(&self, now: Now, bytes: usize) {
         if bytes >= LONG_STEP_BYTES_MIN {
-            for to in self.connected_slots().filter(|slot| self.peer_speaks(*slot, VERSION_WITH_NAMED_MESSAGES)) {
+            for to in self.connected_slots() {
                 self.send_at_once(now, to, PeerMessage::LongStep);
             }
         }

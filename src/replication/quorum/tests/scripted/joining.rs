@@ -13,7 +13,7 @@ async fn a_check_is_answered_before_its_sender_is_known_as_a_member() {
     let answer = async {
         loop {
             if let Event::Message { message, .. } = d.events.recv().await.unwrap()
-                && let Some(PeerMessage::Checked(id, answer)) = PeerBatch::decode(&message, None).unwrap().others.pop()
+                && let Some(PeerMessage::Checked(id, answer)) = PeerBatch::decode(&message).unwrap().others.pop()
             {
                 return (id, answer);
             }

@@ -211,7 +211,13 @@ impl PeerBehavior {
             PeerMessage::ListChanges(ChangesRequest { shard: asked, settle, .. }) => {
                 let digest = if asked == shard() { script.digest() } else { Digest::new(Ballot::ZERO) };
                 let is_behind = script.behind_in.as_ref() == Some(&asked);
-                let head = ChangesAnswer::Head(ChangesHead { is_behind, ..ChangesHead::of_digest(digest) });
+                let head = ChangesAnswer::Head(ChangesHead {
+                    epoch: 0,
+                    checksums: crate::store::recent::Checksums::ByBucket(digest),
+                    is_all: true,
+                    is_behind,
+                    file: None,
+                });
                 (
                     if settle { PeerMessage::Settle(asked) } else { PeerMessage::Digest(asked) },
                     Some(wire::encode(&head)),
@@ -388,7 +394,7 @@ impl ScriptedPeer {
                     }
                 }
                 if let Event::Message { message, .. } = self.events.recv().await.unwrap() {
-                    self.unread.extend(PeerBatch::decode(&message, None).unwrap().messages);
+                    self.unread.extend(PeerBatch::decode(&message).unwrap().messages);
                 }
             }
         });

@@ -10,10 +10,9 @@ impl ScriptedPeer {
     /// Sends the message as this peer's first patch, which has number 0. `base` is an earlier record of the message's key.
     fn send_as_patch(&self, message: Message, base: &Record) {
         let bases = Vec::from_iter(PatchBase::new(&message.address.key, base.upd, &base.op));
-        let patched =
-            Patcher::default().patch(PROTOCOL_VERSIONS.max, || PeerMessage::Key(message.clone()), &bases).map(Arc::new);
+        let patched = Patcher::default().patch(|| PeerMessage::Key(message.clone()), &bases).map(Arc::new);
         let mut link = PatchLink::default();
-        link.set_peer_version(PROTOCOL_VERSIONS.max);
+        link.on_connected();
         let index_in_batch = 0;
         link.offer(index_in_batch, patched.as_ref());
         let header = BatchHeader { epoch: self.epoch, wall: now(), correction: 0 };
@@ -28,7 +27,7 @@ impl ScriptedPeer {
             loop {
                 // Such a report comes in a prefix before a batch.
                 if let Some(Event::Message { message, .. }) = self.events.recv().await
-                    && let (Some(prefix), _) = patch::decode_batch(&message, None).unwrap()
+                    && let (Some(prefix), _) = patch::decode_batch(&message).unwrap()
                 {
                     break prefix.unrestored;
                 }
@@ -135,9 +134,8 @@ async fn a_voter_with_a_backlog_renews_its_notice_although_nobody_writes() {
     for _ in 0..300 {
         let notice = async {
             while !matches!(b.events.recv().await.unwrap(), Event::Message { message, .. }
-                if matches!(PeerBatch::decode(&message, None).unwrap().others[..], [PeerMessage::Backlog]))
-            {
-            }
+                if matches!(PeerBatch::decode(&message).unwrap().others[..], [PeerMessage::Backlog]))
+            {}
         };
         tokio::time::timeout(crate::timers::BACKLOG_VALID_FOR, notice).await.expect("the notice has lapsed");
     }
