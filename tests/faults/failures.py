@@ -137,6 +137,16 @@ class Installation:
         finally:
             self.relay.cut_off -= {node.name for node in nodes}
 
+    @contextlib.contextmanager
+    def without_link(self, one: Node, other: Node) -> Iterator[None]:
+        """No packet passes between these two."""
+        both_ways = {(one.name, other.name), (other.name, one.name)}
+        self.relay.broken |= both_ways
+        try:
+            yield
+        finally:
+            self.relay.broken -= both_ways
+
 
 @contextlib.contextmanager
 def paused(*nodes: Node) -> Iterator[None]:

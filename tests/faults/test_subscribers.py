@@ -1,6 +1,8 @@
 """No message, event or invalidation is lost without a sign."""
 
 import contextlib
+import itertools
+import re
 import signal
 from collections.abc import Callable
 
@@ -28,6 +30,13 @@ class Client:
                 self.heard += more
         _, found, self.heard = self.heard.partition(text)
         return bool(found)
+
+    def hears_all_up_to(self, text: bytes) -> bytes:
+        while text not in self.heard:
+            more = self.socket.recv(65_536)
+            assert more
+            self.heard += more
+        return self.heard
 
 
 def subscribers(pods: list[Node]) -> list[Client]:
@@ -91,6 +100,55 @@ def test_pods_that_are_cut_off_or_stall_say_so(install: Callable[..., Installati
             counts(each, "news", 0)
     assert not any(subscriber.hears(b"anything") for subscriber in listening)
     assert all(subscriber.hears(GAP.encode()) for subscriber in told)
+
+
+@pytest.mark.parametrize("other_end", ["pod", "voter"])
+def test_messages_go_round_a_failed_link(install: Callable[..., Installation], other_end: str) -> None:
+    """Both ends kept a majority, so their publishers were told success and their subscribers stayed, but got nothing."""
+    installation = install(WITHOUT_COPIES).start()
+    until(lambda: all(map(hears_all_voters, installation.nodes)))
+    ends = [installation.voters[0], installation.pods[0] if other_end == "pod" else installation.voters[1]]
+    listening = [Client(end, f"SUBSCRIBE to-{end.name}") for end in ends]
+    for end, other in itertools.permutations(ends):
+        counts(end, f"to-{other.name}", 1)
+    publishers, numbers = [end.redis() for end in ends], itertools.count()
+
+    def publish() -> bool:
+        number = next(numbers)
+        for publisher, other in zip(publishers, reversed(ends), strict=True):
+            publisher.publish(f"to-{other.name}", f"<{number}>")
+        return True
+
+    publish()
+    with installation.without_link(*ends):
+        until(lambda: publish() and not hears_all_voters(ends[1]))
+        publish()
+    until(lambda: publish() and all(map(hears_all_voters, ends)))
+    for end, other in itertools.permutations(ends):
+        counts(end, f"to-{other.name}", 1)
+    sent = [b"%d" % number for number in range(next(numbers))]
+    for publisher, other, subscriber in zip(publishers, reversed(ends), reversed(listening), strict=True):
+        publisher.publish(f"to-{other.name}", "last")
+        assert re.findall(rb"<(\d+)>", subscriber.hears_all_up_to(b"last")) == sent
+
+
+@pytest.mark.parametrize("settings", [WITHOUT_COPIES, ""], ids=["without_copies", "with_copies"])
+def test_a_write_is_not_acknowledged_without_its_message(install: Callable[..., Installation], settings: str) -> None:
+    """A pod that was cut off between a script's write and its message replied as if it had published."""
+    installation = install(settings).start()
+    (pod,), voter = installation.pods, installation.voters[0]
+    until(lambda: hears_all_voters(pod))
+    subscriber, reader, publisher = Client(voter, "SUBSCRIBE orders"), voter.redis(), Client(pod, "SET order old")
+    counts(pod, "orders", 1)
+    # The pod learns late that the write is done. By then nothing that it sends arrives.
+    installation.relay.slow = {(each.name, pod.name): 0.1 for each in installation.voters}
+    script = "redis.call('SET', KEYS[1], redis.call('GET', KEYS[1]) .. 'er') redis.call('PUBLISH', 'orders', 'placed')"
+    publisher.socket.sendall(f'EVAL "{script} return \'done\'" 1 order\r\nQUIT\r\n'.encode())
+    until(lambda: reader.get("order") == b"older")
+    installation.relay.broken = {(pod.name, each.name) for each in installation.voters}
+    is_acknowledged = publisher.hears(b"done")
+    reader.publish("orders", "last")
+    assert not is_acknowledged or b"placed" in subscriber.hears_all_up_to(b"last")
 
 
 def test_a_rollout_and_a_death_disconnect_nobody(install: Callable[..., Installation]) -> None:

@@ -20,13 +20,14 @@ POLL_SECONDS = 0.05
 class Relay:
     """Passes everything on after `delay` seconds, or after `slow[sender, receiver]` between these two nodes.
 
-    It drops the packets from and to the nodes in `cut_off`.
+    It drops the packets from and to the nodes in `cut_off`, and those of each sender and receiver in `broken`.
     """
 
     def __init__(self, delay: float = 0) -> None:
         self.delay = delay
         self.slow: dict[tuple[str, str], float] = {}
         self.cut_off: set[str] = set()
+        self.broken: set[tuple[str, str]] = set()
         self.received_bytes: Counter[str] = Counter()
         self._readers: dict[socket.socket, Callable[[], None]] = {}
         self._nodes: dict[int, tuple[str, socket.socket]] = {}
@@ -43,7 +44,7 @@ class Relay:
             packet, (_, source) = public.recvfrom(READ_BYTES_MAX)
             if source in self._nodes:
                 sender, outlet = self._nodes[source]
-                if sender in self.cut_off or name in self.cut_off:
+                if sender in self.cut_off or name in self.cut_off or (sender, name) in self.broken:
                     return
                 self.received_bytes[name] += len(packet)
                 self._after(self.slow.get((sender, name), self.delay), partial(outlet.sendto, packet, (HOST, port)))

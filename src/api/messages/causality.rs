@@ -3,7 +3,7 @@
 //! A node remembers the versions that it committed most recently. Before it sends a message to a peer, it sends the versions of the
 //! message's org that it has not sent yet. The peer delivers the message once its own copy has those versions, or after a bounded wait.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ fn flush_key() -> Key {
 }
 
 /// One commit: the shard, the key, and the version that was written.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct KeyVersion(pub(super) ShardId, pub(super) Key, pub(super) Ballot);
 
 impl KeyVersion {
@@ -89,6 +89,8 @@ struct CommitRing {
     /// For each org, the latest of its commits that have left `versions`. Without this, a busy org could push out all commits of a quiet
     /// one, whose next message would then wait for nothing.
     evicted: KeyMap<Org, RecentCommit>,
+    /// Those of `versions` that peers have listed. Each is recorded once, or voters would pass it back and forth with every message.
+    from_peers: BTreeSet<KeyVersion>,
 }
 
 #[derive(Debug)]
@@ -110,6 +112,7 @@ impl CommitRing {
 
     fn evict_oldest(&mut self) {
         let Some(oldest) = self.versions.pop_front() else { return };
+        self.from_peers.remove(&oldest.version);
         // Only an org's latest evicted commit is kept. If the next commit is of the same org, this one would soon be replaced.
         if self.versions.front().is_some_and(|next| next.version.org() == oldest.version.org()) {
             return;
@@ -203,12 +206,15 @@ impl RecentCommits {
             .collect()
     }
 
-    /// Records a peer's commits, for a voter that forwards that peer's messages to other observers. Commits of shards that this node holds
+    /// Records a peer's commits, for a voter that forwards that peer's messages to other nodes. Commits of shards that this node holds
     /// in a sound file are skipped: it has recorded them already, unless the message has used up its time to wait for them.
     pub(super) fn add_from_peer(&self, versions: &[KeyVersion], store: &Store, replicator: &dyn Replicator) {
         let is_recorded = |shard: &ShardId| replicator.has_or_is_fetching_copy(shard) && !store.is_missing_rows(shard);
         for version in versions.iter().rev().filter(|KeyVersion(shard, ..)| !is_recorded(shard)) {
-            self.add(version.clone());
+            let mut ring = self.ring.lock();
+            if ring.from_peers.insert(version.clone()) {
+                ring.push(version.clone(), self.clock.monotonic());
+            }
         }
     }
 

@@ -2,12 +2,13 @@
 //!
 //! Each path keeps the order of an org's messages. So a message is new if its number is the highest so far.
 //!
-//! A *path* is the peer that a copy arrives from: the publishing node itself, or a voter that forwards between observers. Every voter
-//! forwards, so an observer gets several copies.
+//! A *path* is the peer that a copy arrives from: the publishing node itself, or a voter that forwards. Every voter forwards, so a
+//! node gets several copies.
 //!
 //! A peer's messages arrive on one *stream* (`relay.rs`). A path that is new, or has a new stream, may begin in mid-sequence. Delivering
-//! its message 9 while 7 and 8 are in transit on an older path would make those two look like duplicates. So a forwarded copy from such a
-//! path is dropped as long as another path works, because that path will bring the same message in order.
+//! its message 9 while 7 and 8 are in transit on an older path would make those two look like duplicates. So a copy from such a
+//! path is dropped as long as another path works, because that path will bring the same message in order. If it fails first, the
+//! filter reports the loss.
 
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ const PATH_ACTIVE_FOR: Duration = super::causality::WAIT_MAX.saturating_mul(2);
 const REMEMBERED_FOR: Duration = Duration::from_secs(600);
 /// The most pairs of publishing node and org that are tracked. Beyond it, the half that has been silent longest is dropped.
 const SOURCES_MAX: usize = 32_768;
+/// In place of a stream's id, in the direct copies that a voter sends to all other voters.
+pub(super) const TO_ALL_VOTERS: u32 = u32::MAX;
 
 /// Identifies a message across its copies.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
@@ -30,7 +33,8 @@ pub(super) struct MessageId {
     pub(super) origin: u64,
     /// Rises with each message of that process.
     pub(super) number: u64,
-    /// The id of the stream on which a voter received the message, or 0 if it comes directly. Messages may be lost between two streams.
+    /// The id of the stream on which a voter received the message. Messages may be lost between two streams.
+    /// A direct copy has 0 or [`TO_ALL_VOTERS`].
     #[serde(rename = "call")]
     pub(super) stream_id: u32,
 }
@@ -38,7 +42,7 @@ pub(super) struct MessageId {
 impl MessageId {
     /// Whether this copy comes straight from the publishing node, and not through a voter.
     pub(super) fn is_direct(self) -> bool {
-        self.stream_id == 0
+        matches!(self.stream_id, 0 | TO_ALL_VOTERS)
     }
 
     /// The id of the copy that a voter forwards, after it has received the message on this stream.
@@ -71,6 +75,7 @@ pub(super) struct DuplicateFilter {
     sources: KeyMap<(u64, Org), MessageSource>,
     /// When silent sources were last dropped.
     swept: Duration,
+    has_lost: bool,
 }
 
 impl DuplicateFilter {
@@ -82,21 +87,32 @@ impl DuplicateFilter {
         let before = paths.iter().position(|path| path.peer == *peer).map(|index| paths.swap_remove(index));
         // A path is in sync if it has brought nothing beyond what was delivered, so that its next message leaves no gap.
         let is_in_sync = |path: &MessagePath| path.last <= *delivered;
-        // A new path lacks the earlier messages, which may still be in transit on another path. The direct path never waits for them: it
-        // starts when either end becomes a voter, and the voters then stop forwarding.
-        // So drop the copy if it was forwarded, does not continue an in-sync path, and another in-sync path was active recently.
-        let leaves_gap = !id.is_direct()
-            && !before.is_some_and(|path| path.stream_id == id.stream_id && is_in_sync(&path))
-            && paths.iter().any(|other| is_in_sync(other) && now < other.at + PATH_ACTIVE_FOR);
-        paths.push(MessagePath { peer: peer.clone(), stream_id: id.stream_id, last: id.number, at: now });
+        // A new path lacks the earlier messages, which may still be in transit on another path.
+        // So drop the copy if it does not continue an in-sync path, and another in-sync path was active recently.
+        let continues =
+            before.as_ref().is_some_and(|path| (id.is_direct() || path.stream_id == id.stream_id) && is_in_sync(path));
+        let leaves_gap = !continues && paths.iter().any(|other| is_in_sync(other) && now < other.at + PATH_ACTIVE_FOR);
         let is_new = id.number > *delivered && !leaves_gap;
+        self.has_lost |= is_new && !continues && !before.iter().chain(paths.iter()).all(is_in_sync);
+        paths.push(MessagePath { peer: peer.clone(), stream_id: id.stream_id, last: id.number, at: now });
         (*delivered, *at) = (if is_new { id.number } else { *delivered }, now);
         is_new
     }
 
     /// Drops the paths through `peer`, whose stream has ended.
     pub(super) fn end_paths(&mut self, peer: &NodeId) {
-        self.sources.values_mut().for_each(|source| source.paths.retain(|path| path.peer != *peer));
+        for MessageSource { delivered, paths, .. } in self.sources.values_mut() {
+            paths.retain(|path| path.peer != *peer);
+            if paths.iter().all(|path| path.last > *delivered) {
+                self.has_lost |= !paths.is_empty();
+                paths.clear();
+            }
+        }
+    }
+
+    /// Whether, since the last call, a path has failed that was to bring the message of a dropped copy.
+    pub(super) fn take_loss(&mut self) -> bool {
+        std::mem::take(&mut self.has_lost)
     }
 
     /// Drops the sources that have long been silent, or the older half if there are too many.
@@ -157,15 +173,31 @@ mod tests {
         assert!(filter.is_new(PATH_ACTIVE_FOR, &a, MessageId { stream_id: 2, ..id(9) }, &org));
     }
 
-    /// An observer that becomes a voter must not drop direct messages to wait for copies that are no longer forwarded.
     #[test]
-    fn the_direct_path_takes_over_at_once() {
+    fn a_dropped_copy_is_a_loss_if_the_other_path_ends_or_is_silent() {
+        let ([a, b], org) = (["a", "b"].map(|name| NodeId::parse(name).unwrap()), Org::parse("acme").unwrap());
+        for (is_brought, has_ended) in [(false, false), (false, true), (true, false), (true, true)] {
+            let (mut filter, id) = (DuplicateFilter::default(), |number| MessageId { origin: 0, number, stream_id: 1 });
+            assert!(filter.is_new(Duration::ZERO, &a, id(1), &org) && !filter.is_new(Duration::ZERO, &b, id(2), &org));
+            assert!(!is_brought || filter.is_new(Duration::ZERO, &a, id(2), &org));
+            if has_ended {
+                filter.end_paths(&a);
+                assert_eq!(filter.take_loss(), !is_brought);
+            }
+            assert!(filter.is_new(PATH_ACTIVE_FOR, &b, id(3), &org));
+            assert_eq!(filter.take_loss(), !is_brought && !has_ended);
+        }
+    }
+
+    #[test]
+    fn a_link_that_returns_does_not_overtake_the_forwarded_messages() {
         let ([voter, publisher], org) =
             (["a", "web"].map(|name| NodeId::parse(name).unwrap()), Org::parse("acme").unwrap());
         let (mut filter, id) =
             (DuplicateFilter::default(), |number, stream_id| MessageId { origin: 0, number, stream_id });
         assert!(filter.is_new(Duration::ZERO, &voter, id(1, 7), &org));
-        assert!(filter.is_new(Duration::ZERO, &publisher, id(2, 0), &org));
-        assert!(!filter.is_new(Duration::ZERO, &voter, id(2, 7), &org));
+        assert!(!filter.is_new(Duration::ZERO, &publisher, id(3, 0), &org));
+        assert!([2, 3].into_iter().all(|number| filter.is_new(Duration::ZERO, &voter, id(number, 7), &org)));
+        assert!(filter.is_new(Duration::ZERO, &publisher, id(4, 0), &org));
     }
 }

@@ -1,13 +1,13 @@
 //! The pub/sub hub of one node. It routes messages between local publishers, local subscribers and peers.
 //!
 //! - A *topic* is a channel or a pattern. Its *audience* is its subscribers: `local` ones on this node, `remote` ones on each peer, and
-//!   `forwarded` ones on other observers, which a voter reaches for this node.
+//!   `forwarded` ones on other nodes, which a voter reaches for this node.
 //! - Each local subscriber has a *mailbox*. Each peer has a *send queue*, which the relay (`relay.rs`) streams to it.
 //! - A *mark* is a numbered barrier in that queue. The peer confirms it once it has processed everything before it.
 //! - A `TimeSlice` counts the CPU work of the calling task, in *steps*, so that the task knows when to yield.
 //!
-//! In a large cluster, observers are not connected to each other. So every voter forwards messages between them. A message then arrives on
-//! several *paths*, one for each peer that sends a copy, and the receiver drops the duplicates.
+//! Every voter forwards messages between its peers. So a message arrives on several *paths*, one for each peer that sends a copy, and the
+//! receiver drops the duplicates.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ pub(crate) struct Hub {
     routes: RwLock<Routes>,
     /// The id of the last message. Locked while the next message goes into the send queues, so that all queues have the same order.
     last_id: Mutex<MessageId>,
-    /// The number of the last message that was for a peer too.
+    /// The number of the last message that the voters have to confirm.
     last_sent: AtomicU64,
     pub(super) reach: Mutex<Reach>,
     /// See [`GapWatch`](super::GapWatch).
@@ -93,12 +93,15 @@ impl Hub {
         let matches = routes.matching(&message.channel, slice)?;
         let (mut id, mut is_congested) = (self.last_id.lock(), false);
         id.number += 1;
-        // Queue the message for each peer that has subscribers, or forwards to some. `id` stays locked to keep one order in all queues.
-        for (peer, send_queue) in &routes.send_queues {
-            if let Some(deliveries) = routes.deliveries_including_forwarded(peer, &matches) {
-                is_congested |= send_queue.put_message(message.clone(), *id, deliveries);
-                self.last_sent.store(id.number, Ordering::Relaxed);
-                slice.spend(deliveries * ITEM_STEPS);
+        // A node that is cut off does not know who subscribes.
+        if routes.is_wanted_elsewhere(&matches) || self.is_cut_off() {
+            self.last_sent.store(id.number, Ordering::Relaxed);
+            // Queue the message for each peer that has subscribers, or forwards. `id` stays locked to keep one order in all queues.
+            for (peer, send_queue) in &routes.send_queues {
+                if let Some(deliveries) = routes.deliveries_including_forwarded(peer, &matches) {
+                    is_congested |= send_queue.put_message(message.clone(), routes.id_for(peer, *id), deliveries);
+                    slice.spend(deliveries * ITEM_STEPS);
+                }
             }
         }
         drop(id);
@@ -208,8 +211,10 @@ impl Hub {
 impl Hub {
     /// Opens a send queue for the peer, replacing any earlier one.
     pub(super) fn open(&self, peer: &NodeId) -> Arc<PeerQueue> {
-        let send_queue = Arc::new(PeerQueue::new(self.send_queue_bytes_max, Arc::clone(&self.commits)));
-        self.routes.write().open(peer, Arc::clone(&send_queue));
+        let mut routes = self.routes.write();
+        let send_queue =
+            Arc::new(PeerQueue::new(self.send_queue_bytes_max, Arc::clone(&self.commits), self.last_number()));
+        routes.open(peer, Arc::clone(&send_queue));
         send_queue
     }
 
@@ -255,16 +260,16 @@ impl Hub {
         while let Some(from) = next {
             next = self.visit_page(from.as_ref(), |routes, (topic, audience)| {
                 if !audience.remote.is_empty() {
-                    routes.notify_observers(topic, routes.send_queues.iter());
+                    routes.announce_forwarded(topic, routes.send_queues.iter());
                 }
             });
             tokio::task::yield_now().await;
         }
     }
 
-    /// Whether this node forwards between `peer` and the other observers: this node is a voter, and `peer` is not.
-    pub(super) fn forwards_for(&self, peer: &NodeId) -> bool {
-        self.routes.read().forwards_for(peer)
+    /// Whether this node forwards messages between its peers, as every voter does.
+    pub(super) fn forwards(&self) -> bool {
+        self.routes.read().is_voter
     }
 
     /// Processes an item that arrived from `peer` at `now`, on the stream `stream_id`.
@@ -275,8 +280,8 @@ impl Hub {
             // The number of the peer's own subscribers.
             RelayItem::Subscribers(topic, count) => self.set_remote(peer, SubscriberSource::Peer, &topic, count, slice),
             // The number of subscribers to which the peer, a voter, forwards this node's messages.
-            RelayItem::OtherObservers(topic, count) => {
-                self.set_remote(peer, SubscriberSource::OtherObservers, &topic, count, slice);
+            RelayItem::Forwarded(topic, count) => {
+                self.set_remote(peer, SubscriberSource::Forwarded, &topic, count, slice);
             }
             // Whether the peer, a voter, lacks the memory to track all topics, and so needs every message.
             RelayItem::Overflow(is_overflowing) => self.routes.write().set_overflowing(peer, is_overflowing),
@@ -291,7 +296,7 @@ impl Hub {
         }
     }
 
-    /// Delivers a peer's message unless it is a duplicate. A voter also forwards an observer's message to the other observers.
+    /// Delivers a peer's message unless it is a duplicate. A voter also forwards it to its other peers.
     fn receive(
         &self,
         now: Duration,
@@ -303,9 +308,8 @@ impl Hub {
     ) {
         let routes = self.routes.read();
         let Ok(matches) = routes.matching(&message.channel, slice) else { return };
-        // Only a direct copy is forwarded. Otherwise two nodes that each consider the other an observer could forward it in a loop.
-        if id.is_direct() && routes.forwards_for(peer) {
-            for (other, send_queue) in routes.observers().filter(|(other, _)| *other != peer) {
+        if routes.may_forward(peer, id) {
+            for (other, send_queue) in routes.forwards_to(peer) {
                 if let Some(deliveries) = routes.deliveries_to_own_subscribers(other, &matches) {
                     send_queue.put_message(message.clone(), id.forwarded_via(stream_id), deliveries);
                     slice.spend(ITEM_STEPS);
@@ -315,20 +319,26 @@ impl Hub {
         // Copies of a message may arrive through several voters. The duplicate filter tracks only messages that have a local subscriber,
         // because only those are sent here on every path. It stays locked during delivery, so that the next message cannot overtake.
         if matches.iter().any(|(_, audience)| !audience.local.is_empty()) {
-            let mut duplicates = self.duplicates.lock();
-            if duplicates.is_new(now, peer, id, &message.channel.scope.org) {
-                self.deliver_locally(message, &matches, slice);
-            }
+            self.with_duplicates(|duplicates| {
+                if duplicates.is_new(now, peer, id, &message.channel.scope.org) {
+                    self.deliver_locally(message, &matches, slice);
+                }
+            });
         }
     }
 
-    /// Confirms to the peer that everything before its mark is processed: here, and by the observers that it was forwarded to.
+    /// Runs `work` under the filter's lock, and reports a loss that it reveals.
+    fn with_duplicates(&self, work: impl FnOnce(&mut DuplicateFilter)) {
+        let mut duplicates = self.duplicates.lock();
+        work(&mut duplicates);
+        if duplicates.take_loss() {
+            self.report_gap();
+        }
+    }
+
+    /// Confirms to the peer that everything before its mark is processed: here, and by the nodes that [it waits for](Routes::awaited_for).
     pub(super) async fn confirm(&self, peer: &NodeId, mark: u64) {
-        let others: Vec<_> = {
-            let routes = self.routes.read();
-            let others = routes.observers().filter(|(other, _)| *other != peer && routes.forwards_for(peer));
-            others.map(|(_, send_queue)| Arc::clone(send_queue)).collect()
-        };
+        let others = self.routes.read().awaited_for(peer);
         join_all(others.iter().map(|send_queue| send_queue.flush())).await;
         if let Some(send_queue) = self.routes.read().send_queues.get(peer) {
             send_queue.put(RelayItem::Confirmed(mark));
@@ -345,7 +355,7 @@ impl Hub {
     /// Removes the subscribers of a peer whose stream has ended.
     pub(super) async fn remove_subscribers_of(&self, peer: &NodeId) {
         self.routes.write().stop_sending_every_message_to(peer);
-        self.duplicates.lock().end_paths(peer);
+        self.with_duplicates(|duplicates| duplicates.end_paths(peer));
         let (mut next, mut slice) = (Some(Bound::Unbounded), TimeSlice::default());
         while let Some(from) = next {
             // Collect one page of the peer's topics under the read lock, then set their counts to zero.
@@ -355,7 +365,7 @@ impl Hub {
                     topics_of_peer.push((SubscriberSource::Peer, topic.clone()));
                 }
                 if audience.forwarded.contains_key(peer) {
-                    topics_of_peer.push((SubscriberSource::OtherObservers, topic.clone()));
+                    topics_of_peer.push((SubscriberSource::Forwarded, topic.clone()));
                 }
             });
             for (source, topic) in topics_of_peer {

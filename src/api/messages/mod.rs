@@ -8,8 +8,8 @@
 //! Nodes announce to each other how many subscribers they have for each channel and pattern, so a message goes only where it is wanted. A
 //! subscription is confirmed to its client once the peers know of it, so the client can then request a reply that another node publishes.
 //!
-//! In a large cluster, observers are not connected to each other. So every voter forwards messages between them, and announces to each how
-//! many subscribers the others have. A message thus arrives by several paths, and losing a voter loses no message.
+//! Every voter forwards messages between its peers, and announces to each how many subscribers the others have. A message thus arrives by
+//! several paths, and losing a voter or a link loses no message. Observers of a large cluster have no other way to reach each other.
 //!
 //! A node that loses the majority of the voters disconnects its subscribers, and acknowledges no message (`gaps.rs`).
 

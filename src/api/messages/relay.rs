@@ -22,6 +22,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::causality::WAIT_MAX;
+use super::duplicates::TO_ALL_VOTERS;
 use super::held::{CommitWait, HeldMessages, RelayStep};
 use super::hub::Hub;
 use super::send_queue::{PeerQueue, RelayItem};
@@ -142,7 +143,7 @@ async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Re
             answer = answers.recv(), if listener.is_open => listener.on_answer(answer),
             else => return listener.has_received_batch,
         }
-        listener.run_steps(|wait| commit_waits.push(wait_for_commits(service, peer, wait))).await;
+        listener.run_steps(|wait| commit_waits.push(wait_for_commits(service, wait))).await;
     }
 }
 
@@ -150,7 +151,7 @@ async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Re
 struct PeerListener<'a> {
     service: &'a Service,
     peer: &'a NodeId,
-    /// A random id of this call, never 0. A voter adds it to the messages that it forwards between observers, so that their receivers
+    /// A random id of this call, never that of a direct copy. A voter adds it to the messages that it forwards, so that their receivers
     /// notice if the call was restarted (`duplicates.rs`).
     stream_id: u32,
     /// The messages that wait for earlier writes.
@@ -169,7 +170,7 @@ impl<'a> PeerListener<'a> {
         Self {
             service,
             peer,
-            stream_id: rand::random_range(1..=u32::MAX),
+            stream_id: rand::random_range(1..TO_ALL_VOTERS),
             held: HeldMessages::new(service.memory_bounds().peer_messages / 4),
             steps: Vec::new(),
             slice: TimeSlice::default(),
@@ -213,14 +214,14 @@ impl<'a> PeerListener<'a> {
 }
 
 /// Waits, for a bounded time, until local reads show the commits that precede a message.
-async fn wait_for_commits(service: &Service, peer: &NodeId, wait: CommitWait) -> CommitWait {
+async fn wait_for_commits(service: &Service, wait: CommitWait) -> CommitWait {
     let visible = service.messages.commits.wait_until_visible(&wait.versions, service.store(), &*service.replicator);
     let time_left = (wait.arrived + WAIT_MAX).saturating_sub(service.monotonic());
     if tokio::time::timeout(time_left, visible).await.is_err() {
         metrics::counter!(telemetry::PUBLISHED_EARLY).increment(1);
     }
-    // This voter forwards the peer's messages to other observers, which must wait for the same commits.
-    if service.messages.forwards_for(peer) {
+    // A voter forwards the peer's messages to other nodes, which must wait for the same commits.
+    if service.messages.forwards() {
         service.messages.commits.add_from_peer(&wait.versions, service.store(), &*service.replicator);
     }
     wait

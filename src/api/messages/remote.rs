@@ -17,8 +17,8 @@ use crate::types::NodeId;
 pub(super) enum SubscriberSource {
     /// The peer's own subscribers.
     Peer,
-    /// The subscribers on other observers, to which the peer, a voter, forwards messages.
-    OtherObservers,
+    /// The subscribers on other nodes, to which the peer, a voter, forwards messages.
+    Forwarded,
 }
 
 #[derive(Debug)]
@@ -39,8 +39,8 @@ impl RemoteTopics {
         self.unlisted.contains_key(peer)
     }
 
-    pub(super) fn peers_needing_every_message(&self) -> impl Iterator<Item = &NodeId> {
-        self.unlisted.keys()
+    pub(super) fn has_unlisted_topics(&self) -> bool {
+        !self.unlisted.is_empty()
     }
 
     /// Sets the peer's number of subscribers of the topic. A topic's memory counts once, however many peers have it.

@@ -1,21 +1,23 @@
 //! Pub/sub routing: which peers get a message, and to which peers a subscription is announced.
 //!
-//! In a large cluster, observers (members without a vote) are not connected to each other. So voters *forward* messages between them.
+//! Two nodes may lack a link: it has failed, or they are observers (members without a vote) of a large cluster. So a message for another
+//! node also goes to every voter, and each voter *forwards* it to all its other peers that have subscribers.
 //!
 //! A *topic* is a channel or a pattern. Its `Audience` has three kinds of subscribers:
 //!
 //! - `local`: those on this node.
 //! - `remote`: for each peer, the number on that peer.
-//! - `forwarded`: for each voter, the number on the other observers, to which it forwards this node's messages.
+//! - `forwarded`: for each voter, the number on its other peers, to which it forwards this node's messages.
 //!
 //! The memory for the peers' topics is limited. So a peer is sent every message, subscribed or not, in two cases:
 //!
 //! - Some of its topics are *unlisted*: they did not fit into this node's table.
-//! - It is a voter that *overflows*: some topics of its observers did not fit into its own table.
+//! - It is a voter that *overflows*: some topics of its peers did not fit into its own table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::duplicates::{MessageId, TO_ALL_VOTERS};
 use super::mailbox::Mailbox;
 use super::remote::{RemoteTopics, SubscriberSource};
 use super::send_queue::{PeerQueue, RelayItem};
@@ -38,10 +40,10 @@ pub(super) struct Routes {
     /// Limits the memory of the peers' topics in `table`. If some topic of a peer does not fit, that peer is sent every message.
     remote: RemoteTopics,
     voters: Vec<NodeId>,
-    is_voter: bool,
-    /// The voters that cannot track all of their observers' topics, and so want every message.
+    pub(super) is_voter: bool,
+    /// The voters that cannot track all of their peers' topics, and so want every message.
     overflowing_voters: BTreeSet<NodeId>,
-    /// Whether this node is such a voter, as last announced to the observers.
+    /// Whether this node is such a voter, as last announced to the peers.
     is_overflowing: bool,
 }
 
@@ -58,7 +60,7 @@ impl Routes {
         }
     }
 
-    /// Sets the voters. Returns false if they are unchanged. Otherwise every topic must be [announced again](Self::notify_observers).
+    /// Sets the voters. Returns false if they are unchanged. Otherwise every topic must be [announced again](Self::announce_forwarded).
     pub(super) fn set_voters(&mut self, me: &NodeId, voters: Vec<NodeId>) -> bool {
         let has_changed = self.voters != voters;
         (self.is_voter, self.voters) = (voters.contains(me), voters);
@@ -77,9 +79,28 @@ impl Routes {
         }
     }
 
-    /// Whether this node forwards between this peer and the other observers.
-    pub(super) fn forwards_for(&self, peer: &NodeId) -> bool {
-        self.is_voter && !self.voters.contains(peer)
+    /// The send queues to which this node forwards the peer's messages and subscriptions. An observer has none.
+    pub(super) fn forwards_to(&self, from: &NodeId) -> impl Iterator<Item = (&NodeId, &Arc<PeerQueue>)> {
+        self.is_voter.then_some(&self.send_queues).into_iter().flatten().filter(move |(other, _)| *other != from)
+    }
+
+    /// The id under which the peer is sent a message of this node.
+    pub(super) fn id_for(&self, peer: &NodeId, id: MessageId) -> MessageId {
+        if self.is_voter && self.voters.contains(peer) { MessageId { stream_id: TO_ALL_VOTERS, ..id } } else { id }
+    }
+
+    /// Whether this copy may be forwarded. A path has to bring all of a node's messages, or those that it brings could overtake the rest.
+    ///
+    /// An observer sends them to all its peers. A voter sends them to those that it takes for voters, which may not include a new one yet.
+    pub(super) fn may_forward(&self, from: &NodeId, id: MessageId) -> bool {
+        id.stream_id == TO_ALL_VOTERS || (id.is_direct() && !self.voters.contains(from))
+    }
+
+    /// The send queues that are flushed before the peer's mark is confirmed. A voter's mark waits for no voter, or three would wait in a circle.
+    pub(super) fn awaited_for(&self, peer: &NodeId) -> Vec<Arc<PeerQueue>> {
+        let is_from_voter = self.voters.contains(peer);
+        let awaited = self.forwards_to(peer).filter(|(other, _)| !(is_from_voter && self.voters.contains(other)));
+        awaited.map(|(_, send_queue)| Arc::clone(send_queue)).collect()
     }
 
     /// The send queues of the voters.
@@ -88,7 +109,7 @@ impl Routes {
     }
 
     /// The send queues of the observers.
-    pub(super) fn observers(&self) -> impl Iterator<Item = (&NodeId, &Arc<PeerQueue>)> {
+    fn observers(&self) -> impl Iterator<Item = (&NodeId, &Arc<PeerQueue>)> {
         self.send_queues.iter().filter(|(peer, _)| !self.voters.contains(peer))
     }
 
@@ -120,22 +141,15 @@ impl Routes {
 
     /// The number of a topic's subscribers on all nodes.
     pub(super) fn subscriber_count(&self, audience: &Audience<Arc<Mailbox>>) -> usize {
-        // Count only the voters that can be sent a message. A peer gets its send queue when it calls this node (`relay.rs`), and its
+        // Count only the peers that can be sent a message. A peer gets its send queue when it calls this node (`relay.rs`), and its
         // subscriptions may arrive before that.
-        let reachable_voters = self.voters.iter().filter(|voter| self.send_queues.contains_key(*voter));
-        let on_reachable_voters: usize = reachable_voters.map(|voter| audience.count_on(voter)).sum();
-        // Observers can be counted in two ways: by their own reports, if they are connected to this node, or by a voter's report. Both
-        // may cover the same observers, so the larger count is taken. A voter relies on the observers' own reports.
-        let reported_by_observers = self.count_on_observers(audience);
-        let reported_by_voters = if self.is_voter { 0 } else { forwarded_count(audience) };
-        audience.local.len() + on_reachable_voters + reported_by_observers.max(reported_by_voters)
-    }
-
-    /// The subscribers that observers have announced to this node themselves.
-    fn count_on_observers(&self, audience: &Audience<Arc<Mailbox>>) -> usize {
-        let on_all_peers: usize = audience.remote.values().map(|count| *count as usize).sum();
-        let on_voters: usize = self.voters.iter().map(|voter| audience.count_on(voter)).sum();
-        on_all_peers - on_voters
+        let reachable = audience.remote.iter().filter(|(peer, _)| self.send_queues.contains_key(*peer));
+        let direct: usize = reachable.map(|(_, count)| *count as usize).sum();
+        // Each voter reports the same subscribers, so the largest count is taken. A voter relies on its peers' own reports, because
+        // another voter's may still include a subscription whose end is confirmed (`awaited_for`).
+        let voters = self.voters().filter(|_| !self.is_voter);
+        let through_voters = voters.map(|(voter, _)| audience.count_on(voter) + audience.count_behind(voter));
+        audience.local.len() + through_voters.fold(direct, usize::max)
     }
 
     /// How many subscribers of a message the peer has. `None` means not to send the message. `Some(0)` means to send it although no
@@ -145,43 +159,47 @@ impl Routes {
         (on_peer > 0 || self.remote.needs_every_message(peer)).then_some(on_peer)
     }
 
-    /// Like `deliveries_to_own_subscribers`, for a message published on this node. It also counts the subscribers on other observers, to
-    /// which the peer may have to forward the message.
+    /// Whether another node has subscribers of a message, or may have some that did not fit into a table.
+    pub(super) fn is_wanted_elsewhere(&self, matches: &MatchingTopics<'_>) -> bool {
+        matches.iter().any(|(_, audience)| audience.has_remote())
+            || !self.overflowing_voters.is_empty()
+            || self.remote.has_unlisted_topics()
+    }
+
+    /// Like `deliveries_to_own_subscribers`, for a message of this node that is [wanted elsewhere](Self::is_wanted_elsewhere). Every voter
+    /// gets that, to [forward](Self::may_forward) it.
     ///
     /// The result is the work that the message causes for this one peer. It is not the count for the publisher: see `subscriber_count`.
     pub(super) fn deliveries_including_forwarded(&self, peer: &NodeId, matches: &MatchingTopics<'_>) -> Option<usize> {
-        let forwarded: usize = matches.iter().map(|(_, audience)| forwarded_count(audience)).sum();
-        // An observer sends to every peer if other observers subscribe, or if an overflowing voter cannot tell whether they do. Every
-        // voter then forwards a copy, so the message arrives even if one voter fails.
-        let needs_forwarding = (forwarded > 0 || !self.overflowing_voters.is_empty()) && !self.is_voter;
         let on_peer = self.deliveries_to_own_subscribers(peer, matches);
-        if needs_forwarding { Some(on_peer.unwrap_or(0) + forwarded) } else { on_peer }
+        let forwarded: usize = matches.iter().map(|(_, audience)| audience.count_behind(peer)).sum();
+        if !self.is_voter || self.voters.contains(peer) { Some(on_peer.unwrap_or(0) + forwarded) } else { on_peer }
     }
 
-    /// Records a subscriber count that a peer has announced: its own (`SubscriberSource::Peer`), or that of the other observers. A voter
-    /// passes an observer's change on to the other observers.
+    /// Records a subscriber count that a peer has announced: its own (`SubscriberSource::Peer`), or that of its other peers. A voter
+    /// passes a peer's own change on to the others.
     pub(super) fn set_remote(&mut self, peer: &NodeId, source: SubscriberSource, topic: &Topic, count: u32) {
         self.remote.set(&mut self.table, peer, source, topic, count);
-        if source == SubscriberSource::Peer && self.forwards_for(peer) {
-            self.notify_observers(topic, self.observers().filter(|(other, _)| *other != peer));
-            self.announce_overflow();
+        if source == SubscriberSource::Peer {
+            self.announce_forwarded(topic, self.forwards_to(peer));
         }
+        self.announce_overflow();
     }
 
     /// Announces to each recipient how many subscribers of `topic` it can reach through this node.
-    pub(super) fn notify_observers<'a>(
+    pub(super) fn announce_forwarded<'a>(
         &self,
         topic: &Topic,
         recipients: impl Iterator<Item = (&'a NodeId, &'a Arc<PeerQueue>)>,
     ) {
         let audience = self.table.get(topic);
-        let on_all_observers = audience.map_or(0, |audience| self.count_on_observers(audience));
+        let on_all_peers: usize =
+            audience.map_or(0, |audience| audience.remote.values().map(|count| *count as usize).sum());
         for (peer, send_queue) in recipients {
-            // The subscribers on all observers but the peer itself. Zero if this node does not forward for the peer.
-            let others = audience
-                .filter(|_| self.forwards_for(peer))
-                .map_or(0, |audience| on_all_observers - audience.count_on(peer));
-            send_queue.put(RelayItem::OtherObservers(topic.clone(), u32::try_from(others).unwrap_or(u32::MAX)));
+            // The subscribers on all peers but the recipient. Zero if this node has ceased to vote.
+            let others =
+                audience.filter(|_| self.is_voter).map_or(0, |audience| on_all_peers - audience.count_on(peer));
+            send_queue.put(RelayItem::Forwarded(topic.clone(), u32::try_from(others).unwrap_or(u32::MAX)));
         }
     }
 
@@ -195,8 +213,8 @@ impl Routes {
         if !audience.local.is_empty() {
             send_queue.put(RelayItem::subscribers(topic, audience.local.len()));
         }
-        if self.forwards_for(peer) && self.count_on_observers(audience) > 0 {
-            self.notify_observers(topic, std::iter::once((peer, send_queue)));
+        if self.is_voter && !audience.remote.is_empty() {
+            self.announce_forwarded(topic, std::iter::once((peer, send_queue)));
         }
     }
 
@@ -213,7 +231,7 @@ impl Routes {
 
     /// Announces to the peers that this node has begun or ceased to overflow, if it has.
     fn announce_overflow(&mut self) {
-        let is_overflowing = self.remote.peers_needing_every_message().any(|peer| self.forwards_for(peer));
+        let is_overflowing = self.is_voter && self.remote.has_unlisted_topics();
         if self.is_overflowing != is_overflowing {
             self.is_overflowing = is_overflowing;
             let recipients = self.send_queues.values();
@@ -236,9 +254,4 @@ impl Routes {
         self.overflowing_voters.remove(peer);
         self.announce_overflow();
     }
-}
-
-/// The subscribers on other observers, as the voters report them. All voters report the same observers, so the reports are not added.
-fn forwarded_count(audience: &Audience<Arc<Mailbox>>) -> usize {
-    audience.forwarded.values().max().map_or(0, |count| *count as usize)
 }

@@ -10,8 +10,7 @@
 //! Each message is preceded by this node's recent *commits*, the versions that it has written, so that the peer can keep the message from
 //! overtaking those writes (`causality.rs`).
 //!
-//! Voters also *forward* messages between observers, which may not be connected to each other. So a voter announces to each observer how
-//! many subscribers the other observers have (`routes.rs`).
+//! Voters also *forward* messages between their peers. So a voter announces to each how many subscribers the others have (`routes.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -62,8 +61,9 @@ pub(super) enum RelayItem {
     /// A message, with the id by which its copies are deduplicated.
     Numbered(Publication, MessageId),
     /// The number of subscribers to which the sender, a voter, now forwards the receiver's messages.
-    OtherObservers(Topic, u32),
-    /// Whether the sender, a voter, lacks the memory to track all topics of its observers. If so, it needs every message.
+    #[serde(rename = "OtherObservers")]
+    Forwarded(Topic, u32),
+    /// Whether the sender, a voter, lacks the memory to track all topics of its peers. If so, it needs every message.
     Overflow(bool),
     /// The sender has dropped messages for the receiver at this point. A release that cannot decode this calls again.
     Dropped,
@@ -85,7 +85,7 @@ impl RelayItem {
     pub(super) fn weight(&self) -> usize {
         match self {
             Self::Numbered(message, _) => message.weight(),
-            Self::Subscribers(topic, _) | Self::OtherObservers(topic, _) => size_of::<Self>() + topic.name.len(),
+            Self::Subscribers(topic, _) | Self::Forwarded(topic, _) => size_of::<Self>() + topic.name.len(),
             Self::Mark(_) | Self::Confirmed(_) | Self::Overflow(_) | Self::Dropped => size_of::<Self>(),
             Self::Commits(versions) => versions.iter().map(KeyVersion::weight).sum(),
         }
@@ -120,7 +120,7 @@ struct PeerQueueState {
     has_items_after_mark: bool,
     /// For each org, the position in `RecentCommits` up to which its commits were sent.
     commit_cursors: KeyMap<Org, u64>,
-    /// The number of the last message of this node's own publishers that was dropped.
+    /// The number of the last message of this node's own publishers that was dropped, or came before the queue was opened.
     last_dropped: u64,
     /// The last item in the queue is [`RelayItem::Dropped`].
     has_reported_drop: bool,
@@ -128,8 +128,10 @@ struct PeerQueueState {
 }
 
 impl PeerQueue {
-    pub(super) fn new(bytes_max: usize, commits: Arc<RecentCommits>) -> Self {
-        let (state, notifier, confirmed, is_lagging) = Default::default();
+    /// `last_number` is that of this node's last message, for which a confirmation on this queue must not vouch.
+    pub(super) fn new(bytes_max: usize, commits: Arc<RecentCommits>, last_number: u64) -> Self {
+        let state = Mutex::new(PeerQueueState { last_dropped: last_number, ..PeerQueueState::default() });
+        let (notifier, confirmed, is_lagging) = Default::default();
         Self { bytes_max, state, notifier, confirmed, is_lagging, commits }
     }
 

@@ -53,7 +53,7 @@ impl Topic {
 pub(super) struct Audience<C> {
     pub(super) local: Vec<C>,
     pub(super) remote: BTreeMap<NodeId, u32>,
-    /// For each voter, the number of subscribers on other observers that it forwards to.
+    /// For each voter, the number of subscribers on its other peers that it forwards to.
     pub(super) forwarded: BTreeMap<NodeId, u32>,
     /// The compiled pattern. `None` for a channel.
     glob: Option<Box<Glob>>,
@@ -67,6 +67,11 @@ impl<C> Audience<C> {
     /// The number of subscribers on `peer`.
     pub(super) fn count_on(&self, peer: &NodeId) -> usize {
         self.remote.get(peer).map_or(0, |count| *count as usize)
+    }
+
+    /// The number of subscribers to which `voter` forwards this node's messages.
+    pub(super) fn count_behind(&self, voter: &NodeId) -> usize {
+        self.forwarded.get(voter).map_or(0, |count| *count as usize)
     }
 }
 

@@ -178,10 +178,8 @@ impl<'a, 'b> BatchEvaluator<'a, 'b> {
             CommandRun::Interrupted(stop) => return Err(stop),
         };
         let messages = self.execution.buffer.take_messages();
-        // Without a write, nothing else shows that this node still reaches the voters.
         if let Ok(Some(response)) = &mut result
             && !messages.is_empty()
-            && !self.execution.buffer.has_writes()
         {
             response.published_after = Some(command.caller.messages().last_number());
         }

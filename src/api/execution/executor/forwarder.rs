@@ -475,7 +475,8 @@ impl Forwarder {
         if !is_visible {
             return Err(ApiError::Timeout(Written::Unknown));
         }
-        if !reply.messages.is_empty() {
+        let published_after = (!reply.messages.is_empty()).then(|| caller.messages().last_number());
+        if published_after.is_some() {
             caller.messages().publish_all(reply.messages, caller.timeout(None)).await;
         }
         // Only a pop that has found nothing has no reply.
@@ -487,6 +488,7 @@ impl Forwarder {
             error: reply.error.as_deref().and_then(known_label),
             reservation: Some(reply_memory),
             transaction: reply.transaction,
+            published_after,
             ..CommandResponse::default()
         }))
     }
