@@ -11,7 +11,7 @@ use crate::types::{Ballot, Expiry, Key};
 /// What each row counts beside its key and value, for its version and its place in the index.
 pub(crate) const COUNTED_BYTES_PER_ROW: u64 = 32;
 /// The keys of the receipts of forwarded commands. All other internal rows are parts of what clients store.
-const RECEIPTS_PREFIX: &str = "\0r";
+pub(super) const RECEIPTS_PREFIX: &str = "\0r";
 const NANOS_PER_MILLI: i64 = 1_000_000;
 
 /// The counts of some rows, or a difference of such counts. Sums wrap, so that any order of additions gives the same result.

@@ -1,6 +1,7 @@
 """Limits that Redis does not have: a command is carried out whole or refused, and a full disk stops no worker."""
 
 import contextlib
+import itertools
 import os
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
@@ -180,3 +181,22 @@ def test_a_queue_that_has_filled_the_disks_is_drained(small_disks):
     until(lambda: push(100_000))
     for node in installation.voters:
         assert "wait in memory for their shard file" not in node.log.read_text()
+
+
+def test_a_small_full_disk_is_drained_in_large_pops(tmp_path_factory):
+    """The receipt of a forwarded pop repeats its jobs. That used up the room for pops, which were then refused."""
+    installation = Installation(tmp_path_factory.mktemp("f"), None, [WITHOUT_COPIES + PATIENT], PATIENT)
+    with contextlib.ExitStack() as stack:
+        for node in installation.voters:
+            node.settings.write_text(node.settings.read_text().replace("[node]", '[node]\ndisk_max = "20MiB"'))
+        for node in installation.nodes:
+            stack.callback(node.stop)
+        pod, jobs, before = installation.start().pods[0].redis(), [], None
+        while before != len(jobs):
+            before = len(jobs)
+            while not is_refused(pod, "RPUSH", "queue", *(batch := [os.urandom(5_000) for _ in range(20)])):
+                jobs += batch
+        taken, counts = [], itertools.cycle([1, 100, 10, 30])
+        while popped := pod.lpop("queue", next(counts)):
+            taken += popped
+        assert len(jobs) > 100 and taken == jobs

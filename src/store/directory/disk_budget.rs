@@ -250,6 +250,13 @@ impl DiskBudget {
         if fits { Ok(admitted) } else { Err(Rejection::DiskFull(DISK_FULL_MESSAGE.to_owned())) }
     }
 
+    /// Whether receipts of `bytes` fit as new data would, or take no more than every removal has to leave free.
+    pub(crate) fn has_room_for_receipts(&self, bytes: usize) -> bool {
+        bytes == 0
+            || bytes_to_store(bytes) <= WritePriority::Removal.bytes_kept_free(self.margin_bytes())
+            || self.admit(bytes, 0, WritePriority::NewData).is_ok()
+    }
+
     /// The bytes that must stay free. A write that ends up in a file's free pages needs new space only briefly, so it
     /// may use most of a margin more.
     fn bytes_kept_free(&self, priority: WritePriority, reusable_bytes: u64) -> u64 {

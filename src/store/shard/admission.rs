@@ -8,6 +8,7 @@
 use std::sync::atomic::Ordering;
 
 use super::Shard;
+use crate::store::counts::RECEIPTS_PREFIX;
 use crate::store::directory::disk_budget::{Admitted, DISK_FULL_MESSAGE, ROW_DISK_OVERHEAD_BYTES};
 use crate::store::directory::files;
 use crate::store::transaction::Transaction;
@@ -43,7 +44,21 @@ impl Shard {
         // Only one branch runs, `then` or `otherwise`. A reservation includes the overhead of one row, so add that of the others.
         let further_rows = transaction.then.len().max(transaction.otherwise.len()).saturating_sub(1);
         let bytes = transaction.weight() + further_rows * ROW_DISK_OVERHEAD_BYTES as usize;
+        if priority > WritePriority::NewData {
+            self.check_receipts(transaction)?;
+        }
         Ok(self.reserve_space(transaction.may_write(), bytes, priority)?)
+    }
+
+    /// A receipt repeats what a forwarded pop has taken, so a large one is new data, whatever the priority of its commands. These can do
+    /// without it: after `Refused` their origin runs them itself, whereas after `DiskFull` it would try each other home first.
+    fn check_receipts(&self, transaction: &Transaction) -> Result<(), Rejection> {
+        let receipts = transaction.then.iter().filter(|(key, _)| key.as_str().starts_with(RECEIPTS_PREFIX));
+        let bytes = receipts.map(|(_, change)| change.value_bytes()).sum();
+        if self.context().disk_budget.has_room_for_receipts(bytes) {
+            return Ok(());
+        }
+        Err(Rejection::Refused(format!("no room on the disk for receipts of {bytes} bytes")))
     }
 
     /// Refuses a write while the store is overloaded.
