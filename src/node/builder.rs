@@ -23,7 +23,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Marks the start as one after [`Member::must_start_over`](super::Member::must_start_over): the node's disk was fenced from
+    /// Marks the start as one after [`Member::wait_until_restart_needed`](super::Member::wait_until_restart_needed): the node's disk was fenced from
     /// voting, and it joins again as a new disk. Such a node never founds a cluster, even on an empty disk.
     pub fn starting_over(mut self) -> Self {
         self.start = StartKind::AfterFencing;
