@@ -265,10 +265,10 @@ fn an_answer_is_asked_for_only_while_its_round_waits() {
     }
 }
 
-/// The sample is a fixed file from version 7 of the peer protocol, and so pins the format: one patch without bases, and one whose base no
+/// The sample is a fixed file in version 14 of the peer protocol, and so pins the format: one patch without bases, and one whose base no
 /// node has.
 #[test]
-fn the_sample_of_version_7_is_read() {
+fn the_sample_of_version_14_is_read() {
     let sample = include_bytes!("../../../tests/fuzz/corpus/peers/patches");
     let ReceivedBatch { batch, unrestored } = receive(sample, &version(0, 600)).unwrap();
     let bodies: Vec<_> = batch.messages.into_iter().map(|message| message.body).collect();

@@ -74,7 +74,7 @@ fn the_refusal_by_a_release_that_is_too_old_is_shown_with_both_ways_to_upgrade()
             )
         };
         let shown = handshake.explain_refusal(&b, &refusal("1 to 7"));
-        assert!(shown.contains("to 0.4.0 first, or stop all nodes"), "{shown}");
+        assert!(shown.contains("to 0.5.0 first, or stop all nodes"), "{shown}");
         // This node's own refusal has the same words, so `status` lists the peer once.
         let own_hello = Hello::decode(&handshake.hello(&b)).unwrap();
         let old_hello = Hello { versions: hello::Versions { min: 1, max: 7 }, node: b.clone(), ..own_hello };
