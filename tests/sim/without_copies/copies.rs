@@ -75,7 +75,7 @@ pub(super) fn seldom_jobs_take_one_write(world: &mut Pods) {
     }
 }
 
-/// A home's bundle would take three round trips here, besides the way to it.
+/// A home's bundle would take three round trips here, besides the way to it. The pop is a bundle anyway, because of its witness.
 pub(super) fn jobs_beside_five_replicas(world: &mut Pods) {
     let pod = world.settings.voters;
     let mut pusher = world.connect(pod + 1);
@@ -86,7 +86,7 @@ pub(super) fn jobs_beside_five_replicas(world: &mut Pods) {
         let began = story::now();
         let pushed = ask(world, &mut pusher, "RPUSH list job").0;
         let served = world.hear(&mut worker, 1, "the job").0 - began;
-        check(!is_late_write(pushed) && round_trips(served) <= 5, || format!("{pushed:?}, and {served:?} in all"));
+        check(!is_late_write(pushed) && round_trips(served) <= 6, || format!("{pushed:?}, and {served:?} in all"));
     }
 }
 

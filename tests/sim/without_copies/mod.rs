@@ -96,7 +96,7 @@ const COSTS_WITH_COPIES: [Episode; 15] = [
 ];
 
 const COSTS_WITH_FIVE_VOTERS: [Episode; 1] =
-    [("with copies and five voters, a seldom job takes two plain writes", copies::jobs_beside_five_replicas)];
+    [("with copies and five voters, a seldom job takes a plain write and a bundle", copies::jobs_beside_five_replicas)];
 
 const FAULTS_WITH_COPIES: [Episode; 2] = [
     ("with copies, a dead home is waited for once", outage::dead_home_is_waited_for_once),

@@ -46,9 +46,10 @@ pub(super) fn lacks_copy(batch: &RunningBatch) -> bool {
 /// blocked pop that waits there shares the write. But it has to run the commands again.
 pub(super) fn is_sooner_at_home(
     batch: &RunningBatch,
-    BatchExecution { buffer, was_long, .. }: &BatchExecution,
+    execution @ BatchExecution { buffer, was_long, .. }: &BatchExecution,
 ) -> bool {
-    let is_bundle = buffer.rows() > 1 && buffer.has_writes();
+    // A write that takes gets a witness as its second row.
+    let is_bundle = (buffer.rows() > 1 && buffer.has_writes()) || batch.takes(execution);
     (is_bundle || buffer.changed_values().any(|(before, after)| may_end_a_wait(before, after)))
         && !was_long
         && !is_large_write(buffer)

@@ -409,10 +409,10 @@ fn explore(sends_left: u8, expiries_left: u8, fault: Option<Fault>) -> Result<Ha
 fn assert_safe(sends: u8, expiries: u8) {
     let worlds = explore(sends, expiries, None).unwrap();
     println!("{} states", worlds.len());
-    // In one world a receipt has served all batches, and in another it was replaced.
+    // In one world a receipt has served all batches, and in another it was replaced, which takes three requests.
     let done = || worlds.iter().filter(|world| world.told == [1, 1]);
     assert!(done().any(|world| world.rows[0].iter().flatten().count() > usize::from(sends)));
-    assert!(done().any(|world| world.rows.len() > 1));
+    assert!(sends < 3 || done().any(|world| world.rows.len() > 1));
 }
 
 #[test]
