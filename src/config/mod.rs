@@ -128,6 +128,8 @@ pub struct Setup {
     pub copy_shards: Vec<ShardPattern>,
     /// The Kubernetes StatefulSet that the environment variable `OUTRIGGER_STATEFUL_SET` names.
     pub(crate) stateful_set: Option<StatefulSet>,
+    /// Whether the shards are on the Raft log, which `OUTRIGGER_REPLICATION=log` asks for. That is unfinished, and not in the manual.
+    pub(crate) uses_log: bool,
     /// Whether the environment is that of a container in Kubernetes.
     pub(crate) is_in_pod: bool,
     /// `[traces]`, if tracing is enabled.
@@ -155,6 +157,7 @@ impl From<Config> for Setup {
             copy_size_max: None,
             copy_shards: Vec::new(),
             stateful_set: None,
+            uses_log: false,
             is_in_pod: false,
             traces: None,
             backup: None,
@@ -188,6 +191,7 @@ impl Setup {
             http_without_token: layers.boolean("socket.http_without_token")?,
             browser: validate::browser(&layers, &config.access)?,
             stateful_set: kubernetes::stateful_set(environment)?,
+            uses_log: environment.get("OUTRIGGER_REPLICATION") == Some("log"),
             is_in_pod: kubernetes::is_in_pod(environment),
             tls: validate::port_identity(&layers, &config.access)?,
             traces: traces::settings(&layers, environment)?,

@@ -32,6 +32,7 @@ pub(super) fn to_toml(
         traces,
         backup,
         stateful_set: _,
+        uses_log: _,
         is_in_pod: _,
     }: &Setup,
 ) -> String {

@@ -1,6 +1,5 @@
 //! A member's background tasks. They pass news between gossip, the driver and the service, and keep the gauges current.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -30,7 +29,9 @@ pub(super) fn spawn_tasks(view: &Arc<NodeView>, service: &Arc<Service>, has_peer
         let peers = Peers::new(view.replicator.clone());
         tasks.spawn(messages::serve_peers(service.clone(), &peers).boxed());
         tasks.spawn(messages::follow_peers(service.clone(), peers.clone(), view.handshake.connections()).boxed());
-        service.set_peers(peers);
+        if view.log.get().is_none() {
+            service.set_peers(peers);
+        }
         tasks.spawn(log_quorum_changes(view.clone()).boxed());
     }
     if let Some(gossip) = view.gossip.read().clone() {
@@ -42,7 +43,7 @@ pub(super) fn spawn_tasks(view: &Arc<NodeView>, service: &Arc<Service>, has_peer
 }
 
 /// Stops this node from voting if its data directory is deleted or moved away.
-pub(super) async fn watch_directory(view: Arc<NodeView>, disk: Arc<dyn Disk>, data_dir: PathBuf) {
+pub(super) async fn watch_directory(view: Arc<NodeView>, disk: Arc<dyn Disk>) {
     let journal_position = || view.handshake.disk_state().position;
     let (first_position, mut misses) = (journal_position(), 0);
     // Require two misses in a row: one listing may miss both a new segment and the old one that is being deleted.
@@ -50,7 +51,7 @@ pub(super) async fn watch_directory(view: Arc<NodeView>, disk: Arc<dyn Disk>, da
         view.replicator.idle.sleep(DIRECTORY_CHECK_EVERY).await;
         // Missing segments count only once the journal has written a batch since this watch began.
         let has_batches = journal_position() > first_position;
-        let (disk, path) = (disk.clone(), data_dir.clone());
+        let (disk, path) = (disk.clone(), view.store.root_dir().to_owned());
         let is_gone = blocking::run(move || journal::is_gone(&*disk, &path, has_batches)).await;
         misses = if is_gone.unwrap_or(false) { misses + 1 } else { 0 };
     }
@@ -131,7 +132,7 @@ async fn run_housekeeping(view: Arc<NodeView>) {
         if let Some(gossip) = view.gossip.read().clone() {
             exchange_gossip(&view, &gossip);
         }
-        let store = view.store.clone();
+        let store = view.clients_store().clone();
         // Closing a shard checkpoints it, which must not block this task's thread.
         let evicting = blocking::run(move || store.evict_idle());
         // The work is cancelled if the process is ending.

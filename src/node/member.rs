@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
+use outrigger_log::Replica;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
@@ -19,6 +21,7 @@ use super::former;
 use super::housekeeping;
 use super::kubernetes::PodResolver;
 use super::limited_disk::LimitedDisk;
+use super::log::{self, LogMember};
 use super::scaling::PodScaling;
 use super::settings::{driver_config, gossip_config, service_config, store_config};
 use super::view::NodeView;
@@ -128,6 +131,9 @@ impl Member {
             .map_err(|source| Error::DataDirectory { path: data_dir.clone(), source })?;
         let disk = LimitedDisk::wrap(disk, data_dir, *disk_max);
         let initial_membership = initial_membership(config)?;
+        let (whole_config, driver_setup) = (config, setup.uses_log.then(|| log::setup_of_driver(setup)));
+        let config = driver_setup.as_ref().map_or(config, |setup| &setup.config);
+        let data_dir = &config.node.data_dir;
 
         // 1. The journal and the store. The reserved disk space is released first, if the start needs it.
         free_space_to_start(&*disk, data_dir);
@@ -191,9 +197,23 @@ impl Member {
             *view.gossip.write() = Some(gossip);
         }
 
+        if setup.uses_log {
+            let store = store_config(whole_config, &disk, open_shards_max);
+            let store = Store::without_evictor(store, view.store.clock(), memory)?;
+            store.use_clock_of(&view.store);
+            let journal = journal_config(whole_config, &disk, segment_bytes);
+            let of_driver = view.store.clone();
+            let time = Arc::new(move || of_driver.time());
+            let log = LogMember::start(setup, journal, store, &view.transport, time).await.map_err(Error::Log)?;
+            view.log.get_or_init(|| log);
+        }
+
         // 5. The service for clients, and the background tasks.
-        let service =
-            Service::new(service_config(config, &memory), view.store.clone(), view.clone(), Some(view.clone()));
+        let store = view.clients_store().clone();
+        let service = Service::new(service_config(config, &memory), store, view.clone(), Some(view.clone()));
+        if let Some(log) = view.log.get() {
+            service.engine.get_or_init(|| log.engine.clone());
+        }
         let syncs_writes = config.store.durability == crate::replication::journal::Durability::Fsync;
         service.syncs_writes.store(syncs_writes, std::sync::atomic::Ordering::Relaxed);
         let tasks = housekeeping::spawn_tasks(&view, &service, !config.is_alone());
@@ -292,8 +312,15 @@ impl Member {
 
     /// Ends when the node can serve nothing any more, with the reason.
     pub async fn failed(&self) -> String {
-        self.wait_for_status(|_| false).await;
-        "the replication driver ended; its panic is in the log above".to_owned()
+        tokio::select! {
+            biased;
+            _ = self.wait_for_status(|_| false) => "the replication driver ended; its panic is in the log above".to_owned(),
+            Some(why) = OptionFuture::from(self.replica().map(Replica::failed)) => why,
+        }
+    }
+
+    fn replica(&self) -> Option<&Replica> {
+        self.view.log.get()?.replica.as_deref()
     }
 
     /// False if the driver ends first. It waits in a task, because the caller may be the main thread, which each new status would wake.
@@ -333,6 +360,7 @@ impl Member {
     /// Refuses new writes, finishes what is in flight (bounded), and leaves the others. Reads go on.
     pub async fn leave(&self) {
         self.refuse_writes();
+        OptionFuture::from(self.replica().map(Replica::hand_over)).await;
         let gossip = self.view.gossip.read().clone();
         let leave = async {
             if let Some(gossip) = gossip {
@@ -355,6 +383,7 @@ impl Member {
     /// Closes every connection and every file, after [`Member::leave`]. Until then this node still answers its peers.
     pub async fn close(self) {
         self.view.transport.close().await;
+        OptionFuture::from(self.view.log.get().map(LogMember::close)).await;
         if tokio::time::timeout(DRAIN_DRIVER, self.view.replicator.close()).await.is_err() {
             tracing::warn!("the journal's last batch did not end in time; the next start replays it");
         }
@@ -388,19 +417,23 @@ async fn set_former_files_aside(config: &Config, disk: &Arc<dyn Disk>) -> Result
     Ok(note.inspect(|note| tracing::warn!("{note}")))
 }
 
+fn journal_config(config: &Config, disk: &Arc<dyn Disk>, segment_bytes: u64) -> JournalConfig {
+    JournalConfig {
+        data_dir: config.node.data_dir.clone(),
+        segment_bytes,
+        durability: config.store.durability,
+        disk: disk.clone(),
+        may_start_over: !config.is_alone(),
+    }
+}
+
 async fn open_journal(
     start_kind: StartKind,
     config: &Config,
     disk: &Arc<dyn Disk>,
     segment_bytes: u64,
 ) -> Result<(Journal, journal::Recovered), Error> {
-    let journal = JournalConfig {
-        data_dir: config.node.data_dir.clone(),
-        segment_bytes,
-        durability: config.store.durability,
-        disk: disk.clone(),
-        may_start_over: !config.is_alone(),
-    };
+    let journal = journal_config(config, disk, segment_bytes);
     let open = move || {
         let (mut journal, recovered) = Journal::open(journal, rand::random())?;
         // A restart within this process that finds a new journal has lost its directory. Record that in the header. Otherwise, nodes

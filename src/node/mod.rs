@@ -20,6 +20,7 @@ mod former;
 mod housekeeping;
 mod kubernetes;
 mod limited_disk;
+mod log;
 mod member;
 mod rules;
 mod sampler;
@@ -108,6 +109,9 @@ pub enum Error {
     /// The journal cannot be opened.
     #[error(transparent)]
     Journal(#[from] JournalError),
+    /// The Raft log cannot be started.
+    #[error("cannot start the log: {0}")]
+    Log(#[source] std::io::Error),
     /// The store cannot be opened.
     #[error(transparent)]
     Store(#[from] store::Error),
@@ -273,8 +277,7 @@ impl Node {
         };
         node.tasks.spawn(end_warm_up.boxed());
         node.spawn_background_tasks(sampler, may_restore_from_backups);
-        node.tasks
-            .spawn(housekeeping::watch_directory(node.member.view.clone(), disk, config.node.data_dir.clone()).boxed());
+        node.tasks.spawn(housekeeping::watch_directory(node.member.view.clone(), disk).boxed());
         Ok(node)
     }
 

@@ -21,6 +21,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::sync::watch;
 
+use super::log::LogMember;
 use super::samples::Samples;
 use super::scaling::PodScaling;
 use crate::backup::BackupHealth;
@@ -49,6 +50,8 @@ pub(super) struct NodeView {
     pub(super) handshake: Arc<NodeHandshake>,
     pub(super) store: Arc<Store>,
     pub(super) replicator: Arc<QuorumReplicator>,
+    /// Set if the shards are on the Raft log. The `store` and the `replicator` then have only the cluster's configuration.
+    pub(super) log: std::sync::OnceLock<LogMember>,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) gossip: parking_lot::RwLock<Option<Arc<Gossip>>>,
     /// The latest measurements of resource usage.
@@ -103,6 +106,7 @@ impl NodeView {
             handshake,
             store,
             replicator,
+            log: std::sync::OnceLock::new(),
             transport,
             gossip: parking_lot::RwLock::new(None),
             samples: parking_lot::Mutex::default(),
@@ -113,6 +117,10 @@ impl NodeView {
             scaling,
             socket_error: parking_lot::RwLock::new(None),
         }
+    }
+
+    pub(super) fn clients_store(&self) -> &Arc<Store> {
+        self.log.get().map_or(&self.store, |log| &log.store)
     }
 
     /// Waits until the changes from before the restart no longer cause writes to be refused.
@@ -407,6 +415,7 @@ impl StatusSource for NodeView {
             .and(no_pending_replacement)
             .map_err(|why| self.add_connection_hint(&status, why))
             .and(self.replay.check(self.store.is_overloaded()))
+            .and(self.log.get().map_or(Ok(()), LogMember::health))
             .and(self.backups.check_initial_restore_is_over())
     }
 
@@ -422,6 +431,7 @@ impl StatusSource for NodeView {
             .ready()
             .map_err(|why| self.add_connection_hint(&status, why))
             .and(self.replay.check(self.store.is_overloaded()))
+            .and(self.log.get().map_or(Ok(()), LogMember::health))
             .and(self.backups.check_initial_restore_is_over())
             .and(self.scaling.iter().try_for_each(|scaling| scaling.check_ready(&self.handshake)))
     }

@@ -6,6 +6,7 @@
 //!   register    PURE: Paxos for one key, and for the keys of a transaction
 //!   journal     the write-ahead log that makes votes durable
 //!   quorum      the driver of register and journal: the replicator of a cluster
+//!   log         the store and the transport as `outrigger-log` uses them
 //!   local       the replicator of a node without peers
 //!   peer_protocol  PURE: every message between nodes; `wire` has the released types that it builds on
 //!   repair      PURE: when to compare rows with a peer, and which shards
@@ -22,6 +23,7 @@
 mod attached;
 pub mod journal;
 pub mod local;
+pub(crate) mod log;
 mod patch;
 pub(crate) mod peer_protocol;
 pub mod quorum;

@@ -33,6 +33,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use outrigger_log::Stream;
 use tokio::sync::mpsc;
 
 use crate::types::NodeId;
@@ -240,6 +241,14 @@ pub trait Transport: Send + Sync + 'static {
     /// follows an `Err`. Waits while [`CALLS_PER_PEER_MAX`] calls to that peer are open. Dropping the receiver ends the call at the other
     /// end.
     async fn call(&self, to: &NodeId, request: Bytes) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError>;
+
+    /// Opens a stream of messages in both directions. It counts among the calls that may be open.
+    async fn open_stream(&self, to: &NodeId) -> Result<Stream, CallError> {
+        Err(CallError::NotConnected(to.clone()))
+    }
+
+    /// Hands on the streams that peers open from now on. Until then they are refused.
+    fn accept_streams(&self, _accepted: mpsc::Sender<Stream>) {}
 
     /// The established connections.
     fn links(&self) -> Vec<Link>;

@@ -44,7 +44,7 @@ pub(super) fn pack(messages: &mut Vec<Bytes>, small: &mut BytesMut, chunks: &mut
 /// Cuts what arrives into messages. A message within one chunk is not copied.
 #[derive(Debug)]
 pub(super) struct Unpacker {
-    max: usize,
+    pub(super) max: usize,
     /// What is left of the latest chunk.
     chunk: Bytes,
     /// The start of a message that spans chunks, with its length.

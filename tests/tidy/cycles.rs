@@ -166,10 +166,11 @@ fn circles(sources: &[Source]) -> BTreeSet<Vec<String>> {
 fn imports_between_files_run_one_way() {
     let mut sources = sources();
     sources.retain(|source| !TESTS.iter().any(|folder| source.path.starts_with(folder)));
-    // The two crates have modules of the same names, and the compiler lets no import run from the protocol to the rest.
+    // The crates have modules of the same names, and the compiler lets no imports between them form a circle.
     let (protocol, rest): (Vec<_>, Vec<_>) =
         sources.into_iter().partition(|source| source.path.starts_with("src/protocol/"));
-    let found = &circles(&protocol) | &circles(&rest);
+    let (log, rest): (Vec<_>, Vec<_>) = rest.into_iter().partition(Source::is_of_log);
+    let found: BTreeSet<_> = [protocol, log, rest].iter().flat_map(|sources| circles(sources)).collect();
     assert!(found.is_empty(), "these import each other; what both need belongs into a file below them: {found:#?}");
 }
 

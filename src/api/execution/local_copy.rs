@@ -8,6 +8,7 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use super::engine::rows::{LeaderRows, row_at};
 use super::fetched_lists::{FetchedLists, KeySelection};
 use super::transact::{KEYS_PER_SECOND, too_many_keys};
 use super::transaction_buffer::TransactionBuffer;
@@ -27,6 +28,8 @@ pub(in crate::api) struct LocalCopy {
     pub(super) listable: Listable,
     /// The request has the longer timeout of a large transaction, so it may load many keys.
     pub(in crate::api) has_long_timeout: bool,
+    /// Set at the leader of the Raft log, whose rows need no check.
+    pub(super) leader_rows: Option<LeaderRows>,
 }
 
 /// Whether the copy is recent enough for its keys to be listed.
@@ -57,7 +60,13 @@ impl LocalCopy {
         }
         self.charge_read(key, caller, budget)?;
         buffer.check_size()?;
-        buffer.load_undeclared(key, caller.service().peek_row(&self.shard, key));
+        let row = match &self.leader_rows {
+            Some(rows) => {
+                row_at(rows.last_write(key).map_err(|error| ApiError::from_store(error, Written::No))?, buffer.time())
+            }
+            None => caller.service().peek_row(&self.shard, key),
+        };
+        buffer.load_undeclared(key, row);
         Ok(())
     }
 
@@ -65,6 +74,10 @@ impl LocalCopy {
     /// refusal this is as new as what refused it.
     pub(in crate::api) fn last_write(&self, key: &Key, caller: &Caller, budget: &Budget) -> Result<Ballot, Stop> {
         self.charge_read(key, caller, budget)?;
+        if let Some(rows) = &self.leader_rows {
+            let last_write = rows.last_write(key).map_err(|error| ApiError::from_store(error, Written::No))?;
+            return Ok(last_write.map_or(Ballot::ZERO, |row| row.upd));
+        }
         let shard = caller.service().store().loaded_shard(&self.shard);
         let stored = shard.and_then(|shard| shard.committed_row_without_opening(key).ok().flatten());
         let remembered = caller.service().remote_row(&self.shard, key).unwrap_or_default();

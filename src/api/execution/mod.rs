@@ -13,6 +13,7 @@
 //! | the keys that a script has not declared | `local_copy.rs`, `fetched_lists.rs` |
 //! | shards of which this node has no copy | `remote/` |
 //! | whole shards | `shards.rs`, `catalog.rs`, `backup.rs` |
+//! | commands on the Raft log | `engine/` |
 //! | features that older nodes lack | `protocol_levels.rs` |
 //! | commands that go to another node | `peers.rs`. A long request travels by `long_requests.rs` and `uploads.rs`, and a long answer by `parts.rs` |
 
@@ -25,6 +26,7 @@ mod chosen_writes;
 mod clear;
 pub mod command;
 pub(super) mod element_sizes;
+pub(super) mod engine;
 pub(super) mod executor;
 pub(super) mod fallback;
 mod fetched_lists;

@@ -15,6 +15,7 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::chosen_writes::ChosenWrites;
+use super::engine::Engine;
 use super::key_locks::KeyLocks;
 use super::peers::Peers;
 use super::remote::state::RemoteState;
@@ -94,6 +95,8 @@ pub struct Service {
     pub(crate) quotas: ShardQuotas,
     /// For forwarding commands to other nodes. Unset without a cluster.
     pub(in crate::api) peers: OnceLock<Arc<Peers>>,
+    /// Set if the shards are on the Raft log. There are no `peers` then.
+    pub(crate) engine: OnceLock<Arc<Engine>>,
     pub(super) remote: RemoteState,
     pub(super) uploads: RequestUploads,
     pub(super) chosen_writes: Arc<ChosenWrites>,
@@ -206,6 +209,7 @@ impl Service {
             messages,
             quotas: ShardQuotas::default(),
             peers: OnceLock::new(),
+            engine: OnceLock::new(),
             remote: RemoteState::default(),
             uploads: RequestUploads::default(),
             chosen_writes: Arc::default(),

@@ -50,7 +50,8 @@ impl Connection {
         if self.is_client_gone && request.is_read() {
             return StartResult::Started;
         }
-        let remote_read = self.order.is_idle().then(|| self.remote_read_shard(&request)).flatten();
+        let remote_read =
+            (self.order.is_idle() && !self.is_on_log()).then(|| self.remote_read_shard(&request)).flatten();
         if remote_read.is_some() && self.gather_input() {
             return StartResult::Deferred(request);
         }
@@ -67,6 +68,10 @@ impl Connection {
         }
         if self.is_after_unknown && request.may_have_effect() {
             self.refuse_request(request, &after_unknown_error().into());
+            return StartResult::Started;
+        }
+        if let Some(why) = self.refusal_on_log(&request) {
+            self.refuse_request(request, &why.into());
             return StartResult::Started;
         }
         if let Some(remote_read) = remote_read {
@@ -354,6 +359,9 @@ impl Connection {
                 Ok(call) => self.begin_script(context, call, bytes, way, order),
                 Err(refusal) => self.refuse(&refusal),
             },
+            Exclusive::Job(Job { in_transaction: Some(search), may_write: false, .. }) if self.is_on_log() => {
+                self.begin_search(context, search, bytes);
+            }
             Exclusive::Job(job) if job.may_write => {
                 self.start(Order::Exclusive, Class::Other, bytes, (job.run)(context));
             }

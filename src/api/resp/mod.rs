@@ -42,6 +42,7 @@ mod muted_errors;
 mod next_request;
 mod notifications;
 mod numbers;
+mod on_log;
 mod operation;
 mod order;
 mod paging;

@@ -185,7 +185,8 @@ impl Connection {
             Request::OnKey(..) | Request::Exclusive(Exclusive::Script(_) | Exclusive::Keys(_)) => true,
             _ => false,
         };
-        (is_queued || self.may_run_on_replica(request)) && self.caller.service().peers.get().is_some()
+        self.is_on_log()
+            || ((is_queued || self.may_run_on_replica(request)) && self.caller.service().peers.get().is_some())
     }
 
     fn too_large_error(&self) -> ApiError {

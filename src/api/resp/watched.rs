@@ -13,6 +13,7 @@ use crate::api::admission::budget::{ITEM_STEPS, TimeSlice};
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
+use crate::api::execution::engine::Engine;
 use crate::api::execution::transaction_buffer::RowVersion;
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::types::{Ballot, Key};
@@ -105,6 +106,9 @@ impl Context {
 
     /// Reads the keys, and records their current versions in `watched`.
     async fn record_versions(&mut self, keys: HashSet<Address>, watched: &SharedWatched) -> Result<(), ApiError> {
+        if let Some(engine) = self.caller.service().engine.get().cloned() {
+            return self.record_versions_at_leader(&engine, keys, watched).await;
+        }
         let names: Vec<_> = keys.iter().map(|address| address.key.clone()).collect();
         if let Some(shard) = self.shard_of_checked_read(&names) {
             self.caller.check(Permission::Read(&shard))?;
@@ -130,6 +134,26 @@ impl Context {
         while let Some((address, version, value_bytes)) = lookups.try_next().await? {
             self.record(address, version, watched).await?;
             slice.spend_and_yield(LOOKUP_STEPS + value_bytes).await;
+        }
+        Ok(())
+    }
+
+    async fn record_versions_at_leader(
+        &mut self,
+        engine: &Engine,
+        keys: HashSet<Address>,
+        watched: &SharedWatched,
+    ) -> Result<(), ApiError> {
+        let mut by_shard = HashMap::<_, Vec<_>>::new();
+        keys.into_iter().for_each(|Address { shard, key }| by_shard.entry(shard).or_default().push(key));
+        for (shard, keys) in by_shard {
+            self.caller.check(Permission::Read(&shard))?;
+            self.caller.prepay(&shard, keys.len())?;
+            let versions = engine.versions(shard.clone(), keys.clone()).await?;
+            for (key, version) in keys.into_iter().zip(versions.of_keys) {
+                let row = WatchedRow { version, absent_since: version.is_none().then_some(versions.now) };
+                watched.lock().add(Address { shard: shard.clone(), key }, row, &self.caller)?;
+            }
         }
         Ok(())
     }

@@ -84,13 +84,14 @@ impl Connection {
     }
 
     fn way_on_key(&self, key: &Key, single_key_op: &SingleKeyOp) -> Option<Way> {
-        if self.order.is_idle() && matches!(single_key_op, SingleKeyOp::Read(_)) {
+        if self.order.is_idle() && matches!(single_key_op, SingleKeyOp::Read(_)) && !self.is_on_log() {
             return Some(Way::Alone);
         }
         // A key without a shard is refused on the spot.
         let Ok(address) = self.session.keyspace.address(key.clone()) else { return Some(Way::Alone) };
         let beside_other_keys = || (!self.order.is_busy(&address)).then_some(Way::Alone);
         match single_key_op {
+            _ if self.is_on_log() => self.order.may_queue(&address.shard, ReplySize::Known).then_some(Way::InSequence),
             SingleKeyOp::Read(_) if !self.order.has_sequence() => {
                 let consistency = self.caller.read_consistency(&address.shard, self.session.read_consistency);
                 beside_other_keys().filter(|_| consistency == ReadConsistency::Local)
@@ -145,6 +146,8 @@ impl Connection {
         match exclusive {
             Exclusive::Script(_) | Exclusive::Keys(MultiKeyOp::Atomic(..)) => true,
             Exclusive::Exec(queue) => !queue.has_select,
+            Exclusive::Keys(MultiKeyOp::Blocking(_) | MultiKeyOp::InvalidArguments(..)) => false,
+            Exclusive::Keys(_) if self.is_on_log() => true,
             Exclusive::Keys(MultiKeyOp::PutEach(pairs)) => pairs.len() <= SMALL_KEYS_MAX && bytes <= SMALL_BYTES_MAX,
             Exclusive::Keys(MultiKeyOp::DeleteEach(keys)) => self.hold_at_most(keys, SMALL_BYTES_MAX),
             Exclusive::Keys(MultiKeyOp::ReadEach(keys, _)) => {

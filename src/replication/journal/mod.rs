@@ -26,6 +26,7 @@
 
 mod blocks;
 mod header;
+mod log;
 mod segment;
 mod writer;
 
@@ -37,9 +38,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use header::Header;
+pub(crate) use log::open_for_log;
 pub use outrigger_protocol::replication::journal::Recovered;
 pub(super) use outrigger_protocol::replication::journal::Replay;
 pub use writer::{JournalWriter, Submission, WriterEvent};
+
+use serde::de::DeserializeOwned;
 
 use super::register::{Durable, Entry, Lsn};
 use crate::disk::{self, Disk, Lock, OsDisk};
@@ -177,36 +181,66 @@ pub struct Journal {
     _lock: Lock,
 }
 
-impl Journal {
-    /// Opens the journal of a data directory, or makes it; reads everything back. `fresh_storage_id` becomes the disk's id if it is new, or
-    /// has to start over.
-    pub fn open(config: JournalConfig, fresh_storage_id: u64) -> Result<(Self, Recovered), JournalError> {
+/// What a start reads from a data directory. `B` is a batch.
+struct Found<B> {
+    directory: PathBuf,
+    lock: Lock,
+    header: Header,
+    scanned: Vec<segment::Scanned<B>>,
+    /// Set if an earlier run has fenced the disk, or if batches are missing or corrupt.
+    damage: Option<String>,
+}
+
+impl<B: DeserializeOwned> Found<B> {
+    fn read(config: &JournalConfig, fresh_storage_id: u64) -> Result<Self, JournalError> {
         let directory = config.data_dir.join(DIRECTORY);
         if config.disk.is_link(&directory).map_err(io("inspect", &directory))? {
             return Err(JournalError::Linked(directory));
         }
         disk::create_directory(&*config.disk, &directory).map_err(io("create", &directory))?;
         let lock = lock(&*config.disk, &directory, &config.data_dir)?;
-        // Read the header and the segments. The disk is damaged if an earlier run fenced it, or if batches are missing or corrupt.
         let files = segment::find(&*config.disk, &directory)?;
-        let mut header = Header::open(&*config.disk, &directory, fresh_storage_id, !files.is_empty())?;
+        let header = Header::open(&*config.disk, &directory, fresh_storage_id, !files.is_empty())?;
         let scanned = read_needed(&*config.disk, &directory, files, &header)?;
-        let mut damage = header.fenced().map(str::to_owned).or_else(|| find_damage(&directory, &scanned, &header));
-        // Replay all readable entries. A damaged disk then starts over under a new id if it may, and otherwise opens fenced.
-        let mut replay = Replay::default();
-        scanned.iter().flat_map(|segment| &segment.batches).for_each(|entries| replay.apply(entries));
-        if let Some(why) = damage.take_if(|_| config.may_start_over) {
-            drop(scanned);
-            return Self::start_over(config, directory, lock, &header, fresh_storage_id, &why, replay);
-        }
+        let damage = header.fenced().map(str::to_owned).or_else(|| find_damage(&directory, &scanned, &header));
+        Ok(Self { directory, lock, header, scanned, damage })
+    }
+
+    /// Goes on after the last batch. A damaged disk is fenced.
+    fn resume(self, config: JournalConfig, ceiling: Ballot) -> Result<Journal, JournalError> {
+        let Self { directory, lock, mut header, scanned, damage } = self;
         let next_number = first_unused_number(&scanned, &header);
-        let mut recovered = replay.finish(header.ceiling());
-        recovered.damage.clone_from(&damage);
-        header.begin_boot(recovered.restored.ceiling, next_number - 1, damage)?;
+        header.begin_boot(ceiling, next_number - 1, damage)?;
         // A segment is named after its first batch. So one that never got a complete batch will be overwritten by the next: leave it out.
         let segments = scanned.into_iter().filter(|segment| segment.first < next_number);
         let segments = segments.map(segment::Scanned::close).collect();
-        Ok((Self { segments, next_number, ..Self::empty(config, directory, header, lock) }, recovered))
+        Ok(Journal { segments, next_number, ..Journal::empty(config, directory, header, lock) })
+    }
+}
+
+impl Journal {
+    /// Opens the journal of a data directory, or makes it; reads everything back. `fresh_storage_id` becomes the disk's id if it is new, or
+    /// has to start over.
+    pub fn open(config: JournalConfig, fresh_storage_id: u64) -> Result<(Self, Recovered), JournalError> {
+        let mut found = Found::<Vec<Entry>>::read(&config, fresh_storage_id)?;
+        // Replay all readable entries. A damaged disk then starts over under a new id if it may, and otherwise opens fenced.
+        let mut replay = Replay::default();
+        found.scanned.iter().flat_map(|segment| &segment.batches).for_each(|entries| replay.apply(entries));
+        if let Some(why) = found.damage.take_if(|_| config.may_start_over) {
+            drop(found.scanned);
+            return Self::start_over(
+                config,
+                found.directory,
+                found.lock,
+                &found.header,
+                fresh_storage_id,
+                &why,
+                replay,
+            );
+        }
+        let mut recovered = replay.finish(found.header.ceiling());
+        recovered.damage.clone_from(&found.damage);
+        Ok((found.resume(config, recovered.restored.ceiling)?, recovered))
     }
 
     fn empty(config: JournalConfig, directory: PathBuf, header: Header, lock: Lock) -> Self {
@@ -287,15 +321,22 @@ impl Journal {
     /// Writes one batch and makes it durable. `lsn`, a log sequence number, is the caller's count of entries up to the end of this batch.
     /// It is not stored, only returned in the `Durable`.
     pub fn append(&mut self, entries: &[Entry], lsn: Lsn) -> Result<Durable, JournalError> {
+        self.write(&segment::encode(self.next_number, entries)?)?;
+        #[expect(clippy::disallowed_methods, reason = "the one place where a sync has returned")]
+        Ok(Durable::synced(lsn))
+    }
+
+    /// Writes the encoded batch that has the next number.
+    fn write(&mut self, batch: &[u8]) -> Result<(), JournalError> {
         if let Some(error) = &self.poisoned {
             return Err(error.clone());
         }
-        let (batch, durability) = (segment::encode(self.next_number, entries)?, self.config.durability);
+        let durability = self.config.durability;
         let current = match &mut self.current {
             Some(current) if current.has_capacity(batch.len()) => current,
             _ => self.begin_segment(batch.len())?,
         };
-        let written = current.write(&batch, durability);
+        let written = current.write(batch, durability);
         written.inspect_err(|error| {
             if !matches!(error, JournalError::Full { .. }) {
                 self.poisoned = Some(error.clone());
@@ -303,8 +344,7 @@ impl Journal {
         })?;
         self.next_number += 1;
         self.repeated_bytes.get_or_insert(batch.len() as u64);
-        #[expect(clippy::disallowed_methods, reason = "the one place where a sync has returned")]
-        Ok(Durable::synced(lsn))
+        Ok(())
     }
 
     /// Begins a new segment with at least `bytes_min` bytes, so that the earlier segments can be deleted once nothing in them is needed.
@@ -402,12 +442,12 @@ fn move_aside(disk: &dyn Disk, directory: &Path, old_id: StorageId) -> Result<()
 }
 
 /// Reads the segments that are still needed, and removes the others, which a crash brought back or which were never removed.
-fn read_needed(
+fn read_needed<B: DeserializeOwned>(
     disk: &dyn Disk,
     directory: &Path,
     files: Vec<(u64, PathBuf)>,
     header: &Header,
-) -> Result<Vec<segment::Scanned>, JournalError> {
+) -> Result<Vec<segment::Scanned<B>>, JournalError> {
     let kept_from = header.kept_from().unwrap_or(0);
     let (obsolete, needed): (Vec<_>, Vec<_>) = files.into_iter().partition(|(first, _)| *first < kept_from);
     for (_, path) in &obsolete {
@@ -420,13 +460,13 @@ fn read_needed(
 }
 
 /// The number for the next batch. It is above every number that was seen, even behind damage, so that no new segment overwrites an old one.
-fn first_unused_number(segments: &[segment::Scanned], header: &Header) -> u64 {
+fn first_unused_number<B>(segments: &[segment::Scanned<B>], header: &Header) -> u64 {
     let after_segments = segments.iter().map(segment::Scanned::unused_number).chain(header.kept_from()).max();
     after_segments.unwrap_or(1).max(header.position().saturating_add(1))
 }
 
 /// Describes what is missing or corrupt in a journal, if anything.
-fn find_damage(directory: &Path, segments: &[segment::Scanned], header: &Header) -> Option<String> {
+fn find_damage<B>(directory: &Path, segments: &[segment::Scanned<B>], header: &Header) -> Option<String> {
     let mut expected = header.kept_from();
     for scanned in segments {
         if let Some(missing) = expected.filter(|expected| *expected != scanned.first) {

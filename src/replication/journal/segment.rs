@@ -13,6 +13,8 @@
 use std::path::{Path, PathBuf};
 
 use memchr::memmem::Finder;
+use serde::Serializer;
+use serde::de::DeserializeOwned;
 
 use super::blocks::LastBlock;
 use super::{Durability, JournalError, full_or_io, io};
@@ -152,6 +154,20 @@ pub(super) fn encode(number: u64, entries: &[Entry]) -> Result<Vec<u8>, JournalE
     let mut batch = Vec::with_capacity((entries.len() + 1) * USUAL_ENTRY_BYTES);
     batch.resize(PREFIX_BYTES, 0);
     PackedWriter(&mut batch).entries(entries).map_err(|error| JournalError::Encoding(error.to_string()))?;
+    seal(number, batch)
+}
+
+/// The same for a batch that is one string of bytes.
+pub(super) fn encode_bytes(number: u64, bytes: &[u8]) -> Result<Vec<u8>, JournalError> {
+    let mut batch = Vec::with_capacity(bytes.len() + 2 * PREFIX_BYTES);
+    batch.resize(PREFIX_BYTES, 0);
+    let written = rmp_serde::Serializer::new(&mut batch).serialize_bytes(bytes);
+    written.map_err(|error| JournalError::Encoding(error.to_string()))?;
+    seal(number, batch)
+}
+
+/// Fills in the prefix, for which the batch has room, and pads it.
+fn seal(number: u64, mut batch: Vec<u8>) -> Result<Vec<u8>, JournalError> {
     let length = batch.len() - PREFIX_BYTES;
     let length_field = u32::try_from(length).map_err(|_| JournalError::Encoding(format!("{length} bytes at once")))?;
     let body = batch.get(PREFIX_BYTES..).unwrap_or_default();
@@ -174,18 +190,18 @@ pub(super) fn checksum(number: u64, body: &[u8]) -> u32 {
 
 /// A segment read back.
 #[derive(Debug)]
-pub(super) struct Scanned {
+pub(super) struct Scanned<B> {
     pub(super) path: PathBuf,
     pub(super) first: u64,
     /// The entries of each good batch, from `first` on.
-    pub(super) batches: Vec<Vec<Entry>>,
+    pub(super) batches: Vec<B>,
     pub(super) damage: Option<String>,
     /// The highest number of a good batch that follows the damage. 0 if there is none.
     highest_after_damage: u64,
     bytes: u64,
 }
 
-impl Scanned {
+impl<B> Scanned<B> {
     /// The number that follows its last good batch.
     pub(super) fn next_number(&self) -> u64 {
         self.first + self.batches.len() as u64
@@ -217,7 +233,11 @@ pub(super) fn find(disk: &dyn Disk, directory: &Path) -> Result<Vec<(u64, PathBu
 }
 
 /// Reads a segment from the disk, after syncing whatever a dead process left in the page cache.
-pub(super) fn read(disk: &dyn Disk, path: PathBuf, first: u64) -> Result<Scanned, JournalError> {
+pub(super) fn read<B: DeserializeOwned>(
+    disk: &dyn Disk,
+    path: PathBuf,
+    first: u64,
+) -> Result<Scanned<B>, JournalError> {
     let file = disk.open(&path).map_err(io("open", &path))?;
     sync_and_drop_cache(&*file).map_err(io("sync", &path))?;
     let bytes = disk::read(&*file).map_err(io("read", &path))?;
@@ -232,7 +252,7 @@ pub(super) fn sync_and_drop_cache(file: &dyn File) -> std::io::Result<()> {
 }
 
 /// Decodes a segment's batches up to the first bad one. That is damage if a good batch follows, and otherwise just the end.
-fn scan(path: PathBuf, first: u64, bytes: &[u8]) -> Result<Scanned, JournalError> {
+fn scan<B: DeserializeOwned>(path: PathBuf, first: u64, bytes: &[u8]) -> Result<Scanned<B>, JournalError> {
     let (mut at, mut batches, mut damage) = (0, Vec::new(), None);
     let mut expected = first;
     while let Some(found) = find_at(bytes, at) {

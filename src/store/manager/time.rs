@@ -45,6 +45,11 @@ impl Store {
         *self.context.expiry_clock.cluster_clock.write() = Some(clock);
     }
 
+    /// Makes it follow the cluster's clock that another store follows.
+    pub(crate) fn use_clock_of(&self, other: &Self) {
+        self.context.expiry_clock.cluster_clock.write().clone_from(&other.context.expiry_clock.cluster_clock.read());
+    }
+
     /// Adjusts the expiry clock: `correction_nanos` is added to each reading, and no reading is earlier than the timestamp in
     /// `highest_ballot`. A node never calls this. It is for programs that use the store directly, and for tests.
     pub fn adjust_expiry_clock(&self, correction_nanos: i64, highest_ballot: Ballot) {

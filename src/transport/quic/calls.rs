@@ -10,6 +10,8 @@ use tokio::time::timeout;
 
 use super::close::{CALL_CANCELLED, CloseCause};
 use super::link::{Messages, QuicLink};
+use super::shared::QuicState;
+use super::streams;
 use crate::timers::CALL_REQUEST_TIMEOUT;
 use crate::transport::registry::LiveConnection as _;
 use crate::transport::wire::length_prefix;
@@ -76,12 +78,24 @@ fn broken(link: &QuicLink, reason: &str) -> CallError {
     CallError::Broken(link.node().clone(), reason.to_owned())
 }
 
-/// Accepts the peer's calls until the connection ends, and hands each to `calls`. QUIC's limit on streams bounds how many are open.
-pub(super) async fn serve(link: Arc<QuicLink>, calls: mpsc::Sender<Call>) {
+/// Accepts the peer's calls until the connection ends, and hands each on. QUIC's limit on streams bounds how many are open.
+pub(super) async fn serve(link: Arc<QuicLink>, shared: Arc<QuicState>) {
     let mut open = JoinSet::new();
     while let Ok((send, recv)) = link.connection.accept_bi().await {
         while open.try_join_next().is_some() {}
-        open.spawn(answer(Arc::clone(&link), Answering { send, complete: false }, recv, calls.clone()));
+        open.spawn(accept(Arc::clone(&link), Arc::clone(&shared), send, recv));
+    }
+}
+
+async fn accept(link: Arc<QuicLink>, shared: Arc<QuicState>, mut send: SendStream, recv: RecvStream) {
+    let mut messages = Messages::new(recv, REQUEST_BYTES_MAX);
+    match (timeout(CALL_REQUEST_TIMEOUT, messages.next()).await, shared.streams.get()) {
+        (Ok(Ok(Some(request))), _) if request != streams::OPENING => {
+            drop(messages);
+            answer(link, Answering { send, complete: false }, request, &shared.inbox.calls).await;
+        }
+        (Ok(Ok(Some(_))), Some(accepted)) => drop(accepted.send(streams::of(send, messages)).await),
+        _ => drop(send.reset(VarInt::from_u32(CALL_CANCELLED))),
     }
 }
 
@@ -101,8 +115,7 @@ impl Drop for Answering {
 }
 
 /// Serves one incoming call: hands its request to `calls`, and writes the handler's answers to the stream.
-async fn answer(link: Arc<QuicLink>, mut stream: Answering, recv: RecvStream, calls: mpsc::Sender<Call>) {
-    let Some(request) = read_request(recv).await else { return };
+async fn answer(link: Arc<QuicLink>, mut stream: Answering, request: Bytes, calls: &mpsc::Sender<Call>) {
     let (answers, mut from_handler) = mpsc::channel(CALL_ANSWERS_MAX);
     let cancelled = stream.send.stopped();
     tokio::pin!(cancelled);
@@ -126,9 +139,4 @@ async fn answer(link: Arc<QuicLink>, mut stream: Answering, recv: RecvStream, ca
         }
     }
     stream.complete = stream.send.finish().is_ok();
-}
-
-async fn read_request(recv: RecvStream) -> Option<Bytes> {
-    let mut requests = Messages::new(recv, REQUEST_BYTES_MAX);
-    timeout(CALL_REQUEST_TIMEOUT, requests.next()).await.ok()?.ok()?
 }

@@ -75,7 +75,7 @@ pub(super) async fn run_link(shared: &Arc<QuicState>, link: &Arc<QuicLink>, hell
     let readers = tokio::spawn(read_lanes(Arc::clone(shared), Arc::clone(link)));
     let mut writers_and_calls = JoinSet::new();
     writers_and_calls.spawn(write_lanes(Arc::clone(link)));
-    writers_and_calls.spawn(calls::serve(Arc::clone(link), shared.inbox.calls.clone()));
+    writers_and_calls.spawn(calls::serve(Arc::clone(link), Arc::clone(shared)));
 
     let error = link.connection.closed().await;
     shared.registry.remove(link);

@@ -163,6 +163,10 @@ impl Messages {
         }
     }
 
+    pub(super) fn set_bytes_max(&mut self, message_bytes_max: usize) {
+        self.unpacker.max = message_bytes_max;
+    }
+
     /// Whether the stream is between two messages, where it may end.
     pub(super) fn is_at_boundary(&self) -> bool {
         self.unpacker.is_at_boundary()

@@ -3,6 +3,7 @@
 //! ```text
 //!   endpoint.rs  socket and limits      handshake.rs  hello, verdict: a connection becomes a link
 //!   lanes.rs     what a link carries    calls.rs    a stream per call
+//!   streams.rs                          streams in both directions
 //!   handshake_limiter.rs                the limit on handshakes in progress
 //!   keep_alive.rs                       the keep-alives of all accepted connections
 //!   key_check.rs                        whether links could be made again after a change of keys
@@ -27,6 +28,7 @@ mod lanes;
 mod link;
 mod runtime;
 mod shared;
+mod streams;
 #[cfg(test)]
 mod tests;
 
@@ -37,6 +39,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use outrigger_log::Stream;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -91,6 +94,7 @@ impl QuicTransport {
             identity_reloads: AtomicU64::new(0),
             reload_error: Mutex::default(),
             inbox: to_inbox,
+            streams: std::sync::OnceLock::new(),
             metrics: QuicMetrics::new(),
             queue_bytes_max,
         });
@@ -165,6 +169,15 @@ impl Transport for QuicTransport {
     async fn call(&self, to: &NodeId, request: Bytes) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError> {
         let link = self.shared.registry.get(to).ok_or_else(|| CallError::NotConnected(to.clone()))?;
         calls::ask(&link, request).await
+    }
+
+    async fn open_stream(&self, to: &NodeId) -> Result<Stream, CallError> {
+        let link = self.shared.registry.get(to).ok_or_else(|| CallError::NotConnected(to.clone()))?;
+        streams::open(&link).await.map_err(|error| CallError::Broken(to.clone(), error.to_string()))
+    }
+
+    fn accept_streams(&self, accepted: mpsc::Sender<Stream>) {
+        let _ = self.shared.streams.set(accepted);
     }
 
     fn links(&self) -> Vec<Link> {

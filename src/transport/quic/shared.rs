@@ -85,6 +85,8 @@ pub(super) struct QuicState {
     /// Why changed key or certificate files are not in use.
     pub(super) reload_error: Mutex<Option<String>>,
     pub(super) inbox: InboxSender,
+    /// Takes the streams that peers open.
+    pub(super) streams: std::sync::OnceLock<tokio::sync::mpsc::Sender<outrigger_log::Stream>>,
     pub(super) metrics: QuicMetrics,
     /// The byte limit of each send queue. A peer has one for each *lane*, a kind of traffic that must not delay the others.
     pub(super) queue_bytes_max: usize,

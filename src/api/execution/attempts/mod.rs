@@ -141,7 +141,12 @@ impl Service {
         Ok(Attempts {
             service: self,
             first_keys: keys,
-            copy: LocalCopy { shard: shard.clone(), listable: Listable::NotYet, has_long_timeout: false },
+            copy: LocalCopy {
+                shard: shard.clone(),
+                listable: Listable::NotYet,
+                has_long_timeout: false,
+                leader_rows: None,
+            },
             resources: Arc::new(RequestResources::new(Arc::clone(self), shard.clone())),
             rows: RowsByKey::new(),
             snapshot_keys: Vec::new(),

@@ -221,7 +221,7 @@ impl QueuedCommand {
         if self.is_local_or_fresh_read() { &[] } else { &self.keys }
     }
 
-    pub(super) fn scripts(&self) -> Vec<&Bytes> {
+    pub(in crate::api::execution) fn scripts(&self) -> Vec<&Bytes> {
         if let CommandWork::Dialect(_, command) = &self.work { command.scripts() } else { Vec::new() }
     }
 
@@ -255,7 +255,7 @@ impl QueuedCommand {
         if let CommandWork::Dialect(_, command) = &self.work { command.name() } else { "the transaction" }
     }
 
-    pub(super) fn steps_max(&self) -> usize {
+    pub(in crate::api::execution) fn steps_max(&self) -> usize {
         if self.is_atomic() || self.keys.len() > SMALL_KEYS_MAX { ATOMIC_STEPS_MAX } else { EDIT_STEPS_MAX }
     }
 
@@ -270,7 +270,7 @@ impl QueuedCommand {
     }
 
     /// How full a disk or a quota may be for a run with this effect.
-    pub(super) fn priority(&self, effect: CommandEffect) -> WritePriority {
+    pub(in crate::api::execution) fn priority(&self, effect: CommandEffect) -> WritePriority {
         // What a pop has taken must be able to go back.
         if !effect.writes || self.caller.is_undoing() {
             return WritePriority::Removal;
@@ -334,7 +334,7 @@ impl QueuedCommand {
     }
 
     /// Checks rights and limits before the command is forwarded to another node.
-    pub(super) async fn admit_to_forward(&self) -> Result<(), ApiError> {
+    pub(in crate::api::execution) async fn admit_to_forward(&self) -> Result<(), ApiError> {
         self.admit().await?;
         // `Atomic` work is charged after it has run, but it will run elsewhere. So charge one operation for each key that it names.
         if self.is_atomic() { self.charge(Permission::Read(&self.shard), self.keys.len(), None).await } else { Ok(()) }
@@ -371,7 +371,7 @@ impl QueuedCommand {
     }
 
     /// Executes the command on a transaction buffer that covers its keys. After an error, the caller has to undo the command's changes.
-    pub(super) fn run(
+    pub(in crate::api::execution) fn run(
         &self,
         buffer: &mut TransactionBuffer,
         copy: &LocalCopy,
@@ -418,7 +418,7 @@ impl QueuedCommand {
     }
 
     /// Packs the command at its origin. `None` if it cannot be forwarded.
-    pub(super) fn pack(&self) -> Option<ForwardedCommand> {
+    pub(in crate::api::execution) fn pack(&self) -> Option<ForwardedCommand> {
         match &self.work {
             CommandWork::Dialect(_, command) => command.pack(self),
             CommandWork::Transaction { transaction, .. } => Some(ForwardedCommand {

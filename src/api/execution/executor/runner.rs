@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::Either;
 use tokio::sync::oneshot;
 
 use super::batch::{self, BatchEnd};
@@ -27,11 +28,13 @@ pub(in crate::api) struct Sequence {
     tag: Arc<SequenceTag>,
     /// A batch that has its latches, and waits for the rest of what the connection has received.
     unstarted: Option<LatchedBatch<LatchName, QueueEntry>>,
+    /// The number of its last command on the Raft log.
+    last_on_log: Option<u64>,
 }
 
 impl Sequence {
     pub(in crate::api) fn new(executor: &Arc<Executor>, connection: i64) -> Self {
-        Self { executor: Arc::clone(executor), connection, tag: Arc::default(), unstarted: None }
+        Self { executor: Arc::clone(executor), connection, tag: Arc::default(), unstarted: None, last_on_log: None }
     }
 
     /// Lets the commands run that were queued so far. The connection has to call this before it waits.
@@ -72,6 +75,9 @@ impl Executor {
         command: Arc<QueuedCommand>,
         sequence: Option<&mut Sequence>,
     ) -> impl Future<Output = CommandResult> + use<> {
+        if let Some(engine) = self.service.engine.get() {
+            return Either::Left(engine.submit(command, sequence.map(|sequence| &mut sequence.last_on_log)));
+        }
         let (result_tx, result) = oneshot::channel();
         let keys = command.latched_keys().iter().map(|key| LatchName::of(&command.shard, key));
         // Commands of a sequence also share a latch for their connection, which keeps them in order.
@@ -92,7 +98,7 @@ impl Executor {
                 None => Some(latched),
             });
         }
-        async { result.await.unwrap_or_else(|_| Err(missing_outcome_error())) }
+        Either::Right(async { result.await.unwrap_or_else(|_| Err(missing_outcome_error())) })
     }
 
     /// Queues an entry that another node has sent, and starts it if its latches are free.

@@ -25,6 +25,7 @@ use crate::api::admission::budget::{Deadline, MissingPages, Stop};
 use crate::api::admission::work_memory::WorkMemory;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{Address, Consistency, Get, ReadConsistency};
+use crate::api::execution::engine::rows::LeaderRows;
 use crate::api::execution::service::Service;
 use crate::collections::paged::{Generation, PageRef};
 use crate::memory::MemoryBounds;
@@ -61,6 +62,8 @@ pub(in crate::api) struct RequestResources {
     pub(in crate::api) is_contended: bool,
     /// The same for all attempts.
     pub(in crate::api) random_seed: i64,
+    /// Set at the leader of the Raft log, which has all pages.
+    leader_rows: Option<LeaderRows>,
 }
 
 impl fmt::Debug for RequestResources {
@@ -86,7 +89,12 @@ impl RequestResources {
             retries: 0,
             has_long_timeout: false,
             is_contended: false,
+            leader_rows: None,
         }
+    }
+
+    pub(in crate::api) fn at_leader(service: Arc<Service>, shard: ShardId, rows: LeaderRows) -> Self {
+        Self { leader_rows: Some(rows), has_long_timeout: true, ..Self::new(service, shard) }
     }
 
     pub(in crate::api) fn check_added_size(&self, kind: ValueType, bytes: usize) -> Result<(), ApiError> {
@@ -98,12 +106,16 @@ impl RequestResources {
     }
 
     pub(super) fn local_copy(&self) -> Option<Arc<Shard>> {
-        self.service.shard_if_open(&self.shard)
+        self.leader_rows.as_ref().map_or_else(|| self.service.shard_if_open(&self.shard), |rows| rows.stored.clone())
     }
 
     /// The page as a chosen write of this node has left it, which the local copy is about to show.
     pub(super) fn chosen_page(&self, key: &Key) -> Option<Bytes> {
-        Some(self.service.chosen_writes.row(&self.shard, key, self.service.store())??.value.into_bytes())
+        let row = match &self.leader_rows {
+            Some(rows) => rows.in_flight(key)?.into_row(),
+            None => self.service.chosen_writes.row(&self.shard, key, self.service.store())?,
+        };
+        Some(row?.value.into_bytes())
     }
 
     /// Versions of a page that the local copy does not show.

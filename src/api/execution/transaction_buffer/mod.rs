@@ -468,6 +468,20 @@ impl TransactionBuffer {
         }
         transaction
     }
+
+    /// All buffered writes as puts and deletions, pages included, for rows that are known to be current.
+    pub(super) fn changes(&self) -> Vec<(Key, Change)> {
+        let deletions_are_renames = self.are_all_deletions_renames();
+        let change = |(key, entry): (&Key, &BufferedKey)| match &entry.current {
+            Some(Row { value, .. }) => {
+                let events = entry.events_of(value, deletions_are_renames);
+                Some((key.clone(), Change::Put(value.clone().with_keyspace_events(events))))
+            }
+            None => entry.loaded.is_some().then(|| (key.clone(), Change::Del)),
+        };
+        let written = self.entries.iter().filter(|(_, entry)| entry.is_written);
+        written.filter_map(change).chain(self.page_and_anchor_changes()).collect()
+    }
 }
 
 /// Collections that have pages.

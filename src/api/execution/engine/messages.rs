@@ -1,0 +1,67 @@
+//! The commands that the log carries to the leader, and their replies.
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::api::error::{ApiError, Written};
+use crate::api::execution::executor::ForwardedCommand;
+use crate::api::messages::Publication;
+use crate::store::transaction::Transaction;
+use crate::store::update::Update;
+use crate::types::{Ballot, Key, ShardId};
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum LeaderCommand {
+    /// Its reply is a [`RedisReply`].
+    Redis(ShardId, ForwardedCommand),
+    /// Its reply is a `Result<Outcome, Rejection>`.
+    Update(ShardId, Key, Update),
+    /// Its reply is a `Result<TransactionOutcome, Rejection>`.
+    Transaction(ShardId, Transaction),
+    /// Its reply is a `Result<Versions, Rejection>`.
+    Versions(ShardId, Vec<Key>),
+}
+
+impl LeaderCommand {
+    pub(super) fn shard(&self) -> &ShardId {
+        let (Self::Redis(shard, _) | Self::Update(shard, ..) | Self::Transaction(shard, _) | Self::Versions(shard, _)) =
+            self;
+        shard
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub(in crate::api) struct Versions {
+    /// That of each key's value, if it has one.
+    pub(in crate::api) of_keys: Vec<Option<Ballot>>,
+    /// Every later write has a higher version.
+    pub(in crate::api) now: Ballot,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct RedisReply {
+    pub(super) encoded: Bytes,
+    /// The error's label, if the reply is an error, and whether Redis lacks that error.
+    pub(super) error: Option<(String, bool)>,
+    /// It would have written or published without the right to, and has done nothing.
+    pub(super) is_forbidden: bool,
+    /// For a read: whether each of its keys had a value.
+    pub(super) lookups: Vec<bool>,
+    /// The origin publishes them.
+    pub(super) messages: Vec<Publication>,
+    /// What the origin has yet to charge to the org: the keys used beyond those named, and the messages.
+    pub(super) operations: usize,
+}
+
+/// These types always encode.
+pub(super) fn encode(value: &impl Serialize) -> Bytes {
+    rmp_serde::to_vec(value).unwrap_or_default().into()
+}
+
+pub(super) fn decode_reply<T: DeserializeOwned>(reply: &[u8]) -> Result<T, ApiError> {
+    rmp_serde::from_slice(reply).map_err(|error| ApiError::Internal {
+        detail: format!("the leader's reply cannot be read: {error}"),
+        written: Written::Unknown,
+    })
+}

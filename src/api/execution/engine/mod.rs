@@ -1,0 +1,50 @@
+//! Runs commands on the Raft log. Each has one way: its node checks rights and limits and sends it, and the leader runs it once.
+//!
+//! - `origin.rs` sends the commands of the Redis dialect.
+//! - `replicator.rs` sends updates and transactions, as which the HTTP dialect reads and writes.
+//! - `runner.rs` runs both at the leader, on the rows of `rows.rs`.
+
+mod messages;
+mod origin;
+mod replicator;
+pub(super) mod rows;
+mod runner;
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use outrigger_log::{Origin, Replica};
+
+use self::runner::CommandRunner;
+use super::executor::DialectHooks;
+use super::service::Service;
+
+/// A node's way to the log.
+pub(crate) struct Engine {
+    origin: Origin,
+    /// An observer has none. Weak, because it holds the service, which holds this.
+    replica: Weak<Replica>,
+    timeout_default: Duration,
+}
+
+impl Engine {
+    pub(crate) fn new(origin: Origin, replica: Weak<Replica>, timeout_default: Duration) -> Self {
+        Self { origin, replica, timeout_default }
+    }
+
+    pub(crate) fn has_leader(&self) -> bool {
+        self.origin.has_leader()
+    }
+
+    /// From now on, a voter runs all nodes' commands whenever it leads.
+    pub(in crate::api) fn run_commands(&self, service: &Arc<Service>, dialect: Weak<dyn DialectHooks>) {
+        if let Some(replica) = self.replica.upgrade() {
+            replica.run_commands(Box::new(CommandRunner::new(Arc::clone(service), dialect)));
+        }
+    }
+}
+
+/// The reason for refusing what the log cannot do.
+pub(in crate::api) fn not_on_log(what: &str) -> String {
+    format!("{what} is not available with OUTRIGGER_REPLICATION=log")
+}

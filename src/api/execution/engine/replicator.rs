@@ -1,0 +1,110 @@
+//! The log as the store's replicator. Every shard counts as remote, since only the leader knows that its rows are current.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use outrigger_log::{Command, Failure};
+use serde::de::DeserializeOwned;
+
+use super::messages::{LeaderCommand, Versions, decode_reply, encode};
+use super::{Engine, not_on_log};
+use crate::api::error::{ApiError, Written};
+use crate::replication::{Decision, Proposal, Replicator};
+use crate::store::transaction::{Transaction, TransactionOutcome};
+use crate::store::{Rejection, Subscriber};
+use crate::types::{Key, ShardId};
+
+impl Engine {
+    /// The keys' versions at one moment.
+    pub(in crate::api) async fn versions(&self, shard: ShardId, keys: Vec<Key>) -> Result<Versions, ApiError> {
+        // A stale version can only make a transaction fail.
+        let is_quorum_read = false;
+        match self.decide(LeaderCommand::Versions(shard, keys), is_quorum_read, None).await {
+            Decision::Accept(versions) => Ok(versions),
+            Decision::Reject(why) => Err(why.into()),
+            Decision::Timeout => Err(ApiError::Timeout(Written::No)),
+        }
+    }
+
+    async fn decide<T: DeserializeOwned>(
+        &self,
+        command: LeaderCommand,
+        is_quorum_read: bool,
+        timeout: Option<Duration>,
+    ) -> Decision<T> {
+        let command = Command { body: encode(&command), attachments: Vec::new(), is_quorum_read };
+        let submitted = self.origin.submit(command, None, timeout.unwrap_or(self.timeout_default));
+        match submitted.reply(Duration::ZERO).await.map(|reply| decode_reply(&reply)) {
+            Ok(Ok(Ok(outcome))) => Decision::Accept(outcome),
+            Ok(Ok(Err(rejection))) => Decision::Reject(rejection),
+            Err(why @ Failure::NoLeader) => Decision::Reject(Rejection::NoQuorum(why.to_string())),
+            Err(why @ Failure::Late) => Decision::Reject(Rejection::Busy(why.to_string())),
+            Err(Failure::Unknown) | Ok(Err(_)) => Decision::Timeout,
+        }
+    }
+}
+
+fn no_copy() -> Rejection {
+    Rejection::Refused(not_on_log("a list or a copy of a shard"))
+}
+
+#[async_trait]
+impl Replicator for Engine {
+    async fn propose(&self, Proposal { shard, key, update, timeout }: Proposal) -> Decision {
+        let is_read = update.is_read();
+        self.decide(LeaderCommand::Update(shard, key, update), is_read, timeout).await
+    }
+
+    async fn transact(
+        &self,
+        shard: &ShardId,
+        transaction: Transaction,
+        timeout: Option<Duration>,
+    ) -> Decision<TransactionOutcome> {
+        let is_read = transaction.is_read();
+        self.decide(LeaderCommand::Transaction(shard.clone(), transaction), is_read, timeout).await
+    }
+
+    /// The store gets its frames from the log's state machine.
+    fn subscribe(&self, _: Arc<dyn Subscriber>) {}
+
+    fn is_durable(&self) -> bool {
+        true
+    }
+
+    /// The leader waits for its own store instead.
+    fn checks_overload(&self) -> bool {
+        true
+    }
+
+    fn has_copy(&self, _: &ShardId) -> bool {
+        false
+    }
+
+    fn is_remote(&self, _: &ShardId) -> bool {
+        true
+    }
+
+    fn is_behind(&self) -> bool {
+        true
+    }
+
+    fn holds_every_shard(&self) -> bool {
+        false
+    }
+
+    async fn fetch_copy(&self, _: &ShardId) -> Result<(), Rejection> {
+        Err(no_copy())
+    }
+
+    async fn catch_up(&self, _: &ShardId) -> Result<(), Rejection> {
+        Err(no_copy())
+    }
+
+    async fn shards(&self) -> Result<Vec<ShardId>, Rejection> {
+        Err(no_copy())
+    }
+
+    async fn close(&self) {}
+}

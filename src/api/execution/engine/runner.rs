@@ -1,0 +1,260 @@
+//! Runs one command at the leader. Nothing else writes meanwhile, so it needs no lock, no condition and no second attempt.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use outrigger_log::{Command, InFlight, Ran, Runner};
+use serde::Serialize;
+
+use super::messages::{LeaderCommand, RedisReply, Versions, encode};
+use super::rows::{LeaderRows, row_at};
+use crate::api::access::authorizer::Authorizer;
+use crate::api::access::caller::Caller;
+use crate::api::admission::budget::{Budget, ITEM_STEPS, READ_STEPS, Stop, TimeSlice};
+use crate::api::error::{ApiError, Written};
+use crate::api::execution::executor::{CommandResponse, DialectHooks, ForwardedCommand, QueuedCommand, UnpackError};
+use crate::api::execution::local_copy::{Listable, LocalCopy};
+use crate::api::execution::pages::RequestResources;
+use crate::api::execution::service::Service;
+use crate::api::execution::transaction_buffer::{TransactionBuffer, check_total_bytes};
+use crate::api::listening::presence::ClientProbe;
+use crate::store::transaction::{Transaction, TransactionOutcome};
+use crate::store::update::{Change, Op, Outcome, Row, Update, Verdict};
+use crate::store::{self, Rejection, StoredRow, WritePriority};
+use crate::types::{Ballot, Key, ShardId};
+
+/// A reply, and the changes that go with it.
+type Effect<T> = (T, Vec<(Key, Op)>);
+
+pub(super) struct CommandRunner {
+    service: Arc<Service>,
+    dialect: Weak<dyn DialectHooks>,
+    /// It has all rights, because each origin has checked those of its clients.
+    caller: Caller,
+    time_slice: TimeSlice,
+}
+
+#[async_trait]
+impl Runner for CommandRunner {
+    async fn run(&mut self, command: &Command, version: Ballot, in_flight: &Arc<InFlight>) -> Ran {
+        self.time_slice.spend_and_yield(ITEM_STEPS + command.body.len()).await;
+        // The origin cannot read an empty reply, and reports that.
+        let (Ok(decoded), Some(dialect)) =
+            (rmp_serde::from_slice::<LeaderCommand>(&command.body), self.dialect.upgrade())
+        else {
+            return Ran::Read(Bytes::new());
+        };
+        let rows = LeaderRows::open(self.service.store(), decoded.shard().clone(), in_flight).await;
+        match decoded {
+            LeaderCommand::Redis(shard, packed) => {
+                let running = async {
+                    let command = self.unpack(&dialect, &shard, packed, &command.attachments)?;
+                    self.run_redis(command, rows.map_err(store_error)?, version).await
+                };
+                let failure = match running.await {
+                    Ok(effect) => return ran(shard, effect),
+                    Err(Stop::NeedsCatchUp) => return Ran::NeedsAppliedLog,
+                    Err(Stop::NeedsPages(_)) => lost_page_error(),
+                    Err(stop) => stop.error("the command", self.service.timeout(None)),
+                };
+                Ran::Read(encode(&reply_of(dialect.error_reply(&failure))))
+            }
+            LeaderCommand::Update(shard, key, update) => {
+                let updated = async { self.run_update(&shard, &rows?, key, &update, version).await }.await;
+                ran(shard, or_rejection(updated))
+            }
+            LeaderCommand::Transaction(shard, transaction) => {
+                let transacted = async { self.run_transaction(&shard, &rows?, &transaction, version).await }.await;
+                ran(shard, or_rejection(transacted))
+            }
+            LeaderCommand::Versions(shard, keys) => {
+                let read = async { self.read_versions(&rows?, &keys, version).await }.await;
+                ran(shard, or_rejection(read))
+            }
+        }
+    }
+}
+
+impl CommandRunner {
+    pub(super) fn new(service: Arc<Service>, dialect: Weak<dyn DialectHooks>) -> Self {
+        let caller = Caller::new(Arc::clone(&service), Authorizer::open(), None, ClientProbe::InMemory);
+        Self { service, dialect, caller, time_slice: TimeSlice::default() }
+    }
+
+    /// The `scripts` are compiled only if the cache lacks one.
+    fn unpack(
+        &self,
+        dialect: &Arc<dyn DialectHooks>,
+        shard: &ShardId,
+        packed: ForwardedCommand,
+        scripts: &[Bytes],
+    ) -> Result<QueuedCommand, ApiError> {
+        let unpack = |packed| Arc::clone(dialect).unpack(packed, shard, &self.caller);
+        let again = (!scripts.is_empty()).then(|| packed.clone());
+        let unpacked = match (unpack(packed), again) {
+            (Err(UnpackError::UnknownScript), Some(packed))
+                if scripts.iter().all(|text| dialect.load_script(&shard.org, text.clone())) =>
+            {
+                unpack(packed)
+            }
+            (unpacked, _) => unpacked,
+        };
+        unpacked.map_err(|_| {
+            ApiError::Rejected("the leader refuses this command, as its limits differ from this node's".to_owned())
+        })
+    }
+
+    async fn run_redis(
+        &mut self,
+        command: QueuedCommand,
+        rows: LeaderRows,
+        version: Ballot,
+    ) -> Result<Effect<RedisReply>, Stop> {
+        let (store, config) = (self.service.store(), self.service.config());
+        let time = self.time_of(version);
+        let mut buffer = TransactionBuffer::new(None::<(_, &Row)>, time, store.clock_offset(), config.value_bytes_max);
+        buffer.begin_command();
+        for key in &command.keys {
+            buffer.load(key, row_at(rows.last_write_async(key).await.map_err(store_error)?, time));
+            buffer.check_size()?;
+            self.time_slice.spend_and_yield(READ_STEPS).await;
+        }
+        let command = Arc::new(command);
+        let (response, mut buffer) = self.compute(&command, buffer, rows).await?;
+        let (effect, messages) = (buffer.effect(), buffer.take_messages());
+        if !command.may_write && (effect.writes || !messages.is_empty()) {
+            return Ok((RedisReply { is_forbidden: true, ..RedisReply::default() }, Vec::new()));
+        }
+        let written = Transaction { then: buffer.changes(), ..Transaction::default() };
+        if !written.then.is_empty() {
+            let shard = self.service.store().shard(&command.shard);
+            shard.admit_transaction(&written, command.priority(effect)).map_err(store_error)?;
+        }
+        let operations = effect.keys.saturating_sub(command.keys.len()) + messages.len();
+        let op = |(key, change)| (key, if let Change::Put(value) = change { Op::Put(value) } else { Op::Del });
+        Ok((RedisReply { messages, operations, ..reply_of(response) }, written.then.into_iter().map(op).collect()))
+    }
+
+    /// Runs the command on this task. If that takes too long, starts it again on another thread.
+    async fn compute(
+        &mut self,
+        command: &Arc<QueuedCommand>,
+        mut buffer: TransactionBuffer,
+        rows: LeaderRows,
+    ) -> Result<(CommandResponse, TransactionBuffer), Stop> {
+        let listable = if rows.is_applied() { Listable::CaughtUp(rows.stored.clone()) } else { Listable::NotYet };
+        let copy = LocalCopy {
+            shard: command.shard.clone(),
+            listable,
+            has_long_timeout: true,
+            leader_rows: Some(rows.clone()),
+        };
+        let resources = Arc::new(RequestResources::at_leader(Arc::clone(&self.service), command.shard.clone(), rows));
+        let budget = Budget::of_steps(command.steps_max());
+        let response = command.run(&mut buffer, &copy, &resources, &budget);
+        self.time_slice.spend(command.steps_max() - budget.steps_left());
+        if !matches!(response, Err(Stop::BudgetExhausted)) {
+            return Ok((response?.unwrap_or_default(), buffer));
+        }
+        buffer.undo_command();
+        let deadline = self.service.deadline(self.service.default_transaction_timeout(command.keys.len(), 0));
+        let moved = Arc::clone(command);
+        let work =
+            move |budget: &Budget| Ok((moved.run(&mut buffer, &copy, &resources, budget)?.unwrap_or_default(), buffer));
+        Box::pin(self.service.compute(&command.shard.org, &deadline, work)).await
+    }
+
+    async fn read_versions(
+        &mut self,
+        rows: &LeaderRows,
+        keys: &[Key],
+        now: Ballot,
+    ) -> Result<Effect<Versions>, store::Error> {
+        let (mut of_keys, time) = (Vec::with_capacity(keys.len()), self.time_of(now));
+        for key in keys {
+            of_keys.push(row_at(rows.last_write_async(key).await?, time).map(|row| row.upd));
+            self.time_slice.spend_and_yield(READ_STEPS).await;
+        }
+        Ok((Versions { of_keys, now }, Vec::new()))
+    }
+
+    /// A version tells the time only coarsely, but never goes back.
+    fn time_of(&self, version: Ballot) -> i64 {
+        self.service.store().time().max(version.nanos())
+    }
+
+    async fn run_update(
+        &self,
+        shard: &ShardId,
+        rows: &LeaderRows,
+        key: Key,
+        update: &Update,
+        version: Ballot,
+    ) -> Result<Effect<Outcome>, store::Error> {
+        self.service.store().shard(shard).admit_update(
+            &key,
+            &update.change,
+            WritePriority::of_update(update, false),
+        )?;
+        let (before, last_write) = before(rows.last_write_async(&key).await?);
+        let outcome = update.evaluate(before, last_write, version, self.service.config().value_bytes_max);
+        let op = || outcome.after.as_ref().map_or(Op::Del, |row| Op::Put(row.value.clone()));
+        let changes = (outcome.verdict == Verdict::Written).then(|| (key, op())).into_iter().collect();
+        Ok((outcome, changes))
+    }
+
+    async fn run_transaction(
+        &mut self,
+        shard: &ShardId,
+        rows: &LeaderRows,
+        transaction: &Transaction,
+        version: Ballot,
+    ) -> Result<Effect<TransactionOutcome>, store::Error> {
+        self.service.store().shard(shard).admit_transaction(transaction, WritePriority::NewData)?;
+        let (mut found, mut bytes) = (BTreeMap::new(), 0);
+        for key in transaction.keys() {
+            let last_write = rows.last_write_async(key).await?;
+            bytes += last_write.as_ref().map_or(0, |row| row.op.value_bytes());
+            check_total_bytes(bytes).map_err(|why| Rejection::Refused(why.to_string()))?;
+            found.insert(key.clone(), before(last_write));
+            self.time_slice.spend_and_yield(READ_STEPS).await;
+        }
+        let outcome = transaction.evaluate(&found, version, self.service.config().value_bytes_max);
+        let changes = transaction.writes(&outcome).map(|(key, op)| (key.clone(), op)).collect();
+        Ok((outcome, changes))
+    }
+}
+
+/// The key's row, and the version of its last write, which may be a deletion.
+fn before(last_write: Option<StoredRow>) -> (Option<Row>, Ballot) {
+    let version = last_write.as_ref().map_or(Ballot::ZERO, |row| row.upd);
+    (last_write.and_then(StoredRow::into_row), version)
+}
+
+fn ran(shard: ShardId, (reply, changes): Effect<impl Serialize>) -> Ran {
+    if changes.is_empty() { Ran::Read(encode(&reply)) } else { Ran::Wrote(encode(&reply), shard, changes) }
+}
+
+fn or_rejection<T>(result: Result<Effect<T>, store::Error>) -> Effect<Result<T, Rejection>> {
+    match result {
+        Ok((outcome, changes)) => (Ok(outcome), changes),
+        Err(store::Error::Rejected(rejection)) => (Err(rejection), Vec::new()),
+        Err(error) => (Err(Rejection::Refused(error.without_path())), Vec::new()),
+    }
+}
+
+fn reply_of(response: CommandResponse) -> RedisReply {
+    let error = response.error.map(|label| (label.to_owned(), response.is_own_error));
+    RedisReply { encoded: response.encoded_reply.freeze(), error, lookups: response.lookups, ..RedisReply::default() }
+}
+
+fn store_error(error: store::Error) -> ApiError {
+    ApiError::from_store(error, Written::No)
+}
+
+fn lost_page_error() -> ApiError {
+    let detail = "the leader cannot read a page of this collection; nothing was written".to_owned();
+    ApiError::Internal { detail, written: Written::No }
+}

@@ -1,0 +1,35 @@
+//! What a connection does differently on the Raft log. All its commands on keys join its sequence, which the origin's stream keeps in order.
+
+use super::atomic::{AtomicGroup, AtomicItem};
+use super::connection::Connection;
+use super::context::Context;
+use super::operation::MultiKeyOp;
+use super::order::Order;
+use super::request::{Exclusive, KeySearch, Request};
+use super::watched::Watched;
+use crate::api::error::ApiError;
+use crate::api::execution::engine::not_on_log;
+use crate::api::metrics::Class;
+
+impl Connection {
+    pub(super) fn is_on_log(&self) -> bool {
+        self.caller.service().engine.get().is_some()
+    }
+
+    /// The error for a request that the log cannot serve.
+    pub(super) fn refusal_on_log(&self, request: &Request) -> Option<ApiError> {
+        let what = match request {
+            Request::Exclusive(Exclusive::Keys(MultiKeyOp::Blocking(_))) => "a blocking command",
+            Request::OnKey(..) | Request::Exclusive(_) if self.session.is_tracking => "CLIENT TRACKING",
+            _ => return None,
+        };
+        self.is_on_log().then(|| ApiError::NotSupported(not_on_log(what)))
+    }
+
+    /// The leader runs `KEYS`, `SCAN` and the like, as it does in a transaction.
+    pub(super) fn begin_search(&mut self, context: Context, search: KeySearch, bytes: usize) {
+        let kind = context.read_kind(&context.keyspace.shard);
+        let job = context.queue_group(kind, AtomicGroup::of(AtomicItem::Search(search)), Watched::default(), None);
+        self.start(Order::Exclusive, Class::Read, bytes, job);
+    }
+}

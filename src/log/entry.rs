@@ -1,0 +1,47 @@
+//! What an entry of the log holds: the effects of commands, and not the commands. So only the leader ever runs one.
+
+use std::fmt;
+
+use bytes::Bytes;
+use outrigger_protocol::store::update::Op;
+use outrigger_types::{Ballot, Key, ShardId};
+use serde::{Deserialize, Serialize};
+
+use crate::kept::KeptReplies;
+
+/// A key as a write has left it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Row {
+    /// The key.
+    pub key: Key,
+    /// Its value, or that it is deleted.
+    pub op: Op,
+    /// Above that of every earlier write in the log.
+    pub version: Ballot,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Effects {
+    /// That of the last write. It also tells the leader's time.
+    pub(crate) version: Ballot,
+    /// The last write of each key.
+    pub(crate) rows: Vec<(ShardId, Vec<Row>)>,
+    pub(crate) replies: KeptReplies,
+}
+
+/// Encoded [`Effects`]. The leader encodes them once, and Raft passes the bytes on.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct EncodedEffects(pub(crate) Bytes);
+
+impl fmt::Display for EncodedEffects {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes", self.0.len())
+    }
+}
+
+/// No stored value gets into a log line.
+impl fmt::Debug for EncodedEffects {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}

@@ -1,0 +1,35 @@
+//! One Raft log, and the one way of a command through it.
+//!
+//! ```text
+//!   client ─► origin ── one ordered stream ──► leader: runs it once ─► entry ─► followers sync
+//!     ▲                                           │ a majority has the entry
+//!     └───────────────── answer ◄─────────────────┘
+//! ```
+//!
+//! Every node has an [`Origin`], which numbers its clients' commands and sends them to the leader. A voter also has a [`Replica`] of the
+//! log. Raft itself is openraft's. This crate knows nothing of files, sockets or what a command means: its user supplies a [`Journal`], the
+//! [`Shards`], a [`Network`] and a [`Runner`].
+
+mod entry;
+mod kept;
+mod leader;
+mod origin;
+mod raft;
+mod replica;
+mod request;
+mod stream;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+pub use entry::Row;
+pub use leader::{InFlight, Ran, Runner};
+pub use origin::{Failure, Origin, Submitted};
+pub use raft::{Journal, OpenedJournal, Shards};
+pub use replica::{Replica, ReplicaParts};
+pub use request::Command;
+pub use stream::{MessageSender, Network, Stream};
+
+/// Gives the cluster's time, in Unix nanoseconds.
+pub type Time = Arc<dyn Fn() -> i64 + Send + Sync>;

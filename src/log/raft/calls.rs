@@ -1,0 +1,219 @@
+//! Both ends of Raft's calls between voters. Each call has a stream of its own, so that no entry or snapshot delays a heartbeat.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, Stream, StreamExt};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::RPCOption;
+use openraft::raft::{
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use openraft::type_config::alias::SnapshotOf;
+use openraft::{BasicNode, Raft, RaftNetworkFactory, RaftNetworkV2, Snapshot};
+use outrigger_types::{NodeId, ShardId};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::machine::{Machine, Shards};
+use super::types::{Checkpoint, Remembered, Types, Vote};
+use crate::entry::Row;
+use crate::stream::{Network, Opening, RaftCall, Reader, Writer};
+
+/// A call with one answer is given up after this, so that those to a silent voter do not pile up.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The last message that answers a stream of appends is `None`. So a stream that has broken is told from one that has ended.
+type AppendAnswer = Option<StreamAppendResult<Types>>;
+
+#[derive(Serialize, Deserialize)]
+enum SnapshotPart {
+    Rows(ShardId, Vec<Row>),
+    End(Vote, Box<Checkpoint>),
+}
+
+pub(super) struct Callers {
+    pub(super) network: Arc<dyn Network>,
+    pub(super) shards: Arc<dyn Shards>,
+}
+
+impl RaftNetworkFactory<Types> for Callers {
+    type Network = Caller;
+
+    async fn new_client(&mut self, disk_id: u64, node: &BasicNode) -> Caller {
+        Caller {
+            network: Arc::clone(&self.network),
+            shards: Arc::clone(&self.shards),
+            disk_id,
+            name: node.addr.clone(),
+        }
+    }
+}
+
+/// Calls one voter.
+pub(super) struct Caller {
+    network: Arc<dyn Network>,
+    shards: Arc<dyn Shards>,
+    disk_id: u64,
+    name: String,
+}
+
+fn unreachable(error: io::Error) -> Unreachable<Types> {
+    Unreachable::new(&{ error })
+}
+
+impl Caller {
+    async fn open(&self, call: RaftCall) -> io::Result<(Writer, Reader)> {
+        let name = NodeId::parse(&self.name).map_err(io::Error::other)?;
+        self.network.open(&name).await?.begin(&Opening::Raft(self.disk_id, call)).await
+    }
+
+    async fn call<A: DeserializeOwned>(&self, call: RaftCall, request: impl Serialize) -> Result<A, RPCError<Types>> {
+        let calling = async move {
+            let (mut writer, mut reader) = self.open(call).await?;
+            let sending = writer.send(&request);
+            sending.await?;
+            reader.next().await
+        };
+        let answer = tokio::time::timeout(CALL_TIMEOUT, calling).await.map_err(io::Error::from).flatten();
+        Ok(answer.map_err(unreachable)?)
+    }
+
+    /// The rows are read while they change. They are all committed, and the entries after the snapshot bring the rest.
+    async fn send_snapshot(&self, vote: Vote, snapshot: Checkpoint) -> io::Result<SnapshotResponse<Types>> {
+        let (mut writer, mut reader) = self.open(RaftCall::Snapshot).await?;
+        tracing::info!(voter = self.name, "sending a snapshot");
+        for shard in self.shards.list().await? {
+            let mut after = None;
+            loop {
+                let rows = self.shards.rows_after(&shard, after).await?;
+                let Some(last) = rows.last() else { break };
+                after = Some(last.key.clone());
+                writer.send(&SnapshotPart::Rows(shard.clone(), rows)).await?;
+            }
+        }
+        writer.send(&SnapshotPart::End(vote, Box::new(snapshot))).await?;
+        reader.next().await
+    }
+}
+
+impl RaftNetworkV2<Types> for Caller {
+    type SnapshotData = Remembered;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<Types>,
+        option: RPCOption,
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        let answer = self.stream_append(stream::iter([request]), option).await?.next().await;
+        answer.ok_or_else(|| unreachable(io::ErrorKind::UnexpectedEof.into()))?
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        mut requests: S,
+        _: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
+    {
+        Box::pin(async move {
+            let (mut writer, reader) = self.open(RaftCall::Append).await.map_err(unreachable)?;
+            // The reader notices a stream that has broken.
+            let sending = async move {
+                while let Some(request) = requests.next().await
+                    && writer.send(&request).await.is_ok()
+                {}
+            };
+            let answers =
+                stream::try_unfold((sending.boxed().fuse(), reader), |(mut sending, mut reader)| async move {
+                    let answer = loop {
+                        tokio::select! {
+                            biased;
+                            () = &mut sending => {}
+                            answer = reader.next::<AppendAnswer>() => break answer.map_err(unreachable)?,
+                        }
+                    };
+                    Ok(answer.map(|answer| (answer.map_err(Into::into), (sending, reader))))
+                });
+            Ok(answers.boxed())
+        })
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        self.call(RaftCall::Vote, request).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        self.call(RaftCall::PreVote, request).await
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<Types>,
+        _: RPCOption,
+    ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
+        self.call(RaftCall::TransferLeader, request).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        Snapshot { meta, snapshot: remembered }: SnapshotOf<Types, Remembered>,
+        cancelled: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _: RPCOption,
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        tokio::select! {
+            biased;
+            closed = cancelled => Err(closed.into()),
+            sent = self.send_snapshot(vote, Checkpoint { meta, remembered }) => Ok(sent.map_err(unreachable)?),
+        }
+    }
+}
+
+/// Answers a call of another voter.
+pub(super) async fn answer(
+    raft: &Raft<Types, Machine>,
+    shards: &dyn Shards,
+    call: RaftCall,
+    (mut writer, mut reader): (Writer, Reader),
+) -> io::Result<()> {
+    match call {
+        RaftCall::Append => {
+            let requests = stream::unfold(reader, |mut reader| async { Some((reader.next().await.ok()?, reader)) });
+            let mut results = std::pin::pin!(raft.stream_append(requests));
+            while let Some(result) = results.next().await {
+                let answer: AppendAnswer = Some(result.map_err(io::Error::other)?.map_err(Into::into));
+                writer.send(&answer).await?;
+            }
+            writer.send(&AppendAnswer::None).await
+        }
+        RaftCall::PreVote => writer.send(&raft.pre_vote(reader.next().await?).await.map_err(io::Error::other)?).await,
+        RaftCall::Vote => writer.send(&raft.vote(reader.next().await?).await.map_err(io::Error::other)?).await,
+        RaftCall::TransferLeader => {
+            writer.send(&raft.handle_transfer_leader(reader.next().await?).await.map_err(io::Error::other)?).await
+        }
+        RaftCall::Snapshot => loop {
+            match reader.next().await? {
+                SnapshotPart::Rows(shard, rows) => shards.apply(&shard, rows).await,
+                SnapshotPart::End(vote, snapshot) => {
+                    let snapshot = Snapshot { meta: snapshot.meta, snapshot: snapshot.remembered };
+                    let installed = raft.install_full_snapshot(vote, snapshot).await.map_err(io::Error::other)?;
+                    return writer.send(&installed).await;
+                }
+            }
+        },
+    }
+}

@@ -1,0 +1,129 @@
+//! Raft's state machine: the shards, and the replies that are kept.
+//!
+//! A row replaces only one of a lower version. So applying an entry twice does no harm, and the shards' files may be ahead of the last
+//! snapshot. They are a prefix of the log again once the entries after that snapshot are applied, which a leader does before it serves.
+
+use std::io;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures_util::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
+use openraft::{EntryPayload, RaftSnapshotBuilder, Snapshot, StoredMembership};
+use outrigger_types::{Key, ShardId};
+use parking_lot::Mutex;
+
+use super::storage::Storage;
+use super::types::{Checkpoint, LogId, Remembered, Types};
+use crate::entry::{Effects, Row};
+use crate::stream::decode;
+
+/// A voter's rows.
+#[async_trait]
+pub trait Shards: Send + Sync + 'static {
+    /// Shows these rows at one moment, except those of which it has a later version. Waits while its files are too far behind.
+    async fn apply(&self, shard: &ShardId, rows: Vec<Row>);
+
+    /// Makes all rows durable that were applied before the call.
+    async fn sync(&self) -> io::Result<()>;
+
+    /// All shards that have rows.
+    async fn list(&self) -> io::Result<Vec<ShardId>>;
+
+    /// Some of the next rows in the order of their keys, deleted ones included. There are none at the end.
+    async fn rows_after(&self, shard: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>>;
+}
+
+#[derive(Clone)]
+pub(crate) struct Machine {
+    shards: Arc<dyn Shards>,
+    storage: Storage,
+    applied: Arc<Mutex<Checkpoint>>,
+}
+
+impl Machine {
+    pub(crate) fn new(shards: Arc<dyn Shards>, storage: Storage) -> Self {
+        Self { shards, applied: Arc::new(Mutex::new(storage.snapshot().unwrap_or_default())), storage }
+    }
+
+    pub(super) fn remembered(&self) -> Remembered {
+        self.applied.lock().remembered.clone()
+    }
+
+    async fn save(&self, snapshot: Checkpoint) -> io::Result<()> {
+        self.shards.sync().await?;
+        self.storage.save_snapshot(snapshot).await
+    }
+}
+
+impl RaftStateMachine<Types> for Machine {
+    type SnapshotBuilder = SnapshotBuilder;
+    type SnapshotData = Remembered;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembershipOf<Types>)> {
+        let meta = &self.applied.lock().meta;
+        Ok((meta.last_log_id, meta.last_membership.clone()))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
+    {
+        while let Some((entry, responder)) = entries.try_next().await? {
+            match entry.payload {
+                EntryPayload::Blank => {}
+                EntryPayload::Normal(effects) => {
+                    let Effects { version, rows, replies } = decode(&effects.0)?;
+                    for (shard, rows) in rows {
+                        self.shards.apply(&shard, rows).await;
+                    }
+                    let remembered = &mut self.applied.lock().remembered;
+                    remembered.version = remembered.version.max(version);
+                    remembered.replies.add(replies);
+                }
+                EntryPayload::Membership(membership) => {
+                    self.applied.lock().meta.last_membership = StoredMembership::new(Some(entry.log_id), membership);
+                }
+            }
+            self.applied.lock().meta.last_log_id = Some(entry.log_id);
+            if let Some(responder) = responder {
+                responder.send(());
+            }
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        let mut applied = self.applied.lock();
+        let time = applied.remembered.version.nanos();
+        applied.remembered.replies.forget_old(time);
+        SnapshotBuilder { machine: self.clone(), snapshot: applied.clone() }
+    }
+
+    /// The shards have got its rows already.
+    async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<Types>, remembered: Remembered) -> io::Result<()> {
+        let snapshot = Checkpoint { meta: meta.clone(), remembered };
+        self.save(snapshot.clone()).await?;
+        *self.applied.lock() = snapshot;
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<Types, Remembered>>> {
+        Ok(self.storage.snapshot().map(|Checkpoint { meta, remembered }| Snapshot { meta, snapshot: remembered }))
+    }
+}
+
+pub(crate) struct SnapshotBuilder {
+    machine: Machine,
+    snapshot: Checkpoint,
+}
+
+impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
+    type SnapshotData = Remembered;
+
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, Remembered>> {
+        self.machine.save(self.snapshot.clone()).await?;
+        Ok(Snapshot { meta: self.snapshot.meta.clone(), snapshot: self.snapshot.remembered.clone() })
+    }
+}

@@ -1,0 +1,166 @@
+//! A voter's Raft node. Only this folder knows openraft.
+
+mod calls;
+mod journal;
+mod machine;
+mod storage;
+mod term;
+mod types;
+mod voters;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use openraft::{Config, Raft, ServerState, SnapshotPolicy};
+use outrigger_types::{Ballot, NodeId};
+
+use self::calls::Callers;
+pub use self::journal::{Journal, OpenedJournal};
+pub(crate) use self::machine::Machine;
+pub use self::machine::Shards;
+pub(crate) use self::storage::Storage;
+pub(crate) use self::term::{Deposed, Proposal, Term};
+pub(crate) use self::types::Types;
+use self::voters::Identity;
+use crate::entry::Effects;
+use crate::kept::KeptReplies;
+use crate::request::LeadershipId;
+use crate::stream::{Network, RaftCall, Reader, Writer};
+
+const HEARTBEAT_MILLIS: u64 = 40;
+/// A follower campaigns once the leader's lease, which is the longer of these, and a time between the two have passed.
+const ELECTION_MILLIS_MIN: u64 = 100;
+const ELECTION_MILLIS_MAX: u64 = 130;
+/// How long a stopping leader waits for its successor.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// One voter's part in the log.
+#[derive(Clone)]
+pub(crate) struct Group {
+    raft: Raft<Types, Machine>,
+    storage: Storage,
+    machine: Machine,
+    shards: Arc<dyn Shards>,
+}
+
+impl Group {
+    pub(crate) async fn start(
+        journal: OpenedJournal,
+        shards: Arc<dyn Shards>,
+        network: Arc<dyn Network>,
+        snapshot_bytes: usize,
+    ) -> io::Result<Self> {
+        let config = Config {
+            heartbeat_interval: HEARTBEAT_MILLIS,
+            heartbeat_min_interval: Some(HEARTBEAT_MILLIS),
+            election_timeout_min: ELECTION_MILLIS_MIN,
+            election_timeout_max: ELECTION_MILLIS_MAX,
+            enable_pre_vote: Some(true),
+            enable_local_lease_read: Some(true),
+            backoff: Some("50ms ...400ms".to_owned()),
+            // These count entries. `compact` goes by bytes.
+            snapshot_policy: SnapshotPolicy::Never,
+            max_in_snapshot_log_to_keep: u64::MAX,
+            ..Config::default()
+        };
+        let config = Arc::new(config.validate().map_err(io::Error::other)?);
+        let (disk_id, storage) = (journal.disk_id, Storage::open(journal, snapshot_bytes)?);
+        let machine = Machine::new(Arc::clone(&shards), storage.clone());
+        let callers = Callers { network, shards: Arc::clone(&shards) };
+        let raft = Raft::new(disk_id, config, callers, storage.clone(), machine.clone()).await;
+        Ok(Self { raft: raft.map_err(io::Error::other)?, storage, machine, shards })
+    }
+
+    /// Waits until this voter is elected and has applied an entry of its own. `None` once Raft has ended.
+    pub(crate) async fn begin_leadership(&self) -> Option<(Term, LeadershipId)> {
+        loop {
+            let term = Term::won(&self.raft).await?;
+            let beginning = async {
+                // Raft refuses a write while the lease has run out.
+                term.confirm(false).await?;
+                term.propose(&Effects::default()).await?.await
+            };
+            match beginning.await {
+                Ok(index) => return Some((term, index)),
+                Err(Deposed(why)) => tracing::debug!(why, "this voter cannot lead yet"),
+            }
+            tokio::time::sleep(Duration::from_millis(HEARTBEAT_MILLIS)).await;
+        }
+    }
+
+    /// The last version, and the kept replies.
+    pub(crate) fn applied(&self) -> (Ballot, KeptReplies) {
+        let remembered = self.machine.remembered();
+        (remembered.version, remembered.replies)
+    }
+
+    /// Founds the log if that falls to this voter, and then replaces lost disks.
+    pub(crate) async fn keep_voters(self, name: NodeId, voters: Vec<NodeId>, network: Arc<dyn Network>) {
+        if voters.iter().min() == Some(&name)
+            && let Err(error) = voters::found(&self.raft, &*network, &voters).await
+        {
+            tracing::warn!(%error, "this voter has not founded the log");
+        }
+        voters::replace_lost_disks(&self.raft, &*network, &voters).await;
+    }
+
+    /// Takes snapshots. The log reaches back to the one before the last, so a voter that is a little behind needs none.
+    pub(crate) async fn compact(self) {
+        loop {
+            self.storage.snapshot_due().await;
+            // These fail only once Raft has ended.
+            if let Some(last) = self.storage.snapshot().and_then(|snapshot| snapshot.meta.last_log_id) {
+                let _ = self.raft.trigger().purge_log(last.index).await;
+            }
+            let _ = self.raft.trigger().snapshot().await;
+        }
+    }
+
+    /// Whether this disk votes, and no change of voters is under way.
+    pub(crate) fn has_settled_vote(&self) -> bool {
+        let stored = self.raft.server_metrics().borrow_watched().committed_membership_config.clone();
+        matches!(stored.membership().get_joint_config().as_slice(), [voters] if voters.contains(self.raft.node_id()))
+    }
+
+    pub(crate) async fn identify(&self, mut writer: Writer) -> io::Result<()> {
+        writer.send(&Identity { disk_id: *self.raft.node_id(), has_entries: self.storage.has_entries() }).await
+    }
+
+    pub(crate) async fn answer(&self, disk_id: u64, call: RaftCall, stream: (Writer, Reader)) -> io::Result<()> {
+        if disk_id != *self.raft.node_id() {
+            return Err(io::Error::other("the call is for an earlier disk of this voter"));
+        }
+        calls::answer(&self.raft, &*self.shards, call, stream).await
+    }
+
+    /// Waits until Raft has ended, and says why.
+    pub(crate) async fn failed(&self) -> String {
+        let _ = self.raft.server_metrics().wait_until(|now| now.state == ServerState::Shutdown).await;
+        let ended = self.raft.metrics().borrow_watched().running_state.clone();
+        ended.err().map_or_else(|| "the log has stopped".to_owned(), |why| format!("the log has stopped: {why}"))
+    }
+
+    /// Campaigns no more. A leader makes the voter with the longest log its successor.
+    pub(crate) async fn hand_over(&self) {
+        self.raft.runtime_config().elect(false);
+        let (me, progress) = (*self.raft.node_id(), self.raft.metrics().borrow_watched().replication.clone());
+        let voters: Vec<_> = self.raft.voter_ids().filter(|id| *id != me).collect();
+        let successor =
+            progress.into_iter().flatten().filter(|(id, _)| voters.contains(id)).max_by_key(|(_, last)| *last);
+        if let Some((successor, _)) = successor
+            && self.raft.trigger().transfer_leader(successor).await.is_ok()
+        {
+            let mut changes = self.raft.server_metrics();
+            let handed_over = changes.wait_until(|now| now.current_leader.is_some_and(|leader| leader != me));
+            let _ = tokio::time::timeout(HANDOVER_TIMEOUT, handed_over).await;
+        }
+    }
+
+    pub(crate) async fn close(&self) {
+        if let Err(error) = self.raft.shutdown().await {
+            tracing::warn!(%error, "the log did not stop in order");
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! The types with which openraft is used. A Raft node's id is that of its disk, so a voter that has lost its disk is another node.
+
+use openraft::BasicNode;
+use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, VoteOf};
+use outrigger_types::Ballot;
+use serde::{Deserialize, Serialize};
+
+use crate::entry::EncodedEffects;
+use crate::kept::KeptReplies;
+
+openraft::declare_raft_types!(
+    /// A node's `addr` is its voter's name.
+    pub(crate) Types: D = EncodedEffects, R = (), Node = BasicNode
+);
+
+pub(super) type Entry = EntryOf<Types>;
+pub(super) type LogId = LogIdOf<Types>;
+pub(super) type Vote = VoteOf<Types>;
+
+/// What the applied entries have left beside the shards' rows.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Remembered {
+    /// That of the last entry.
+    pub(super) version: Ballot,
+    pub(super) replies: KeptReplies,
+}
+
+/// The state up to some entry. As a snapshot, it says that the shards' files have all rows up to that entry. They may have later ones too.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Checkpoint {
+    pub(super) meta: SnapshotMetaOf<Types>,
+    pub(super) remembered: Remembered,
+}

@@ -1,0 +1,83 @@
+//! Founds the log, and puts a voter's new disk in the place of its old one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::async_runtime::WatchReceiver;
+use openraft::{BasicNode, Raft};
+use outrigger_types::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::calls::CALL_TIMEOUT;
+use super::machine::Machine;
+use super::types::Types;
+use crate::stream::{Network, Opening};
+
+/// How often the founder asks whether all voters are there.
+const FOUND_EVERY: Duration = Duration::from_millis(50);
+/// How often the leader asks the voters for their disks.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// A voter's answer to [`Opening::Identify`].
+#[derive(Serialize, Deserialize)]
+pub(super) struct Identity {
+    pub(super) disk_id: u64,
+    pub(super) has_entries: bool,
+}
+
+async fn identify(network: &dyn Network, voter: &NodeId) -> Option<Identity> {
+    let asking = async { network.open(voter).await?.begin(&Opening::Identify).await?.1.next().await };
+    tokio::time::timeout(CALL_TIMEOUT, asking).await.ok()?.ok()
+}
+
+/// For the voter whose name sorts lowest: founds the log once all voters answer, unless any of them has entries.
+pub(super) async fn found(raft: &Raft<Types, Machine>, network: &dyn Network, voters: &[NodeId]) -> io::Result<()> {
+    loop {
+        let identities = join_all(voters.iter().map(|voter| identify(network, voter))).await;
+        if identities.iter().flatten().any(|identity| identity.has_entries) {
+            return Ok(());
+        }
+        let member = |(voter, identity): (_, Option<Identity>)| Some((identity?.disk_id, BasicNode::new(voter)));
+        if let Some(members) = voters.iter().zip(identities).map(member).collect::<Option<BTreeMap<_, _>>>() {
+            return raft.initialize(members).await.map_err(io::Error::other);
+        }
+        tokio::time::sleep(FOUND_EVERY).await;
+    }
+}
+
+/// Never ends.
+pub(super) async fn replace_lost_disks(raft: &Raft<Types, Machine>, network: &dyn Network, voters: &[NodeId]) {
+    loop {
+        tokio::time::sleep(CHECK_EVERY).await;
+        if raft.is_leader()
+            && let Err(error) = replace(raft, network, voters).await
+        {
+            tracing::warn!(%error, "a voter's new disk has no vote yet");
+        }
+    }
+}
+
+async fn replace(raft: &Raft<Types, Machine>, network: &dyn Network, voters: &[NodeId]) -> io::Result<()> {
+    let identities = join_all(voters.iter().map(|voter| identify(network, voter))).await;
+    let stored = raft.server_metrics().borrow_watched().membership_config.clone();
+    let (membership, configs) = (stored.membership(), stored.membership().get_joint_config());
+    // During a change, the last configuration is its aim.
+    let mut wanted: BTreeSet<u64> = configs.last().cloned().unwrap_or_default();
+    for (voter, identity) in voters.iter().zip(identities) {
+        let Some(Identity { disk_id, .. }) = identity.filter(|identity| !wanted.contains(&identity.disk_id)) else {
+            continue;
+        };
+        tracing::warn!(%voter, "this voter has a new disk, which votes once it has caught up");
+        let (node, waits_until_caught_up) = (BasicNode::new(voter), true);
+        wanted.retain(|id| membership.get_node(id) != Some(&node));
+        wanted.insert(disk_id);
+        raft.add_learner(disk_id, node, waits_until_caught_up).await.map_err(io::Error::other)?;
+    }
+    if configs.iter().any(|config| *config != wanted) {
+        let keeps_old_as_learners = false;
+        raft.change_membership(wanted, keeps_old_as_learners).await.map_err(io::Error::other)?;
+    }
+    Ok(())
+}

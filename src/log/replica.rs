@@ -1,0 +1,147 @@
+//! A voter's replica of the log: starts its parts, and hands each incoming stream to the one that it is for.
+
+use std::io;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use outrigger_types::NodeId;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+
+use crate::Time;
+use crate::leader::{self, Inbox, Runner};
+use crate::raft::{Group, OpenedJournal, Shards};
+use crate::stream::{Network, Opening, Stream};
+
+/// How many of this node's own streams wait to be accepted.
+const LOCAL_STREAMS_MAX: usize = 4;
+
+/// What a [`Replica`] is made of.
+pub struct ReplicaParts {
+    /// This voter's.
+    pub name: NodeId,
+    /// The names of all voters.
+    pub voters: Vec<NodeId>,
+    /// Holds the entries and the vote.
+    pub journal: OpenedJournal,
+    /// Gets the committed rows.
+    pub shards: Arc<dyn Shards>,
+    /// To the other voters.
+    pub network: Arc<dyn Network>,
+    /// The streams that other nodes open.
+    pub incoming: mpsc::Receiver<Stream>,
+    /// Versions and deadlines go by it.
+    pub time: Time,
+    /// A snapshot is taken after so many bytes of entries. Memory holds twice as many.
+    pub snapshot_bytes: usize,
+}
+
+/// One voter's replica of the log.
+pub struct Replica {
+    group: Group,
+    network: Arc<dyn Network>,
+    time: Time,
+    leadership: watch::Sender<Option<Inbox>>,
+    tasks: Mutex<JoinSet<()>>,
+}
+
+impl Replica {
+    /// Replays the journal, and votes from then on.
+    pub async fn start(parts: ReplicaParts) -> io::Result<Self> {
+        let ReplicaParts { name, voters, journal, shards, network, incoming, time, snapshot_bytes } = parts;
+        let (local, own_streams) = mpsc::channel(LOCAL_STREAMS_MAX);
+        let network: Arc<dyn Network> = Arc::new(WithLoopback { name: name.clone(), local, others: network });
+        let group = Group::start(journal, shards, Arc::clone(&network), snapshot_bytes).await?;
+        let (leadership, mut tasks) = (watch::Sender::new(None), JoinSet::new());
+        for streams in [incoming, own_streams] {
+            tasks.spawn(accept(streams, group.clone(), leadership.subscribe()));
+        }
+        tasks.spawn(group.clone().keep_voters(name, voters, Arc::clone(&network)));
+        tasks.spawn(group.clone().compact());
+        Ok(Self { group, network, time, leadership, tasks: Mutex::new(tasks) })
+    }
+
+    /// Reaches this voter too, for its own [`Origin`](crate::Origin).
+    #[must_use]
+    pub fn network(&self) -> &Arc<dyn Network> {
+        &self.network
+    }
+
+    /// From now on, this voter runs commands whenever it is elected. Call it once.
+    pub fn run_commands(&self, runner: Box<dyn Runner>) {
+        let leading = leader::lead(self.group.clone(), runner, Arc::clone(&self.time), self.leadership.clone());
+        self.tasks.lock().spawn(leading);
+    }
+
+    /// Whether it runs the commands now.
+    #[must_use]
+    pub fn leads(&self) -> bool {
+        self.leadership.borrow().is_some()
+    }
+
+    /// False for a new disk until it has caught up, and has wholly taken the place of the one before.
+    #[must_use]
+    pub fn votes(&self) -> bool {
+        self.group.has_settled_vote()
+    }
+
+    /// Waits until it can take no further part, as after a failed sync, and says why.
+    pub async fn failed(&self) -> String {
+        self.group.failed().await
+    }
+
+    /// Prepares to stop: it goes on voting, but lets another voter lead.
+    pub async fn hand_over(&self) {
+        self.group.hand_over().await;
+    }
+
+    /// Stops it. What it has acknowledged is in its journal.
+    pub async fn close(&self) {
+        let mut tasks = std::mem::take(&mut *self.tasks.lock());
+        tasks.shutdown().await;
+        self.group.close().await;
+    }
+}
+
+async fn accept(mut streams: mpsc::Receiver<Stream>, group: Group, leadership: watch::Receiver<Option<Inbox>>) {
+    // The transport bounds the streams of each peer.
+    let mut serving = JoinSet::new();
+    while let Some(stream) = streams.recv().await {
+        while serving.try_join_next().is_some() {}
+        let (group, leadership) = (group.clone(), leadership.clone());
+        serving.spawn(async move {
+            if let Err(error) = serve(stream, &group, leadership).await {
+                tracing::debug!(%error, "a stream has ended early");
+            }
+        });
+    }
+}
+
+async fn serve(stream: Stream, group: &Group, leadership: watch::Receiver<Option<Inbox>>) -> io::Result<()> {
+    let (writer, mut reader) = stream.split();
+    match reader.next().await? {
+        Opening::Requests(origin) => leader::serve_origin(origin, (writer, reader), leadership).await,
+        Opening::Identify => group.identify(writer).await,
+        Opening::Raft(disk_id, call) => group.answer(disk_id, call, (writer, reader)).await,
+    }
+}
+
+/// A voter reaches itself as it does the others, but without the network.
+struct WithLoopback {
+    name: NodeId,
+    local: mpsc::Sender<Stream>,
+    others: Arc<dyn Network>,
+}
+
+#[async_trait]
+impl Network for WithLoopback {
+    async fn open(&self, to: &NodeId) -> io::Result<Stream> {
+        if *to != self.name {
+            return self.others.open(to).await;
+        }
+        let (near, far) = Stream::pair();
+        self.local.send(far).await.map_err(|_| io::ErrorKind::NotConnected)?;
+        Ok(near)
+    }
+}

@@ -1,0 +1,118 @@
+//! The streams on which nodes talk. Each carries one conversation, which its first message names.
+
+use std::io;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use outrigger_types::NodeId;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use crate::request::OriginId;
+
+/// How many messages wait in each direction of a stream within one process.
+const LOCAL_MESSAGES_MAX: usize = 4;
+
+/// Opens streams to other nodes.
+#[async_trait]
+pub trait Network: Send + Sync + 'static {
+    /// Fails at once if there is no connection to that node.
+    async fn open(&self, to: &NodeId) -> io::Result<Stream>;
+}
+
+/// The sending half of a [`Stream`]. Dropping it ends the other side's messages.
+#[async_trait]
+pub trait MessageSender: Send {
+    /// Waits while the other side is too far behind.
+    async fn send(&mut self, message: Bytes) -> io::Result<()>;
+}
+
+/// Messages in both directions. They arrive in order and without a gap, until the stream ends or breaks.
+pub struct Stream {
+    /// To the other side.
+    pub sender: Box<dyn MessageSender>,
+    /// From the other side.
+    pub receiver: BoxStream<'static, Bytes>,
+}
+
+impl Stream {
+    /// Both ends of a stream within this process.
+    #[must_use]
+    pub fn pair() -> (Self, Self) {
+        let end = |sender, mut receiver: mpsc::Receiver<Bytes>| Self {
+            sender: Box::new(sender),
+            receiver: futures_util::stream::poll_fn(move |context| receiver.poll_recv(context)).boxed(),
+        };
+        let (there, back) = (mpsc::channel(LOCAL_MESSAGES_MAX), mpsc::channel(LOCAL_MESSAGES_MAX));
+        (end(there.0, back.1), end(back.0, there.1))
+    }
+
+    pub(crate) fn split(self) -> (Writer, Reader) {
+        (Writer(self.sender), Reader(self.receiver))
+    }
+
+    pub(crate) async fn begin(self, opening: &Opening) -> io::Result<(Writer, Reader)> {
+        let (mut writer, reader) = self.split();
+        writer.send(opening).await?;
+        Ok((writer, reader))
+    }
+}
+
+#[async_trait]
+impl MessageSender for mpsc::Sender<Bytes> {
+    async fn send(&mut self, message: Bytes) -> io::Result<()> {
+        mpsc::Sender::send(self, message).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+/// The first message of a stream.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Opening {
+    /// This origin's requests follow.
+    Requests(OriginId),
+    /// Asks a voter which disk it has.
+    Identify,
+    /// A call of Raft, for the voter on this disk and no other.
+    Raft(u64, RaftCall),
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum RaftCall {
+    Append,
+    PreVote,
+    Vote,
+    Snapshot,
+    TransferLeader,
+}
+
+pub(crate) struct Writer(Box<dyn MessageSender>);
+
+impl Writer {
+    pub(crate) fn send(&mut self, message: &impl Serialize) -> BoxFuture<'_, io::Result<()>> {
+        match encode(message) {
+            Ok(bytes) => self.0.send(bytes),
+            Err(error) => Box::pin(std::future::ready(Err(error))),
+        }
+    }
+}
+
+pub(crate) struct Reader(BoxStream<'static, Bytes>);
+
+impl Reader {
+    /// The end of the stream is an error. Cancel-safe.
+    pub(crate) async fn next<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        decode(&self.0.next().await.ok_or(io::ErrorKind::UnexpectedEof)?)
+    }
+}
+
+pub(crate) fn encode(value: &impl Serialize) -> io::Result<Bytes> {
+    rmp_serde::to_vec(value).map(Bytes::from).map_err(io::Error::other)
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
+    rmp_serde::from_slice(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}

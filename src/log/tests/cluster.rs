@@ -1,0 +1,231 @@
+//! Three voters and a pod in one process, with Raft and its real timers.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use outrigger_types::NodeId;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+
+use super::fakes::{Counters, FakeDisk, FakeShards, command, number_in};
+use crate::{Failure, Network, Origin, Replica, ReplicaParts, Stream};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn name(node: usize) -> NodeId {
+    NodeId::parse(&format!("n{node}")).unwrap()
+}
+
+#[derive(Default)]
+struct Wires {
+    listeners: Mutex<BTreeMap<NodeId, mpsc::Sender<Stream>>>,
+    /// Messages between this voter and the other voters are held up.
+    cut_off: watch::Sender<Option<NodeId>>,
+}
+
+/// The second field is the voter that uses it.
+struct Port(Arc<Wires>, Option<NodeId>);
+
+#[async_trait]
+impl Network for Port {
+    async fn open(&self, to: &NodeId) -> io::Result<Stream> {
+        let held_up = |stream: Stream| {
+            let ends: Vec<_> = self.1.iter().flat_map(|from| [from.clone(), to.clone()]).collect();
+            let cut_off = self.0.cut_off.subscribe();
+            let receiver = stream.receiver.then(move |message| {
+                let (mut cut_off, ends) = (cut_off.clone(), ends.clone());
+                async move {
+                    let _ = cut_off.wait_for(|node| node.as_ref().is_none_or(|node| !ends.contains(node))).await;
+                    message
+                }
+            });
+            Stream { sender: stream.sender, receiver: receiver.boxed() }
+        };
+        let ((near, far), listener) = (Stream::pair(), self.0.listeners.lock().get(to).cloned());
+        listener
+            .ok_or(io::ErrorKind::NotConnected)?
+            .send(held_up(far))
+            .await
+            .map_err(|_| io::ErrorKind::NotConnected)?;
+        Ok(held_up(near))
+    }
+}
+
+struct Cluster {
+    wires: Arc<Wires>,
+    disks: Vec<FakeDisk>,
+    voters: BTreeMap<usize, (Replica, Arc<FakeShards>)>,
+    pod: Arc<Origin>,
+}
+
+impl Cluster {
+    async fn new() -> Self {
+        let wires = Arc::<Wires>::default();
+        let network: Arc<dyn Network> = Arc::new(Port(wires.clone(), None));
+        let pod = Arc::new(Origin::start(1, &[0, 1, 2].map(name), &network, Arc::new(|| 1)));
+        let mut cluster = Self { wires, disks: (10..13).map(FakeDisk::new).collect(), voters: BTreeMap::new(), pod };
+        for voter in 0..3 {
+            cluster.start(voter).await;
+        }
+        cluster
+    }
+
+    async fn start(&mut self, voter: usize) {
+        let ((journal, shards), (listener, incoming)) = (self.disks[voter].open(), mpsc::channel(16));
+        self.wires.listeners.lock().insert(name(voter), listener);
+        let parts = ReplicaParts {
+            name: name(voter),
+            voters: [0, 1, 2].map(name).into(),
+            journal,
+            shards: shards.clone(),
+            network: Arc::new(Port(self.wires.clone(), Some(name(voter)))),
+            incoming,
+            time: Arc::new(|| 1),
+            snapshot_bytes: 4_096,
+        };
+        let replica = Replica::start(parts).await.unwrap();
+        replica.run_commands(Box::new(Counters(shards.clone())));
+        self.voters.insert(voter, (replica, shards));
+    }
+
+    async fn kill(&mut self, voter: usize) {
+        self.voters.remove(&voter).unwrap().0.close().await;
+    }
+
+    async fn leader(&self) -> usize {
+        until(|| self.voters.iter().find(|(_, (replica, _))| replica.leads()).map(|(voter, _)| *voter)).await
+    }
+
+    async fn ask(&self, text: &str) -> u64 {
+        pipeline(&self.pod, &[text]).await[0]
+    }
+
+    async fn all_have_the_same_rows(&self) {
+        let rows = || self.voters.values().map(|(_, shards)| shards.rows.lock().clone()).collect::<Vec<_>>();
+        until(|| rows().is_sorted_by(|one, other| one == other).then_some(())).await;
+    }
+}
+
+async fn until<T>(found: impl Fn() -> Option<T>) -> T {
+    let polling = async {
+        loop {
+            if let Some(found) = found() {
+                return found;
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, polling).await.unwrap()
+}
+
+async fn pipeline(origin: &Origin, texts: &[&str]) -> Vec<u64> {
+    let mut last = None;
+    let submit = |text: &&str| {
+        let submitted = origin.submit(command(text), last, PATIENCE);
+        last = Some(submitted.number());
+        submitted.reply(Duration::ZERO)
+    };
+    join_all(texts.iter().map(submit)).await.into_iter().map(|reply| number_in(&reply.unwrap())).collect()
+}
+
+#[tokio::test]
+async fn pipelines_go_on_exactly_while_leaders_die_stop_and_are_cut_off() {
+    let mut cluster = Cluster::new().await;
+    let (pod, (progress, mut rounds)) = (cluster.pod.clone(), watch::channel(0));
+    let counting = tokio::spawn(async move {
+        for round in 0.. {
+            let before = 2 * round;
+            assert_eq!(pipeline(&pod, &["?a", "+a", "?a", "+a"]).await, [before, before + 1, before + 1, before + 2]);
+            if progress.send(round).is_err() {
+                return;
+            }
+        }
+    });
+    let mut goes_on = async || {
+        let wanted = *rounds.borrow() + 10;
+        rounds.wait_for(|round| *round > wanted).await.unwrap();
+    };
+    for turn in 0..6 {
+        goes_on().await;
+        let leader = cluster.leader().await;
+        if turn % 3 == 0 {
+            cluster.wires.cut_off.send_replace(Some(name(leader)));
+            goes_on().await;
+            cluster.wires.cut_off.send_replace(None);
+            continue;
+        }
+        if turn % 3 == 1 {
+            cluster.voters[&leader].0.hand_over().await;
+        }
+        cluster.kill(leader).await;
+        goes_on().await;
+        cluster.start(leader).await;
+    }
+    drop(rounds);
+    counting.await.unwrap();
+    cluster.all_have_the_same_rows().await;
+}
+
+#[tokio::test]
+async fn a_leader_that_is_cut_off_answers_no_stale_read() {
+    let cluster = Cluster::new().await;
+    assert_eq!(cluster.ask("+a").await, 1);
+    let leader = cluster.leader().await;
+    let network: Arc<dyn Network> = Arc::new(Port(cluster.wires.clone(), None));
+    let beside_it = Origin::start(2, &[name(leader)], &network, Arc::new(|| 1));
+    until(|| beside_it.has_leader().then_some(())).await;
+    cluster.wires.cut_off.send_replace(Some(name(leader)));
+    assert_eq!(cluster.ask("+a").await, 2);
+    let read = beside_it.submit(command("?a"), None, Duration::from_millis(200)).reply(Duration::ZERO).await;
+    assert!(matches!(read, Err(Failure::Unknown | Failure::NoLeader)));
+}
+
+#[tokio::test]
+async fn a_list_of_keys_sees_the_writes_before_it() {
+    let cluster = Cluster::new().await;
+    assert_eq!(pipeline(&cluster.pod, &["+a", "+b", "*", "+c", "*"]).await, [1, 1, 2, 1, 3]);
+}
+
+#[tokio::test]
+async fn a_power_loss_of_all_and_new_disks_one_by_one_lose_nothing() {
+    let mut cluster = Cluster::new().await;
+    for key in 0..100 {
+        assert_eq!(cluster.ask(&format!("+k{key}")).await, 1);
+    }
+    until(|| cluster.disks.iter().all(|disk| !disk.1.lock().batches.contains_key(&1)).then_some(())).await;
+    for voter in 0..3 {
+        cluster.kill(voter).await;
+    }
+    for voter in 0..3 {
+        cluster.start(voter).await;
+    }
+    for voter in 0..3 {
+        assert_eq!(cluster.ask("*").await, 100);
+        cluster.kill(voter).await;
+        cluster.disks[voter] = FakeDisk::new(20 + voter as u64);
+        cluster.start(voter).await;
+        until(|| cluster.voters[&voter].0.votes().then_some(())).await;
+    }
+    assert_eq!((cluster.ask("*").await, cluster.ask("+k0").await), (100, 2));
+    cluster.all_have_the_same_rows().await;
+}
+
+#[tokio::test]
+async fn without_a_majority_a_write_is_refused_and_never_takes_effect() {
+    let mut cluster = Cluster::new().await;
+    assert_eq!(cluster.ask("+a").await, 1);
+    let leader = cluster.leader().await;
+    for voter in [leader, (leader + 1) % 3] {
+        cluster.kill(voter).await;
+    }
+    until(|| (!cluster.pod.has_leader()).then_some(())).await;
+    let write = cluster.pod.submit(command("+a"), None, Duration::from_millis(50));
+    assert_eq!(write.reply(PATIENCE).await, Err(Failure::NoLeader));
+    cluster.start(leader).await;
+    assert_eq!(cluster.ask("?a").await, 1);
+}

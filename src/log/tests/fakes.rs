@@ -1,0 +1,128 @@
+//! A journal, shards and commands in memory.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use outrigger_protocol::store::update::Op;
+use outrigger_types::{Ballot, Key, ShardId, Value};
+use parking_lot::Mutex;
+
+use crate::{Command, InFlight, Journal, OpenedJournal, Ran, Row, Runner, Shards};
+
+/// What outlives a process.
+#[derive(Default)]
+pub(super) struct Disk {
+    pub(super) batches: BTreeMap<u64, Bytes>,
+    /// The next appends fail with these errors, from the last.
+    pub(super) failures: Vec<io::ErrorKind>,
+    /// Only the journal that was opened last may write.
+    starts: u64,
+    synced_rows: BTreeMap<Key, Row>,
+}
+
+#[derive(Clone)]
+pub(super) struct FakeDisk(pub(super) u64, pub(super) Arc<Mutex<Disk>>);
+
+struct FakeJournal(Arc<Mutex<Disk>>, u64);
+
+impl FakeDisk {
+    pub(super) fn new(id: u64) -> Self {
+        Self(id, Arc::default())
+    }
+
+    /// As after a power loss.
+    pub(super) fn open(&self) -> (OpenedJournal, Arc<FakeShards>) {
+        let mut disk = self.1.lock();
+        disk.starts += 1;
+        let (batches, journal) = (disk.batches.clone().into_iter().collect(), FakeJournal(self.1.clone(), disk.starts));
+        let shards = FakeShards { rows: Mutex::new(disk.synced_rows.clone()), disk: self.1.clone() };
+        (OpenedJournal { disk_id: self.0, batches, journal: Box::new(journal) }, Arc::new(shards))
+    }
+}
+
+impl Journal for FakeJournal {
+    fn append(&mut self, batch: &[u8]) -> io::Result<u64> {
+        let mut disk = self.0.lock();
+        if let Some(failure) = disk.failures.pop().or((disk.starts != self.1).then_some(io::ErrorKind::Other)) {
+            return Err(failure.into());
+        }
+        let number = disk.batches.keys().next_back().map_or(1, |last| last + 1);
+        disk.batches.insert(number, Bytes::copy_from_slice(batch));
+        Ok(number)
+    }
+
+    fn forget_before(&mut self, number: u64) -> io::Result<()> {
+        self.0.lock().batches.retain(|kept, _| *kept >= number);
+        Ok(())
+    }
+}
+
+/// Has one shard.
+pub(super) struct FakeShards {
+    pub(super) rows: Mutex<BTreeMap<Key, Row>>,
+    disk: Arc<Mutex<Disk>>,
+}
+
+fn shard() -> ShardId {
+    ShardId::parse("acme", "shop").unwrap()
+}
+
+#[async_trait]
+impl Shards for FakeShards {
+    async fn apply(&self, _: &ShardId, rows: Vec<Row>) {
+        let mut stored = self.rows.lock();
+        for row in rows {
+            if stored.get(&row.key).is_none_or(|old| old.version < row.version) {
+                stored.insert(row.key.clone(), row);
+            }
+        }
+    }
+
+    async fn sync(&self) -> io::Result<()> {
+        self.disk.lock().synced_rows = self.rows.lock().clone();
+        Ok(())
+    }
+
+    async fn list(&self) -> io::Result<Vec<ShardId>> {
+        Ok(vec![shard()])
+    }
+
+    async fn rows_after(&self, _: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>> {
+        Ok(self.rows.lock().values().filter(|row| Some(&row.key) > after.as_ref()).take(3).cloned().collect())
+    }
+}
+
+/// `+key` counts, `?key` reads the count, and `*` counts the keys.
+pub(super) struct Counters(pub(super) Arc<FakeShards>);
+
+pub(super) fn command(text: &str) -> Command {
+    Command { body: Bytes::copy_from_slice(text.as_bytes()), ..Command::default() }
+}
+
+pub(super) fn number_in(bytes: &[u8]) -> u64 {
+    str::from_utf8(bytes).unwrap().parse().unwrap()
+}
+
+#[async_trait]
+impl Runner for Counters {
+    async fn run(&mut self, command: &Command, _: Ballot, in_flight: &Arc<InFlight>) -> Ran {
+        let (verb, key) = str::from_utf8(&command.body).unwrap().split_at(1);
+        match verb {
+            "*" if in_flight.has_any(&shard()) => return Ran::NeedsAppliedLog,
+            "*" => return Ran::Read(self.0.rows.lock().len().to_string().into()),
+            _ => {}
+        }
+        let key = Key::parse(key).unwrap();
+        let op =
+            in_flight.get(&shard(), &key).map(|(op, _)| op).or_else(|| Some(self.0.rows.lock().get(&key)?.op.clone()));
+        let count = op.as_ref().and_then(Op::value).map_or(0, |value| number_in(value.as_bytes()));
+        if verb == "?" {
+            return Ran::Read(count.to_string().into());
+        }
+        let count = Bytes::from((count + 1).to_string());
+        Ran::Wrote(count.clone(), shard(), vec![(key, Op::Put(Value::from(count)))])
+    }
+}

@@ -1,0 +1,4 @@
+mod cluster;
+mod fakes;
+mod retries;
+mod storage;

@@ -1,0 +1,60 @@
+use std::io::ErrorKind;
+
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::testing::{blank_ent, log_id};
+use openraft::{RaftLogReader, StorageError, Vote};
+
+use super::fakes::FakeDisk;
+use crate::raft::{Machine, Storage, Types};
+
+fn open(disk: &FakeDisk) -> Storage {
+    Storage::open(disk.open().0, usize::MAX).unwrap()
+}
+
+struct NewDisks;
+
+impl StoreBuilder<Types, Storage, Machine> for NewDisks {
+    async fn build(&self) -> Result<((), Storage, Machine), StorageError<Types>> {
+        let (journal, shards) = FakeDisk::new(1).open();
+        let storage = Storage::open(journal, usize::MAX).unwrap();
+        Ok(((), storage.clone(), Machine::new(shards, storage)))
+    }
+}
+
+#[tokio::test]
+async fn it_passes_the_suite_of_openraft() {
+    Suite::test_all(NewDisks).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_purge_frees_the_journal_and_keeps_the_rest() {
+    let (disk, vote) = (FakeDisk::new(1), Vote::new(2, 1));
+    let mut storage = open(&disk);
+    storage.save_vote(&vote).await.unwrap();
+    for index in 0..6 {
+        storage.blocking_append([blank_ent::<Types>(1, 1, index)]).await.unwrap();
+    }
+    storage.truncate_after(Some(log_id::<Types>(1, 1, 3))).await.unwrap();
+    storage.purge(log_id::<Types>(1, 1, 2)).await.unwrap();
+    storage.blocking_append([blank_ent::<Types>(2, 1, 4)]).await.unwrap();
+    assert_eq!(disk.1.lock().batches.keys().next(), Some(&5));
+
+    let mut storage = open(&disk);
+    assert_eq!(storage.read_vote().await.unwrap(), Some(vote));
+    let ids: Vec<_> = storage.try_get_log_entries(..).await.unwrap().iter().map(|entry| entry.log_id).collect();
+    assert_eq!(ids, [log_id::<Types>(1, 1, 3), log_id::<Types>(2, 1, 4)]);
+}
+
+#[tokio::test]
+async fn a_full_disk_is_waited_for_and_a_failed_sync_is_final() {
+    let disk = FakeDisk::new(1);
+    let mut storage = open(&disk);
+    disk.1.lock().failures = vec![ErrorKind::StorageFull];
+    storage.save_vote(&Vote::new(1, 1)).await.unwrap();
+    disk.1.lock().failures = vec![ErrorKind::Other];
+    for term in [2, 3] {
+        storage.save_vote(&Vote::new(term, 1)).await.unwrap_err();
+    }
+    assert_eq!(open(&disk).read_vote().await.unwrap(), Some(Vote::new(1, 1)));
+}

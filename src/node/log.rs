@@ -1,0 +1,88 @@
+//! The parts of a member that keeps its shards on the Raft log.
+//!
+//! The log has the data directory, with its journal and the clients' shards. The driver of `replication::quorum` runs beside it, in a
+//! directory of its own, and never sees those shards. It decides who is a member, and keeps the cluster's time.
+
+use std::io;
+use std::sync::Arc;
+
+use outrigger_log::{Network, Origin, Replica, ReplicaParts, Time};
+use tokio::sync::mpsc;
+
+use crate::api::Engine;
+use crate::blocking;
+use crate::config::Setup;
+use crate::replication::journal::{self, JournalConfig};
+use crate::replication::log::{PeerStreams, StoredShards};
+use crate::store::Store;
+use crate::transport::Transport;
+
+/// How many streams of peers wait to be accepted.
+const INCOMING_STREAMS_MAX: usize = 64;
+
+pub(super) struct LogMember {
+    /// The clients' shards. Only a voter has any.
+    pub(super) store: Arc<Store>,
+    pub(super) engine: Arc<Engine>,
+    /// `None` on an observer.
+    pub(super) replica: Option<Arc<Replica>>,
+}
+
+/// The same, with the driver's own directory.
+pub(super) fn setup_of_driver(setup: &Setup) -> Setup {
+    let mut setup = setup.clone();
+    setup.config.node.data_dir.extend([journal::DIRECTORY, "members"]);
+    setup
+}
+
+impl LogMember {
+    pub(super) async fn start(
+        Setup { config, backup, .. }: &Setup,
+        journal: JournalConfig,
+        store: Arc<Store>,
+        transport: &Arc<dyn Transport>,
+        time: Time,
+    ) -> io::Result<Self> {
+        let (name, voters) = (config.node.name.clone(), config.cluster.voters.to_vec());
+        if backup.is_some() || voters.is_empty() {
+            return Err(io::Error::other("it needs [cluster] voters, and makes no backups"));
+        }
+        let snapshot_bytes = usize::try_from(journal.segment_bytes).unwrap_or(usize::MAX);
+        // An observer too, since that locks the directory and refuses one that the driver has written.
+        let journal = blocking::run(move || journal::open_for_log(journal, rand::random())).await??;
+        let mut network: Arc<dyn Network> = Arc::new(PeerStreams(Arc::clone(transport)));
+        let mut replica = None;
+        if voters.contains(&name) {
+            let (accepted, incoming) = mpsc::channel(INCOMING_STREAMS_MAX);
+            transport.accept_streams(accepted);
+            let shards = Arc::new(StoredShards::new(Arc::clone(&store)));
+            let (voters, time) = (voters.clone(), Arc::clone(&time));
+            let parts = ReplicaParts { name, voters, journal, shards, network, incoming, time, snapshot_bytes };
+            network = Arc::clone(replica.insert(Arc::new(Replica::start(parts).await?)).network());
+        }
+        let origin = Origin::start(rand::random(), &voters, &network, time);
+        let engine = Arc::new(Engine::new(
+            origin,
+            replica.as_ref().map(Arc::downgrade).unwrap_or_default(),
+            config.timeouts.propose,
+        ));
+        store.with_replicator(engine.clone());
+        Ok(Self { store, engine, replica })
+    }
+
+    pub(super) fn health(&self) -> Result<(), String> {
+        if self.replica.as_ref().is_some_and(|replica| !replica.votes()) {
+            return Err("this voter's disk has no vote in the log yet".to_owned());
+        }
+        if self.engine.has_leader() { Ok(()) } else { Err("no leader of the log is in reach".to_owned()) }
+    }
+
+    pub(super) async fn close(&self) {
+        if let Some(replica) = &self.replica {
+            replica.close().await;
+        }
+        if let Err(error) = self.store.close().await {
+            tracing::warn!(%error, "closing the shards; the next start replays the log");
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! The journal as the Raft log uses it: each batch is one string of bytes.
+
+use std::io;
+
+use bytes::Bytes;
+use outrigger_log::OpenedJournal;
+
+use super::{Found, Journal, JournalConfig, JournalError, Replay, segment};
+use crate::types::Ballot;
+
+/// Like [`Journal::open`]. A damaged journal that may not start over is an error.
+pub(crate) fn open_for_log(config: JournalConfig, fresh_storage_id: u64) -> io::Result<OpenedJournal> {
+    let mut found = Found::<Bytes>::read(&config, fresh_storage_id).map_err(io::Error::other)?;
+    let (journal, batches) = match found.damage.take() {
+        Some(why) if !config.may_start_over => return Err(io::Error::other(why)),
+        Some(why) => {
+            let Found { directory, lock, header, .. } = found;
+            let new = Journal::start_over(config, directory, lock, &header, fresh_storage_id, &why, Replay::default());
+            (new.map(|(journal, _)| journal), Vec::new())
+        }
+        None => {
+            let numbered =
+                found.scanned.iter().flat_map(|segment| (segment.first..).zip(segment.batches.iter().cloned()));
+            let batches = numbered.collect();
+            (found.resume(config, Ballot::ZERO), batches)
+        }
+    };
+    let journal = journal.map_err(io::Error::other)?;
+    Ok(OpenedJournal { disk_id: journal.header.storage_id().0, batches, journal: Box::new(journal) })
+}
+
+impl Journal {
+    /// Fences the disk after a failed write or sync, since the next process could not tell what the disk really has.
+    fn fail(&mut self, error: JournalError) -> io::Error {
+        if self.poisoned.is_some()
+            && let Err(also) = self.header.fence(&error.to_string())
+        {
+            tracing::error!(%also, "the failure of the journal could not be written down");
+        }
+        let is_full = matches!(error, JournalError::Full { .. });
+        io::Error::new(if is_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other }, error)
+    }
+}
+
+impl outrigger_log::Journal for Journal {
+    fn append(&mut self, batch: &[u8]) -> io::Result<u64> {
+        let written = segment::encode_bytes(self.next_number, batch).and_then(|batch| self.write(&batch));
+        written.map(|()| self.position()).map_err(|error| self.fail(error))
+    }
+
+    fn forget_before(&mut self, number: u64) -> io::Result<()> {
+        let firsts =
+            self.segments.iter().map(|closed| closed.first).chain(self.current.as_ref().map(segment::Segment::first));
+        let first_needed = firsts.filter(|first| *first <= number).max().unwrap_or(0);
+        self.drop_before(first_needed).map_err(|error| self.fail(error))
+    }
+}

@@ -1,0 +1,86 @@
+//! The store and the transport, as the Raft log uses them.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use outrigger_log::{Network, Row, Shards, Stream};
+
+use crate::blocking;
+use crate::store::{self, Frame, Store, Subscriber};
+use crate::transport::Transport;
+use crate::types::{Key, NodeId, ShardId};
+
+/// The bounds on one part of a snapshot.
+const PART_ROWS_MAX: usize = 4_096;
+const PART_BYTES_MAX: usize = 1024 * 1024;
+/// How often a store whose files are too far behind is looked at. Its appliers have no event for that.
+const OVERLOAD_CHECK_EVERY: Duration = Duration::from_millis(5);
+
+pub(crate) struct StoredShards {
+    store: Arc<Store>,
+    /// The number of the last frame.
+    seq: AtomicU64,
+}
+
+impl StoredShards {
+    pub(crate) fn new(store: Arc<Store>) -> Self {
+        // From the time on, so that the numbers keep rising after a restart.
+        Self { seq: u64::try_from(store.time()).unwrap_or(0).into(), store }
+    }
+
+    async fn off_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Store) -> Result<T, store::Error> + Send + 'static,
+    ) -> io::Result<T> {
+        let store = Arc::clone(&self.store);
+        blocking::run(move || work(&store)).await?.map_err(io::Error::other)
+    }
+}
+
+#[async_trait]
+impl Shards for StoredShards {
+    async fn apply(&self, shard: &ShardId, rows: Vec<Row>) {
+        while self.store.is_overloaded() {
+            tokio::time::sleep(OVERLOAD_CHECK_EVERY).await;
+        }
+        let first = self.seq.fetch_add(rows.len() as u64, Ordering::Relaxed) + 1;
+        let frame = |(seq, Row { key, op, version })| Frame {
+            shard: shard.clone(),
+            seq,
+            key,
+            op,
+            upd: version,
+            ballot: version,
+        };
+        self.store.on_commit_together(&(first..).zip(rows).map(frame).collect::<Vec<_>>());
+    }
+
+    async fn sync(&self) -> io::Result<()> {
+        self.off_thread(|store| store.sync_all_but(&std::collections::BTreeSet::new())).await
+    }
+
+    async fn list(&self) -> io::Result<Vec<ShardId>> {
+        self.off_thread(Store::all_shards).await
+    }
+
+    async fn rows_after(&self, id: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>> {
+        let shard = self.store.get(id).await.map_err(io::Error::other)?;
+        if self.store.is_missing_rows(id) {
+            return Err(io::Error::other(format!("this voter has lost its file of {id}")));
+        }
+        let rows = self.off_thread(move |_| shard.rows_after(after.as_ref(), PART_ROWS_MAX, PART_BYTES_MAX)).await?;
+        Ok(rows.into_iter().map(|(key, row)| Row { key, op: row.op, version: row.upd }).collect())
+    }
+}
+
+pub(crate) struct PeerStreams(pub(crate) Arc<dyn Transport>);
+
+#[async_trait]
+impl Network for PeerStreams {
+    async fn open(&self, to: &NodeId) -> io::Result<Stream> {
+        self.0.open_stream(to).await.map_err(io::Error::other)
+    }
+}
