@@ -82,7 +82,5 @@ pub use sqlite::readers::FILES_PER_SHARD_MAX;
 pub use sqlite::writer::RowRepair;
 pub(crate) use throttle::{ROW_OVERHEAD_BYTES, Throttle};
 
-// The former name of `RowRepair`, kept because a release has exported it.
-
 pub use crate::released::replicator;
 pub use crate::types::SENTINEL_ORG;

@@ -154,6 +154,7 @@ pub(super) async fn handle(
     let answer_format = format.for_response(request.headers());
     // A caller that may not even read the shard is refused outright, not operation by operation.
     caller.check(Permission::Read(&shard))?;
+    caller.wait_for_time(writes).await;
     let body = request::body(&caller, request.into_body(), BODY_BYTES_MAX, "the batch").await?;
     // `_input` keeps the body's memory reserved until the request ends.
     let (ops, _input) =

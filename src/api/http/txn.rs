@@ -171,6 +171,7 @@ pub(super) async fn handle(
     let response_format = format.for_response(request.headers());
     // Whether the transaction writes is known only after its body is parsed.
     caller.check(Permission::Read(&shard))?;
+    caller.wait_for_time(Consistency::Quorum).await;
     let body = request::body(&caller, request.into_body(), BODY_BYTES_MAX, "the transaction").await?;
     let parse =
         move |body: &[u8], caller: &Caller| TxnParser { caller, keys: BTreeSet::new() }.transaction(format, body);

@@ -112,15 +112,18 @@ impl Hub {
 
     /// Publishes the messages of a transaction or script that has committed. It returns no counts, because the replies were built when the
     /// commands ran. A node that is cut off first waits up to `timeout` for the voters.
-    pub(in crate::api) async fn publish_all(&self, messages: Vec<Publication>, timeout: Duration) {
+    ///
+    /// Returns the number of the last message before them.
+    pub(in crate::api) async fn publish_all(&self, messages: Vec<Publication>, timeout: Duration) -> u64 {
         self.wait_for_voters(timeout).await;
-        let mut slice = TimeSlice::default();
+        let (mut slice, published_after) = (TimeSlice::default(), self.last_number());
         for message in messages {
             if self.publish(message, &mut slice).is_ok_and(|published| published.is_congested) {
                 self.flush().await;
             }
             slice.yield_if_due().await;
         }
+        published_after
     }
 
     /// The number of the last message that this node has published.

@@ -55,8 +55,6 @@ use super::element::Element;
 use super::field_times::summarize;
 use crate::types::{FieldTimes, Key, Value, ValueType};
 
-// The former name of `Generation`, kept because a release has exported it.
-
 const FORMAT: u8 = Value::PAGED_FORMAT;
 /// The size of the head's fixed fields: format, generation, next page and rewritten bytes.
 const HEAD_PREFIX_BYTES: usize = 21;

@@ -57,7 +57,7 @@ impl<W> Unanswered<W> {
     pub(crate) fn on_leads(&mut self, voter: Voter, leadership: Option<LeadershipId>) {
         match leadership {
             Some(id) if id >= self.leadership => {
-                (self.leadership, self.leader, self.first_unsent) = (id, Some(voter), 0)
+                (self.leadership, self.leader, self.first_unsent) = (id, Some(voter), 0);
             }
             _ => drop(self.leader.take_if(|leader| *leader == voter)),
         }

@@ -59,7 +59,7 @@ impl Log {
                 if self.snapshot.as_ref().is_some_and(|old| old.meta.last_log_id > new.meta.last_log_id) => {}
             Record::Snapshot(new) => self.snapshot = Some(*new),
             Record::Purge(last) => {
-                (self.entries, self.purged) = (self.entries.split_off(&(last.index + 1)), Some(last))
+                (self.entries, self.purged) = (self.entries.split_off(&(last.index + 1)), Some(last));
             }
         }
     }

@@ -69,19 +69,17 @@ pub(crate) enum PeerMessage {
     /// the keys hold nothing newer than what the bundle builds on, and otherwise as the Prepare. It also stands for a `Learn` of each
     /// unsettled bundle that it builds on (rule 29).
     ConditionalAccept(Bundle),
-    /// From that proposer to the other replicas, just before: the members in these slots are the bundle's learners (rule 27). Not answered,
-    /// and not sent to peers before version 14.
+    /// From that proposer to the other replicas, just before: the members in these slots are the bundle's learners (rule 27). Not answered.
     Learners(Ballot, BTreeSet<usize>),
     /// From a large transaction's proposer to the replicas: the round of this ballot needs its keys no longer. Not answered.
     ReleaseClaim(ShardId, Ballot),
     /// From a proposer to the replicas: a Prepare of this ballot follows once its ceiling is on disk, so theirs may rise meanwhile (rule 2).
-    /// Not answered, and not sent to peers before version 14.
+    /// Not answered.
     ExpectPrepare(Ballot),
     /// From a replica to a node whose request it has held back in vain: the proposer of the bundle with this id has not settled it, and may
-    /// be gone (rule 26). Not answered, and not sent to peers before version 14.
+    /// be gone (rule 26). Not answered.
     Overdue(Ballot),
-    /// From a node to all its peers: it begins a step of a very large transaction, during which it answers no probe. Not answered, and not
-    /// sent to peers before version 14.
+    /// From a node to all its peers: it begins a step of a very large transaction, during which it answers no probe. Not answered.
     LongStep,
     /// From an observer to one replica, which passes these announcements of chosen records on to the other observers. Not answered.
     Relay(
@@ -168,8 +166,7 @@ pub(crate) enum PeerMessage {
     RaiseGcFloor(GcRound, StorageId),
     /// From a replica that has found another's garbage: is that one caught up? Answered by `RangeAnswer::End` if so, and by no part if not.
     HasAllRows(ShardId),
-    /// From a node with a copy to the replicas: its watchers wait for the events of many expired values. It has no answer, and is not sent
-    /// to peers before version 14.
+    /// From a node with a copy to the replicas: its watchers wait for the events of many expired values. It has no answer.
     ExpiryAwaited(ShardId),
 
     // Calls: membership.

@@ -28,7 +28,7 @@ use crate::api::admission::budget::{Budget, Deadline, Stop};
 use crate::api::admission::fair::FairPermit;
 use crate::api::admission::pool::Reservation;
 use crate::api::error::ApiError;
-use crate::api::execution::command::Scope;
+use crate::api::execution::command::{Consistency, Scope};
 use crate::api::execution::fallback::Fallback;
 use crate::api::execution::key_locks::KeyLocks;
 use crate::api::execution::service::{Service, ServiceConfig};
@@ -136,6 +136,13 @@ impl Caller {
 
     pub(crate) fn is_time_in_doubt(&self) -> bool {
         self.service.store().is_time_in_doubt()
+    }
+
+    /// On a node that has just started, gives it the chance to learn the time, which a write's time to live needs.
+    pub(in crate::api) async fn wait_for_time(&self, writes: Consistency) {
+        if writes == Consistency::Quorum && self.is_time_in_doubt() {
+            self.service.warmed_up().await;
+        }
     }
 
     pub(crate) fn monotonic(&self) -> Duration {

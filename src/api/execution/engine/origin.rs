@@ -73,9 +73,9 @@ async fn respond(
         return Err(ApiError::Forbidden("this client may not publish; nothing was written".to_owned()));
     }
     caller.charge_forwarded_usage(shard, operations, None);
-    let published_after = (!messages.is_empty()).then(|| caller.messages().last_number());
-    if published_after.is_some() {
-        Box::pin(caller.messages().publish_all(messages, caller.timeout(None))).await;
+    let mut published_after = None;
+    if !messages.is_empty() {
+        published_after = Some(Box::pin(caller.messages().publish_all(messages, caller.timeout(None))).await);
     }
     // The command has taken effect, so its reply is not refused for lack of memory.
     let mut reservation = caller.reply_reservation(&shard.org);

@@ -277,9 +277,15 @@ async fn propose(
         }
     };
     // The write is agreed on. Publish its messages, reply to the blocked clients that it has popped elements for, and then to its entries.
-    let BatchExecution { entry_results, served_waiters: served, messages, .. } = execution;
+    let BatchExecution { mut entry_results, served_waiters: served, messages, .. } = execution;
     if !messages.is_empty() {
-        Box::pin(first.caller.messages().publish_all(messages, first.caller.timeout(None))).await;
+        let after = Box::pin(first.caller.messages().publish_all(messages, first.caller.timeout(None))).await;
+        // What an outage has dropped while the write waited is none of these messages.
+        for result in &mut entry_results {
+            if let EntryResult::Client(Ok(Some(response))) = result {
+                response.published_after = response.published_after.and(Some(after));
+            }
+        }
     }
     for (waiter, result) in served {
         waiter.finish(result);

@@ -156,7 +156,8 @@ pub(in crate::api) struct ForwardedCommand {
     /// The keys that the command names.
     pub(in crate::api) keys: Vec<Key>,
     pub(in crate::api) work: ForwardedWork,
-    /// See `QueuedCommand::wants_sole_writes`.
+    /// See `QueuedCommand::wants_sole_writes`. 0.5.0 leaves it out if it is false.
+    #[serde(default)]
     pub(in crate::api) wants_sole_writes: bool,
     /// See `QueuedCommand::is_beside_worker`. Nodes before 0.6.0 read only commands without it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

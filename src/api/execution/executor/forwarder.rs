@@ -475,9 +475,9 @@ impl Forwarder {
         if !is_visible {
             return Err(ApiError::Timeout(Written::Unknown));
         }
-        let published_after = (!reply.messages.is_empty()).then(|| caller.messages().last_number());
-        if published_after.is_some() {
-            caller.messages().publish_all(reply.messages, caller.timeout(None)).await;
+        let mut published_after = None;
+        if !reply.messages.is_empty() {
+            published_after = Some(caller.messages().publish_all(reply.messages, caller.timeout(None)).await);
         }
         // Only a pop that has found nothing has no reply.
         let Some(encoded_reply) = reply.out else { return Ok(None) };

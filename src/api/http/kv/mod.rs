@@ -159,6 +159,7 @@ async fn put(
     let (consistency, timeout) = (options.write_consistency()?, options.timeout(caller)?);
     let condition = Conditions::of(&parts.headers)?.write_condition();
     check_local_write(consistency, &condition)?;
+    caller.wait_for_time(consistency).await;
     let expires = ttl_options.expires(caller, consistency)?;
     // Check the permission before the body takes up memory.
     caller.check(Permission::Write(&at.shard))?;

@@ -67,9 +67,7 @@ pub use action::Action;
 pub use bundles::LEGACY_ROUND_KEYS_MAX;
 pub use bundles::{Bundle, BundleBody, BundleMessage};
 pub use bundles::{Claims, Learner, LearnerStep, WantedValues, check_transaction_size};
-pub use checks::{
-    CHECK_KEYS_MAX, Check, CheckAction, CheckAnswer, CheckMessage, CheckOutcome, CheckTargets, Checker, ReadVersion,
-};
+pub use checks::{CHECK_KEYS_MAX, Check, CheckAction, CheckAnswer, CheckOutcome, CheckTargets, Checker, ReadVersion};
 pub use contention::{OnConflict, REFUSED_AS_AHEAD, contention_error, no_answer_error};
 pub use gaps::{GapSet, GapTracker};
 pub use leases::{

@@ -129,7 +129,9 @@ fn expire(
     unit: Unit,
     origin: TtlOrigin,
 ) -> Result<Request, Refusal> {
-    limits.check_ttl_allowed()?;
+    if origin != TtlOrigin::Epoch {
+        limits.check_ttl_allowed()?;
+    }
     edit_request(args, limits, QuotaGrowth::Nothing, move |hash: &Hash, context, reply| {
         let (args, clock) = (context.args, clock_of(context));
         let time = clock.parse(command, args.at(2), unit, origin)?;
@@ -182,7 +184,10 @@ fn ttl(args: Args<'_>, limits: Limits<'_>, unit: Unit, origin: TtlOrigin) -> Res
 }
 
 fn get_and_expire(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    limits.check_ttl_allowed()?;
+    let options = AccessOptions::of_hgetex(args, FieldClock::new(limits.time(), limits.clock_offset()));
+    if let Ok(AccessOptions { time: NewTime::At(_), .. }) = options {
+        limits.check_ttl_allowed()?;
+    }
     edit_request(args, limits, QuotaGrowth::Nothing, |hash: &Hash, context, reply| {
         let AccessOptions { time, fields, .. } = AccessOptions::of_hgetex(context.args, clock_of(context))?;
         get_and_change(hash, &fields, time, context, reply)
@@ -211,8 +216,10 @@ fn get_and_change(
 
 fn set_and_expire(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     // This one checks its arguments first.
-    AccessOptions::of_hsetex(args, FieldClock::new(limits.time(), limits.clock_offset()))?;
-    limits.check_ttl_allowed()?;
+    if let NewTime::At(_) = AccessOptions::of_hsetex(args, FieldClock::new(limits.time(), limits.clock_offset()))?.time
+    {
+        limits.check_ttl_allowed()?;
+    }
     edit_request(args, limits, QuotaGrowth::Arguments, |hash: &Hash, context, reply| {
         let (args, clock) = (context.args, clock_of(context));
         let AccessOptions { time, must_exist, key_must_exist, fields } = AccessOptions::of_hsetex(args, clock)?;

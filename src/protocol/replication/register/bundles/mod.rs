@@ -209,7 +209,7 @@ impl BundleBody {
     }
 
     /// The bundle of a conditional Accept (rule 21). With it a proposer passes on its own replica's promise, whose votes are the first
-    /// ballots of the records' lineages. A node before version 12 ignores it, as an answer to no round of its own.
+    /// ballots of the records' lineages.
     pub fn as_conditional_accept(&self) -> Option<&Bundle> {
         let Self::Promised { ballot, votes, bundles } = self else { return None };
         let [(bundle, false)] = bundles.as_slice() else { return None };

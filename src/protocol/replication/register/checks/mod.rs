@@ -52,15 +52,6 @@ pub enum CheckAnswer {
     Abstains,
 }
 
-/// Follows an empty batch, as a second value. Only peers of protocol version 11 or later are sent one.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum CheckMessage {
-    /// From a reader to a replica.
-    Check(Arc<Check>),
-    /// The answer to the check with this id.
-    Checked(u64, CheckAnswer),
-}
-
 impl Acceptor {
     /// Answers a check on a replica that is in `epoch`. `stored` is called for each key in turn, and returns its committed row, or `None`
     /// if that cannot be read.

@@ -71,7 +71,7 @@ pub struct LeaseNotice {
     granted: Option<LeaseRequest>,
 }
 
-/// Only peers of protocol version 12 or later are sent one.
+/// Between the holder of leases and a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LeaseMessage {
     /// From a holder.

@@ -7,8 +7,7 @@
 //! 2. The appender returns a [`ShardSyncRequest`]. The caller syncs the shard files, and calls `on_shard_files_synced`.
 //! 3. The old segments are dropped.
 //!
-//! The *expiry marker* ([`mark`]) is a pair of entries that keeps builds without expiry from starting on a data directory that has held
-//! expiring values. The *peer-disk record* is this node's durable record of its peers' disks.
+//! The *peer-disk record* is this node's durable record of its peers' disks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
