@@ -28,16 +28,22 @@ pub(crate) struct KeptOfOrigin {
     /// The latest of its requests' deadlines.
     pub(crate) deadline: i64,
     pub(crate) answers: BTreeMap<u64, Answer>,
+    /// Those to blocking requests, which are confirmed one by one. An entry names all that stay, and has `None` for those of earlier entries.
+    pub(crate) served: BTreeMap<u64, Option<Answer>>,
 }
 
 impl KeptReplies {
     /// Takes in those of the next entry.
     pub(crate) fn add(&mut self, Self(next): Self) {
-        for (origin, KeptOfOrigin { confirmed, deadline, answers }) in next {
+        for (origin, KeptOfOrigin { confirmed, deadline, answers, mut served }) in next {
             let kept = self.0.entry(origin).or_default();
             (kept.confirmed, kept.deadline) = (kept.confirmed.max(confirmed), kept.deadline.max(deadline));
             kept.answers = kept.answers.split_off(&kept.confirmed);
             kept.answers.extend(answers);
+            for (number, answer) in served.iter_mut().filter(|(_, answer)| answer.is_none()) {
+                *answer = kept.served.remove(number).flatten();
+            }
+            kept.served = served;
         }
     }
 

@@ -24,11 +24,11 @@ mod tests;
 use std::sync::Arc;
 
 pub use entry::Row;
-pub use leader::{InFlight, Ran, Runner};
+pub use leader::{Awaited, InFlight, Ran, Runner};
 pub use origin::{Failure, Origin, Submitted};
 pub use raft::{Journal, OpenedJournal, Shards};
 pub use replica::{Replica, ReplicaParts};
-pub use request::Command;
+pub use request::{Blocking, Command};
 pub use stream::{MessageSender, Network, Stream};
 
 /// Gives the cluster's time, in Unix nanoseconds.

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use outrigger_types::NodeId;
+use outrigger_types::{Ballot, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -78,6 +78,12 @@ impl Replica {
     #[must_use]
     pub fn leads(&self) -> bool {
         self.leadership.borrow().is_some()
+    }
+
+    /// The shards may drop their tombstones up to this version, because no entry up to it is applied again.
+    #[must_use]
+    pub fn snapshot_version(&self) -> Ballot {
+        self.group.snapshot_version()
     }
 
     /// False for a new disk until it has caught up, and has wholly taken the place of the one before.

@@ -1,6 +1,6 @@
 //! What an origin and a voter send to each other. Pure.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -25,6 +25,17 @@ pub struct Command {
     pub attachments: Vec<Bytes>,
     /// A majority has to confirm the leader for this command, so that its answer depends on no clock.
     pub is_quorum_read: bool,
+    /// Set by [`Origin::wait`](crate::Origin::wait), for a command that may block.
+    pub blocking: Option<Blocking>,
+}
+
+/// What the leader has to know of a command that may block.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Blocking {
+    /// The command that has waited longest is served first.
+    pub(crate) since: i64,
+    /// It has run before, and found nothing.
+    pub has_waited: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -41,20 +52,45 @@ pub(crate) struct Request {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Answer {
     Reply(Bytes),
-    /// Its deadline had passed. It has written nothing, and never will.
+    /// Its deadline had passed, or it was withdrawn. It has not taken effect, and never will.
     Late,
     /// It is so old that the log would no longer remember its reply.
     Forgotten,
+    /// The leader holds too many of this origin's replies. It runs nothing more of this round, whose earlier answers it has all sent.
+    SendAgain,
+}
+
+impl Answer {
+    pub(crate) fn bytes(&self) -> usize {
+        if let Self::Reply(reply) = self { reply.len() } else { 0 }
+    }
 }
 
 /// From an origin.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Requests {
-    /// The voter drops them unless this leadership is its own, and goes on.
+pub(crate) struct Requests(pub(crate) Progress, pub(crate) Vec<SentRequest>);
+
+/// What an origin says with each message.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Progress {
+    /// The voter drops the message unless this leadership is its own, and goes on.
     pub(crate) leadership: LeadershipId,
-    /// The origin sends no request below this number again.
+    /// Rises whenever the origin begins to send all that is unanswered again, as it does on each stream.
+    pub(crate) round: u64,
+    /// The origin sends no request below this number again, except for blocking ones. Those may wait for long.
     pub(crate) confirmed: u64,
-    pub(crate) requests: Vec<SentRequest>,
+    pub(crate) blocking: StillAwaited,
+    /// These blocking requests are to wait no longer. Each was sent in this round, at the latest with this message.
+    pub(crate) withdrawn: Vec<u64>,
+}
+
+/// The blocking requests that an origin may send again.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum StillAwaited {
+    /// In the first message of a round.
+    Only(BTreeSet<u64>),
+    /// These have ended since the last message.
+    AllBut(Vec<u64>),
 }
 
 /// From a voter.
@@ -74,6 +110,7 @@ pub(crate) struct SentRequest {
     body: Bytes,
     attachments: Vec<SentAttachment>,
     is_quorum_read: bool,
+    blocking: Option<Blocking>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -93,24 +130,24 @@ pub(crate) struct Attachments {
 
 impl Attachments {
     pub(crate) fn pack(&mut self, Request { number, follows, deadline, command }: Request) -> SentRequest {
-        let Command { body, attachments, is_quorum_read } = command;
+        let Command { body, attachments, is_quorum_read, blocking } = command;
         let pack = |attachment: Bytes| match self.positions.get(&attachment) {
             Some(position) => SentAttachment::Known(*position),
             None => SentAttachment::New(self.add(attachment)),
         };
         let attachments = attachments.into_iter().map(pack).collect();
-        SentRequest { number, follows, deadline, body, attachments, is_quorum_read }
+        SentRequest { number, follows, deadline, body, attachments, is_quorum_read, blocking }
     }
 
     /// `None` if the request names an attachment that was never sent.
     pub(crate) fn unpack(&mut self, sent: SentRequest) -> Option<Request> {
-        let SentRequest { number, follows, deadline, body, attachments, is_quorum_read } = sent;
+        let SentRequest { number, follows, deadline, body, attachments, is_quorum_read, blocking } = sent;
         let unpack = |attachment| match attachment {
             SentAttachment::Known(position) => self.table.get(position).cloned(),
             SentAttachment::New(attachment) => Some(self.add(attachment)),
         };
         let attachments = attachments.into_iter().map(unpack).collect::<Option<_>>()?;
-        Some(Request { number, follows, deadline, command: Command { body, attachments, is_quorum_read } })
+        Some(Request { number, follows, deadline, command: Command { body, attachments, is_quorum_read, blocking } })
     }
 
     fn add(&mut self, attachment: Bytes) -> Bytes {

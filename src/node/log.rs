@@ -8,12 +8,14 @@ use std::sync::Arc;
 
 use outrigger_log::{Network, Origin, Replica, ReplicaParts, Time};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 use crate::api::Engine;
 use crate::blocking;
 use crate::config::Setup;
 use crate::replication::journal::{self, JournalConfig};
-use crate::replication::log::{PeerStreams, StoredShards};
+use crate::replication::log::{PeerStreams, StoredShards, drop_tombstones};
+use crate::replication::quorum::{IdleTimer, free_space};
 use crate::store::Store;
 use crate::transport::Transport;
 
@@ -26,6 +28,7 @@ pub(super) struct LogMember {
     pub(super) engine: Arc<Engine>,
     /// `None` on an observer.
     pub(super) replica: Option<Arc<Replica>>,
+    _tasks: JoinSet<()>,
 }
 
 /// The same, with the driver's own directory.
@@ -42,23 +45,34 @@ impl LogMember {
         store: Arc<Store>,
         transport: &Arc<dyn Transport>,
         time: Time,
+        idle: &IdleTimer,
     ) -> io::Result<Self> {
         let (name, voters) = (config.node.name.clone(), config.cluster.voters.to_vec());
         if backup.is_some() || voters.is_empty() {
             return Err(io::Error::other("it needs [cluster] voters, and makes no backups"));
         }
-        let snapshot_bytes = usize::try_from(journal.segment_bytes).unwrap_or(usize::MAX);
+        if journal.durability != journal::Durability::Fsync {
+            return Err(io::Error::other("it needs store.durability = \"fsync\""));
+        }
+        let segment_bytes = journal.segment_bytes;
+        let snapshot_bytes = usize::try_from(segment_bytes).unwrap_or(usize::MAX);
         // An observer too, since that locks the directory and refuses one that the driver has written.
         let journal = blocking::run(move || journal::open_for_log(journal, rand::random())).await??;
         let mut network: Arc<dyn Network> = Arc::new(PeerStreams(Arc::clone(transport)));
-        let mut replica = None;
+        let (mut replica, mut tasks) = (None, JoinSet::new());
         if voters.contains(&name) {
+            store.track_expected_files().await.map_err(io::Error::other)?;
+            free_space::reserve_margin(Arc::clone(&store), segment_bytes).await;
+            tasks.spawn(free_space::monitor(Arc::clone(&store), idle.clone()));
+            tasks.spawn(free_space::shrink(Arc::clone(&store), idle.clone()));
             let (accepted, incoming) = mpsc::channel(INCOMING_STREAMS_MAX);
             transport.accept_streams(accepted);
             let shards = Arc::new(StoredShards::new(Arc::clone(&store)));
             let (voters, time) = (voters.clone(), Arc::clone(&time));
             let parts = ReplicaParts { name, voters, journal, shards, network, incoming, time, snapshot_bytes };
-            network = Arc::clone(replica.insert(Arc::new(Replica::start(parts).await?)).network());
+            let started = replica.insert(Arc::new(Replica::start(parts).await?));
+            network = Arc::clone(started.network());
+            tasks.spawn(drop_tombstones(Arc::clone(started), Arc::clone(&store), config.store.tombstone_grace));
         }
         let origin = Origin::start(rand::random(), &voters, &network, time);
         let engine = Arc::new(Engine::new(
@@ -67,7 +81,7 @@ impl LogMember {
             config.timeouts.propose,
         ));
         store.with_replicator(engine.clone());
-        Ok(Self { store, engine, replica })
+        Ok(Self { store, engine, replica, _tasks: tasks })
     }
 
     pub(super) fn health(&self) -> Result<(), String> {

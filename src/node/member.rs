@@ -204,7 +204,8 @@ impl Member {
             let journal = journal_config(whole_config, &disk, segment_bytes);
             let of_driver = view.store.clone();
             let time = Arc::new(move || of_driver.time());
-            let log = LogMember::start(setup, journal, store, &view.transport, time).await.map_err(Error::Log)?;
+            let log = LogMember::start(setup, journal, store, &view.transport, time, &view.replicator.idle).await;
+            let log = log.map_err(Error::Log)?;
             view.log.get_or_init(|| log);
         }
 

@@ -1,23 +1,28 @@
 //! The store and the transport, as the Raft log uses them.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outrigger_log::{Network, Row, Shards, Stream};
+use outrigger_log::{Network, Replica, Row, Shards, Stream};
 
 use crate::blocking;
-use crate::store::{self, Frame, Store, Subscriber};
+use crate::clock::nanos;
+use crate::store::update::Op;
+use crate::store::{self, Frame, Store, Subscriber, flush_marker};
 use crate::transport::Transport;
-use crate::types::{Key, NodeId, ShardId};
+use crate::types::{Ballot, Key, NodeId, ShardId, Slot};
 
 /// The bounds on one part of a snapshot.
 const PART_ROWS_MAX: usize = 4_096;
 const PART_BYTES_MAX: usize = 1024 * 1024;
 /// How often a store whose files are too far behind is looked at. Its appliers have no event for that.
 const OVERLOAD_CHECK_EVERY: Duration = Duration::from_millis(5);
+/// The same for a file that takes no frames at all.
+const STUCK_CHECK_EVERY: Duration = Duration::from_millis(200);
 
 pub(crate) struct StoredShards {
     store: Arc<Store>,
@@ -46,6 +51,10 @@ impl Shards for StoredShards {
         while self.store.is_overloaded() {
             tokio::time::sleep(OVERLOAD_CHECK_EVERY).await;
         }
+        let marker = flush_marker();
+        if let Some(flush) = rows.iter().find(|row| row.key == marker && row.op != Op::Del) {
+            self.store.set_flush_version(shard, flush.version);
+        }
         let first = self.seq.fetch_add(rows.len() as u64, Ordering::Relaxed) + 1;
         let frame = |(seq, Row { key, op, version })| Frame {
             shard: shard.clone(),
@@ -59,10 +68,19 @@ impl Shards for StoredShards {
     }
 
     async fn sync(&self) -> io::Result<()> {
-        self.off_thread(|store| store.sync_all_but(&std::collections::BTreeSet::new())).await
+        loop {
+            match self.off_thread(|store| Ok(store.sync_all_but(&BTreeSet::new()))).await? {
+                // The disk is full, or another program has locked a file. The store has logged that.
+                Err(store::Error::Rejected(_)) => tokio::time::sleep(STUCK_CHECK_EVERY).await,
+                synced => return synced.map_err(io::Error::other),
+            }
+        }
     }
 
     async fn list(&self) -> io::Result<Vec<ShardId>> {
+        if let Some((_, failure)) = self.store.failures().pop() {
+            return Err(io::Error::other(failure));
+        }
         self.off_thread(Store::all_shards).await
     }
 
@@ -73,6 +91,22 @@ impl Shards for StoredShards {
         }
         let rows = self.off_thread(move |_| shard.rows_after(after.as_ref(), PART_ROWS_MAX, PART_BYTES_MAX)).await?;
         Ok(rows.into_iter().map(|(key, row)| Row { key, op: row.op, version: row.upd }).collect())
+    }
+}
+
+/// Drops this voter's tombstones once they are older than `grace`, which bounds how long a `WATCH` notices a deletion. Never ends.
+pub(crate) async fn drop_tombstones(replica: Arc<Replica>, store: Arc<Store>, grace: Duration) {
+    loop {
+        tokio::time::sleep(grace / 2).await;
+        let floor = replica.snapshot_version().min(Ballot::at(store.time() - nanos(grace), Slot::default()));
+        for id in
+            store.summaries_with_tombstones().into_iter().filter(|found| found.1.floor < floor).map(|found| found.0)
+        {
+            let store = Arc::clone(&store);
+            if let Ok(Err(error)) = blocking::run(move || store.open(&id)?.raise_floor(floor, &[])).await {
+                tracing::debug!(%error, "tombstones are dropped later");
+            }
+        }
     }
 }
 

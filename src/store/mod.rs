@@ -67,6 +67,7 @@ pub use shard::backup::{COPY_FREE_BYTES_MIN, ShardCopy};
 pub(crate) use shard::bounded_rows::{BoundedRows, LargeValues};
 pub use shard::context::{APPLY_BACKLOG_BYTES_MAX, APPLY_BACKLOG_FRAMES_MAX};
 pub use shard::cursor::KeyPage;
+pub(crate) use shard::flushed::flush_marker;
 pub use shard::frames::{APPLY_BATCH_BYTES_SOFT_MAX, APPLY_BATCH_FRAMES_MAX};
 pub use shard::list::{LIST_STALL_MAX, LIST_WAIT_MAX, ListQuery, Rows};
 pub(crate) use shard::orphans::{SweepNeed, parse_anchor_owner};

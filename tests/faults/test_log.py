@@ -1,8 +1,10 @@
 """Voters and pods with OUTRIGGER_REPLICATION=log."""
 
+import contextlib
 import os
 import shutil
 import signal
+import sqlite3
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -71,11 +73,142 @@ def test_what_the_log_lacks_is_refused(install: Callable[..., Installation]) -> 
     pod = install(PATIENT, voters=PATIENT).start().pods[0]
     client = pod.redis()
     client.set("k", 1)
-    for command in ("BLPOP list 1", "FLUSHDB", "FLUSHALL"):
-        with pytest.raises(redis.ResponseError):
-            client.execute_command(*command.split())
     assert all(pod.http("GET", path).status >= 400 for path in ("/v1/kv/_/default", "/v1/watch/_/default"))
-    assert client.get("k") == b"1"
+    assert client.get("k") == b"1" and client.client_tracking_on(clientid=client.client_id())
+    with pytest.raises(redis.ResponseError, match="CLIENT TRACKING"):
+        client.get("k")
+
+
+def blocked(node: Node, count: int) -> None:
+    """The read follows those commands on the node's stream, so the leader has them too."""
+    client = node.redis()
+    until(lambda: client.info("clients")["blocked_clients"] == count)
+    client.get("any")
+
+
+@pytest.mark.parametrize(
+    ("before", "wait", "wake", "reply"),
+    [
+        ([], "BLPOP a b 0", ["SET a text", "RPUSH b 1 2"], (b"b", b"1")),
+        ([], "BLMOVE a b LEFT LEFT 0", ["RPUSH a 1"], b"1"),
+        ([], "BZPOPMIN a 0", ["RPUSH a 1", "DEL a", "ZADD a 2 m"], (b"a", b"m", 2.0)),
+        (["XADD a 1-1 f v"], "XREAD BLOCK 0 STREAMS a $", ["XADD a 2-1 f w"], [[b"a", [(b"2-1", {b"f": b"w"})]]]),
+        (["XGROUP CREATE a g $ MKSTREAM"], "XREADGROUP GROUP g c BLOCK 0 STREAMS a >", ["XADD a 2-1 f w"], [[b"a", [(b"2-1", {b"f": b"w"})]]]),
+        (["XGROUP CREATE a g $ MKSTREAM"], "XREADGROUP GROUP g c BLOCK 0 STREAMS a >", ["FLUSHDB"], redis.ResponseError),
+    ],
+)
+def test_a_write_ends_a_wait(install: Callable[..., Installation], before: list[str], wait: str, wake: list[str], reply: object) -> None:
+    waiting, writing = install(voters=PATIENT).start().voters[:2]
+    for command in before:
+        writing.redis().execute_command(*command.split())
+    with ThreadPoolExecutor() as threads:
+        waited = threads.submit(waiting.redis().execute_command, *wait.split())
+        blocked(waiting, 1)
+        for command in wake:
+            writing.redis().execute_command(*command.split())
+        assert (type(error) if (error := waited.exception()) else waited.result()) == reply
+
+
+def test_workers_are_served_in_order_and_one_that_has_left_takes_nothing(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, voters=PATIENT).start()
+    (pod,), client = installation.pods, installation.pods[0].redis()
+    assert client.blpop(["jobs"], 0.01) is None
+    workers = [pod.connect() for _ in range(3)]
+    for count, worker in enumerate(workers, 1):
+        worker.sendall(b"BLPOP jobs 0\r\n")
+        blocked(pod, count)
+    workers.pop(0).close()
+    blocked(pod, 2)
+    leader(installation).stop()
+    assert client.rpush("jobs", "a", "b", "c") == 3 and client.lrange("jobs", 0, -1) == [b"c"]
+    for worker, job in zip(workers, (b"a", b"b"), strict=True):
+        with worker:
+            assert worker.recv(100) == b"*2\r\n$4\r\njobs\r\n$1\r\n" + job + b"\r\n"
+
+
+def test_replies_of_more_than_a_message_or_an_entry_holds_all_arrive(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, voters=PATIENT).start()
+    client, value = installation.pods[0].redis(), os.urandom(1 << 20)
+    client.set("large", value)
+    pipeline = client.pipeline(transaction=False)
+    for _ in range(3):
+        for _ in range(40):
+            pipeline.get("large")
+        pipeline.incr("count")
+    assert pipeline.execute() == [reply for count in (1, 2, 3) for reply in [value] * 40 + [count]]
+
+
+def stored_rows(voter: Node) -> int:
+    """With the pages of collections, but without tombstones."""
+    (path,) = (voter.directory / "data").glob("[!.]*/default.db")
+    with contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as file:
+        return int(file.execute("SELECT count(*) FROM kv").fetchone()[0])
+
+
+def test_a_flush_is_atomic_and_outlasts_restarts(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, voters=PATIENT).start()
+    client = installation.pods[0].redis()
+    for first in range(0, 20_000, 1_000):
+        client.mset(dict.fromkeys(range(first, first + 1_000), "v"))
+    replies = client.pipeline(transaction=False).set("a", 1).flushdb().incr("a").dbsize().mget(0, 19_999).execute()
+    assert replies == [True, True, 1, 1, [None, None]]
+    for voter in installation.voters:
+        voter.stop()
+    installation.start(*installation.voters)
+    assert (client.keys(), client.dbsize(), client.get("19999")) == ([b"a"], 1, None)
+    assert installation.pods[0].http("DELETE", "/v1/shards/_/default").body.strip() == b'{"deleted":1}'
+    assert client.set("b", 1) and client.keys() == [b"b"]
+    until(lambda: all(stored_rows(voter) == 1 for voter in installation.voters))
+
+
+def test_what_has_expired_or_was_deleted_leaves_the_files(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, voters=PATIENT).start()
+    client, fields = installation.pods[0].redis(), dict.fromkeys(range(3_000), "x" * 100)
+    for key in ("deleted", "expired", "fields"):
+        client.hset(key, mapping=fields)
+    client.rpush("trimmed", *fields.values())
+    client.mset(dict.fromkeys(range(500), 1))
+    until(lambda: all(list((voter.directory / "data").glob("[!.]*/default.db")) for voter in installation.voters))
+    until(lambda: all(stored_rows(voter) > 600 for voter in installation.voters))
+    pipeline = client.pipeline(transaction=False).delete("deleted").ltrim("trimmed", 0, 0)
+    for key in ("expired", *range(500)):
+        pipeline.pexpire(key, 1)
+    pipeline.hpexpire("fields", 1, *range(1, 3_000)).execute()
+    until(lambda: all(stored_rows(voter) < 12 for voter in installation.voters))
+    assert (client.hgetall("fields"), client.lrange("trimmed", 0, -1)) == ({b"0": b"x" * 100}, [b"x" * 100])
+
+
+def test_a_voter_that_has_missed_a_deletion_learns_it_without_the_tombstone(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, voters=PATIENT + '[store]\ntombstone_grace = "200ms"\n').start()
+    client, first = installation.pods[0].redis(), leader(installation)
+    behind = next(voter for voter in installation.voters if voter is not first)
+    client.set("deleted", 1)
+    until(lambda: list((behind.directory / "data").glob("[!.]*/default.db")) and stored_rows(behind) == 1)
+    behind.stop()
+    client.delete("deleted")
+    for _ in range(18):
+        client.mset({f"k{n}": os.urandom(1 << 20) for n in range(4)})
+    until(lambda: b"outrigger_tombstones_dropped_total 1" in first.admin("/metrics").body)
+    installation.start(behind)
+    until(lambda: stored_rows(behind) == 4)
+
+
+def test_a_lost_file_is_not_taken_for_an_empty_shard(install: Callable[..., Installation]) -> None:
+    installation = install("", voters=PATIENT).start()
+    (pod,), client = installation.pods, installation.voters[0].redis()
+    client.set("count", 5)
+    for _ in range(18):
+        client.mset({f"k{n}": os.urandom(1 << 20) for n in range(4)})
+    for voter in installation.voters:
+        voter.stop(signal.SIGTERM)
+    until(lambda: not pod.is_ready())
+    for voter in installation.voters:
+        for path in (voter.directory / "data").glob("[!.]*/default.db*"):
+            path.unlink()
+        voter.start()
+    until(lambda: pod.is_ready() or sum(voter.process.poll() is not None for voter in installation.voters) >= 2)
+    with pytest.raises(redis.ResponseError):
+        pod.redis().incr("count")
 
 
 def test_pipelines_are_exact_while_leaders_die_pause_and_stop(install: Callable[..., Installation]) -> None:

@@ -86,6 +86,12 @@ impl Caller {
 
     /// The work of `clear`. It counts in `deleted`, so that the count survives an error.
     async fn clear_counting(&self, shard: &ShardId, writes: Consistency, deleted: &AtomicU64) -> Result<(), ApiError> {
+        if let Some(engine) = self.service().engine.get() {
+            self.admit_flush(shard)?;
+            let _in_flight = self.service().track_request_unless_draining()?;
+            deleted.fetch_add(engine.flush(shard.clone()).await?, Ordering::Relaxed);
+            return Ok(());
+        }
         let retries = Retries::of(self);
         while let Err(why) = self.catch_up(shard, writes).await {
             retries.wait(why).await?;

@@ -20,6 +20,7 @@ use super::reply::Version;
 use super::request::{Exclusive, Job, Request};
 use super::script::ScriptCall;
 use super::timed::parse_item;
+use super::wait::BlockingPop;
 use super::watched::WatchedRow;
 use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
@@ -71,13 +72,8 @@ impl DialectHooks for Shared {
                     _ => return Err(UnpackError::Refused),
                 }
             }
-            ForwardedWork::PopFromAny(raw_args) => {
-                let Request::Exclusive(Exclusive::Keys(MultiKeyOp::Blocking(pop))) = parse_request(&raw_args, caller)?
-                else {
-                    return Err(UnpackError::Refused);
-                };
-                Context { raw_args: Some(raw_args), ..context }.pop_from_any_command(shard, pop)
-            }
+            ForwardedWork::PopFromAny(raw_args) => unpack_pop(context, shard, raw_args, RedisWork::PopFromAny)?,
+            ForwardedWork::PopFromReady(raw_args) => unpack_pop(context, shard, raw_args, RedisWork::PopFromReady)?,
             ForwardedWork::Atomic { items, is_multi, watched } => {
                 let work = unpack_group(&context, items, is_multi, watched, &BTreeMap::new())?;
                 context.command(shard, keys, CommandKind::Atomic, work)
@@ -121,6 +117,19 @@ impl DialectHooks for Shared {
         let pop = waiter.pop_command(source);
         Some((Box::new(waiter), pop))
     }
+}
+
+fn unpack_pop(
+    context: Context,
+    shard: ShardId,
+    raw_args: Arc<OwnedArgs>,
+    work: fn(Arc<BlockingPop>) -> RedisWork,
+) -> Result<QueuedCommand, UnpackError> {
+    let Request::Exclusive(Exclusive::Keys(MultiKeyOp::Blocking(pop))) = parse_request(&raw_args, &context.caller)?
+    else {
+        return Err(UnpackError::Refused);
+    };
+    Ok(Context { raw_args: Some(raw_args), ..context }.pop_on_all_keys(shard, pop, work))
 }
 
 fn unpack_group(

@@ -3,9 +3,8 @@
 use super::atomic::{AtomicGroup, AtomicItem};
 use super::connection::Connection;
 use super::context::Context;
-use super::operation::MultiKeyOp;
 use super::order::Order;
-use super::request::{Exclusive, KeySearch, Request};
+use super::request::{KeySearch, Request};
 use super::watched::Watched;
 use crate::api::error::ApiError;
 use crate::api::execution::engine::not_on_log;
@@ -18,12 +17,8 @@ impl Connection {
 
     /// The error for a request that the log cannot serve.
     pub(super) fn refusal_on_log(&self, request: &Request) -> Option<ApiError> {
-        let what = match request {
-            Request::Exclusive(Exclusive::Keys(MultiKeyOp::Blocking(_))) => "a blocking command",
-            Request::OnKey(..) | Request::Exclusive(_) if self.session.is_tracking => "CLIENT TRACKING",
-            _ => return None,
-        };
-        self.is_on_log().then(|| ApiError::NotSupported(not_on_log(what)))
+        let is_refused = self.session.is_tracking && matches!(request, Request::OnKey(..) | Request::Exclusive(_));
+        (is_refused && self.is_on_log()).then(|| ApiError::NotSupported(not_on_log("CLIENT TRACKING")))
     }
 
     /// The leader runs `KEYS`, `SCAN` and the like, as it does in a transaction.

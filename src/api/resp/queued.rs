@@ -88,9 +88,18 @@ impl Context {
 
     /// One try of a blocking pop on all its keys, which are in this shard.
     pub(super) fn pop_from_any_command(self, shard: ShardId, pop: Arc<BlockingPop>) -> QueuedCommand {
+        self.pop_on_all_keys(shard, pop, RedisWork::PopFromAny)
+    }
+
+    pub(super) fn pop_on_all_keys(
+        self,
+        shard: ShardId,
+        pop: Arc<BlockingPop>,
+        work: fn(Arc<BlockingPop>) -> RedisWork,
+    ) -> QueuedCommand {
         let keys = pop.wait.keys.iter().chain(&pop.wait.destination).cloned().collect::<BTreeSet<_>>();
         let kind = if pop.wait.awaited.is_read() { CommandKind::Read } else { CommandKind::Pop { has_blocked: false } };
-        self.command(shard, keys.into_iter().collect(), kind, RedisWork::PopFromAny(pop))
+        self.command(shard, keys.into_iter().collect(), kind, work(pop))
     }
 
     pub(super) fn read_kind(&self, shard: &ShardId) -> CommandKind {
@@ -325,6 +334,11 @@ impl DialectCommand for RedisCommand {
             let work = CommandWork::Dialect(CommandKind::Pop { has_blocked: false }, Box::new(retry));
             QueuedCommand::new(command.caller.clone(), command.shard.clone(), command.keys.clone(), work)
         })
+    }
+
+    fn awaited(&self) -> Vec<(Key, Bytes)> {
+        let (RedisWork::PopFromAny(pop) | RedisWork::PopFromReady(pop)) = &self.work else { return Vec::new() };
+        pop.wait.queues()
     }
 
     fn undo(&self, command: &QueuedCommand, reply: &[u8]) -> Option<QueuedCommand> {

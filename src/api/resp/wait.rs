@@ -5,8 +5,11 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::workspace::CommandFn;
 use crate::collections::stream::StreamId;
+use crate::store::flush_marker;
 use crate::types::{Key, ValueType};
 
 /// What a blocking command waits for.
@@ -20,6 +23,24 @@ pub(super) struct Wait {
     pub(super) give_back_command: Option<&'static str>,
     /// `None` means no timeout.
     pub(super) timeout: Option<Duration>,
+}
+
+impl Wait {
+    /// The keys whose writes may end the wait, each with a name that is the same for all who wait for the same thing in it.
+    pub(super) fn queues(&self) -> Vec<(Key, Bytes)> {
+        let each = |name: Bytes| self.keys.iter().map(move |key| (key.clone(), name.clone()));
+        match &self.awaited {
+            Awaited::Element(kind) => each(format!("{kind:?}").into()).collect(),
+            Awaited::EntryAfter(starts) => {
+                let name = |start: &ReadStart| format!("after {:?}", start.after.get()).into();
+                self.keys.iter().cloned().zip(starts.iter().map(name)).collect()
+            }
+            // A flush deletes every group.
+            Awaited::Undelivered { group, .. } => {
+                each([b"group ", &**group].concat().into()).chain([(flush_marker(), Bytes::new())]).collect()
+            }
+        }
+    }
 }
 
 /// What ends a blocking command's wait. A *try* is one run of the command's non-blocking form.

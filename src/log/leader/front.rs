@@ -2,12 +2,14 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{mpsc, watch};
 
-use crate::request::{Answer, Attachments, LeadershipId, Notice, OriginId, Request, Requests};
+use crate::request::{Answer, Attachments, LeadershipId, Notice, OriginId, Progress, Request, Requests};
 use crate::stream::{Reader, Writer};
+
+/// A message takes no further answer once it has this many bytes.
+const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
 type Answers = (LeadershipId, Vec<(u64, Answer)>);
 
@@ -20,17 +22,32 @@ pub(crate) struct Inbox {
 
 pub(super) struct Input {
     pub(super) origin: OriginId,
-    pub(super) confirmed: u64,
+    pub(super) progress: Progress,
     pub(super) requests: Vec<Request>,
     pub(super) answers: AnswerSender,
 }
 
+/// The origin's unconfirmed answers bound what waits in it.
 #[derive(Clone)]
-pub(super) struct AnswerSender {
-    /// A later stream has a higher number.
-    pub(super) stream: u64,
-    /// The origin's unanswered requests bound what waits here.
-    pub(super) sender: mpsc::UnboundedSender<Answers>,
+pub(super) struct AnswerSender(mpsc::UnboundedSender<Answers>);
+
+impl AnswerSender {
+    /// An origin whose stream has broken asks again.
+    pub(super) fn send(&self, leadership: LeadershipId, mut answers: Vec<(u64, Answer)>) {
+        while !answers.is_empty() {
+            let mut bytes = 0;
+            let is_full = |(_, answer): &(u64, Answer)| {
+                bytes += answer.bytes();
+                bytes >= MESSAGE_BYTES_MAX
+            };
+            let rest = answers.iter().position(is_full).map(|last| answers.split_off(last + 1)).unwrap_or_default();
+            let _ = self.0.send((leadership, std::mem::replace(&mut answers, rest)));
+        }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.0.is_closed()
+    }
 }
 
 /// Ends when the stream does.
@@ -39,13 +56,11 @@ pub(crate) async fn serve_origin(
     (writer, reader): (Writer, Reader),
     current: watch::Receiver<Option<Inbox>>,
 ) -> io::Result<()> {
-    static STREAMS: AtomicU64 = AtomicU64::new(0);
     let (sender, answers) = mpsc::unbounded_channel();
-    let sender = AnswerSender { stream: STREAMS.fetch_add(1, Ordering::Relaxed), sender };
     tokio::select! {
         biased;
         Err(error) = write_notices(writer, answers, current.clone()) => Err(error),
-        Err(error) = read_requests(origin, reader, sender, current) => Err(error),
+        Err(error) = read_requests(origin, reader, AnswerSender(sender), current) => Err(error),
     }
 }
 
@@ -57,13 +72,13 @@ async fn read_requests(
 ) -> io::Result<Infallible> {
     let mut attachments = Attachments::default();
     loop {
-        let Requests { leadership, confirmed, requests } = reader.next().await?;
+        let Requests(progress, requests) = reader.next().await?;
         let requests = requests.into_iter().map(|request| attachments.unpack(request)).collect::<Option<_>>();
         let requests = requests.ok_or(io::ErrorKind::InvalidData)?;
-        let inbox = current.borrow().clone().filter(|inbox| inbox.leadership == leadership);
+        let inbox = current.borrow().clone().filter(|inbox| inbox.leadership == progress.leadership);
         if let Some(inbox) = inbox {
             // If that leadership ends first, the origin hears of the next.
-            let _ = inbox.sender.send(Input { origin, confirmed, requests, answers: answers.clone() }).await;
+            let _ = inbox.sender.send(Input { origin, progress, requests, answers: answers.clone() }).await;
         }
     }
 }

@@ -7,21 +7,27 @@
 mod front;
 mod in_flight;
 pub(crate) mod sessions;
+mod waiters;
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use outrigger_protocol::store::update::Op;
 use outrigger_types::{Ballot, Key, ShardId, Slot};
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 
 use self::front::{AnswerSender, Input};
 pub(crate) use self::front::{Inbox, serve_origin};
 pub use self::in_flight::InFlight;
 use self::sessions::{Access, Sessions};
+pub use self::waiters::Awaited;
 use crate::Time;
 use crate::entry::Effects;
 use crate::raft::{Deposed, Group, Proposal, Term};
@@ -31,6 +37,8 @@ use crate::request::{Answer, Command, LeadershipId, OriginId, Request};
 const INPUTS_MAX: usize = 64;
 /// An entry takes no further command once its commands have written this many bytes.
 const ENTRY_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// How long an entry that could be proposed waits for further commands. The timer rounds this up to a millisecond.
+const LINGER_MAX: Duration = Duration::from_micros(500);
 /// No write is proposed later than this after its deadline, in nanoseconds. So a write that has timed out does not strike much later.
 const PROPOSAL_GRACE_NANOS: i64 = 2_000_000_000;
 
@@ -40,6 +48,12 @@ pub trait Runner: Send + 'static {
     /// Runs a command on the writes in flight, and on the shards for all other keys. It changes neither. What it writes gets this `version`,
     /// which also tells a time that never goes back.
     async fn run(&mut self, command: &Command, version: Ballot, in_flight: &Arc<InFlight>) -> Ran;
+
+    /// Waits until it may run commands. That needs the right time, since versions never go back.
+    async fn ready(&mut self);
+
+    /// Work that runs on a task of its own while this voter leads. It writes as any client does.
+    fn chores(&self) -> BoxFuture<'static, ()>;
 }
 
 /// How a run has ended.
@@ -48,16 +62,22 @@ pub enum Ran {
     Read(Bytes),
     /// With this reply, and these changes of one shard. There is at least one.
     Wrote(Bytes, ShardId, Vec<(Key, Op)>),
+    /// A [blocking](Command::blocking) command has found nothing. It may have prepared its wait by some changes, which wake nobody,
+    /// and which it must be safe to make again.
+    Blocked(Awaited, Vec<(Key, Op)>),
     /// The command is to run again once nothing is in flight, for example because it lists keys.
     NeedsAppliedLog,
 }
 
 /// Leads whenever Raft makes this voter the leader, and publishes each leadership's inbox. Ends when Raft does.
 pub(crate) async fn lead(group: Group, mut runner: Box<dyn Runner>, time: Time, current: watch::Sender<Option<Inbox>>) {
+    runner.ready().await;
     while let Some((term, id)) = group.begin_leadership().await {
         tracing::info!(index = id, "this voter leads");
         let ((sender, inputs), (version, kept)) = (mpsc::channel(INPUTS_MAX), group.applied());
         current.send_replace(Some(Inbox { leadership: id, sender }));
+        let mut chores = JoinSet::new();
+        chores.spawn(runner.chores());
         let mut leadership = Leadership {
             id,
             term: &term,
@@ -107,67 +127,113 @@ struct Gathered {
 }
 
 impl Leadership<'_> {
-    async fn run(&mut self, mut inbox: mpsc::Receiver<Input>) -> Result<std::convert::Infallible, Deposed> {
+    async fn run(&mut self, mut inbox: mpsc::Receiver<Input>) -> Result<Infallible, Deposed> {
         let mut inputs = Vec::new();
+        // How many more requests the gathered entry waits for, and until when.
+        let (mut expected, mut lingered) = (0_usize, pin!(tokio::time::sleep(Duration::ZERO)));
         loop {
             tokio::select! {
                 biased;
-                Some(applied) = OptionFuture::from(self.proposal.as_mut()) => self.on_applied(applied)?,
+                Some(applied) = OptionFuture::from(self.proposal.as_mut()) => {
+                    self.on_applied(applied)?;
+                    // Under load, fewer and fuller entries are cheaper. The clients that are answered now will soon be back.
+                    if self.gathered.is_some() {
+                        expected = self.sessions.due_count() / 2;
+                        lingered.set(tokio::time::sleep(LINGER_MAX));
+                    }
+                }
+                () = &mut lingered, if expected > 0 => expected = 0,
                 _ = inbox.recv_many(&mut inputs, INPUTS_MAX) => {
                     for input in inputs.drain(..) {
+                        expected = expected.saturating_sub(input.requests.len());
                         self.take(input).await?;
                     }
                     self.confirm().await?;
                 }
             }
             self.send_answers();
-            self.propose().await?;
+            if expected == 0 {
+                self.propose().await?;
+            }
         }
     }
 
-    async fn take(&mut self, Input { origin, confirmed, requests, answers }: Input) -> Result<(), Deposed> {
-        if self.origins.get(&origin).is_none_or(|known| known.stream < answers.stream) {
-            self.origins.retain(|_, known| !known.sender.is_closed());
-            self.origins.insert(origin, answers);
+    async fn take(&mut self, Input { origin, progress, requests, answers }: Input) -> Result<(), Deposed> {
+        if !self.sessions.receive(origin, &progress, self.version.nanos()) {
+            return Ok(());
         }
-        self.sessions.confirm(origin, confirmed, self.version.nanos());
+        if self.origins.insert(origin, answers).is_none() {
+            for (gone, _) in self.origins.extract_if(.., |_, answers| answers.is_closed()) {
+                self.sessions.waiters.remove_all_of(gone);
+            }
+        }
         for request in requests {
-            // Versions are even.
-            self.version = Ballot(self.version.0 + 2).max(Ballot::at((self.time)(), Slot::default()));
-            if self.sessions.begin(origin, &request, self.version.nanos()) {
-                self.execute(origin, &request).await?;
+            let time = self.next_version();
+            if self.sessions.begin(origin, &request, time) {
+                self.execute(origin, request).await?;
+                self.serve_waiters().await?;
             }
-            if self.gathered.as_ref().is_some_and(|gathered| gathered.bytes >= ENTRY_BYTES_MAX) {
-                self.advance().await?;
+        }
+        let last_entry = self.sessions.next_entry() - u64::from(self.gathered.is_none());
+        progress.withdrawn.into_iter().for_each(|number| self.sessions.withdraw(origin, number, last_entry));
+        Ok(())
+    }
+
+    /// Returns its time. Versions are even.
+    fn next_version(&mut self) -> i64 {
+        self.version = Ballot(self.version.0 + 2).max(Ballot::at((self.time)(), Slot::default()));
+        self.version.nanos()
+    }
+
+    /// Runs the blocked requests for which the last write may have left something, as a rule in the same entry.
+    async fn serve_waiters(&mut self) -> Result<(), Deposed> {
+        while let Some((origin, request)) = self.sessions.waiters.take_ready() {
+            // Nothing is taken for an origin that has gone. One that returns sends its requests again.
+            let (is_there, time) =
+                (self.origins.get(&origin).is_some_and(|known| !known.is_closed()), self.next_version());
+            if is_there && self.sessions.is_in_time(origin, &request, time) {
+                self.execute(origin, request).await?;
             }
         }
         Ok(())
     }
 
-    async fn execute(&mut self, origin: OriginId, request: &Request) -> Result<(), Deposed> {
-        let (reply, access) = loop {
-            let ran = self.runner.run(&request.command, self.version, &self.in_flight).await;
-            let seen = self.in_flight.take_seen();
-            match ran {
-                Ran::Read(reply) => break (reply, Access::Read(seen)),
-                Ran::Wrote(reply, shard, changes) => {
-                    let gathered = self.gathered.get_or_insert(Gathered { bytes: 0, deadline: request.deadline });
-                    let bytes: usize = changes.iter().map(|(key, op)| key.as_str().len() + op.value_bytes()).sum();
-                    gathered.bytes += bytes + reply.len();
-                    gathered.deadline = gathered.deadline.min(request.deadline);
-                    self.in_flight.add(shard, changes, self.version, self.sessions.next_entry());
-                    break (reply, Access::Write);
-                }
-                Ran::NeedsAppliedLog => {
-                    while self.proposal.is_some() || self.gathered.is_some() {
-                        self.advance().await?;
-                    }
-                }
-            }
-        };
+    async fn execute(&mut self, origin: OriginId, request: Request) -> Result<(), Deposed> {
+        let ran = self.runner.run(&request.command, self.version, &self.in_flight).await;
+        let (seen, deadline) = (self.in_flight.take_seen(), request.deadline);
         self.needs_quorum |= request.command.is_quorum_read;
-        self.sessions.finish(origin, request, Answer::Reply(reply), access);
+        match ran {
+            Ran::Read(reply) => drop(self.sessions.finish(origin, &request, Answer::Reply(reply), Access::Read(seen))),
+            Ran::Wrote(reply, shard, changes) => {
+                self.sessions.waiters.on_write(&shard, changes.iter().map(|(key, _)| key));
+                let kept_bytes = self.sessions.finish(origin, &request, Answer::Reply(reply), Access::Write);
+                self.gather(shard, changes, kept_bytes, deadline);
+            }
+            Ran::Blocked(awaited, changes) => {
+                if !changes.is_empty() {
+                    self.gather(awaited.shard.clone(), changes, 0, deadline);
+                }
+                self.sessions.waiters.add(origin, request, awaited);
+            }
+            Ran::NeedsAppliedLog => {
+                while self.proposal.is_some() || self.gathered.is_some() {
+                    self.advance().await?;
+                }
+                return Box::pin(self.execute(origin, request)).await;
+            }
+        }
+        if self.gathered.as_ref().is_some_and(|gathered| gathered.bytes >= ENTRY_BYTES_MAX) {
+            self.advance().await?;
+        }
         Ok(())
+    }
+
+    fn gather(&mut self, shard: ShardId, changes: Vec<(Key, Op)>, reply_bytes: usize, deadline: i64) {
+        let gathered = self.gathered.get_or_insert(Gathered { bytes: 0, deadline });
+        gathered.bytes +=
+            reply_bytes + changes.iter().map(|(key, op)| key.as_str().len() + op.value_bytes()).sum::<usize>();
+        gathered.deadline = gathered.deadline.min(deadline);
+        self.in_flight.add(shard, changes, self.version, self.sessions.next_entry());
     }
 
     /// Waits for the entry that is being replicated, and proposes the next.
@@ -195,10 +261,7 @@ impl Leadership<'_> {
 
     fn send_answers(&mut self) {
         for (origin, answers) in self.sessions.take_due() {
-            if let Some(known) = self.origins.get(&origin) {
-                // An origin whose stream has broken asks again.
-                let _ = known.sender.send((self.id, answers));
-            }
+            self.origins.get(&origin).inspect(|known| known.send(self.id, answers));
         }
     }
 
@@ -208,6 +271,8 @@ impl Leadership<'_> {
         if deadline.saturating_add(PROPOSAL_GRACE_NANOS) < (self.time)() {
             return Err(Deposed("writes have waited for the log until long after their timeouts".to_owned()));
         }
+        // Raft refuses a write while the lease has run out.
+        self.confirm().await?;
         let effects = Effects { version: self.version, rows: self.in_flight.rows(), replies: self.sessions.seal() };
         self.proposal = Some(self.term.propose(&effects).await?);
         Ok(())

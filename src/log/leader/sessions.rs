@@ -4,11 +4,16 @@
 //! - No answer shows what is not committed.
 //! - A client's requests take effect and are answered in their order. If a write follows a read whose answer may still be lost, the log
 //!   keeps that answer too. Otherwise the next leader would run the read again, after the write.
+//! - A blocking request takes nothing after it has been answered as late.
 
 use std::collections::BTreeMap;
 
+use super::waiters::Waiters;
 use crate::kept::{KeptReplies, may_be_forgotten};
-use crate::request::{Answer, OriginId, Request};
+use crate::request::{Answer, OriginId, Progress, Request, StillAwaited};
+
+/// An origin's next request does not run while the leader holds this many bytes of its unconfirmed replies.
+pub(crate) const HELD_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Counts the entries of one leadership from 1. Zero stands for all before them.
 pub(crate) type EntryNumber = u64;
@@ -26,17 +31,23 @@ pub(crate) struct Sessions {
     to_keep: KeptReplies,
     waiting: BTreeMap<EntryNumber, Vec<(OriginId, u64, Answer)>>,
     due: DueAnswers,
+    pub(crate) waiters: Waiters,
 }
 
 #[derive(Default)]
 struct Session {
     confirmed: u64,
-    /// The number after that of the last request that has arrived.
-    next_number: u64,
+    /// The origin's latest. Messages of earlier ones may still arrive, on streams that have broken since.
+    round: u64,
+    /// No further request of this round runs.
+    is_paused: bool,
     /// The latest of its requests' deadlines.
     deadline: i64,
-    /// The requests that have run, and are not confirmed.
+    /// The requests that have run, and are not confirmed, with the bytes of their replies.
     runs: BTreeMap<u64, Run>,
+    held_bytes: usize,
+    /// The same for blocking requests.
+    served: BTreeMap<u64, Run>,
 }
 
 struct Run {
@@ -60,48 +71,89 @@ impl Sessions {
     pub(crate) fn new(KeptReplies(kept): KeptReplies) -> Self {
         let run = |(number, answer)| (number, Run { answer, follows: None, awaits: 0, is_kept: true });
         let sessions = kept.into_iter().map(|(origin, kept)| {
+            let (confirmed, deadline) = (kept.confirmed, kept.deadline);
+            let held_bytes = kept.answers.values().map(Answer::bytes).sum();
             let runs = kept.answers.into_iter().map(run).collect();
-            (origin, Session { confirmed: kept.confirmed, next_number: 0, deadline: kept.deadline, runs })
+            let served = kept.served.into_iter().filter_map(|(number, answer)| Some(run((number, answer?)))).collect();
+            (origin, Session { confirmed, deadline, runs, held_bytes, served, ..Session::default() })
         });
-        let (to_keep, waiting, due) = Default::default();
-        Self { by_origin: sessions.collect(), next_entry: 1, applied: 0, to_keep, waiting, due }
+        let (to_keep, waiting, due, waiters) = Default::default();
+        Self { by_origin: sessions.collect(), next_entry: 1, applied: 0, to_keep, waiting, due, waiters }
     }
 
     pub(crate) fn next_entry(&self) -> EntryNumber {
         self.next_entry
     }
 
-    /// The origin sends no request below this number again.
-    pub(crate) fn confirm(&mut self, origin: OriginId, confirmed: u64, time: i64) {
+    /// Begins to take a message. Returns false if it is to be dropped, as a later round has overtaken it.
+    pub(crate) fn receive(&mut self, origin: OriginId, progress: &Progress, time: i64) -> bool {
         if !self.by_origin.contains_key(&origin) {
             self.by_origin.retain(|_, session| !may_be_forgotten(session.deadline, time));
         }
         let session = self.by_origin.entry(origin).or_insert_with(|| Session { deadline: time, ..Session::default() });
-        session.confirmed = session.confirmed.max(confirmed);
-        session.runs = session.runs.split_off(&session.confirmed);
-    }
-
-    /// Whether the request has to run now, which [`Self::finish`] then ends. Any other request is dealt with.
-    pub(crate) fn begin(&mut self, origin: OriginId, request: &Request, time: i64) -> bool {
-        let session = self.by_origin.entry(origin).or_default();
-        // Its origin has given it up, and a stream that has broken since brings it after later ones.
-        let is_overtaken = request.number < session.confirmed.max(session.next_number);
-        session.next_number = session.next_number.max(request.number + 1);
-        session.deadline = session.deadline.max(request.deadline);
-        if let Some(run) = session.runs.get(&request.number) {
-            let (answer, awaits) = (run.answer.clone(), run.awaits);
-            self.answer(origin, request.number, answer, awaits);
+        if progress.round < session.round {
             return false;
         }
-        if !is_overtaken && request.deadline < time {
+        session.is_paused &= progress.round == session.round;
+        (session.round, session.confirmed) = (progress.round, session.confirmed.max(progress.confirmed));
+        while let Some(first) = session.runs.first_entry().filter(|first| *first.key() < session.confirmed) {
+            session.held_bytes -= first.remove().answer.bytes();
+        }
+        match &progress.blocking {
+            StillAwaited::Only(numbers) => {
+                session.served.retain(|number, _| numbers.contains(number));
+                self.waiters.remove_all_of(origin);
+            }
+            StillAwaited::AllBut(ended) => {
+                for number in ended {
+                    session.served.remove(number);
+                    self.waiters.remove(origin, *number);
+                }
+            }
+        }
+        true
+    }
+
+    /// Whether a request that has arrived has to run now. It then [finishes](Self::finish), or becomes a waiter. Any other is dealt with.
+    pub(crate) fn begin(&mut self, origin: OriginId, request: &Request, time: i64) -> bool {
+        let (session, number) = (self.by_origin.entry(origin).or_default(), request.number);
+        session.deadline = session.deadline.max(request.deadline);
+        if session.is_paused {
+            return false;
+        }
+        if let Some(run) = session.runs.get(&number).or_else(|| session.served.get(&number)) {
+            let (answer, awaits) = (run.answer.clone(), run.awaits);
+            self.answer(origin, number, answer, awaits);
+            return false;
+        }
+        // Only earlier answers can be confirmed while this request is unanswered.
+        if session.held_bytes >= HELD_BYTES_MAX && session.runs.range(..number).next().is_some() {
+            session.is_paused = true;
+            let awaits = session.runs.values().map(|run| run.awaits).max().unwrap_or(0);
+            self.answer(origin, number, Answer::SendAgain, awaits);
+            return false;
+        }
+        self.is_in_time(origin, request, time)
+    }
+
+    /// Answers the request if it is not.
+    pub(crate) fn is_in_time(&mut self, origin: OriginId, request: &Request, time: i64) -> bool {
+        if request.deadline < time {
             let answer = if may_be_forgotten(request.deadline, time) { Answer::Forgotten } else { Answer::Late };
             self.finish(origin, request, answer, Access::Read(0));
-            return false;
         }
-        !is_overtaken
+        request.deadline >= time
     }
 
-    pub(crate) fn finish(&mut self, origin: OriginId, request: &Request, answer: Answer, access: Access) {
+    /// Answers the request if it still waits. It has found nothing in the entries up to `seen`.
+    pub(crate) fn withdraw(&mut self, origin: OriginId, number: u64, seen: EntryNumber) {
+        if let Some(request) = self.waiters.remove(origin, number) {
+            self.finish(origin, &request, Answer::Late, Access::Read(seen));
+        }
+    }
+
+    /// Returns the bytes of the replies that this adds to the next entry.
+    pub(crate) fn finish(&mut self, origin: OriginId, request: &Request, answer: Answer, access: Access) -> usize {
         let session = self.by_origin.entry(origin).or_default();
         let awaits = match access {
             Access::Read(seen) => {
@@ -110,21 +162,29 @@ impl Sessions {
             }
             Access::Write => self.next_entry,
         };
-        session
-            .runs
-            .insert(request.number, Run { answer: answer.clone(), follows: request.follows, awaits, is_kept: false });
+        let run = Run { answer: answer.clone(), follows: request.follows, awaits, is_kept: false };
+        let runs = if request.command.blocking.is_some() {
+            &mut session.served
+        } else {
+            session.held_bytes += answer.bytes();
+            &mut session.runs
+        };
+        runs.insert(request.number, run);
+        let mut kept_bytes = 0;
         if let Access::Write = access {
-            let to_keep = self.to_keep.0.entry(origin).or_default();
-            (to_keep.confirmed, to_keep.deadline) = (session.confirmed, session.deadline);
-            let mut next = Some(request.number);
+            let (to_keep, mut next) = (self.to_keep.0.entry(origin).or_default(), Some(request.number));
             while let Some(number) = next
-                && let Some(run) = session.runs.get_mut(&number).filter(|run| !run.is_kept)
+                && let Some(run) = runs.get_mut(&number).filter(|run| !run.is_kept)
             {
-                to_keep.answers.insert(number, run.answer.clone());
-                (run.is_kept, next) = (true, run.follows);
+                match request.command.blocking {
+                    Some(_) => drop(to_keep.served.insert(number, Some(run.answer.clone()))),
+                    None => drop(to_keep.answers.insert(number, run.answer.clone())),
+                }
+                (run.is_kept, next, kept_bytes) = (true, run.follows, kept_bytes + run.answer.bytes());
             }
         }
         self.answer(origin, request.number, answer, awaits);
+        kept_bytes
     }
 
     fn answer(&mut self, origin: OriginId, number: u64, answer: Answer, awaits: EntryNumber) {
@@ -138,6 +198,13 @@ impl Sessions {
     /// Ends the entry that is being gathered, and returns the replies that it has to hold.
     pub(crate) fn seal(&mut self) -> KeptReplies {
         self.next_entry += 1;
+        for (origin, to_keep) in &mut self.to_keep.0 {
+            let Some(session) = self.by_origin.get(origin) else { continue };
+            (to_keep.confirmed, to_keep.deadline) = (session.confirmed, session.deadline);
+            for (number, _) in session.served.iter().filter(|(_, run)| run.is_kept) {
+                to_keep.served.entry(*number).or_default();
+            }
+        }
         std::mem::take(&mut self.to_keep)
     }
 
@@ -148,6 +215,10 @@ impl Sessions {
             self.due.entry(origin).or_default().push((number, answer));
         }
         self.applied
+    }
+
+    pub(crate) fn due_count(&self) -> usize {
+        self.due.values().map(Vec::len).sum()
     }
 
     /// The caller must know that it still led after these requests had run.

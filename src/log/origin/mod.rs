@@ -6,11 +6,12 @@ pub(crate) mod unanswered;
 
 use std::convert::Infallible;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use outrigger_types::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -18,13 +19,13 @@ use tokio::task::JoinSet;
 
 use self::unanswered::{Unanswered, Voter};
 use crate::Time;
-use crate::request::{Answer, Attachments, Command, Notice, OriginId, Requests};
+use crate::request::{Answer, Attachments, Blocking, Command, Notice, OriginId, Requests};
 use crate::stream::{Network, Opening, Reader, Writer};
 
 /// How often a stream to a voter that is out of reach is tried again.
 const REOPEN_EVERY: Duration = Duration::from_millis(50);
-/// The leader holds answers until they are confirmed, which the next request does. From this many bytes on, that does not wait for one.
-const UNCONFIRMED_BYTES_MAX: usize = 1024 * 1024;
+/// A blocked command is withdrawn after this long, and sent anew. So it has a deadline like any other, which bounds how long its reply is kept.
+const RENEW_EVERY: Duration = Duration::from_secs(60);
 
 /// Why a command has no reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -52,14 +53,13 @@ struct Shared {
     unanswered: Mutex<Unanswered<oneshot::Sender<Answer>>>,
     /// For each voter: wakes the writer of its stream.
     writers: Vec<Notify>,
-    unconfirmed_bytes: AtomicUsize,
 }
 
 impl Origin {
     /// `id` has to be random, and new for each start.
     pub fn start(id: u64, voters: &[NodeId], network: &Arc<dyn Network>, time: Time) -> Self {
         let writers = voters.iter().map(|_| Notify::new()).collect();
-        let shared = Arc::new(Shared { id, unanswered: Mutex::default(), writers, unconfirmed_bytes: 0.into() });
+        let shared = Arc::new(Shared { id, unanswered: Mutex::default(), writers });
         let mut streams = JoinSet::new();
         for (voter, name) in voters.iter().enumerate() {
             streams.spawn(Arc::clone(&shared).keep_stream(voter, name.clone(), Arc::clone(network)));
@@ -75,12 +75,55 @@ impl Origin {
     /// Queues a command, which no leader begins after the `timeout`. `follows` is the [number](Submitted::number) of the same client's
     /// last command, if the two have to keep their order.
     pub fn submit(&self, command: Command, follows: Option<u64>, timeout: Duration) -> Submitted {
-        let deadline = (self.time)().saturating_add(i64::try_from(timeout.as_nanos()).unwrap_or(i64::MAX));
         let (waiter, answer) = oneshot::channel();
-        let mut unanswered = self.shared.unanswered.lock();
-        let number = unanswered.add(command, follows, deadline, waiter);
-        self.shared.wake_writer(unanswered.leader());
+        let deadline = self.time_in(timeout);
+        let number = self.shared.change(|unanswered| unanswered.add(command, follows, deadline, waiter));
         Submitted { shared: Some(Arc::clone(&self.shared)), number, timeout, answer }
+    }
+
+    /// Has a command wait at the leader until it finds something, or its wait is `over`. `None` means that it has taken nothing.
+    /// The two durations are those of [`Self::submit`] and [`Submitted::reply`], and count from the end of the wait.
+    pub async fn wait(
+        &self,
+        command: Command,
+        over: impl Future<Output = ()>,
+        timeout: Duration,
+        overtime: Duration,
+    ) -> Result<Option<Bytes>, Failure> {
+        let (mut over, mut blocking) = (pin!(over), Blocking { since: (self.time)(), has_waited: false });
+        loop {
+            let command = Command { blocking: Some(blocking), ..command.clone() };
+            let mut submitted = self.submit(command, None, RENEW_EVERY + timeout);
+            let (answer, is_over) = tokio::select! {
+                biased;
+                answer = &mut submitted.answer => (Some(answer.ok()), false),
+                () = &mut over => (None, true),
+                () = tokio::time::sleep(RENEW_EVERY) => (None, false),
+            };
+            let outcome = match answer {
+                // This node's time is far behind, or its process was paused.
+                Some(Some(Answer::Late)) => tokio::time::sleep(REOPEN_EVERY).map(|()| Err(Failure::Late)).await,
+                Some(answer) => submitted.outcome(answer),
+                None if !self.has_leader() && submitted.give_up_if_unsent() => Err(Failure::NoLeader),
+                None => {
+                    let deadline = self.time_in(timeout);
+                    self.shared.change(|unanswered| unanswered.withdraw(submitted.number, deadline));
+                    submitted.timeout = timeout;
+                    submitted.reply(overtime).await
+                }
+            };
+            match outcome {
+                Err(Failure::NoLeader | Failure::Late) if is_over || over.as_mut().now_or_never().is_some() => {
+                    return Ok(None);
+                }
+                Err(failure @ (Failure::NoLeader | Failure::Late)) => blocking.has_waited |= failure == Failure::Late,
+                outcome => return outcome.map(Some),
+            }
+        }
+    }
+
+    fn time_in(&self, duration: Duration) -> i64 {
+        (self.time)().saturating_add(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX))
     }
 }
 
@@ -104,18 +147,22 @@ impl Submitted {
     pub async fn reply(mut self, overtime: Duration) -> Result<Bytes, Failure> {
         let answer = match tokio::time::timeout(self.timeout, &mut self.answer).await {
             Ok(answer) => answer,
-            Err(_) if self.withdraw_if_unsent() => return Err(Failure::NoLeader),
+            Err(_) if self.give_up_if_unsent() => return Err(Failure::NoLeader),
             Err(_) => tokio::time::timeout(overtime, &mut self.answer).await.map_err(|_| Failure::Unknown)?,
         };
+        self.outcome(answer.ok())
+    }
+
+    fn outcome(mut self, answer: Option<Answer>) -> Result<Bytes, Failure> {
         self.shared = None;
         match answer {
-            Ok(Answer::Reply(reply)) => Ok(reply),
-            Ok(Answer::Late) => Err(Failure::Late),
-            Ok(Answer::Forgotten) | Err(_) => Err(Failure::Unknown),
+            Some(Answer::Reply(reply)) => Ok(reply),
+            Some(Answer::Late) => Err(Failure::Late),
+            Some(Answer::Forgotten | Answer::SendAgain) | None => Err(Failure::Unknown),
         }
     }
 
-    fn withdraw_if_unsent(&self) -> bool {
+    fn give_up_if_unsent(&self) -> bool {
         self.shared.as_ref().is_some_and(|shared| {
             let mut unanswered = shared.unanswered.lock();
             !unanswered.was_sent(self.number) && unanswered.give_up(self.number)
@@ -126,16 +173,20 @@ impl Submitted {
 impl Drop for Submitted {
     fn drop(&mut self) {
         if let Some(shared) = &self.shared {
-            shared.unanswered.lock().give_up(self.number);
+            shared.change(|unanswered| unanswered.give_up(self.number));
         }
     }
 }
 
 impl Shared {
-    fn wake_writer(&self, voter: Option<Voter>) {
-        if let Some(writer) = voter.and_then(|voter| self.writers.get(voter)) {
+    /// Wakes the writer of the leader's stream, if the change has made a message due.
+    fn change<T>(&self, change: impl FnOnce(&mut Unanswered<oneshot::Sender<Answer>>) -> T) -> T {
+        let mut unanswered = self.unanswered.lock();
+        let result = change(&mut unanswered);
+        if let Some(writer) = unanswered.recipient().and_then(|voter| self.writers.get(voter)) {
             writer.notify_one();
         }
+        result
     }
 
     async fn keep_stream(self: Arc<Self>, voter: Voter, name: NodeId, network: Arc<dyn Network>) -> Infallible {
@@ -158,25 +209,15 @@ impl Shared {
 
     async fn read_notices(&self, voter: Voter, mut reader: Reader) -> io::Result<Infallible> {
         loop {
-            let notice = reader.next().await?;
-            let mut unanswered = self.unanswered.lock();
-            match notice {
-                Notice::Leads(leadership) => {
-                    unanswered.on_leads(voter, leadership);
-                    self.wake_writer(unanswered.leader());
-                }
-                Notice::Answers(leadership, answers) => {
-                    let mut bytes = 0;
+            match reader.next().await? {
+                Notice::Leads(leadership) => self.change(|unanswered| unanswered.on_leads(voter, leadership)),
+                Notice::Answers(leadership, answers) => self.change(|unanswered| {
                     for (number, answer) in answers {
-                        bytes += if let Answer::Reply(reply) = &answer { reply.len() } else { 0 };
-                        if let Some(waiter) = unanswered.on_answer(leadership, number) {
+                        if let Some(waiter) = unanswered.on_answer(leadership, number, &answer) {
                             let _ = waiter.send(answer);
                         }
                     }
-                    if self.unconfirmed_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= UNCONFIRMED_BYTES_MAX {
-                        self.wake_writer(unanswered.leader());
-                    }
-                }
+                }),
             }
         }
     }
@@ -185,16 +226,14 @@ impl Shared {
         let (mut attachments, woken) =
             (Attachments::default(), self.writers.get(voter).ok_or(io::ErrorKind::NotFound)?);
         loop {
-            let must_confirm = self.unconfirmed_bytes.load(Ordering::Relaxed) >= UNCONFIRMED_BYTES_MAX;
-            let unsent = self.unanswered.lock().take_unsent(voter);
-            let Some((leadership, confirmed, requests)) = unsent.filter(|unsent| must_confirm || !unsent.2.is_empty())
-            else {
+            let Some((progress, requests)) = self.unanswered.lock().take_unsent(voter) else {
                 woken.notified().await;
+                // All clients whose commands have arrived get their turn first, and so share one message.
+                tokio::task::yield_now().await;
                 continue;
             };
-            self.unconfirmed_bytes.store(0, Ordering::Relaxed);
             let requests = requests.into_iter().map(|request| attachments.pack(request)).collect();
-            writer.send(&Requests { leadership, confirmed, requests }).await?;
+            writer.send(&Requests(progress, requests)).await?;
         }
     }
 }

@@ -1,11 +1,13 @@
 //! An origin's unanswered requests, and the leadership to which it sends them. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::request::{Command, LeadershipId, Request};
+use crate::request::{Answer, Command, LeadershipId, Progress, Request, StillAwaited};
 
 /// A message takes no further request once it has this many bytes.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024;
+/// The leader holds answers until they are confirmed, which the next request does. From this many bytes on, that does not wait for one.
+const UNCONFIRMED_BYTES_MAX: usize = 1024 * 1024;
 
 /// A voter's position among the origin's voters.
 pub(crate) type Voter = usize;
@@ -13,27 +15,52 @@ pub(crate) type Voter = usize;
 /// `W` is what waits for a request's answer.
 pub(crate) struct Unanswered<W> {
     requests: BTreeMap<u64, (Request, W)>,
+    /// The blocking ones among them that are to wait no longer.
+    withdrawn: BTreeSet<u64>,
     next_number: u64,
+    /// All requests below this number have ended, or are blocking.
+    confirmed: u64,
     /// No request from this number on has ever been sent.
     first_never_sent: u64,
     /// The newest of which this origin has heard.
     leadership: LeadershipId,
     /// Its voter, unless it has ended or is out of reach.
     leader: Option<Voter>,
-    /// That voter has been sent all requests below this number.
+    round: Round,
+}
+
+/// One pass over the unanswered requests, and what its next message has to say.
+#[derive(Default)]
+struct Round {
+    number: u64,
+    has_begun: bool,
+    /// All requests below this number are sent.
     first_unsent: u64,
+    /// Blocking requests that are answered or given up.
+    ended: Vec<u64>,
+    withdrawn: Vec<u64>,
+    unconfirmed_bytes: usize,
 }
 
 impl<W> Default for Unanswered<W> {
     fn default() -> Self {
-        let requests = BTreeMap::new();
-        Self { requests, next_number: 0, first_never_sent: 0, leadership: 0, leader: None, first_unsent: 0 }
+        let (requests, withdrawn, round) = Default::default();
+        let (next_number, confirmed, first_never_sent) = (0, 0, 0);
+        Self { requests, withdrawn, next_number, confirmed, first_never_sent, leadership: 0, leader: None, round }
     }
 }
 
 impl<W> Unanswered<W> {
     pub(crate) fn leader(&self) -> Option<Voter> {
         self.leader
+    }
+
+    /// The leader, if a message to it is due.
+    pub(crate) fn recipient(&self) -> Option<Voter> {
+        let Round { has_begun, first_unsent, withdrawn, unconfirmed_bytes, .. } = &self.round;
+        let has_unsent = self.requests.last_key_value().is_some_and(|(last, _)| last >= first_unsent);
+        let is_due = has_unsent || !has_begun || !withdrawn.is_empty() || *unconfirmed_bytes >= UNCONFIRMED_BYTES_MAX;
+        self.leader.filter(|_| is_due)
     }
 
     /// Returns the request's number. `follows` is that of its client's last request.
@@ -44,9 +71,29 @@ impl<W> Unanswered<W> {
         number
     }
 
+    /// Has a blocking request answered even if it has found nothing. No leader begins it after this `deadline` either.
+    pub(crate) fn withdraw(&mut self, number: u64, deadline: i64) {
+        let Some((request, _)) = self.requests.get_mut(&number).filter(|sent| sent.0.command.blocking.is_some()) else {
+            return;
+        };
+        request.deadline = request.deadline.min(deadline);
+        self.withdrawn.insert(number);
+        self.round.withdrawn.extend((number < self.round.first_unsent).then_some(number));
+    }
+
     /// It is not sent again. Returns whether it is certain never to run.
     pub(crate) fn give_up(&mut self, number: u64) -> bool {
-        self.requests.remove(&number).is_some() && !self.was_sent(number)
+        self.withdraw(number, i64::MAX);
+        self.remove(number).is_some() && !self.was_sent(number)
+    }
+
+    fn remove(&mut self, number: u64) -> Option<W> {
+        let (request, waiter) = self.requests.remove(&number)?;
+        if request.command.blocking.is_some() {
+            self.withdrawn.remove(&number);
+            self.round.ended.extend((self.round.has_begun && self.leader.is_some()).then_some(number));
+        }
+        Some(waiter)
     }
 
     pub(crate) fn was_sent(&self, number: u64) -> bool {
@@ -57,32 +104,58 @@ impl<W> Unanswered<W> {
     pub(crate) fn on_leads(&mut self, voter: Voter, leadership: Option<LeadershipId>) {
         match leadership {
             Some(id) if id >= self.leadership => {
-                (self.leadership, self.leader, self.first_unsent) = (id, Some(voter), 0);
+                (self.leadership, self.leader) = (id, Some(voter));
+                self.begin_round();
             }
             _ => drop(self.leader.take_if(|leader| *leader == voter)),
         }
     }
 
-    /// What waits for this answer. An earlier leadership's answers no longer count: mixed with those of the next, a client's reads could go
-    /// back in time.
-    pub(crate) fn on_answer(&mut self, leadership: LeadershipId, number: u64) -> Option<W> {
-        (leadership == self.leadership).then(|| self.requests.remove(&number))?.map(|(_, waiter)| waiter)
+    fn begin_round(&mut self) {
+        self.round = Round { number: self.round.number + 1, ..Round::default() };
     }
 
-    /// If the voter leads: its leadership, the number below which all is answered or given up, and the next requests to send.
-    pub(crate) fn take_unsent(&mut self, voter: Voter) -> Option<(LeadershipId, u64, Vec<Request>)> {
-        self.leader.filter(|leader| *leader == voter)?;
-        let (mut requests, mut bytes) = (Vec::new(), 0);
-        for (number, (request, _)) in self.requests.range(self.first_unsent..) {
+    /// What waits for this answer. An earlier leadership's answers no longer count: mixed with those of the next, a client's reads could go
+    /// back in time.
+    pub(crate) fn on_answer(&mut self, leadership: LeadershipId, number: u64, answer: &Answer) -> Option<W> {
+        if leadership != self.leadership {
+            return None;
+        }
+        if *answer == Answer::SendAgain {
+            self.begin_round();
+            return None;
+        }
+        self.round.unconfirmed_bytes += answer.bytes();
+        self.remove(number)
+    }
+
+    /// The next message to this voter, if one is due.
+    pub(crate) fn take_unsent(&mut self, voter: Voter) -> Option<(Progress, Vec<Request>)> {
+        self.recipient().filter(|leader| *leader == voter)?;
+        let (round, mut requests, mut bytes) = (&mut self.round, Vec::new(), 0);
+        for (number, (request, _)) in self.requests.range(round.first_unsent..) {
             if bytes >= MESSAGE_BYTES_MAX {
                 break;
             }
             bytes += request.command.body.len();
-            self.first_unsent = number + 1;
+            round.first_unsent = number + 1;
+            round.withdrawn.extend(self.withdrawn.get(number));
             requests.push(request.clone());
         }
-        self.first_never_sent = self.first_never_sent.max(self.first_unsent);
-        let confirmed = self.requests.keys().next().copied().unwrap_or(self.next_number);
-        Some((self.leadership, confirmed, requests))
+        self.first_never_sent = self.first_never_sent.max(round.first_unsent);
+        let from = |number| self.requests.range(number..).map(|(_, (request, _))| request);
+        let first_plain = from(self.confirmed).find(|request| request.command.blocking.is_none());
+        self.confirmed = first_plain.map_or(self.next_number, |request| request.number);
+        let blocking = if std::mem::replace(&mut round.has_begun, true) {
+            StillAwaited::AllBut(std::mem::take(&mut round.ended))
+        } else {
+            StillAwaited::Only(
+                from(0).filter_map(|request| request.command.blocking.and(Some(request.number))).collect(),
+            )
+        };
+        round.unconfirmed_bytes = 0;
+        let (leadership, confirmed, withdrawn) =
+            (self.leadership, self.confirmed, std::mem::take(&mut round.withdrawn));
+        Some((Progress { leadership, round: round.number, confirmed, blocking, withdrawn }, requests))
     }
 }

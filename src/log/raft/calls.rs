@@ -15,13 +15,13 @@ use openraft::raft::{
 };
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{BasicNode, Raft, RaftNetworkFactory, RaftNetworkV2, Snapshot};
-use outrigger_types::{NodeId, ShardId};
+use outrigger_types::NodeId;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
 use super::machine::{Machine, Shards};
+use super::snapshot;
 use super::types::{Checkpoint, Remembered, Types, Vote};
-use crate::entry::Row;
 use crate::stream::{Network, Opening, RaftCall, Reader, Writer};
 
 /// A call with one answer is given up after this, so that those to a silent voter do not pile up.
@@ -29,12 +29,6 @@ pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The last message that answers a stream of appends is `None`. So a stream that has broken is told from one that has ended.
 type AppendAnswer = Option<StreamAppendResult<Types>>;
-
-#[derive(Serialize, Deserialize)]
-enum SnapshotPart {
-    Rows(ShardId, Vec<Row>),
-    End(Vote, Box<Checkpoint>),
-}
 
 pub(super) struct Callers {
     pub(super) network: Arc<dyn Network>,
@@ -83,22 +77,30 @@ impl Caller {
         Ok(answer.map_err(unreachable)?)
     }
 
-    /// The rows are read while they change. They are all committed, and the entries after the snapshot bring the rest.
     async fn send_snapshot(&self, vote: Vote, snapshot: Checkpoint) -> io::Result<SnapshotResponse<Types>> {
         let (mut writer, mut reader) = self.open(RaftCall::Snapshot).await?;
         tracing::info!(voter = self.name, "sending a snapshot");
-        for shard in self.shards.list().await? {
-            let mut after = None;
-            loop {
-                let rows = self.shards.rows_after(&shard, after).await?;
-                let Some(last) = rows.last() else { break };
-                after = Some(last.key.clone());
-                writer.send(&SnapshotPart::Rows(shard.clone(), rows)).await?;
-            }
-        }
-        writer.send(&SnapshotPart::End(vote, Box::new(snapshot))).await?;
+        writer.send(&(vote, snapshot)).await?;
+        snapshot::send_rows(&*self.shards, &mut writer).await?;
         reader.next().await
     }
+}
+
+/// Raft follows each commit with a request that has no entries. The next request or heartbeat says the same, so one is sent only at either
+/// end of the stream. That halves the messages.
+fn merge_commit_notices(
+    requests: impl Stream<Item = AppendEntriesRequest<Types>> + Unpin,
+) -> impl Stream<Item = AppendEntriesRequest<Types>> {
+    stream::unfold((requests.fuse(), true), |(mut requests, is_first)| async move {
+        let mut request = requests.next().await?;
+        while !is_first
+            && request.entries.is_empty()
+            && let Some(next) = requests.next().await
+        {
+            request = next;
+        }
+        Some((request, (requests, false)))
+    })
 }
 
 impl RaftNetworkV2<Types> for Caller {
@@ -115,7 +117,7 @@ impl RaftNetworkV2<Types> for Caller {
 
     fn stream_append<'s, S>(
         &'s mut self,
-        mut requests: S,
+        requests: S,
         _: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
@@ -125,6 +127,7 @@ impl RaftNetworkV2<Types> for Caller {
             let (mut writer, reader) = self.open(RaftCall::Append).await.map_err(unreachable)?;
             // The reader notices a stream that has broken.
             let sending = async move {
+                let mut requests = std::pin::pin!(merge_commit_notices(requests));
                 while let Some(request) = requests.next().await
                     && writer.send(&request).await.is_ok()
                 {}
@@ -186,7 +189,7 @@ impl RaftNetworkV2<Types> for Caller {
 /// Answers a call of another voter.
 pub(super) async fn answer(
     raft: &Raft<Types, Machine>,
-    shards: &dyn Shards,
+    machine: &Machine,
     call: RaftCall,
     (mut writer, mut reader): (Writer, Reader),
 ) -> io::Result<()> {
@@ -205,15 +208,11 @@ pub(super) async fn answer(
         RaftCall::TransferLeader => {
             writer.send(&raft.handle_transfer_leader(reader.next().await?).await.map_err(io::Error::other)?).await
         }
-        RaftCall::Snapshot => loop {
-            match reader.next().await? {
-                SnapshotPart::Rows(shard, rows) => shards.apply(&shard, rows).await,
-                SnapshotPart::End(vote, snapshot) => {
-                    let snapshot = Snapshot { meta: snapshot.meta, snapshot: snapshot.remembered };
-                    let installed = raft.install_full_snapshot(vote, snapshot).await.map_err(io::Error::other)?;
-                    return writer.send(&installed).await;
-                }
-            }
-        },
+        RaftCall::Snapshot => {
+            let (vote, Checkpoint { meta, remembered }) = reader.next().await?;
+            snapshot::receive_rows(machine, remembered.version, &mut reader).await?;
+            let installed = raft.install_full_snapshot(vote, Snapshot { meta, snapshot: remembered }).await;
+            writer.send(&installed.map_err(io::Error::other)?).await
+        }
     }
 }

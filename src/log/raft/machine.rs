@@ -11,7 +11,7 @@ use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use openraft::{EntryPayload, RaftSnapshotBuilder, Snapshot, StoredMembership};
-use outrigger_types::{Key, ShardId};
+use outrigger_types::{Ballot, Key, ShardId};
 use parking_lot::Mutex;
 
 use super::storage::Storage;
@@ -25,10 +25,10 @@ pub trait Shards: Send + Sync + 'static {
     /// Shows these rows at one moment, except those of which it has a later version. Waits while its files are too far behind.
     async fn apply(&self, shard: &ShardId, rows: Vec<Row>);
 
-    /// Makes all rows durable that were applied before the call.
+    /// Makes all rows durable that were applied before the call. An error stops this voter.
     async fn sync(&self) -> io::Result<()>;
 
-    /// All shards that have rows.
+    /// All shards that have rows. It fails if rows are lost, since those would count as deleted.
     async fn list(&self) -> io::Result<Vec<ShardId>>;
 
     /// Some of the next rows in the order of their keys, deleted ones included. There are none at the end.
@@ -37,7 +37,7 @@ pub trait Shards: Send + Sync + 'static {
 
 #[derive(Clone)]
 pub(crate) struct Machine {
-    shards: Arc<dyn Shards>,
+    pub(super) shards: Arc<dyn Shards>,
     storage: Storage,
     applied: Arc<Mutex<Checkpoint>>,
 }
@@ -49,6 +49,11 @@ impl Machine {
 
     pub(super) fn remembered(&self) -> Remembered {
         self.applied.lock().remembered.clone()
+    }
+
+    /// That of the last write that is applied.
+    pub(super) fn version(&self) -> Ballot {
+        self.applied.lock().remembered.version
     }
 
     async fn save(&self, snapshot: Checkpoint) -> io::Result<()> {

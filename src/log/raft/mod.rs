@@ -3,6 +3,7 @@
 mod calls;
 mod journal;
 mod machine;
+mod snapshot;
 mod storage;
 mod term;
 mod types;
@@ -42,7 +43,6 @@ pub(crate) struct Group {
     raft: Raft<Types, Machine>,
     storage: Storage,
     machine: Machine,
-    shards: Arc<dyn Shards>,
 }
 
 impl Group {
@@ -68,9 +68,9 @@ impl Group {
         let config = Arc::new(config.validate().map_err(io::Error::other)?);
         let (disk_id, storage) = (journal.disk_id, Storage::open(journal, snapshot_bytes)?);
         let machine = Machine::new(Arc::clone(&shards), storage.clone());
-        let callers = Callers { network, shards: Arc::clone(&shards) };
+        let callers = Callers { network, shards };
         let raft = Raft::new(disk_id, config, callers, storage.clone(), machine.clone()).await;
-        Ok(Self { raft: raft.map_err(io::Error::other)?, storage, machine, shards })
+        Ok(Self { raft: raft.map_err(io::Error::other)?, storage, machine })
     }
 
     /// Waits until this voter is elected and has applied an entry of its own. `None` once Raft has ended.
@@ -94,6 +94,11 @@ impl Group {
     pub(crate) fn applied(&self) -> (Ballot, KeptReplies) {
         let remembered = self.machine.remembered();
         (remembered.version, remembered.replies)
+    }
+
+    /// That of the last snapshot's last write.
+    pub(crate) fn snapshot_version(&self) -> Ballot {
+        self.storage.snapshot().map_or(Ballot::ZERO, |snapshot| snapshot.remembered.version)
     }
 
     /// Founds the log if that falls to this voter, and then replaces lost disks.
@@ -132,7 +137,7 @@ impl Group {
         if disk_id != *self.raft.node_id() {
             return Err(io::Error::other("the call is for an earlier disk of this voter"));
         }
-        calls::answer(&self.raft, &*self.shards, call, stream).await
+        calls::answer(&self.raft, &self.machine, call, stream).await
     }
 
     /// Waits until Raft has ended, and says why.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
-use openraft::{BasicNode, Raft};
+use openraft::{BasicNode, ChangeMembers, Raft};
 use outrigger_types::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -63,17 +63,29 @@ async fn replace(raft: &Raft<Types, Machine>, network: &dyn Network, voters: &[N
     let identities = join_all(voters.iter().map(|voter| identify(network, voter))).await;
     let stored = raft.server_metrics().borrow_watched().membership_config.clone();
     let (membership, configs) = (stored.membership(), stored.membership().get_joint_config());
+    let progress = raft.metrics().borrow_watched().replication.clone().unwrap_or_default();
     // During a change, the last configuration is its aim.
     let mut wanted: BTreeSet<u64> = configs.last().cloned().unwrap_or_default();
     for (voter, identity) in voters.iter().zip(identities) {
         let Some(Identity { disk_id, .. }) = identity.filter(|identity| !wanted.contains(&identity.disk_id)) else {
             continue;
         };
-        tracing::warn!(%voter, "this voter has a new disk, which votes once it has caught up");
-        let (node, waits_until_caught_up) = (BasicNode::new(voter), true);
-        wanted.retain(|id| membership.get_node(id) != Some(&node));
-        wanted.insert(disk_id);
-        raft.add_learner(disk_id, node, waits_until_caught_up).await.map_err(io::Error::other)?;
+        let node = BasicNode::new(voter);
+        let is_of_voter = |id: &u64| membership.get_node(id) == Some(&node);
+        let lost: BTreeSet<_> =
+            membership.non_write_voter_ids().filter(|id| *id != disk_id && is_of_voter(id)).collect();
+        if !lost.is_empty() {
+            raft.change_membership(ChangeMembers::RemoveNodes(lost), false).await.map_err(io::Error::other)?;
+        }
+        if !is_of_voter(&disk_id) {
+            tracing::warn!(%voter, "this voter has a new disk, which votes once it has caught up");
+            // That wait would never end if this disk were lost too.
+            let waits_until_caught_up = false;
+            raft.add_learner(disk_id, node, waits_until_caught_up).await.map_err(io::Error::other)?;
+        } else if progress.get(&disk_id).is_some_and(|matched| matched >= stored.log_id()) {
+            wanted.retain(|id| !is_of_voter(id));
+            wanted.insert(disk_id);
+        }
     }
     if configs.iter().any(|config| *config != wanted) {
         let keeps_old_as_learners = false;

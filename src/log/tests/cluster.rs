@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::{FutureExt, StreamExt};
+use outrigger_protocol::store::update::Op;
 use outrigger_types::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use super::fakes::{Counters, FakeDisk, FakeShards, command, number_in};
-use crate::{Failure, Network, Origin, Replica, ReplicaParts, Stream};
+use crate::{Failure, Network, Origin, Replica, ReplicaParts, Shards, Stream};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -228,4 +229,47 @@ async fn without_a_majority_a_write_is_refused_and_never_takes_effect() {
     assert_eq!(write.reply(PATIENCE).await, Err(Failure::NoLeader));
     cluster.start(leader).await;
     assert_eq!(cluster.ask("?a").await, 1);
+}
+
+#[tokio::test]
+async fn waiters_are_served_in_order_by_the_next_leader_unless_they_have_left() {
+    let mut cluster = Cluster::new().await;
+    let pod = cluster.pod.clone();
+    let wait = |over| Box::pin(pod.wait(command("-a"), tokio::time::sleep(over), PATIENCE, PATIENCE));
+    let [mut left, mut first, mut second] = [PATIENCE; 3].map(wait);
+    assert!([&mut left, &mut first, &mut second].into_iter().all(|waiter| waiter.now_or_never().is_none()));
+    assert_eq!(wait(Duration::from_millis(10)).await, Ok(None));
+    cluster.kill(cluster.leader().await).await;
+    assert_eq!(cluster.ask("?a").await, 0);
+    drop(left);
+    assert_eq!(cluster.ask("?a").await, 0);
+    assert_eq!(pipeline(&pod, &["+a", "?a"]).await, [1, 0]);
+    assert_eq!((first.await, second.as_mut().now_or_never()), (Ok(Some("1".into())), None));
+    assert_eq!(pipeline(&pod, &["+a", "+a", "?a"]).await, [1, 1, 1]);
+    assert_eq!(second.await, Ok(Some("1".into())));
+}
+
+#[tokio::test]
+async fn a_snapshot_deletes_the_keys_whose_tombstones_are_gone() {
+    let mut cluster = Cluster::new().await;
+    let keys = ["a", "b", "c", "d", "e", "f", "g", "h", "y", "z"];
+    for key in keys {
+        cluster.ask(&format!("+{key}")).await;
+    }
+    cluster.all_have_the_same_rows().await;
+    let behind = (cluster.leader().await + 1) % 3;
+    cluster.voters[&behind].1.sync().await.unwrap();
+    cluster.kill(behind).await;
+    assert_eq!(pipeline(&cluster.pod, &["-a", "-d", "-e", "-f", "-y", "-z"]).await, [1; 6]);
+    for _ in 0..200 {
+        cluster.ask("+c").await;
+    }
+    for (replica, shards) in cluster.voters.values() {
+        shards.rows.lock().retain(|_, row| row.op != Op::Del || row.version > replica.snapshot_version());
+        assert_eq!(shards.rows.lock().len(), 4);
+    }
+    cluster.start(behind).await;
+    let values =
+        |voter: &(_, Arc<FakeShards>)| voter.1.rows.lock().values().filter(|row| row.op != Op::Del).cloned().collect();
+    until(|| cluster.voters.values().map(values).is_sorted_by(|one: &Vec<_>, other| one == other).then_some(())).await;
 }

@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use outrigger_protocol::store::update::Op;
 use outrigger_types::{Ballot, Key, ShardId, Value};
 use parking_lot::Mutex;
 
-use crate::{Command, InFlight, Journal, OpenedJournal, Ran, Row, Runner, Shards};
+use crate::{Awaited, Command, InFlight, Journal, OpenedJournal, Ran, Row, Runner, Shards};
 
 /// What outlives a process.
 #[derive(Default)]
@@ -66,7 +67,7 @@ pub(super) struct FakeShards {
     disk: Arc<Mutex<Disk>>,
 }
 
-fn shard() -> ShardId {
+pub(super) fn shard() -> ShardId {
     ShardId::parse("acme", "shop").unwrap()
 }
 
@@ -95,7 +96,7 @@ impl Shards for FakeShards {
     }
 }
 
-/// `+key` counts, `?key` reads the count, and `*` counts the keys.
+/// `+key` counts, `?key` reads the count, `-key` waits for one and deletes it, and `*` counts the keys.
 pub(super) struct Counters(pub(super) Arc<FakeShards>);
 
 pub(super) fn command(text: &str) -> Command {
@@ -122,7 +123,18 @@ impl Runner for Counters {
         if verb == "?" {
             return Ran::Read(count.to_string().into());
         }
+        match (verb, count) {
+            ("-", 0) => return Ran::Blocked(Awaited { shard: shard(), keys: vec![(key, Bytes::new())] }, Vec::new()),
+            ("-", _) => return Ran::Wrote(count.to_string().into(), shard(), vec![(key, Op::Del)]),
+            _ => {}
+        }
         let count = Bytes::from((count + 1).to_string());
         Ran::Wrote(count.clone(), shard(), vec![(key, Op::Put(Value::from(count)))])
+    }
+
+    async fn ready(&mut self) {}
+
+    fn chores(&self) -> BoxFuture<'static, ()> {
+        Box::pin(async {})
     }
 }

@@ -1,33 +1,47 @@
 //! The origin's and the leader's decisions together, while streams break, entries are lost and leaders change. Raft is taken as given.
 //!
-//! Each client pipelines increments and reads of a counter of its own, so every reply is known in advance.
+//! Each client pipelines increments and reads of a counter of its own, so every reply is known in advance. Workers wait for the jobs of one
+//! queue, and withdraw at any moment.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::LazyLock;
 
+use bytes::Bytes;
+use outrigger_types::Key;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::fakes::{command, number_in};
+use super::fakes::{command, number_in, shard};
 use crate::kept::KeptReplies;
-use crate::leader::sessions::{Access, Sessions};
+use crate::leader::sessions::{Access, HELD_BYTES_MAX, Sessions};
 use crate::origin::unanswered::Unanswered;
-use crate::request::{Answer, LeadershipId, Request};
+use crate::request::{Answer, Progress, Request};
+use crate::{Awaited, Blocking, Command};
 
+/// The first one's increments push jobs.
 const CLIENTS: usize = 3;
+/// The counter of the jobs that are taken.
+const TAKEN: usize = CLIENTS;
 const ORIGIN: u64 = 7;
+/// A reply's length is its count, and sometimes this much more.
+const PADDING: usize = HELD_BYTES_MAX / 2;
 
-type Counts = [u64; CLIENTS];
+type Counts = [u64; CLIENTS + 1];
 
 /// A fault that the check has to find.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 enum Fault {
     None,
     RepliesAreNotKept,
+    JobsAreNotKept,
     OrderIsNotSent,
     WritesInFlightAreNotAwaited,
+    OvertakenMessagesAreTaken,
+    WithdrawalsAreNotRemembered,
 }
 
 struct Leader {
+    fault: Fault,
     sessions: Sessions,
     counts: Counts,
     /// The entry of each counter's last write.
@@ -36,40 +50,73 @@ struct Leader {
 }
 
 impl Leader {
-    fn new((counts, kept): (Counts, KeptReplies)) -> Self {
-        Self { sessions: Sessions::new(kept), counts, written_in: [0; CLIENTS], proposed: None }
+    fn new((counts, kept): (Counts, KeptReplies), fault: Fault) -> Self {
+        Self { fault, sessions: Sessions::new(kept), counts, written_in: Counts::default(), proposed: None }
     }
 
-    fn run(&mut self, mut request: Request, fault: Fault) {
-        request.follows = request.follows.filter(|_| fault != Fault::OrderIsNotSent);
-        if !self.sessions.begin(ORIGIN, &request, 0) {
-            return;
+    /// Returns the withdrawn requests that the planted fault answers by itself.
+    fn take(&mut self, (progress, requests): (Progress, Vec<Request>)) -> Vec<u64> {
+        if !self.sessions.receive(ORIGIN, &progress, 0) && self.fault != Fault::OvertakenMessagesAreTaken {
+            return Vec::new();
         }
-        let client = number_in(&request.command.body[1..]) as usize;
-        let mut access =
-            Access::Read(if fault == Fault::WritesInFlightAreNotAwaited { 0 } else { self.written_in[client] });
+        for mut request in requests {
+            request.follows = request.follows.filter(|_| self.fault != Fault::OrderIsNotSent);
+            if self.sessions.begin(ORIGIN, &request, 0) {
+                self.run(request);
+                while let Some((_, request)) = self.sessions.waiters.take_ready() {
+                    self.run(request);
+                }
+            }
+        }
+        if self.fault == Fault::WithdrawalsAreNotRemembered {
+            return progress
+                .withdrawn
+                .into_iter()
+                .filter(|n| self.sessions.waiters.remove(ORIGIN, *n).is_some())
+                .collect();
+        }
+        progress.withdrawn.into_iter().for_each(|number| self.sessions.withdraw(ORIGIN, number, 0));
+        Vec::new()
+    }
+
+    fn run(&mut self, request: Request) {
+        static ZEROS: LazyLock<Bytes> = LazyLock::new(|| vec![0; 2 * PADDING].into());
+        let (counter, queue) = (number_in(&request.command.body[1..]) as usize, Key::parse("queue").unwrap());
+        if counter == TAKEN && self.counts[TAKEN] == self.counts[0] {
+            let awaited = Awaited { shard: shard(), keys: vec![(queue, Bytes::new())] };
+            return self.sessions.waiters.add(ORIGIN, request, awaited);
+        }
+        let awaits = self.fault != Fault::WritesInFlightAreNotAwaited;
+        let mut access = Access::Read(if awaits { self.written_in[counter] } else { 0 });
         if request.command.body[0] == b'+' {
-            (self.counts[client], self.written_in[client]) = (self.counts[client] + 1, self.sessions.next_entry());
+            (self.counts[counter], self.written_in[counter]) = (self.counts[counter] + 1, self.sessions.next_entry());
+            self.sessions.waiters.on_write(&shard(), [&queue].into_iter());
             access = Access::Write;
         }
-        self.sessions.finish(ORIGIN, &request, Answer::Reply(self.counts[client].to_string().into()), access);
+        let length = self.counts[counter] as usize + if request.number.is_multiple_of(5) { PADDING } else { 0 };
+        self.sessions.finish(ORIGIN, &request, Answer::Reply(ZEROS.slice(..length)), access);
     }
 }
 
-/// The counter that a request names, and its reply. A reader outside the client's order can get any.
+/// The counter that a request names, and its reply. A worker, or a reader outside the client's order, can get any.
 type Expected = (usize, Option<u64>);
 
 fn holds(seed: u64, fault: Fault) -> bool {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut log = (Counts::default(), KeptReplies::default());
-    let (mut leader, mut leadership) = (Leader::new(log.clone()), 1);
+    let commit = |log: &mut (Counts, KeptReplies), (counts, mut kept): (Counts, KeptReplies)| {
+        kept.0.retain(|_, _| fault != Fault::RepliesAreNotKept);
+        kept.0.values_mut().filter(|_| fault == Fault::JobsAreNotKept).for_each(|kept| kept.served.clear());
+        log.0 = counts;
+        log.1.add(kept);
+    };
+    let (mut leader, mut leadership) = (Leader::new(log.clone(), fault), 1);
     let (mut origin, mut sent, mut last) = (Unanswered::<Expected>::default(), Counts::default(), [None; CLIENTS]);
-    let mut requests = VecDeque::<(LeadershipId, u64, Vec<Request>)>::new();
-    let mut answers = VecDeque::new();
-    let mut open = 0;
-    for step in 0..3_000 {
+    let (mut requests, mut delayed, mut answers) = (VecDeque::new(), VecDeque::new(), VecDeque::new());
+    let (mut open, mut workers, mut jobs) = (0, Vec::new(), BTreeSet::new());
+    for step in 0..6_000 {
         let (is_stormy, client) = (step < 600, random.random_range(0..CLIENTS));
-        match random.random_range(0..12) {
+        match random.random_range(0..15) {
             0..=2 if is_stormy => {
                 let verb = ["+", "?", "!"][random.random_range(0..3)];
                 sent[client] += u64::from(verb == "+");
@@ -80,77 +127,109 @@ fn holds(seed: u64, fault: Fault) -> bool {
             3 if origin.leader().is_none() => origin.on_leads(0, Some(leadership)),
             3 | 4 => requests.extend(origin.take_unsent(0)),
             5 | 6 => {
-                if let Some((_, confirmed, batch)) = requests.pop_front().filter(|sent| sent.0 == leadership) {
-                    leader.sessions.confirm(ORIGIN, confirmed, 0);
-                    batch.into_iter().for_each(|request| leader.run(request, fault));
+                let stream = if random.random_bool(0.1) { &mut delayed } else { &mut requests };
+                if let Some(message) = stream.pop_front().filter(|message| message.0.leadership == leadership) {
+                    let late = leader.take(message).into_iter();
+                    answers
+                        .extend(leader.sessions.take_due().into_values().flatten().map(|answer| (leadership, answer)));
+                    answers.extend(late.map(|number| (leadership, (number, Answer::Late))));
                 }
             }
             7 => match leader.proposed.take() {
                 None => leader.proposed = Some((leader.counts, leader.sessions.seal())),
-                Some((counts, kept)) => {
-                    log.0 = counts;
-                    log.1.add(if fault == Fault::RepliesAreNotKept { KeptReplies::default() } else { kept });
+                Some(entry) => {
+                    commit(&mut log, entry);
                     leader.sessions.on_applied();
                 }
             },
             8 | 9 => {
                 for (from, (number, answer)) in answers.drain(..random.random_range(0..=answers.len())) {
-                    let (Some((client, expected)), Answer::Reply(reply)) = (origin.on_answer(from, number), answer)
-                    else {
-                        continue;
-                    };
+                    let Some((counter, expected)) = origin.on_answer(from, number, &answer) else { continue };
                     open -= 1;
-                    if expected.is_some_and(|expected| expected != number_in(&reply))
-                        || number_in(&reply) > log.0[client]
-                    {
+                    let count = (answer.bytes() % PADDING) as u64;
+                    let is_second = counter == TAKEN && answer != Answer::Late && !jobs.insert(count);
+                    if is_second || expected.is_some_and(|expected| expected != count) || count > log.0[counter] {
                         return false;
                     }
                 }
             }
-            // The stream breaks. What it has carried may still arrive.
+            // The stream breaks. Some of what it has carried may still arrive, even after the messages of the next.
             10 if is_stormy && random.random_bool(0.3) => {
                 answers.clear();
                 requests.truncate(random.random_range(0..=requests.len()));
+                delayed = std::mem::take(&mut requests);
                 origin.on_leads(0, None);
             }
             // The next leader may or may not have the entry that was proposed.
             11 if is_stormy && random.random_bool(0.3) => {
-                if let Some((counts, kept)) = leader.proposed.take().filter(|_| random.random()) {
-                    log.0 = counts;
-                    log.1.add(kept);
-                }
-                (leader, leadership) = (Leader::new(log.clone()), leadership + 1);
+                leader
+                    .proposed
+                    .take()
+                    .filter(|_| random.random())
+                    .into_iter()
+                    .for_each(|entry| commit(&mut log, entry));
+                (leader, leadership) = (Leader::new(log.clone(), fault), leadership + 1);
                 origin.on_leads(0, None);
             }
+            12 if is_stormy => {
+                let blocking = Some(Blocking { since: step, has_waited: false });
+                workers.push(origin.add(Command { blocking, ..command(&format!("+{TAKEN}")) }, None, 1, (TAKEN, None)));
+                open += 1;
+            }
+            13 if !workers.is_empty() => origin.withdraw(workers.swap_remove(random.random_range(0..workers.len())), 1),
             _ => {}
         }
         answers.extend(leader.sessions.take_due().into_values().flatten().map(|answer| (leadership, answer)));
     }
+    sent[TAKEN] = jobs.len() as u64;
     open == 0 && log.0 == sent
 }
 
 #[test]
-fn every_request_takes_effect_once_and_in_order() {
+fn every_request_takes_effect_once_and_in_order_and_no_job_is_lost() {
     assert_eq!((0..300).find(|seed| !holds(*seed, Fault::None)), None);
 }
 
 #[test]
 fn planted_faults_are_found() {
-    for fault in [Fault::RepliesAreNotKept, Fault::OrderIsNotSent, Fault::WritesInFlightAreNotAwaited] {
-        assert!((0..300).any(|seed| !holds(seed, fault)));
+    use Fault::*;
+    for fault in [
+        RepliesAreNotKept,
+        JobsAreNotKept,
+        OrderIsNotSent,
+        WritesInFlightAreNotAwaited,
+        OvertakenMessagesAreTaken,
+        WithdrawalsAreNotRemembered,
+    ] {
+        assert!((0..3_000).any(|seed| !holds(seed, fault)), "{fault:?}");
     }
 }
 
-fn request(number: u64, deadline: i64) -> Request {
-    Request { number, follows: None, deadline, command: command("+0") }
-}
-
 #[test]
-fn a_request_is_not_begun_after_its_deadline_or_after_a_later_one() {
+fn a_request_is_not_begun_after_its_deadline() {
+    let request = |number, deadline| Request { number, follows: None, deadline, command: command("+0") };
     let (mut sessions, hour) = (Sessions::new(KeptReplies::default()), 3_600_000_000_000);
     assert!(!sessions.begin(ORIGIN, &request(0, 0), hour));
     assert!(!sessions.begin(ORIGIN, &request(1, hour - 1), hour));
-    assert!(sessions.begin(ORIGIN, &request(3, hour), hour));
-    assert!(!sessions.begin(ORIGIN, &request(2, hour), hour));
+    assert!(sessions.begin(ORIGIN, &request(2, hour), hour));
     assert_eq!(sessions.take_due()[&ORIGIN], [(0, Answer::Forgotten), (1, Answer::Late)]);
+}
+
+#[test]
+fn a_request_that_waits_for_long_makes_the_log_keep_no_other_reply() {
+    let (mut origin, mut leader) = (Unanswered::default(), Leader::new(Default::default(), Fault::None));
+    let (mut kept, blocking) = (KeptReplies::default(), Some(Blocking { since: 0, has_waited: false }));
+    let pop = Command { blocking, ..command(&format!("+{TAKEN}")) };
+    origin.on_leads(0, Some(1));
+    origin.add(Command { blocking: Some(Blocking { since: 1, has_waited: false }), ..pop.clone() }, None, 1, ());
+    for _ in 0..100 {
+        origin.add(pop.clone(), None, 1, ());
+        origin.add(command("+0"), None, 1, ());
+        leader.take(origin.take_unsent(0).unwrap());
+        kept.add(leader.sessions.seal());
+        leader.sessions.on_applied();
+        let answers = leader.sessions.take_due().remove(&ORIGIN).unwrap();
+        assert_eq!(answers.iter().filter_map(|(number, answer)| origin.on_answer(1, *number, answer)).count(), 2);
+        assert_eq!((kept.0[&ORIGIN].answers.len(), kept.0[&ORIGIN].served.len()), (1, 1));
+    }
 }

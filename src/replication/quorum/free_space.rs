@@ -15,13 +15,13 @@ const SHRINK_EVERY: Duration = Duration::from_millis(500);
 const MARGIN_BYTES_MIN: u64 = 64 * 1024;
 
 /// Reserves a margin of the disk for deletions: a quarter of a journal segment. With the usual segments of 32 MiB, that is 8 MiB.
-pub(super) async fn reserve_margin(store: Arc<Store>, segment_bytes: u64) {
+pub(crate) async fn reserve_margin(store: Arc<Store>, segment_bytes: u64) {
     // It fails only while the node stops.
     let _ = blocking::run(move || store.reserve_deletion_space(MARGIN_BYTES_MIN.max(segment_bytes / 4))).await;
 }
 
 /// Measures the free space periodically, until the driver ends.
-pub(super) async fn monitor(store: Arc<Store>, idle: IdleTimer) {
+pub(crate) async fn monitor(store: Arc<Store>, idle: IdleTimer) {
     loop {
         idle.sleep(CHECK_EVERY).await;
         let store = Arc::clone(&store);
@@ -32,7 +32,7 @@ pub(super) async fn monitor(store: Arc<Store>, idle: IdleTimer) {
 }
 
 /// Shrinks shard files until the driver ends: all of them once space gets tight, and after that those that are written.
-pub(super) async fn shrink(store: Arc<Store>, idle: IdleTimer) {
+pub(crate) async fn shrink(store: Arc<Store>, idle: IdleTimer) {
     let mut has_queued_all = false;
     loop {
         let store = Arc::clone(&store);

@@ -20,6 +20,16 @@ impl Store {
         self.context.flush_versions.lock().retain(|id, _| is_in_force(id));
     }
 
+    /// The flushes that may have left rows, each with its version.
+    pub(crate) fn flushes_in_force(&self) -> std::collections::BTreeMap<ShardId, Ballot> {
+        self.context.flush_versions.lock().clone()
+    }
+
+    /// Forgets this flush, whose rows are deleted, but no later one.
+    pub(crate) fn forget_flush(&self, id: &ShardId, version: Ballot) {
+        self.context.flush_versions.lock().retain(|other, of_other| other != id || *of_other > version);
+    }
+
     /// The version of the shard's last flush, or zero.
     pub(crate) fn flush_version(&self, id: &ShardId) -> Ballot {
         self.loaded_shard(id).map_or_else(|| self.context.flush_version(id), |shard| shard.flush_version())

@@ -22,6 +22,7 @@ use crate::store::sqlite::readers::{PooledReader, Readers};
 use crate::store::sqlite::writer::{LeftoverWal, Writer};
 use crate::store::sqlite::{queries, schema};
 use crate::store::{Error, Rejection};
+use crate::store::{StoredRow, flush_marker};
 use crate::types::Expiry;
 
 /// What happens to the WAL when a file is closed.
@@ -86,7 +87,7 @@ impl ShardFile {
         })
     }
 
-    /// Reports to the garbage collector when the file's first value expires, and whether it has large collections, stored in pages.
+    /// Reports to the garbage collector when the file's first value expires, and whether it has flushed values or large collections.
     fn schedule_cleanup(shard: &Shard, conn: &Connection) -> rusqlite::Result<()> {
         let has_index = expiry_index::exists(conn)?;
         shard.state.lacks_expiry_index.store(!has_index, Ordering::SeqCst);
@@ -95,6 +96,10 @@ impl ShardFile {
         let due = if has_index { queries::first_expiry_from(conn, i64::MIN)? } else { Some(soon()) };
         if let Some(earliest) = due.into_iter().chain(expiring_hashes::first_from(conn, i64::MIN)?).min() {
             shard.context().expiries.record(shard.id(), earliest);
+        }
+        if let Some(marker) = queries::row_by_key(conn, &flush_marker())?.and_then(StoredRow::into_row) {
+            shard.set_flush_version(marker.upd);
+            shard.context().flush_versions.lock().entry(shard.id().clone()).or_insert(marker.upd);
         }
         if queries::has_paged_collections(conn)? {
             shard.mark_has_paged_collections();

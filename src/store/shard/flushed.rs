@@ -1,7 +1,8 @@
 //! The values that a flush has deleted, and that are still in the file (rule 31 of docs/protocol.md). Clients' reads leave them out. The
 //! protocol sees them until their deletion is agreed on.
 //!
-//! The configuration has each flush's version, so no file does. This has nothing to do with `Shard::flush`, which writes frames to the file.
+//! The configuration has each flush's version. On the Raft log, the shard itself has it, as that of its [`flush_marker`].
+//! This has nothing to do with `Shard::flush`, which writes frames to the file.
 
 use std::sync::atomic::Ordering;
 
@@ -10,6 +11,11 @@ use crate::store::sqlite::queries::{self, FlushedValues};
 use crate::store::sqlite::schema;
 use crate::store::{Error, Stored, flushed_up_to};
 use crate::types::{Ballot, Key};
+
+/// While this key has a value, the clients' values of lower versions are flushed.
+pub(crate) fn flush_marker() -> Key {
+    Key::internal(format_args!("f"))
+}
 
 impl Shard {
     /// The version of the shard's last flush, or zero.

@@ -11,6 +11,9 @@ use crate::store::transaction::Transaction;
 use crate::store::update::Update;
 use crate::types::{Ballot, Key, ShardId};
 
+/// Room for most commands and replies, so that their buffers need not grow.
+const USUAL_BYTES: usize = 128;
+
 #[derive(Serialize, Deserialize)]
 pub(super) enum LeaderCommand {
     /// Its reply is a [`RedisReply`].
@@ -21,12 +24,20 @@ pub(super) enum LeaderCommand {
     Transaction(ShardId, Transaction),
     /// Its reply is a `Result<Versions, Rejection>`.
     Versions(ShardId, Vec<Key>),
+    /// Its reply is a `Result<u64, Rejection>`, with the number of keys that the shard had.
+    Flush(ShardId),
+    /// Deletes the garbage that these keys name. Its reply is a `Result<usize, Rejection>`, with the number of deleted rows.
+    Collect(ShardId, Vec<Key>),
 }
 
 impl LeaderCommand {
     pub(super) fn shard(&self) -> &ShardId {
-        let (Self::Redis(shard, _) | Self::Update(shard, ..) | Self::Transaction(shard, _) | Self::Versions(shard, _)) =
-            self;
+        let (Self::Redis(shard, _)
+        | Self::Update(shard, ..)
+        | Self::Transaction(shard, _)
+        | Self::Versions(shard, _)
+        | Self::Flush(shard)
+        | Self::Collect(shard, _)) = self;
         shard
     }
 }
@@ -46,6 +57,8 @@ pub(super) struct RedisReply {
     pub(super) error: Option<(String, bool)>,
     /// It would have written or published without the right to, and has done nothing.
     pub(super) is_forbidden: bool,
+    /// The command had to wait for what it has found.
+    pub(super) has_blocked: bool,
     /// For a read: whether each of its keys had a value.
     pub(super) lookups: Vec<bool>,
     /// The origin publishes them.
@@ -56,7 +69,9 @@ pub(super) struct RedisReply {
 
 /// These types always encode.
 pub(super) fn encode(value: &impl Serialize) -> Bytes {
-    rmp_serde::to_vec(value).unwrap_or_default().into()
+    let mut bytes = Vec::with_capacity(USUAL_BYTES);
+    let _ = rmp_serde::encode::write(&mut bytes, value);
+    bytes.into()
 }
 
 pub(super) fn decode_reply<T: DeserializeOwned>(reply: &[u8]) -> Result<T, ApiError> {

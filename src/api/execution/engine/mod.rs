@@ -3,7 +3,10 @@
 //! - `origin.rs` sends the commands of the Redis dialect.
 //! - `replicator.rs` sends updates and transactions, as which the HTTP dialect reads and writes.
 //! - `runner.rs` runs both at the leader, on the rows of `rows.rs`.
+//! - `collector.rs` looks for garbage beside the leader, and sends it commands too. `garbage.rs` runs those.
 
+mod collector;
+mod garbage;
 mod messages;
 mod origin;
 mod replicator;

@@ -28,27 +28,51 @@ impl Engine {
         let in_flight = command.caller.service().track_request();
         async move {
             let _in_flight = in_flight;
-            let overtime = if command.takes { OUTCOME_WAIT } else { Duration::ZERO };
-            let reply = submitted?.reply(overtime).await.map_err(|failure| error_of(failure, &command))?;
+            let reply = submitted?.reply(overtime_of(&command)).await.map_err(|failure| error_of(failure, &command))?;
             respond(&command, decode_reply(&reply)?).await.map(Some)
         }
     }
 
     fn send(&self, command: &QueuedCommand, follows: Option<u64>) -> Result<Submitted, ApiError> {
-        let service = command.caller.service();
         if !is_read(command) {
-            service.check_not_draining()?;
+            command.caller.service().check_not_draining()?;
         }
         // Only a quota makes this wait, and the command has to take its place in the order now.
-        let unsupported = |what| ApiError::NotSupported(not_on_log(what));
         command.admit_to_forward().now_or_never().ok_or_else(|| unsupported("waiting for a quota"))??;
-        let packed = command.pack().ok_or_else(|| unsupported("this command"))?;
-        let body = encode(&LeaderCommand::Redis(command.shard.clone(), packed));
-        let timeout = service.default_transaction_timeout(command.keys.len(), body.len());
-        let attachments = command.scripts().into_iter().cloned().collect();
-        let is_quorum_read = command.kind() == Some(CommandKind::Read);
-        Ok(self.origin.submit(Command { body, attachments, is_quorum_read }, follows, timeout))
+        let (packed, timeout) = pack(command)?;
+        Ok(self.origin.submit(packed, follows, timeout))
     }
+
+    /// Has a blocking pop wait at the leader until it is served, or its wait is `over`. The caller has admitted it.
+    pub(in crate::api) async fn wait(&self, pop: &QueuedCommand, over: impl Future<Output = ()>) -> CommandResult {
+        let (packed, timeout) = pack(pop)?;
+        let reply = match self.origin.wait(packed, over, timeout, overtime_of(pop)).await {
+            // A read has taken nothing, whatever its outcome.
+            Err(Failure::Unknown) if is_read(pop) => None,
+            reply => reply.map_err(|failure| error_of(failure, pop))?,
+        };
+        let Some(reply) = reply else { return Ok(None) };
+        respond(pop, decode_reply(&reply)?).await.map(Some)
+    }
+}
+
+/// Also returns its timeout.
+fn pack(command: &QueuedCommand) -> Result<(Command, Duration), ApiError> {
+    let packed = command.pack().ok_or_else(|| unsupported("this command"))?;
+    let body = encode(&LeaderCommand::Redis(command.shard.clone(), packed));
+    let timeout = command.caller.service().default_transaction_timeout(command.keys.len(), body.len());
+    let attachments = command.scripts().into_iter().cloned().collect();
+    let is_quorum_read = command.kind() == Some(CommandKind::Read);
+    Ok((Command { body, attachments, is_quorum_read, blocking: None }, timeout))
+}
+
+fn unsupported(what: &str) -> ApiError {
+    ApiError::NotSupported(not_on_log(what))
+}
+
+/// How long after its timeout a command still waits for its outcome.
+fn overtime_of(command: &QueuedCommand) -> Duration {
+    if command.takes { OUTCOME_WAIT } else { Duration::ZERO }
 }
 
 fn is_read(command: &QueuedCommand) -> bool {
@@ -67,7 +91,7 @@ async fn respond(
     QueuedCommand { caller, shard, .. }: &QueuedCommand,
     reply: RedisReply,
 ) -> Result<CommandResponse, ApiError> {
-    let RedisReply { encoded, error, is_forbidden, lookups, messages, operations } = reply;
+    let RedisReply { encoded, error, is_forbidden, has_blocked, lookups, messages, operations } = reply;
     if is_forbidden {
         caller.check(Permission::Write(shard))?;
         return Err(ApiError::Forbidden("this client may not publish; nothing was written".to_owned()));
@@ -86,6 +110,7 @@ async fn respond(
         is_own_error: error.is_some_and(|(_, is_own)| is_own),
         reservation: Some(reservation),
         lookups,
+        has_blocked,
         published_after,
         ..CommandResponse::default()
     })

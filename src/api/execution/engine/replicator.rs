@@ -12,18 +12,38 @@ use super::{Engine, not_on_log};
 use crate::api::error::{ApiError, Written};
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::transaction::{Transaction, TransactionOutcome};
-use crate::store::{Rejection, Subscriber};
+use crate::store::{Error, Rejection, Subscriber};
 use crate::types::{Key, ShardId};
 
 impl Engine {
-    /// The keys' versions at one moment.
+    /// The keys' versions at one moment. A stale one can only make a transaction fail.
     pub(in crate::api) async fn versions(&self, shard: ShardId, keys: Vec<Key>) -> Result<Versions, ApiError> {
-        // A stale version can only make a transaction fail.
+        self.run(LeaderCommand::Versions(shard, keys)).await.map_err(|error| match error {
+            Error::Timeout => ApiError::Timeout(Written::No),
+            error => ApiError::from_store(error, Written::No),
+        })
+    }
+
+    /// Deletes all keys of the shard at one moment, and returns their number.
+    pub(in crate::api) async fn flush(&self, shard: ShardId) -> Result<u64, ApiError> {
+        self.run(LeaderCommand::Flush(shard)).await.map_err(|error| ApiError::from_store(error, Written::Unknown))
+    }
+
+    pub(super) async fn collect(&self, shard: ShardId, keys: Vec<Key>) -> Result<usize, Error> {
+        self.run(LeaderCommand::Collect(shard, keys)).await
+    }
+
+    /// Returns whether its conditions have held.
+    pub(super) async fn write_if(&self, shard: ShardId, transaction: Transaction) -> Result<bool, Error> {
+        Ok(self.run::<TransactionOutcome>(LeaderCommand::Transaction(shard, transaction)).await?.succeeded)
+    }
+
+    async fn run<T: DeserializeOwned>(&self, command: LeaderCommand) -> Result<T, Error> {
         let is_quorum_read = false;
-        match self.decide(LeaderCommand::Versions(shard, keys), is_quorum_read, None).await {
-            Decision::Accept(versions) => Ok(versions),
+        match self.decide(command, is_quorum_read, None).await {
+            Decision::Accept(outcome) => Ok(outcome),
             Decision::Reject(why) => Err(why.into()),
-            Decision::Timeout => Err(ApiError::Timeout(Written::No)),
+            Decision::Timeout => Err(Error::Timeout),
         }
     }
 
@@ -33,7 +53,7 @@ impl Engine {
         is_quorum_read: bool,
         timeout: Option<Duration>,
     ) -> Decision<T> {
-        let command = Command { body: encode(&command), attachments: Vec::new(), is_quorum_read };
+        let command = Command { body: encode(&command), is_quorum_read, ..Command::default() };
         let submitted = self.origin.submit(command, None, timeout.unwrap_or(self.timeout_default));
         match submitted.reply(Duration::ZERO).await.map(|reply| decode_reply(&reply)) {
             Ok(Ok(Ok(outcome))) => Decision::Accept(outcome),

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use outrigger_log::InFlight;
 
-use crate::store::update::Row;
-use crate::store::{Error, Rejection, Shard, Store, StoredRow};
-use crate::types::{Key, ShardId};
+use crate::store::update::{Op, Row};
+use crate::store::{Error, Rejection, Shard, Store, StoredRow, flush_marker, flushed_up_to, is_flushed};
+use crate::types::{Ballot, Key, ShardId};
 
 #[derive(Clone)]
 pub(in crate::api) struct LeaderRows {
@@ -15,6 +15,8 @@ pub(in crate::api) struct LeaderRows {
     /// `None` if no write of the shard is committed.
     pub(in crate::api) stored: Option<Arc<Shard>>,
     in_flight: Arc<InFlight>,
+    /// That of the last flush, or zero.
+    flush_version: Ballot,
 }
 
 impl LeaderRows {
@@ -23,7 +25,11 @@ impl LeaderRows {
         if store.is_missing_rows(&id) {
             return Err(Rejection::Refused(format!("the leader has lost its file of {id}")).into());
         }
-        Ok(Self { id, stored, in_flight: Arc::clone(in_flight) })
+        let flush_version = match in_flight.get(&id, &flush_marker()) {
+            Some((Op::Put(_), version)) => version,
+            _ => stored.as_ref().map_or(Ballot::ZERO, |shard| shard.flush_version()),
+        };
+        Ok(Self { id, stored, in_flight: Arc::clone(in_flight), flush_version })
     }
 
     /// Whether the store has all writes, so that its keys can be listed.
@@ -35,20 +41,35 @@ impl LeaderRows {
         self.in_flight.get(&self.id, key).map(|(op, upd)| StoredRow { op, upd, ballot: upd })
     }
 
-    /// The key's last write. Blocks while the file is read.
+    /// The key's last write, which may be a flush. Blocks while the file is read.
     pub(in crate::api) fn last_write(&self, key: &Key) -> Result<Option<StoredRow>, Error> {
+        Ok(self.stored_row(key)?.map(|row| self.after_flush(key, row)))
+    }
+
+    /// The same for an async task. A slow file is read on another thread.
+    pub(super) async fn last_write_async(&self, key: &Key) -> Result<Option<StoredRow>, Error> {
+        let row = match (self.in_flight(key), &self.stored) {
+            (None, Some(shard)) => shard.committed_row_without_blocking(key).await?.row,
+            (row, _) => row,
+        };
+        Ok(row.map(|row| self.after_flush(key, row)))
+    }
+
+    /// The key's row, even if that is flushed. Blocking.
+    pub(super) fn stored_row(&self, key: &Key) -> Result<Option<StoredRow>, Error> {
         match (self.in_flight(key), &self.stored) {
             (None, Some(shard)) => shard.stored(key),
             (row, _) => Ok(row),
         }
     }
 
-    /// The same for an async task. A slow file is read on another thread.
-    pub(super) async fn last_write_async(&self, key: &Key) -> Result<Option<StoredRow>, Error> {
-        match (self.in_flight(key), &self.stored) {
-            (None, Some(shard)) => Ok(shard.committed_row_without_blocking(key).await?.row),
-            (row, _) => Ok(row),
-        }
+    pub(super) fn is_flushed(&self, key: &Key, row: &StoredRow) -> bool {
+        row.op != Op::Del && is_flushed(row.upd, flushed_up_to(key, self.flush_version))
+    }
+
+    fn after_flush(&self, key: &Key, row: StoredRow) -> StoredRow {
+        let version = self.flush_version;
+        if self.is_flushed(key, &row) { StoredRow { op: Op::Del, upd: version, ballot: version } } else { row }
     }
 }
 

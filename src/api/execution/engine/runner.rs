@@ -2,28 +2,39 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use outrigger_log::{Command, InFlight, Ran, Runner};
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, OptionFuture};
+use outrigger_log::{Awaited, Command, InFlight, Ran, Runner};
 use serde::Serialize;
 
+use super::collector::Collector;
+use super::garbage;
 use super::messages::{LeaderCommand, RedisReply, Versions, encode};
 use super::rows::{LeaderRows, row_at};
 use crate::api::access::authorizer::Authorizer;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, READ_STEPS, Stop, TimeSlice};
 use crate::api::error::{ApiError, Written};
-use crate::api::execution::executor::{CommandResponse, DialectHooks, ForwardedCommand, QueuedCommand, UnpackError};
+use crate::api::execution::executor::{
+    CommandResponse, DialectHooks, ForwardedCommand, ForwardedWork, QueuedCommand, UnpackError,
+};
 use crate::api::execution::local_copy::{Listable, LocalCopy};
 use crate::api::execution::pages::RequestResources;
 use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::{TransactionBuffer, check_total_bytes};
 use crate::api::listening::presence::ClientProbe;
+use crate::blocking;
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Change, Op, Outcome, Row, Update, Verdict};
-use crate::store::{self, Rejection, StoredRow, WritePriority};
-use crate::types::{Ballot, Key, ShardId};
+use crate::store::{self, Rejection, StoredRow, WritePriority, flush_marker};
+use crate::types::{Ballot, Key, ShardId, Value};
+
+/// How often a voter that has just started looks whether it knows the time.
+const TIME_CHECK_EVERY: Duration = Duration::from_millis(5);
 
 /// A reply, and the changes that go with it.
 type Effect<T> = (T, Vec<(Key, Op)>);
@@ -48,13 +59,17 @@ impl Runner for CommandRunner {
         };
         let rows = LeaderRows::open(self.service.store(), decoded.shard().clone(), in_flight).await;
         match decoded {
-            LeaderCommand::Redis(shard, packed) => {
+            LeaderCommand::Redis(shard, mut packed) => {
+                let has_waited = command.blocking.is_some_and(|blocking| blocking.has_waited);
+                if let (true, ForwardedWork::PopFromAny(args)) = (has_waited, &packed.work) {
+                    packed.work = ForwardedWork::PopFromReady(Arc::clone(args));
+                }
                 let running = async {
                     let command = self.unpack(&dialect, &shard, packed, &command.attachments)?;
-                    self.run_redis(command, rows.map_err(store_error)?, version).await
+                    self.run_redis(command, rows.map_err(store_error)?, version, has_waited).await
                 };
                 let failure = match running.await {
-                    Ok(effect) => return ran(shard, effect),
+                    Ok(ran) => return ran,
                     Err(Stop::NeedsCatchUp) => return Ran::NeedsAppliedLog,
                     Err(Stop::NeedsPages(_)) => lost_page_error(),
                     Err(stop) => stop.error("the command", self.service.timeout(None)),
@@ -73,7 +88,28 @@ impl Runner for CommandRunner {
                 let read = async { self.read_versions(&rows?, &keys, version).await }.await;
                 ran(shard, or_rejection(read))
             }
+            LeaderCommand::Flush(_) if rows.as_ref().is_ok_and(|rows| !rows.is_applied()) => Ran::NeedsAppliedLog,
+            LeaderCommand::Flush(shard) => ran(shard, off_thread(rows, flush).await),
+            LeaderCommand::Collect(shard, keys) => {
+                let collect = move |rows: &LeaderRows| {
+                    let found = garbage::find(rows, keys, version.nanos())?;
+                    Ok((found.len(), found.into_iter().map(|key| (key, Op::Del)).collect()))
+                };
+                ran(shard, off_thread(rows, collect).await)
+            }
         }
+    }
+
+    async fn ready(&mut self) {
+        while self.service.store().is_time_in_doubt() {
+            tokio::time::sleep(TIME_CHECK_EVERY).await;
+        }
+    }
+
+    fn chores(&self) -> BoxFuture<'static, ()> {
+        let collector =
+            |engine: &Arc<_>| Collector { engine: Arc::clone(engine), store: Arc::clone(self.service.store()) };
+        OptionFuture::from(self.service.engine.get().map(collector).map(Collector::run)).map(drop).boxed()
     }
 }
 
@@ -111,7 +147,8 @@ impl CommandRunner {
         command: QueuedCommand,
         rows: LeaderRows,
         version: Ballot,
-    ) -> Result<Effect<RedisReply>, Stop> {
+        has_waited: bool,
+    ) -> Result<Ran, Stop> {
         let (store, config) = (self.service.store(), self.service.config());
         let time = self.time_of(version);
         let mut buffer = TransactionBuffer::new(None::<(_, &Row)>, time, store.clock_offset(), config.value_bytes_max);
@@ -125,16 +162,22 @@ impl CommandRunner {
         let (response, mut buffer) = self.compute(&command, buffer, rows).await?;
         let (effect, messages) = (buffer.effect(), buffer.take_messages());
         if !command.may_write && (effect.writes || !messages.is_empty()) {
-            return Ok((RedisReply { is_forbidden: true, ..RedisReply::default() }, Vec::new()));
+            return Ok(Ran::Read(encode(&RedisReply { is_forbidden: true, ..RedisReply::default() })));
         }
-        let written = Transaction { then: buffer.changes(), ..Transaction::default() };
+        // A pop that finds nothing may create its consumer. It need not do that each time that it is woken.
+        let then = if response.is_none() && has_waited { Vec::new() } else { buffer.changes() };
+        let written = Transaction { then, ..Transaction::default() };
         if !written.then.is_empty() {
             let shard = self.service.store().shard(&command.shard);
             shard.admit_transaction(&written, command.priority(effect)).map_err(store_error)?;
         }
         let operations = effect.keys.saturating_sub(command.keys.len()) + messages.len();
         let op = |(key, change)| (key, if let Change::Put(value) = change { Op::Put(value) } else { Op::Del });
-        Ok((RedisReply { messages, operations, ..reply_of(response) }, written.then.into_iter().map(op).collect()))
+        let (shard, changes) = (command.shard.clone(), written.then.into_iter().map(op).collect());
+        Ok(match response.map(reply_of) {
+            Some(reply) => ran(shard, (RedisReply { messages, operations, has_blocked: has_waited, ..reply }, changes)),
+            None => Ran::Blocked(Awaited { shard, keys: command.awaited() }, changes),
+        })
     }
 
     /// Runs the command on this task. If that takes too long, starts it again on another thread.
@@ -143,7 +186,7 @@ impl CommandRunner {
         command: &Arc<QueuedCommand>,
         mut buffer: TransactionBuffer,
         rows: LeaderRows,
-    ) -> Result<(CommandResponse, TransactionBuffer), Stop> {
+    ) -> Result<(Option<CommandResponse>, TransactionBuffer), Stop> {
         let listable = if rows.is_applied() { Listable::CaughtUp(rows.stored.clone()) } else { Listable::NotYet };
         let copy = LocalCopy {
             shard: command.shard.clone(),
@@ -156,13 +199,12 @@ impl CommandRunner {
         let response = command.run(&mut buffer, &copy, &resources, &budget);
         self.time_slice.spend(command.steps_max() - budget.steps_left());
         if !matches!(response, Err(Stop::BudgetExhausted)) {
-            return Ok((response?.unwrap_or_default(), buffer));
+            return Ok((response?, buffer));
         }
         buffer.undo_command();
         let deadline = self.service.deadline(self.service.default_transaction_timeout(command.keys.len(), 0));
         let moved = Arc::clone(command);
-        let work =
-            move |budget: &Budget| Ok((moved.run(&mut buffer, &copy, &resources, budget)?.unwrap_or_default(), buffer));
+        let work = move |budget: &Budget| Ok((moved.run(&mut buffer, &copy, &resources, budget)?, buffer));
         Box::pin(self.service.compute(&command.shard.org, &deadline, work)).await
     }
 
@@ -225,6 +267,19 @@ impl CommandRunner {
         let changes = transaction.writes(&outcome).map(|(key, op)| (key.clone(), op)).collect();
         Ok((outcome, changes))
     }
+}
+
+/// One row hides all keys, whatever their number. The collector deletes them later.
+fn flush(rows: &LeaderRows) -> Result<Effect<u64>, store::Error> {
+    let count = rows.stored.as_ref().map(|shard| shard.key_counts()).transpose()?.map_or(0, |counts| counts.keys);
+    Ok((count, (count > 0).then(|| (flush_marker(), Op::Put(Value::default()))).into_iter().collect()))
+}
+
+async fn off_thread<T: Send + 'static>(
+    rows: Result<LeaderRows, store::Error>,
+    work: impl FnOnce(&LeaderRows) -> Result<Effect<T>, store::Error> + Send + 'static,
+) -> Effect<Result<T, Rejection>> {
+    or_rejection(blocking::run(move || work(&rows?)).await.unwrap_or(Err(store::Error::Closed)))
 }
 
 /// The key's row, and the version of its last write, which may be a deletion.

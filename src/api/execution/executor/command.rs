@@ -135,6 +135,9 @@ pub(in crate::api) trait DialectCommand: Send + Sync {
     /// For a blocking pop: a try for its waiting client, if one of its keys seems to have an element.
     fn try_if_ready(&self, command: &QueuedCommand, values: ValueLookup<'_>) -> Option<QueuedCommand>;
 
+    /// For a blocking pop: see [`outrigger_log::Awaited::keys`].
+    fn awaited(&self) -> Vec<(Key, Bytes)>;
+
     /// For a blocking pop with this reply: the command that puts its elements back. `None` if it removed none.
     fn undo(&self, command: &QueuedCommand, reply: &[u8]) -> Option<QueuedCommand>;
 
@@ -240,6 +243,11 @@ impl QueuedCommand {
         if let CommandWork::Dialect(_, command) = &self.work { command.try_if_ready(self, values) } else { None }
     }
 
+    /// See [`DialectCommand::awaited`].
+    pub(in crate::api::execution) fn awaited(&self) -> Vec<(Key, Bytes)> {
+        if let CommandWork::Dialect(_, command) = &self.work { command.awaited() } else { Vec::new() }
+    }
+
     /// See [`DialectCommand::undo`].
     pub(super) fn undo(&self, reply: &[u8]) -> Option<Self> {
         if let CommandWork::Dialect(_, command) = &self.work { command.undo(self, reply) } else { None }
@@ -334,7 +342,7 @@ impl QueuedCommand {
     }
 
     /// Checks rights and limits before the command is forwarded to another node.
-    pub(in crate::api::execution) async fn admit_to_forward(&self) -> Result<(), ApiError> {
+    pub(in crate::api) async fn admit_to_forward(&self) -> Result<(), ApiError> {
         self.admit().await?;
         // `Atomic` work is charged after it has run, but it will run elsewhere. So charge one operation for each key that it names.
         if self.is_atomic() { self.charge(Permission::Read(&self.shard), self.keys.len(), None).await } else { Ok(()) }

@@ -189,6 +189,8 @@ pub(in crate::api) enum ForwardedWork {
     MultiAfterAbsence { items: Vec<ForwardedItem>, watched: Vec<(Key, RowVersion)>, since: Vec<(Key, Ballot)> },
     /// An `Edit` that puts back what a pop has removed.
     Undo(Arc<OwnedArgs>),
+    /// `PopFromAny` for a client that has waited, to whom a value of another type is no error. It is never sent.
+    PopFromReady(Arc<OwnedArgs>),
 }
 
 /// One command of `ForwardedWork::Atomic`.

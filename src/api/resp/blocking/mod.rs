@@ -4,6 +4,8 @@
 //! On a node that is no replica, it waits at the shard's home instead, where the pushes run (`at_home.rs`). The rest of this
 //! module serves the waiters of replicas, `XREAD`s that have a copy to read, and those that no home takes.
 //!
+//! On the Raft log, all wait at the leader (`at_leader.rs`).
+//!
 //! If a batch on this node leaves an element in a key, it serves the key's waiters in the same write. For elements that arrive in any
 //! other way, a task watches each key, and queues one *try* (a non-blocking attempt of the pop) for each element that it sees. Blocked
 //! readers of streams wait in the same queues, and are served by that task.
@@ -14,6 +16,7 @@
 //! waits.
 
 mod at_home;
+mod at_leader;
 mod give_back;
 mod readiness;
 mod undo;
@@ -69,6 +72,12 @@ impl Context {
         // Gives the pop its arrival number, which orders the queues, and the handle by which `CLIENT UNBLOCK` can end it.
         let registration = blocked_clients.begin_pop(client, self.keyspace.shard.clone());
         let sources = self.prepare_pop(&pop).await?;
+        if let Some(engine) = self.caller.service().engine.get() {
+            let _counted = registration.count_as_blocked_at_home(&pop, &sources);
+            let wait_over = self.end_of_wait(&pop, &registration, started_at);
+            let response = Box::pin(self.wait_at_leader(engine, &pop, &sources, wait_over)).await?;
+            return self.reply_or_give_back(&pop, response).await;
+        }
         let at_home = HomeWait::of(&self, &pop, &sources);
         let tried = match &at_home {
             Some(at_home) if !pop.wait.awaited.is_read() => at_home.try_first().await,
@@ -158,8 +167,11 @@ impl Context {
         for (key, ReadStart { after: id, includes_last }) in pop.wait.keys.iter().zip(&**ids) {
             let address = self.keyspace.address(key.clone())?;
             let consistency = self.read_consistency_of(&address.shard);
-            // An id that is not set yet stands for `$` or `+`. With an explicit id and local reads, there is nothing to do.
-            if id.get().is_some() && consistency == ReadConsistency::Local {
+            // An id that is not set yet stands for `$` or `+`. With an explicit id and local reads, there is nothing to do. Nor is there
+            // for a leader.
+            if id.get().is_some()
+                && (consistency == ReadConsistency::Local || self.caller.service().engine.get().is_some())
+            {
                 continue;
             }
             let get = ClientGet::new(address.clone(), consistency, None);

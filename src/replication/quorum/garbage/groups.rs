@@ -24,7 +24,7 @@ pub(super) const BYTES_MAX: usize = 256 << 10;
 const DELETE_WITHIN: Duration = Duration::from_secs(5);
 
 /// Splits keys, each with its bytes and those of its value, into groups that are deleted together.
-pub(super) fn split_into_groups(values: impl IntoIterator<Item = (Key, usize)>) -> Vec<Vec<Key>> {
+pub(crate) fn split_into_groups(values: impl IntoIterator<Item = (Key, usize)>) -> Vec<Vec<Key>> {
     let mut groups: Vec<Vec<Key>> = Vec::new();
     let mut bytes_left = 0;
     for (key, bytes) in values {

@@ -15,7 +15,7 @@ pub(super) mod expiry_backlog;
 mod fields;
 pub(super) mod floors;
 pub(super) mod flushed;
-mod groups;
+pub(super) mod groups;
 mod homes;
 mod orphans;
 mod pacing;

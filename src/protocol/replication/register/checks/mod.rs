@@ -10,8 +10,6 @@ mod reader;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
-
 use serde::{Deserialize, Serialize};
 
 pub use self::read_version::{CheckOutcome, ReadVersion};

@@ -1,5 +1,6 @@
 //! Tests of the reader's side of checked reads, and of the order of reading and asking.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::*;
