@@ -223,6 +223,8 @@ def test_a_new_cluster_fills_itself(tmp_path_factory: pytest.TempPathFactory) ->
             with pytest.raises(redis.BusyLoadingError):
                 client.get("key")
             with pytest.raises(redis.BusyLoadingError):
+                client.set("lock", 1, px=1_000)
+            with pytest.raises(redis.BusyLoadingError):
                 client.publish("news", "of nothing")
             until(lambda: client.info()["total_connections_received"] > 20)
             nodes.start("bc")

@@ -159,7 +159,7 @@ impl Connection {
     /// unauthenticated client gets the authentication error instead.
     ///
     /// Clients resend a whole pipeline, so once one command is refused, the rest is too. The flag is cleared when the input is used up.
-    fn refuses_as_loading(&mut self) -> bool {
+    pub(super) fn refuses_as_loading(&mut self) -> bool {
         self.is_loading |= self.caller.service().is_restoring() && !self.caller.is_unauthenticated();
         self.is_loading
     }

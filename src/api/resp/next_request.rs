@@ -94,6 +94,9 @@ impl Connection {
         inline_args: Option<&OwnedArgs>,
         is_subscribed: bool,
     ) -> Option<(Request, usize)> {
+        // Workers retry after `LOADING`, so no other refusal may come first.
+        let skips_time_check =
+            !self.has_quorum_writes() || (self.caller.is_time_in_doubt() && self.refuses_as_loading());
         let args = match inline_args {
             Some(inline_args) => inline_args.args(),
             None => Args::new(&self.input, self.parser.args()),
@@ -111,7 +114,7 @@ impl Connection {
         }
         let clock = || (self.caller.time(), self.caller.clock_offset());
         let mut limits = Limits::of(&self.caller, &clock);
-        limits.may_set_ttl |= !self.has_quorum_writes();
+        limits.may_set_ttl |= skips_time_check;
         let parsed = self.multi_and_login.parse_request(args, is_subscribed, limits);
         let size = bytes + args.len() * ARG_BYTES;
         // Copy what is needed of the arguments, before their input is consumed.
