@@ -34,7 +34,7 @@ pub struct Command {
 pub struct Blocking {
     /// The command that has waited longest is served first.
     pub(crate) since: i64,
-    /// It has run before, and found nothing.
+    /// It may have run before, and found nothing.
     pub has_waited: bool,
 }
 

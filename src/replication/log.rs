@@ -78,10 +78,7 @@ impl Shards for StoredShards {
     }
 
     async fn list(&self) -> io::Result<Vec<ShardId>> {
-        if let Some((_, failure)) = self.store.failures().pop() {
-            return Err(io::Error::other(failure));
-        }
-        self.off_thread(Store::all_shards).await
+        self.off_thread(Store::all_shards_with_lost).await
     }
 
     async fn rows_after(&self, id: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>> {
@@ -89,7 +86,14 @@ impl Shards for StoredShards {
         if self.store.is_missing_rows(id) {
             return Err(io::Error::other(format!("this voter has lost its file of {id}")));
         }
-        let rows = self.off_thread(move |_| shard.rows_after(after.as_ref(), PART_ROWS_MAX, PART_BYTES_MAX)).await?;
+        let read = move |_: &Store| {
+            // This fails if the file is stuck, and so lacks rows.
+            if after.is_none() {
+                shard.flush()?;
+            }
+            shard.rows_after(after.as_ref(), PART_ROWS_MAX, PART_BYTES_MAX)
+        };
+        let rows = self.off_thread(read).await?;
         Ok(rows.into_iter().map(|(key, row)| Row { key, op: row.op, version: row.upd }).collect())
     }
 }

@@ -59,6 +59,7 @@ def test_both_dialects_share_the_keys_through_every_node(install: Callable[..., 
         (["SET k 1"], ["SET k 1"], False),
         (["SET k 1", "DEL k"], ["DEL k"], True),
         ([], ["SET k 1", "DEL k"], False),
+        (["SET k 1"], ["FLUSHDB"], False),
     ],
 )
 def test_watch_sees_every_write(install: Callable[..., Installation], before: list[str], between: list[str], has_run: bool) -> None:
@@ -67,6 +68,17 @@ def test_watch_sees_every_write(install: Callable[..., Installation], before: li
         for command in commands:
             client.execute_command(*command.split())
     assert watcher.execute_command("EXEC") == ([1] if has_run else None)
+
+
+def test_the_removal_of_a_flushed_value_is_no_write_to_a_watch(install: Callable[..., Installation]) -> None:
+    first = leader(install(voters=PATIENT).start())
+    client = first.redis()
+    client.mset({"k": 1, "other": 1})
+    until(lambda: stored_rows(first) == 2)
+    for command in ("FLUSHDB", "WATCH k"):
+        client.execute_command(*command.split())
+    until(lambda: stored_rows(first) == 0)
+    assert [client.execute_command(*command.split()) for command in ("MULTI", "INCR n", "EXEC")][-1] == [1]
 
 
 def test_what_the_log_lacks_is_refused(install: Callable[..., Installation]) -> None:
@@ -126,6 +138,18 @@ def test_workers_are_served_in_order_and_one_that_has_left_takes_nothing(install
             assert worker.recv(100) == b"*2\r\n$4\r\njobs\r\n$1\r\n" + job + b"\r\n"
 
 
+def test_a_killed_worker_takes_nothing(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, voters=PATIENT).start()
+    (pod,), writer = installation.pods, leader(installation).redis()
+    killer = pod.redis()
+    for _ in range(50):
+        with pod.connect() as worker:
+            worker.sendall(b"CLIENT ID\r\nBLPOP jobs 0\r\n")
+            blocked(pod, 1)
+            assert killer.client_kill_filter(_id=worker.recv(100)[1:-2].decode()) == 1
+            assert (writer.rpush("jobs", "job"), writer.lpop("jobs")) == (1, b"job")
+
+
 def test_replies_of_more_than_a_message_or_an_entry_holds_all_arrive(install: Callable[..., Installation]) -> None:
     installation = install(PATIENT, voters=PATIENT).start()
     client, value = installation.pods[0].redis(), os.urandom(1 << 20)
@@ -139,10 +163,12 @@ def test_replies_of_more_than_a_message_or_an_entry_holds_all_arrive(install: Ca
 
 
 def stored_rows(voter: Node) -> int:
-    """With the pages of collections, but without tombstones."""
-    (path,) = (voter.directory / "data").glob("[!.]*/default.db")
-    with contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as file:
-        return int(file.execute("SELECT count(*) FROM kv").fetchone()[0])
+    """With the pages of collections, but without tombstones. -1 without a file."""
+    for path in (voter.directory / "data").glob("[!.]*/default.db"):
+        # A new file may have no table yet.
+        with contextlib.suppress(sqlite3.OperationalError), contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as file:
+            return int(file.execute("SELECT count(*) FROM kv").fetchone()[0])
+    return -1
 
 
 def test_a_flush_is_atomic_and_outlasts_restarts(install: Callable[..., Installation]) -> None:
@@ -168,13 +194,12 @@ def test_what_has_expired_or_was_deleted_leaves_the_files(install: Callable[...,
         client.hset(key, mapping=fields)
     client.rpush("trimmed", *fields.values())
     client.mset(dict.fromkeys(range(500), 1))
-    until(lambda: all(list((voter.directory / "data").glob("[!.]*/default.db")) for voter in installation.voters))
     until(lambda: all(stored_rows(voter) > 600 for voter in installation.voters))
     pipeline = client.pipeline(transaction=False).delete("deleted").ltrim("trimmed", 0, 0)
     for key in ("expired", *range(500)):
         pipeline.pexpire(key, 1)
     pipeline.hpexpire("fields", 1, *range(1, 3_000)).execute()
-    until(lambda: all(stored_rows(voter) < 12 for voter in installation.voters))
+    until(lambda: all(0 < stored_rows(voter) < 12 for voter in installation.voters))
     assert (client.hgetall("fields"), client.lrange("trimmed", 0, -1)) == ({b"0": b"x" * 100}, [b"x" * 100])
 
 
@@ -183,7 +208,7 @@ def test_a_voter_that_has_missed_a_deletion_learns_it_without_the_tombstone(inst
     client, first = installation.pods[0].redis(), leader(installation)
     behind = next(voter for voter in installation.voters if voter is not first)
     client.set("deleted", 1)
-    until(lambda: list((behind.directory / "data").glob("[!.]*/default.db")) and stored_rows(behind) == 1)
+    until(lambda: stored_rows(behind) == 1)
     behind.stop()
     client.delete("deleted")
     for _ in range(18):

@@ -219,6 +219,8 @@ impl Leadership<'_> {
                 while self.proposal.is_some() || self.gathered.is_some() {
                     self.advance().await?;
                 }
+                // The entry that has just ended claims all versions so far.
+                self.next_version();
                 return Box::pin(self.execute(origin, request)).await;
             }
         }

@@ -133,7 +133,7 @@ impl<W> Unanswered<W> {
     pub(crate) fn take_unsent(&mut self, voter: Voter) -> Option<(Progress, Vec<Request>)> {
         self.recipient().filter(|leader| *leader == voter)?;
         let (round, mut requests, mut bytes) = (&mut self.round, Vec::new(), 0);
-        for (number, (request, _)) in self.requests.range(round.first_unsent..) {
+        for (number, (request, _)) in self.requests.range_mut(round.first_unsent..) {
             if bytes >= MESSAGE_BYTES_MAX {
                 break;
             }
@@ -141,6 +141,7 @@ impl<W> Unanswered<W> {
             round.first_unsent = number + 1;
             round.withdrawn.extend(self.withdrawn.get(number));
             requests.push(request.clone());
+            request.command.blocking.iter_mut().for_each(|blocking| blocking.has_waited = true);
         }
         self.first_never_sent = self.first_never_sent.max(round.first_unsent);
         let from = |number| self.requests.range(number..).map(|(_, (request, _))| request);

@@ -28,10 +28,11 @@ pub trait Shards: Send + Sync + 'static {
     /// Makes all rows durable that were applied before the call. An error stops this voter.
     async fn sync(&self) -> io::Result<()>;
 
-    /// All shards that have rows. It fails if rows are lost, since those would count as deleted.
+    /// All shards that have rows, or have lost them.
     async fn list(&self) -> io::Result<Vec<ShardId>>;
 
-    /// Some of the next rows in the order of their keys, deleted ones included. There are none at the end.
+    /// Some of the next rows in the order of their keys, deleted ones included. There are none at the end. It fails rather than
+    /// leave a row out, which would count as deleted.
     async fn rows_after(&self, shard: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>>;
 }
 
@@ -81,6 +82,7 @@ impl RaftStateMachine<Types> for Machine {
                 EntryPayload::Normal(effects) => {
                     let Effects { version, rows, replies } = decode(&effects.0)?;
                     for (shard, rows) in rows {
+                        debug_assert!(rows.iter().all(|row| row.version > self.version() && row.version <= version));
                         self.shards.apply(&shard, rows).await;
                     }
                     let remembered = &mut self.applied.lock().remembered;

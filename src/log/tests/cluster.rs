@@ -189,7 +189,7 @@ async fn a_leader_that_is_cut_off_answers_no_stale_read() {
 #[tokio::test]
 async fn a_list_of_keys_sees_the_writes_before_it() {
     let cluster = Cluster::new().await;
-    assert_eq!(pipeline(&cluster.pod, &["+a", "+b", "*", "+c", "*"]).await, [1, 1, 2, 1, 3]);
+    assert_eq!(pipeline(&cluster.pod, &["+a", "+b", "*", "+c", "#d", "*"]).await, [1, 1, 2, 1, 1, 4]);
 }
 
 #[tokio::test]

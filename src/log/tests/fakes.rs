@@ -96,7 +96,8 @@ impl Shards for FakeShards {
     }
 }
 
-/// `+key` counts, `?key` reads the count, `-key` waits for one and deletes it, and `*` counts the keys.
+/// `+key` counts, `?key` reads the count, `-key` waits for one and deletes it, and `*` counts the keys. `#key` counts
+/// once nothing is in flight.
 pub(super) struct Counters(pub(super) Arc<FakeShards>);
 
 pub(super) fn command(text: &str) -> Command {
@@ -112,7 +113,7 @@ impl Runner for Counters {
     async fn run(&mut self, command: &Command, _: Ballot, in_flight: &Arc<InFlight>) -> Ran {
         let (verb, key) = str::from_utf8(&command.body).unwrap().split_at(1);
         match verb {
-            "*" if in_flight.has_any(&shard()) => return Ran::NeedsAppliedLog,
+            "*" | "#" if in_flight.has_any(&shard()) => return Ran::NeedsAppliedLog,
             "*" => return Ran::Read(self.0.rows.lock().len().to_string().into()),
             _ => {}
         }

@@ -5,16 +5,16 @@ use std::io;
 use bytes::Bytes;
 use outrigger_log::OpenedJournal;
 
-use super::{Found, Journal, JournalConfig, JournalError, Replay, segment};
+use super::{FoundJournal, Journal, JournalConfig, JournalError, Replay, segment};
 use crate::types::Ballot;
 
 /// Like [`Journal::open`]. A damaged journal that may not start over is an error.
 pub(crate) fn open_for_log(config: JournalConfig, fresh_storage_id: u64) -> io::Result<OpenedJournal> {
-    let mut found = Found::<Bytes>::read(&config, fresh_storage_id).map_err(io::Error::other)?;
+    let mut found = FoundJournal::<Bytes>::read(&config, fresh_storage_id).map_err(io::Error::other)?;
     let (journal, batches) = match found.damage.take() {
         Some(why) if !config.may_start_over => return Err(io::Error::other(why)),
         Some(why) => {
-            let Found { directory, lock, header, .. } = found;
+            let FoundJournal { directory, lock, header, .. } = found;
             let new = Journal::start_over(config, directory, lock, &header, fresh_storage_id, &why, Replay::default());
             (new.map(|(journal, _)| journal), Vec::new())
         }

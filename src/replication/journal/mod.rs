@@ -182,7 +182,7 @@ pub struct Journal {
 }
 
 /// What a start reads from a data directory. `B` is a batch.
-struct Found<B> {
+struct FoundJournal<B> {
     directory: PathBuf,
     lock: Lock,
     header: Header,
@@ -191,7 +191,7 @@ struct Found<B> {
     damage: Option<String>,
 }
 
-impl<B: DeserializeOwned> Found<B> {
+impl<B: DeserializeOwned> FoundJournal<B> {
     fn read(config: &JournalConfig, fresh_storage_id: u64) -> Result<Self, JournalError> {
         let directory = config.data_dir.join(DIRECTORY);
         if config.disk.is_link(&directory).map_err(io("inspect", &directory))? {
@@ -222,7 +222,7 @@ impl Journal {
     /// Opens the journal of a data directory, or makes it; reads everything back. `fresh_storage_id` becomes the disk's id if it is new, or
     /// has to start over.
     pub fn open(config: JournalConfig, fresh_storage_id: u64) -> Result<(Self, Recovered), JournalError> {
-        let mut found = Found::<Vec<Entry>>::read(&config, fresh_storage_id)?;
+        let mut found = FoundJournal::<Vec<Entry>>::read(&config, fresh_storage_id)?;
         // Replay all readable entries. A damaged disk then starts over under a new id if it may, and otherwise opens fenced.
         let mut replay = Replay::default();
         found.scanned.iter().flat_map(|segment| &segment.batches).for_each(|entries| replay.apply(entries));

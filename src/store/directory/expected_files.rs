@@ -53,6 +53,10 @@ impl ExpectedFiles {
         self.shards.lock().as_ref().is_some_and(|shards| shards.contains_key(shard))
     }
 
+    pub(crate) fn all(&self) -> Vec<ShardId> {
+        self.shards.lock().iter().flat_map(BTreeMap::keys).cloned().collect()
+    }
+
     /// Fails if the shard is on the list and its file `db` is gone.
     pub(crate) fn check_exists(&self, shard: &ShardId, db: &Path) -> Result<(), Error> {
         if self.has(shard) { files::check_exists(&*self.disk, db) } else { Ok(()) }

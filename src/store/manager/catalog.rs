@@ -21,6 +21,11 @@ impl Store {
         std::mem::take(&mut *self.context.shards_to_sweep.lock())
     }
 
+    /// Takes back a shard whose sweep has not ended.
+    pub(crate) fn keep_to_sweep(&self, id: ShardId) {
+        self.context.shards_to_sweep.lock().entry(id).or_insert(crate::store::SweepNeed::Routine);
+    }
+
     /// The orgs that have a shard, sorted.
     pub fn orgs(&self) -> Result<Vec<Org>, Error> {
         self.context.check_open()?;

@@ -47,6 +47,12 @@ impl Store {
         crate::blocking::run(read).await.unwrap_or(Err(Error::Closed))
     }
 
+    /// [`Store::all_shards`], and those whose files are lost, which cannot be opened. Blocking.
+    pub(crate) fn all_shards_with_lost(&self) -> Result<Vec<ShardId>, Error> {
+        let shards = self.all_shards()?.into_iter().chain(self.context.expected_files.all());
+        Ok(shards.collect::<std::collections::BTreeSet<_>>().into_iter().collect())
+    }
+
     /// The shards whose files cannot be used any more, with the first error of each.
     #[must_use]
     pub fn failures(&self) -> Vec<(ShardId, Error)> {

@@ -1,6 +1,7 @@
 //! Looks for garbage in the files of the voter that leads, and sends commands that delete it. The leader checks each again, so a scan may
 //! be out of date. Each kind of garbage has one small command under way at a time, which leaves the leader to the clients.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::replication::quorum::split_into_groups;
 use crate::store::expiry::{ExpiryOrder, ExpiryScan};
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Condition};
-use crate::store::{Error, Shard, Store, flush_marker};
+use crate::store::{Error, Shard, Store, StoredRow, flush_marker};
 use crate::types::{Ballot, Key, ShardId};
 
 /// How long the collector rests once it has found nothing.
@@ -26,12 +27,12 @@ const ANCHORS_MAX: usize = 64;
 /// A scan for pages reads all anchors of a shard. If it finds no garbage, the next waits this many times as long as it took.
 const SCAN_PAUSE_FACTOR: u32 = 20;
 
-pub(super) struct Collector {
+pub(super) struct GarbageTask {
     pub(super) engine: Arc<Engine>,
     pub(super) store: Arc<Store>,
 }
 
-impl Collector {
+impl GarbageTask {
     /// Never ends.
     pub(super) async fn run(self) {
         let expired = async {
@@ -55,9 +56,14 @@ impl Collector {
         let pages = async {
             loop {
                 let (mut has_more, began) = (false, self.store.clock().monotonic());
-                for id in self.store.take_shards_to_sweep().into_keys() {
-                    has_more |= or_later(&id, self.delete_pages(&id).await);
+                let mut unswept = Unswept(&self.store, self.store.take_shards_to_sweep().into_keys().collect());
+                for id in unswept.1.clone() {
+                    if let Some(has_deleted) = or_later(&id, self.delete_pages(&id).await.map(Some)) {
+                        has_more |= has_deleted;
+                        unswept.1.remove(&id);
+                    }
                 }
+                drop(unswept);
                 let took = self.store.clock().monotonic().saturating_sub(began);
                 sleep(if has_more { Duration::ZERO } else { CHECK_EVERY + took * SCAN_PAUSE_FACTOR }).await;
             }
@@ -99,10 +105,12 @@ impl Collector {
     }
 
     async fn delete_flushed(&self, id: &ShardId, version: Ballot) -> Result<(), Error> {
-        let marker = self.scan(id, |shard| shard.stored(&flush_marker())).await?;
+        let marker = self.scan(id, |shard| shard.committed_row(&flush_marker())).await?;
         // The store hears of a flush a moment before it has the marker.
-        let Some(marker) = marker.filter(|marker| marker.upd >= version) else { return Ok(()) };
-        let Some(marker) = marker.into_row() else {
+        if marker.ballot() < version {
+            return Ok(());
+        }
+        let Some(marker) = marker.row.and_then(StoredRow::into_row) else {
             self.store.forget_flush(id, version);
             return Ok(());
         };
@@ -130,6 +138,15 @@ impl Collector {
             }
         }
         Ok(has_deleted)
+    }
+}
+
+/// The shards that are still due if their sweep fails, or the leadership ends first.
+struct Unswept<'a>(&'a Store, BTreeSet<ShardId>);
+
+impl Drop for Unswept<'_> {
+    fn drop(&mut self) {
+        std::mem::take(&mut self.1).into_iter().for_each(|id| self.0.keep_to_sweep(id));
     }
 }
 

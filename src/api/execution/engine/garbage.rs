@@ -19,7 +19,7 @@ pub(super) fn find(rows: &LeaderRows, keys: Vec<Key>, time: i64) -> Result<Vec<K
         let Some(row) = rows.stored_row(&key)? else { continue };
         let Some(value) = row.op.value() else { continue };
         let is_garbage = match Generation::of_anchor_or_marker(&key) {
-            None => rows.is_flushed(&key, &row) || value.has_expired(time),
+            None => rows.is_garbage(&key, &row, time),
             // Its value is the stamp of the subtree's top page.
             Some((generation, Some(top))) => search.add_subtree(generation, top, ANY_HEIGHT, Some(value.as_bytes()))?,
             Some((generation, None)) => search.add_if_orphaned(generation, value)?,

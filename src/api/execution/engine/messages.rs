@@ -22,7 +22,7 @@ pub(super) enum LeaderCommand {
     Update(ShardId, Key, Update),
     /// Its reply is a `Result<TransactionOutcome, Rejection>`.
     Transaction(ShardId, Transaction),
-    /// Its reply is a `Result<Versions, Rejection>`.
+    /// Its reply is a `Result<KeyVersions, Rejection>`.
     Versions(ShardId, Vec<Key>),
     /// Its reply is a `Result<u64, Rejection>`, with the number of keys that the shard had.
     Flush(ShardId),
@@ -43,7 +43,7 @@ impl LeaderCommand {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(in crate::api) struct Versions {
+pub(in crate::api) struct KeyVersions {
     /// That of each key's value, if it has one.
     pub(in crate::api) of_keys: Vec<Option<Ballot>>,
     /// Every later write has a higher version.

@@ -13,14 +13,10 @@ mod replicator;
 pub(super) mod rows;
 mod runner;
 
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use outrigger_log::{Origin, Replica};
-
-use self::runner::CommandRunner;
-use super::executor::DialectHooks;
-use super::service::Service;
 
 /// A node's way to the log.
 pub(crate) struct Engine {
@@ -37,13 +33,6 @@ impl Engine {
 
     pub(crate) fn has_leader(&self) -> bool {
         self.origin.has_leader()
-    }
-
-    /// From now on, a voter runs all nodes' commands whenever it leads.
-    pub(in crate::api) fn run_commands(&self, service: &Arc<Service>, dialect: Weak<dyn DialectHooks>) {
-        if let Some(replica) = self.replica.upgrade() {
-            replica.run_commands(Box::new(CommandRunner::new(Arc::clone(service), dialect)));
-        }
     }
 }
 

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use outrigger_log::{Command, Failure};
 use serde::de::DeserializeOwned;
 
-use super::messages::{LeaderCommand, Versions, decode_reply, encode};
+use super::messages::{KeyVersions, LeaderCommand, decode_reply, encode};
 use super::{Engine, not_on_log};
 use crate::api::error::{ApiError, Written};
 use crate::replication::{Decision, Proposal, Replicator};
@@ -17,7 +17,7 @@ use crate::types::{Key, ShardId};
 
 impl Engine {
     /// The keys' versions at one moment. A stale one can only make a transaction fail.
-    pub(in crate::api) async fn versions(&self, shard: ShardId, keys: Vec<Key>) -> Result<Versions, ApiError> {
+    pub(in crate::api) async fn versions(&self, shard: ShardId, keys: Vec<Key>) -> Result<KeyVersions, ApiError> {
         self.run(LeaderCommand::Versions(shard, keys)).await.map_err(|error| match error {
             Error::Timeout => ApiError::Timeout(Written::No),
             error => ApiError::from_store(error, Written::No),

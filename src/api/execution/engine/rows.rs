@@ -48,11 +48,7 @@ impl LeaderRows {
 
     /// The same for an async task. A slow file is read on another thread.
     pub(super) async fn last_write_async(&self, key: &Key) -> Result<Option<StoredRow>, Error> {
-        let row = match (self.in_flight(key), &self.stored) {
-            (None, Some(shard)) => shard.committed_row_without_blocking(key).await?.row,
-            (row, _) => row,
-        };
-        Ok(row.map(|row| self.after_flush(key, row)))
+        Ok(self.stored_row_async(key).await?.map(|row| self.after_flush(key, row)))
     }
 
     /// The key's row, even if that is flushed. Blocking.
@@ -63,7 +59,19 @@ impl LeaderRows {
         }
     }
 
-    pub(super) fn is_flushed(&self, key: &Key, row: &StoredRow) -> bool {
+    pub(super) async fn stored_row_async(&self, key: &Key) -> Result<Option<StoredRow>, Error> {
+        match (self.in_flight(key), &self.stored) {
+            (None, Some(shard)) => Ok(shard.committed_row_without_blocking(key).await?.row),
+            (row, _) => Ok(row),
+        }
+    }
+
+    /// Whether the row has a value that no client sees any more.
+    pub(super) fn is_garbage(&self, key: &Key, row: &StoredRow, time: i64) -> bool {
+        self.is_flushed(key, row) || row.op.value().is_some_and(|value| value.has_expired(time))
+    }
+
+    fn is_flushed(&self, key: &Key, row: &StoredRow) -> bool {
         row.op != Op::Del && is_flushed(row.upd, flushed_up_to(key, self.flush_version))
     }
 

@@ -11,9 +11,10 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use outrigger_log::{Awaited, Command, InFlight, Ran, Runner};
 use serde::Serialize;
 
-use super::collector::Collector;
+use super::Engine;
+use super::collector::GarbageTask;
 use super::garbage;
-use super::messages::{LeaderCommand, RedisReply, Versions, encode};
+use super::messages::{KeyVersions, LeaderCommand, RedisReply, encode};
 use super::rows::{LeaderRows, row_at};
 use crate::api::access::authorizer::Authorizer;
 use crate::api::access::caller::Caller;
@@ -37,9 +38,9 @@ use crate::types::{Ballot, Key, ShardId, Value};
 const TIME_CHECK_EVERY: Duration = Duration::from_millis(5);
 
 /// A reply, and the changes that go with it.
-type Effect<T> = (T, Vec<(Key, Op)>);
+type WithChanges<T> = (T, Vec<(Key, Op)>);
 
-pub(super) struct CommandRunner {
+struct CommandRunner {
     service: Arc<Service>,
     dialect: Weak<dyn DialectHooks>,
     /// It has all rights, because each origin has checked those of its clients.
@@ -108,13 +109,22 @@ impl Runner for CommandRunner {
 
     fn chores(&self) -> BoxFuture<'static, ()> {
         let collector =
-            |engine: &Arc<_>| Collector { engine: Arc::clone(engine), store: Arc::clone(self.service.store()) };
-        OptionFuture::from(self.service.engine.get().map(collector).map(Collector::run)).map(drop).boxed()
+            |engine: &Arc<_>| GarbageTask { engine: Arc::clone(engine), store: Arc::clone(self.service.store()) };
+        OptionFuture::from(self.service.engine.get().map(collector).map(GarbageTask::run)).map(drop).boxed()
+    }
+}
+
+impl Engine {
+    /// From now on, a voter runs all nodes' commands whenever it leads.
+    pub(in crate::api) fn run_commands(&self, service: &Arc<Service>, dialect: Weak<dyn DialectHooks>) {
+        if let Some(replica) = self.replica.upgrade() {
+            replica.run_commands(Box::new(CommandRunner::new(Arc::clone(service), dialect)));
+        }
     }
 }
 
 impl CommandRunner {
-    pub(super) fn new(service: Arc<Service>, dialect: Weak<dyn DialectHooks>) -> Self {
+    fn new(service: Arc<Service>, dialect: Weak<dyn DialectHooks>) -> Self {
         let caller = Caller::new(Arc::clone(&service), Authorizer::open(), None, ClientProbe::InMemory);
         Self { service, dialect, caller, time_slice: TimeSlice::default() }
     }
@@ -213,13 +223,17 @@ impl CommandRunner {
         rows: &LeaderRows,
         keys: &[Key],
         now: Ballot,
-    ) -> Result<Effect<Versions>, store::Error> {
-        let (mut of_keys, time) = (Vec::with_capacity(keys.len()), self.time_of(now));
+    ) -> Result<WithChanges<KeyVersions>, store::Error> {
+        let (mut of_keys, mut changes, time) = (Vec::with_capacity(keys.len()), Vec::new(), self.time_of(now));
         for key in keys {
-            of_keys.push(row_at(rows.last_write_async(key).await?, time).map(|row| row.upd));
+            let stored = rows.stored_row_async(key).await?;
+            let is_hidden = |row: &StoredRow| rows.is_garbage(key, row, time);
+            // If that were left to the collector, it would look like a later write.
+            changes.extend(stored.as_ref().is_some_and(is_hidden).then(|| (key.clone(), Op::Del)));
+            of_keys.push(stored.filter(|row| !is_hidden(row)).and_then(StoredRow::into_row).map(|row| row.upd));
             self.time_slice.spend_and_yield(READ_STEPS).await;
         }
-        Ok((Versions { of_keys, now }, Vec::new()))
+        Ok((KeyVersions { of_keys, now }, changes))
     }
 
     /// A version tells the time only coarsely, but never goes back.
@@ -234,7 +248,7 @@ impl CommandRunner {
         key: Key,
         update: &Update,
         version: Ballot,
-    ) -> Result<Effect<Outcome>, store::Error> {
+    ) -> Result<WithChanges<Outcome>, store::Error> {
         self.service.store().shard(shard).admit_update(
             &key,
             &update.change,
@@ -253,7 +267,7 @@ impl CommandRunner {
         rows: &LeaderRows,
         transaction: &Transaction,
         version: Ballot,
-    ) -> Result<Effect<TransactionOutcome>, store::Error> {
+    ) -> Result<WithChanges<TransactionOutcome>, store::Error> {
         self.service.store().shard(shard).admit_transaction(transaction, WritePriority::NewData)?;
         let (mut found, mut bytes) = (BTreeMap::new(), 0);
         for key in transaction.keys() {
@@ -270,15 +284,15 @@ impl CommandRunner {
 }
 
 /// One row hides all keys, whatever their number. The collector deletes them later.
-fn flush(rows: &LeaderRows) -> Result<Effect<u64>, store::Error> {
+fn flush(rows: &LeaderRows) -> Result<WithChanges<u64>, store::Error> {
     let count = rows.stored.as_ref().map(|shard| shard.key_counts()).transpose()?.map_or(0, |counts| counts.keys);
     Ok((count, (count > 0).then(|| (flush_marker(), Op::Put(Value::default()))).into_iter().collect()))
 }
 
 async fn off_thread<T: Send + 'static>(
     rows: Result<LeaderRows, store::Error>,
-    work: impl FnOnce(&LeaderRows) -> Result<Effect<T>, store::Error> + Send + 'static,
-) -> Effect<Result<T, Rejection>> {
+    work: impl FnOnce(&LeaderRows) -> Result<WithChanges<T>, store::Error> + Send + 'static,
+) -> WithChanges<Result<T, Rejection>> {
     or_rejection(blocking::run(move || work(&rows?)).await.unwrap_or(Err(store::Error::Closed)))
 }
 
@@ -288,11 +302,11 @@ fn before(last_write: Option<StoredRow>) -> (Option<Row>, Ballot) {
     (last_write.and_then(StoredRow::into_row), version)
 }
 
-fn ran(shard: ShardId, (reply, changes): Effect<impl Serialize>) -> Ran {
+fn ran(shard: ShardId, (reply, changes): WithChanges<impl Serialize>) -> Ran {
     if changes.is_empty() { Ran::Read(encode(&reply)) } else { Ran::Wrote(encode(&reply), shard, changes) }
 }
 
-fn or_rejection<T>(result: Result<Effect<T>, store::Error>) -> Effect<Result<T, Rejection>> {
+fn or_rejection<T>(result: Result<WithChanges<T>, store::Error>) -> WithChanges<Result<T, Rejection>> {
     match result {
         Ok((outcome, changes)) => (Ok(outcome), changes),
         Err(store::Error::Rejected(rejection)) => (Err(rejection), Vec::new()),

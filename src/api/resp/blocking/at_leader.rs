@@ -3,18 +3,47 @@
 use std::pin::pin;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
+use tokio_util::sync::CancellationToken;
+
 use super::waiters::is_transient;
 use crate::api::access::Permission;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::execution::engine::{Engine, not_on_log};
-use crate::api::execution::executor::CommandResult;
+use crate::api::execution::executor::{CommandResult, missing_outcome_error};
+use crate::api::listening::presence::client_disconnected;
 use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::wait::BlockingPop;
 
 impl Context {
+    /// Like [`Self::pop`]. It runs on a task of its own, because the leader may serve the pop after its connection was killed.
+    pub(super) async fn pop_at_leader(
+        self,
+        engine: Arc<Engine>,
+        pop: Arc<BlockingPop>,
+        client: i64,
+    ) -> Result<CommandResponse, ApiError> {
+        let killed = CancellationToken::new();
+        let _kills_on_drop = killed.clone().drop_guard();
+        let popping = async move {
+            let started_at = self.caller.monotonic();
+            let registration = self.shared.blocked_clients.begin_pop(client, self.keyspace.shard.clone());
+            let sources = self.prepare_pop(&pop).await?;
+            let _counted = registration.count_as_blocked_at_home(&pop, &sources);
+            let wait_over = killed.run_until_cancelled(self.end_of_wait(&pop, &registration, started_at));
+            let wait_over = wait_over.map(|result| result.unwrap_or_else(|| Err(client_disconnected())));
+            let response = self.wait_at_leader(&engine, &pop, &sources, wait_over).await?;
+            if killed.is_cancelled() {
+                return self.give_back_elements(&pop, response).await;
+            }
+            self.reply_or_give_back(&pop, response).await
+        };
+        tokio::spawn(Box::pin(popping)).await.unwrap_or_else(|_| Err(missing_outcome_error()))
+    }
+
     /// An element that the leader has taken meanwhile wins over the result of `wait_over`.
-    pub(super) async fn wait_at_leader(
+    async fn wait_at_leader(
         &self,
         engine: &Engine,
         pop: &Arc<BlockingPop>,

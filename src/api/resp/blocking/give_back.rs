@@ -33,10 +33,19 @@ impl Context {
         pop: &BlockingPop,
         response: CommandResponse,
     ) -> Result<CommandResponse, ApiError> {
-        let is_unwanted = pop.wait.give_back_command.is_some()
-            && response.error.is_none()
-            && self.caller.client_probe().is_disconnected();
-        if !is_unwanted {
+        if pop.wait.give_back_command.is_none() || !self.caller.client_probe().is_disconnected() {
+            return Ok(response);
+        }
+        self.give_back_elements(pop, response).await
+    }
+
+    /// For a client that has left.
+    pub(super) async fn give_back_elements(
+        &self,
+        pop: &BlockingPop,
+        response: CommandResponse,
+    ) -> Result<CommandResponse, ApiError> {
+        if response.error.is_some() {
             return Ok(response);
         }
         let still_popped = match self.undo_of(pop, &response.encoded_reply) {

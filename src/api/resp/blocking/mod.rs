@@ -67,17 +67,14 @@ impl Context {
         pop: Arc<BlockingPop>,
         client: i64,
     ) -> Result<CommandResponse, ApiError> {
+        if let Some(engine) = self.caller.service().engine.get().cloned() {
+            return self.pop_at_leader(engine, pop, client).await;
+        }
         let blocked_clients = &self.shared.blocked_clients;
         let started_at = self.caller.monotonic();
         // Gives the pop its arrival number, which orders the queues, and the handle by which `CLIENT UNBLOCK` can end it.
         let registration = blocked_clients.begin_pop(client, self.keyspace.shard.clone());
         let sources = self.prepare_pop(&pop).await?;
-        if let Some(engine) = self.caller.service().engine.get() {
-            let _counted = registration.count_as_blocked_at_home(&pop, &sources);
-            let wait_over = self.end_of_wait(&pop, &registration, started_at);
-            let response = Box::pin(self.wait_at_leader(engine, &pop, &sources, wait_over)).await?;
-            return self.reply_or_give_back(&pop, response).await;
-        }
         let at_home = HomeWait::of(&self, &pop, &sources);
         let tried = match &at_home {
             Some(at_home) if !pop.wait.awaited.is_read() => at_home.try_first().await,
