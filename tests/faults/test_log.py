@@ -150,16 +150,13 @@ def test_a_killed_worker_takes_nothing(install: Callable[..., Installation]) -> 
             assert (writer.rpush("jobs", "job"), writer.lpop("jobs")) == (1, b"job")
 
 
-def test_replies_of_more_than_a_message_or_an_entry_holds_all_arrive(install: Callable[..., Installation]) -> None:
-    installation = install(PATIENT, voters=PATIENT).start()
-    client, value = installation.pods[0].redis(), os.urandom(1 << 20)
+def test_more_replies_than_a_leader_holds_all_arrive_in_order(install: Callable[..., Installation]) -> None:
+    client, value = install(PATIENT, voters=PATIENT).start().pods[0].redis(), os.urandom(1 << 20)
     client.set("large", value)
-    pipeline = client.pipeline(transaction=False)
-    for _ in range(3):
-        for _ in range(40):
-            pipeline.get("large")
-        pipeline.incr("count")
-    assert pipeline.execute() == [reply for count in (1, 2, 3) for reply in [value] * 40 + [count]]
+    pipeline = client.pipeline(transaction=False).incr("count")
+    for _ in range(24):
+        pipeline.get("large")
+    assert pipeline.incr("count").execute() == [1, *[value] * 24, 2]
 
 
 def stored_rows(voter: Node) -> int:

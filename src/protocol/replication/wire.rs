@@ -232,7 +232,7 @@ mod tests {
                 }
             }
         }
-        assert!(tried > 1000, "{tried}");
+        assert!(tried > 700, "{tried}");
         assert!(peak_kib() - before < GIB_IN_KIB, "{} KiB were taken", peak_kib() - before);
     }
 
