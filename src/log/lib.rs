@@ -18,18 +18,20 @@ mod raft;
 mod replica;
 mod request;
 mod stream;
+mod subscription;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 
-pub use entry::Row;
-pub use leader::{Awaited, InFlight, Ran, Runner};
-pub use origin::{Failure, Origin, Submitted};
+pub use entry::{Cause, Change, Row};
+pub use leader::{Awaited, InFlight, Queries, Ran, Runner};
+pub use origin::{Failure, OnCommit, Origin, Submitted};
 pub use raft::{Journal, OpenedJournal, Shards};
 pub use replica::{Replica, ReplicaParts};
 pub use request::{Blocking, Command};
 pub use stream::{MessageSender, Network, Stream};
+pub use subscription::{Committed, Prefix};
 
 /// Gives the cluster's time, in Unix nanoseconds.
 pub type Time = Arc<dyn Fn() -> i64 + Send + Sync>;

@@ -42,7 +42,7 @@ pub struct Replica {
     group: Group,
     network: Arc<dyn Network>,
     time: Time,
-    leadership: watch::Sender<Option<Inbox>>,
+    leadership: watch::Sender<Option<Arc<Inbox>>>,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -80,6 +80,17 @@ impl Replica {
         self.leadership.borrow().is_some()
     }
 
+    /// The shards show every write up to this version.
+    #[must_use]
+    pub fn applied_version(&self) -> Ballot {
+        self.group.applied_version()
+    }
+
+    /// Waits until the shards show every write up to this version. False if the log stops first.
+    pub async fn wait_until_applied(&self, version: Ballot) -> bool {
+        self.group.wait_until_applied(version).await
+    }
+
     /// The shards may drop their tombstones up to this version, because no entry up to it is applied again.
     #[must_use]
     pub fn snapshot_version(&self) -> Ballot {
@@ -110,7 +121,7 @@ impl Replica {
     }
 }
 
-async fn accept(mut streams: mpsc::Receiver<Stream>, group: Group, leadership: watch::Receiver<Option<Inbox>>) {
+async fn accept(mut streams: mpsc::Receiver<Stream>, group: Group, leadership: watch::Receiver<Option<Arc<Inbox>>>) {
     // The transport bounds the streams of each peer.
     let mut serving = JoinSet::new();
     while let Some(stream) = streams.recv().await {
@@ -124,10 +135,14 @@ async fn accept(mut streams: mpsc::Receiver<Stream>, group: Group, leadership: w
     }
 }
 
-async fn serve(stream: Stream, group: &Group, leadership: watch::Receiver<Option<Inbox>>) -> io::Result<()> {
+async fn serve(stream: Stream, group: &Group, leadership: watch::Receiver<Option<Arc<Inbox>>>) -> io::Result<()> {
     let (writer, mut reader) = stream.split();
     match reader.next().await? {
-        Opening::Requests(origin) => leader::serve_origin(origin, (writer, reader), leadership).await,
+        Opening::Requests(origin) => leader::serve_origin(origin, (writer, reader), group, leadership).await,
+        Opening::Query(query) => {
+            let inbox = leadership.borrow().clone();
+            leader::serve_query(query, writer, inbox).await
+        }
         Opening::Identify => group.identify(writer).await,
         Opening::Raft(disk_id, call) => group.answer(disk_id, call, (writer, reader)).await,
     }

@@ -5,6 +5,8 @@ use std::collections::{BTreeSet, HashMap};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::subscription::{Committed, SubscriptionUpdate};
+
 /// Both ends of a stream forget its attachments once they have this many bytes.
 const ATTACHMENTS_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// What an attachment takes in memory beside its bytes.
@@ -82,6 +84,7 @@ pub(crate) struct Progress {
     pub(crate) blocking: StillAwaited,
     /// These blocking requests are to wait no longer. Each was sent in this round, at the latest with this message.
     pub(crate) withdrawn: Vec<u64>,
+    pub(crate) subscription: Option<SubscriptionUpdate>,
 }
 
 /// The blocking requests that an origin may send again.
@@ -98,8 +101,8 @@ pub(crate) enum StillAwaited {
 pub(crate) enum Notice {
     /// Whether it leads now. The first message, and one for each change.
     Leads(Option<LeadershipId>),
-    /// Each has the number of its request.
-    Answers(LeadershipId, Vec<(u64, Answer)>),
+    /// The changes for a subscription, and then the answers. Each has the number of its request.
+    Answers(LeadershipId, Option<Committed>, Vec<(u64, Answer)>),
 }
 
 #[derive(Serialize, Deserialize)]

@@ -74,6 +74,8 @@ impl MessageSender for mpsc::Sender<Bytes> {
 pub(crate) enum Opening {
     /// This origin's requests follow.
     Requests(OriginId),
+    /// The parts of this query's answer come back.
+    Query(Bytes),
     /// Asks a voter which disk it has.
     Identify,
     /// A call of Raft, for the voter on this disk and no other.
@@ -98,9 +100,13 @@ impl Writer {
             Err(error) => Box::pin(std::future::ready(Err(error))),
         }
     }
+
+    pub(crate) async fn send_bytes(&mut self, message: Bytes) -> io::Result<()> {
+        self.0.send(message).await
+    }
 }
 
-pub(crate) struct Reader(BoxStream<'static, Bytes>);
+pub(crate) struct Reader(pub(crate) BoxStream<'static, Bytes>);
 
 impl Reader {
     /// The end of the stream is an error. Cancel-safe.

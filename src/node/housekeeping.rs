@@ -29,9 +29,7 @@ pub(super) fn spawn_tasks(view: &Arc<NodeView>, service: &Arc<Service>, has_peer
         let peers = Peers::new(view.replicator.clone());
         tasks.spawn(messages::serve_peers(service.clone(), &peers).boxed());
         tasks.spawn(messages::follow_peers(service.clone(), peers.clone(), view.handshake.connections()).boxed());
-        if view.log.get().is_none() {
-            service.set_peers(peers);
-        }
+        service.set_peers(peers);
         tasks.spawn(log_quorum_changes(view.clone()).boxed());
     }
     if let Some(gossip) = view.gossip.read().clone() {

@@ -14,9 +14,10 @@ use crate::api::Engine;
 use crate::blocking;
 use crate::config::Setup;
 use crate::replication::journal::{self, JournalConfig};
-use crate::replication::log::{PeerStreams, StoredShards, drop_tombstones};
+use crate::replication::log::{PeerStreams, StoredShards};
 use crate::replication::quorum::{IdleTimer, free_space};
 use crate::store::Store;
+use crate::store::feed::Feed;
 use crate::transport::Transport;
 
 /// How many streams of peers wait to be accepted.
@@ -46,6 +47,7 @@ impl LogMember {
         transport: &Arc<dyn Transport>,
         time: Time,
         idle: &IdleTimer,
+        feed_bytes_max: usize,
     ) -> io::Result<Self> {
         let (name, voters) = (config.node.name.clone(), config.cluster.voters.to_vec());
         if backup.is_some() || voters.is_empty() {
@@ -72,14 +74,13 @@ impl LogMember {
             let parts = ReplicaParts { name, voters, journal, shards, network, incoming, time, snapshot_bytes };
             let started = replica.insert(Arc::new(Replica::start(parts).await?));
             network = Arc::clone(started.network());
-            tasks.spawn(drop_tombstones(Arc::clone(started), Arc::clone(&store), config.store.tombstone_grace));
         }
-        let origin = Origin::start(rand::random(), &voters, &network, time);
-        let engine = Arc::new(Engine::new(
-            origin,
-            replica.as_ref().map(Arc::downgrade).unwrap_or_default(),
-            config.timeouts.propose,
-        ));
+        let feed = Feed::new(store.clock(), feed_bytes_max);
+        let fed = Arc::clone(&feed);
+        let on_commit = Box::new(move |committed| fed.push_committed(committed));
+        let origin = Origin::start(rand::random(), &voters, network, time, on_commit);
+        let of_engine = replica.as_ref().map(Arc::downgrade).unwrap_or_default();
+        let engine = Arc::new(Engine::new(origin, of_engine, feed, config.timeouts.propose));
         store.with_replicator(engine.clone());
         Ok(Self { store, engine, replica, _tasks: tasks })
     }

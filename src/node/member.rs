@@ -204,7 +204,9 @@ impl Member {
             let journal = journal_config(whole_config, &disk, segment_bytes);
             let of_driver = view.store.clone();
             let time = Arc::new(move || of_driver.time());
-            let log = LogMember::start(setup, journal, store, &view.transport, time, &view.replicator.idle).await;
+            let log =
+                LogMember::start(setup, journal, store, &view.transport, time, &view.replicator.idle, memory.feed)
+                    .await;
             let log = log.map_err(Error::Log)?;
             view.log.get_or_init(|| log);
         }
@@ -217,7 +219,10 @@ impl Member {
         }
         let syncs_writes = config.store.durability == crate::replication::journal::Durability::Fsync;
         service.syncs_writes.store(syncs_writes, std::sync::atomic::Ordering::Relaxed);
-        let tasks = housekeeping::spawn_tasks(&view, &service, !config.is_alone());
+        let mut tasks = housekeeping::spawn_tasks(&view, &service, !config.is_alone());
+        if let Some(log) = view.log.get() {
+            tasks.spawn(log.engine.clone().keep_house(service.clone(), config.store.tombstone_grace));
+        }
         Ok(Self { view, service, disk, _housekeeping: tasks })
     }
 

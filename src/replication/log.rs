@@ -7,14 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outrigger_log::{Network, Replica, Row, Shards, Stream};
+use outrigger_log::{Network, Row, Shards, Stream};
 
 use crate::blocking;
-use crate::clock::nanos;
 use crate::store::update::Op;
 use crate::store::{self, Frame, Store, Subscriber, flush_marker};
 use crate::transport::Transport;
-use crate::types::{Ballot, Key, NodeId, ShardId, Slot};
+use crate::types::{Key, NodeId, ShardId};
 
 /// The bounds on one part of a snapshot.
 const PART_ROWS_MAX: usize = 4_096;
@@ -95,22 +94,6 @@ impl Shards for StoredShards {
         };
         let rows = self.off_thread(read).await?;
         Ok(rows.into_iter().map(|(key, row)| Row { key, op: row.op, version: row.upd }).collect())
-    }
-}
-
-/// Drops this voter's tombstones once they are older than `grace`, which bounds how long a `WATCH` notices a deletion. Never ends.
-pub(crate) async fn drop_tombstones(replica: Arc<Replica>, store: Arc<Store>, grace: Duration) {
-    loop {
-        tokio::time::sleep(grace / 2).await;
-        let floor = replica.snapshot_version().min(Ballot::at(store.time() - nanos(grace), Slot::default()));
-        for id in
-            store.summaries_with_tombstones().into_iter().filter(|found| found.1.floor < floor).map(|found| found.0)
-        {
-            let store = Arc::clone(&store);
-            if let Ok(Err(error)) = blocking::run(move || store.open(&id)?.raise_floor(floor, &[])).await {
-                tracing::debug!(%error, "tombstones are dropped later");
-            }
-        }
     }
 }
 

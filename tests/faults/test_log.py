@@ -1,6 +1,7 @@
 """Voters and pods with OUTRIGGER_REPLICATION=log."""
 
 import contextlib
+import json
 import os
 import shutil
 import signal
@@ -8,10 +9,12 @@ import sqlite3
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection, HTTPResponse
 
 import pytest
 import redis
-from failures import Installation, Node, paused, until
+from failures import PATIENCE_SECONDS, Installation, Node, paused, until
+from test_subscribers import FLUSH, Client
 
 PATIENT = '[timeouts]\npropose = "30s"\n'
 
@@ -81,14 +84,74 @@ def test_the_removal_of_a_flushed_value_is_no_write_to_a_watch(install: Callable
     assert [client.execute_command(*command.split()) for command in ("MULTI", "INCR n", "EXEC")][-1] == [1]
 
 
-def test_what_the_log_lacks_is_refused(install: Callable[..., Installation]) -> None:
-    pod = install(PATIENT, voters=PATIENT).start().pods[0]
-    client = pod.redis()
-    client.set("k", 1)
-    assert all(pod.http("GET", path).status >= 400 for path in ("/v1/kv/_/default", "/v1/watch/_/default"))
-    assert client.get("k") == b"1" and client.client_tracking_on(clientid=client.client_id())
-    with pytest.raises(redis.ResponseError, match="CLIENT TRACKING"):
-        client.get("k")
+def test_lists_show_every_acknowledged_write(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, voters=PATIENT).start()
+    keys = [f"k{n:04}" for n in range(3_000)]
+    installation.voters[0].redis().mset(dict.fromkeys(["other", *keys], "x" * 500))
+    for node in installation.nodes:
+        listed = node.run("list", "k", "--keys-only")
+        assert listed.stdout.split() == keys, listed.stderr
+        assert json.loads(node.http("GET", "/v1/kv/_/default?limit=2&after=k0001").body)["items"][1]["key"] == "k0003"
+
+
+def watched_keys(watch: HTTPResponse, last: str) -> list[str]:
+    keys: list[str] = []
+    while last not in keys[-1:]:
+        line = watch.readline()
+        assert line and not line.startswith(b"event: error")
+        keys += [json.loads(line[5:])["key"]] if line.startswith(b'data: {"key"') else []
+    return keys
+
+
+def test_no_change_is_lost_or_repeated_when_the_leader_dies(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, PATIENT, voters=PATIENT).start()
+    pod, writer = installation.pods[0], installation.pods[1].redis()
+    keys, events = [f"k{n:03}" for n in range(600)], pod.redis().pubsub()
+    events.subscribe("__keyevent@0__:set")
+    assert events.get_message(timeout=PATIENCE_SECONDS)["type"] == "subscribe"
+    connection = HTTPConnection("localhost")
+    connection.sock = pod.connect()
+    with ThreadPoolExecutor() as threads, contextlib.closing(connection):
+        writing = threads.submit(lambda: [writer.set(key, 1) for key in keys])
+        until(lambda: pod.redis().exists(keys[50]))
+        connection.request("GET", "/v1/watch/_/default?prefix=k")
+        watch = connection.getresponse()
+        seen = watched_keys(watch, keys[200])
+        leader(installation).stop()
+        assert all(writing.result()) and seen + watched_keys(watch, keys[-1]) == keys
+    assert [events.get_message(timeout=PATIENCE_SECONDS)["data"].decode() for _ in keys] == keys
+
+
+def test_a_cache_hears_of_writes_and_flushes_under_the_next_leader(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, PATIENT, voters=PATIENT).start()
+    cache, writer = Client(installation.pods[0], "HELLO 3\r\nCLIENT TRACKING ON\r\nGET cached"), installation.pods[1].redis()
+    leader(installation).stop()
+    assert writer.set("cached", 1) and cache.hears(b"invalidate\r\n*1\r\n$6\r\ncached\r\n")
+    assert writer.flushdb() and cache.hears(FLUSH)
+
+
+def test_a_quota_holds_for_all_nodes_together_and_a_cache_evicts(install: Callable[..., Installation]) -> None:
+    limits = '[limits]\nshards = [{ shard = "_/default", bytes_max = "1MiB" }, { shard = "_/cache", bytes_max = "1MiB", evict = true }]\n'
+    installation = install(PATIENT + limits, voters=PATIENT + limits).start()
+    clients, value = [node.redis() for node in installation.nodes], os.urandom(10_000)
+    with pytest.raises(redis.ResponseError, match=r"quota|may have"):
+        for n in range(150):
+            clients[n % len(clients)].set(f"k{n}", value)
+    assert 90 < clients[0].dbsize() <= 105 and clients[-1].delete("k0", "k1") == 2 and clients[-1].set("k0", value)
+
+    pod = clients[-1]
+    assert pod.execute_command("AUTH", "_/cache", "any") and all(pod.set(f"k{n}", value) for n in range(400))
+    until(lambda: 50 < pod.dbsize() <= 105)
+
+
+def test_nodes_share_their_scripts_and_clients_and_count_replicas(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, PATIENT, voters=PATIENT).start()
+    one, other = (pod.redis() for pod in installation.pods)
+    assert other.evalsha(one.script_load("return redis.call('INCR', 'n')"), 0) == 1
+    assert one.client_setname("one") and "one" in [client["name"] for client in other.client_list()]
+    assert other.wait(2, 0) == 2
+    next(voter for voter in installation.voters if voter is not leader(installation)).stop()
+    assert other.incr("n") == 2 and other.wait(2, 200) == 1
 
 
 def blocked(node: Node, count: int) -> None:

@@ -98,7 +98,7 @@ impl Caller {
             } else {
                 Some(self.watch_with_notifier(&at.shard, vec![at.key.to_string()], &notifier)?)
             };
-            if let Some(followed) = watch.as_ref().and_then(|_| self.service().follow_prefixes(&at.shard)) {
+            if let Some(followed) = watch.as_ref().and_then(|watch| self.service().follow_prefixes(&at.shard, watch)) {
                 followed.await;
             }
             let lease = self.lease(at, ttl)?;

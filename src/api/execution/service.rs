@@ -93,6 +93,8 @@ pub struct Service {
     /// Pub/sub.
     pub(crate) messages: Arc<Hub>,
     pub(crate) quotas: ShardQuotas,
+    /// For asking other nodes about their clients. Unset without a cluster.
+    pub(in crate::api) nodes: OnceLock<Arc<Peers>>,
     /// For forwarding commands to other nodes. Unset without a cluster.
     pub(in crate::api) peers: OnceLock<Arc<Peers>>,
     /// Set if the shards are on the Raft log. There are no `peers` then.
@@ -208,6 +210,7 @@ impl Service {
             clear_queues: KeyLocks::default(),
             messages,
             quotas: ShardQuotas::default(),
+            nodes: OnceLock::new(),
             peers: OnceLock::new(),
             engine: OnceLock::new(),
             remote: RemoteState::default(),
@@ -231,8 +234,12 @@ impl Service {
         self.port_http.get().copied().unwrap_or_default()
     }
 
-    /// Enables forwarding commands to and from other nodes. Call it before clients are served.
+    /// Enables calls to and from other nodes. Call it before clients are served, and after the `engine` is set, if there is one.
     pub(crate) fn set_peers(&self, peers: Arc<Peers>) {
+        let _ = self.nodes.set(Arc::clone(&peers));
+        if self.engine.get().is_some() {
+            return;
+        }
         self.serve_access_times(&peers);
         self.serve_remote_shards(&peers);
         self.serve_long_requests(&peers);
@@ -331,7 +338,7 @@ impl Service {
     }
 
     pub(in crate::api) fn feed(&self) -> &Arc<Feed> {
-        self.store.feed()
+        self.engine.get().map_or(self.store.feed(), |engine| &engine.feed)
     }
 
     pub(in crate::api) fn cluster_status(&self) -> &dyn StatusSource {

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
+use outrigger_log::Failure;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -95,13 +96,26 @@ impl Service {
             watch.map(Arc::new).map_err(|error| ApiError::from_store(error, Written::No))
         };
         // Of a remote shard the feed has only the changes that were watched at their time.
-        let watch = watch_since(since.filter(|_| !self.needs_follower(shard)))?;
-        if watch.is_resumed() {
+        let engine = self.engine.get();
+        let watch = watch_since(since.filter(|_| engine.is_some() || !self.needs_follower(shard)))?;
+        let is_whole = |since| engine.is_none_or(|engine| engine.was_subscribed(&watch.prefixes_needed(), since));
+        if watch.is_resumed() && since.is_some_and(is_whole) {
+            self.follow_prefixes(shard, &watch);
             return Ok(Watching { watch, stage: WatchStage::Live, is_resumed: true });
         }
         let is_remote = self.is_listed_remotely(shard).await?;
-        let (watch, mut rest, began) = if is_remote {
-            OptionFuture::from(self.follow_prefixes(shard)).await;
+        let (watch, mut rest, began) = if let Some(engine) = engine {
+            let caught_up =
+                async || engine.barrier(shard).await.ok_or_else(|| ApiError::NoQuorum(Failure::NoLeader.to_string()));
+            self.follow_prefixes(shard, &watch);
+            caught_up().await?;
+            watch.skip_to_latest();
+            let (version, rows) = Box::pin(self.remote_rows(shard, ListQuery::prefix(prefix), None)).await?;
+            caught_up().await?;
+            let began = watch.skip_to_version(Ballot(version.cast_signed()))?;
+            (watch, Some(SnapshotRows::Remote(Box::new(rows))), Arc::new(Mutex::new(began)))
+        } else if is_remote {
+            OptionFuture::from(self.follow_prefixes(shard, &watch)).await;
             let (rows, began) = Box::pin(self.remote_snapshot(shard, prefix)).await?;
             let watch = Some(watch_since(Some(began))?).filter(|watch| watch.is_resumed()).ok_or(WatchEnd::Lost)?;
             (watch, Some(SnapshotRows::Remote(Box::new(rows))), Arc::new(Mutex::new(began)))

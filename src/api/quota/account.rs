@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use crate::store::StoredUsage;
 use crate::types::{Key, Namespace, Org, ShardId};
@@ -13,7 +14,7 @@ use crate::types::{Key, Namespace, Org, ShardId};
 const ACCOUNTS_MAX: usize = 4_096;
 
 /// A quota on a shard or on its org.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(in crate::api) struct Quota {
     pub(in crate::api) is_of_org: bool,
     pub(in crate::api) bytes: u64,

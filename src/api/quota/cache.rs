@@ -35,7 +35,7 @@ const EXHAUSTED_AFTER: Duration = Duration::from_secs(3);
 const NO_LIMITS_POLL_EVERY: Duration = Duration::from_secs(2);
 /// How long a cache's tombstones are kept. Collecting them raises the shard's GC floor. So a write whose Paxos round takes longer than this
 /// may be refused, and then starts again.
-const TOMBSTONE_GRACE: Duration = Duration::from_secs(2);
+pub(in crate::api) const TOMBSTONE_GRACE: Duration = Duration::from_secs(2);
 /// Tombstones are collected early once they take the limit divided by this. Each garbage collection reads all rows.
 const TOMBSTONE_LIMIT_DIVISOR: u64 = 16;
 /// After a garbage collection, every copy that is no replica is compared again. So with observers, this many bytes of tombstones are
@@ -132,7 +132,7 @@ impl CacheTask {
             self.update_exhaustion(&mut state, footprint.value_bytes, limit, now);
             let is_evicting_usefully = !state.eviction.is_empty() && state.back_off_until.is_none();
             // Without a copy, other nodes' writes are no reason to go on asking a replica.
-            if (footprint != state.last_footprint && !service.replicator.is_remote(shard)) || is_evicting_usefully {
+            if (footprint != state.last_footprint && !service.is_counted_elsewhere(shard)) || is_evicting_usefully {
                 state.last_active = now;
             }
             state.last_footprint = footprint;
@@ -197,8 +197,8 @@ impl CacheTask {
 
     /// Whether this node is the cache's home.
     fn is_home(&self) -> bool {
-        // Without a cluster there are no peers.
-        let Some(peers) = self.service.peers.get() else { return true };
+        // Without a cluster there are no peers, nor on the log, where the leader is the home.
+        let Some(peers) = self.service.peers.get() else { return !self.service.is_counted_elsewhere(&self.shard) };
         let any_replica = |_: &NodeId| true;
         let home_on_other_node = peers.liveness().home(&self.shard, any_replica);
         home_on_other_node.is_none()
@@ -206,14 +206,15 @@ impl CacheTask {
 
     /// Whether this node is a replica and reaches all others. Only then can tombstones be garbage-collected promptly.
     fn reaches_replicas(&self) -> bool {
-        let Some(peers) = self.service.peers.get() else { return true };
+        // On the log they wait for a snapshot.
+        let Some(peers) = self.service.peers.get() else { return self.service.engine.get().is_none() };
         let is_connected = |node: &NodeId| peers.liveness().round_trip(node).is_some();
         peers.is_replica(&self.shard) && peers.other_replicas(&self.shard).iter().all(is_connected)
     }
 
     /// Counts the cache's bytes, and returns them with its GC floor.
     async fn measure(&self) -> Result<(Footprint, Ballot), ApiError> {
-        if self.service.replicator.is_remote(&self.shard) {
+        if self.service.is_counted_elsewhere(&self.shard) {
             let value_bytes = self.service.remote_usage(&self.shard, false).await?.value_bytes;
             return Ok((Footprint { value_bytes, tombstone_bytes: 0 }, Ballot::ZERO));
         }

@@ -49,7 +49,9 @@ impl Service {
         full_bytes: u64,
         target_bytes: u64,
     ) -> Result<bool, ApiError> {
-        let Some(open) = self.find_here(shard).await? else { return Ok(false) };
+        let Some(open) = self.find_here(shard).await?.filter(|_| !self.is_counted_elsewhere(shard)) else {
+            return Ok(false);
+        };
         let mut has_freed = self.delete_expired(&open).await?;
         let Some(times) = self.access_times(shard) else { return Ok(has_freed) };
         // Victims are chosen from the shard's file. Go on after a timeout: on a full disk, only evictions let it take the other writes.
@@ -96,6 +98,10 @@ impl Service {
         for group in groups(expired, |value| value.bytes as u64) {
             let count = group.len() as u64;
             let keys = group.into_iter().map(|value| value.key).collect();
+            if let Some(engine) = self.engine.get() {
+                has_deleted |= engine.collect(open.id().clone(), keys).await.is_ok_and(|count| count > 0);
+                continue;
+            }
             match self.transact(open.id(), no_op_write(keys), None).await {
                 Err(ApiError::Busy(_)) => continue,
                 transacted => transacted?,

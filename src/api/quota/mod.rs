@@ -13,5 +13,6 @@ mod report;
 pub(super) mod state;
 mod usage;
 
+pub(in crate::api) use self::cache::TOMBSTONE_GRACE as CACHE_TOMBSTONE_GRACE;
 pub(crate) use self::cache::watch_caches;
 pub(crate) use self::report::report_use;

@@ -75,11 +75,16 @@ impl Service {
         Ok(left(true))
     }
 
+    /// Whether this node's store may lack some of the shard's acknowledged writes.
+    pub(super) fn is_counted_elsewhere(&self, shard: &ShardId) -> bool {
+        self.engine.get().map_or_else(|| self.replicator.is_remote(shard), |engine| !engine.leads())
+    }
+
     /// The estimate. Just after a count, it leaves out what other nodes and other shards have written since.
     fn used_bytes(&self, balance: &Balance, shard: &ShardId, quota: Quota, is_counted: bool) -> u64 {
         let Some(count) = balance.last_count else { return u64::MAX };
         // Without a copy this node sees no writes but its own.
-        let is_remote = count.is_remote || self.replicator.is_remote(shard);
+        let is_remote = count.is_remote || self.is_counted_elsewhere(shard);
         if is_remote && !is_counted && self.monotonic() > count.ended_at + REMOTE_COUNT_AGE_MAX {
             return u64::MAX;
         }
@@ -108,10 +113,10 @@ impl Service {
             (self.store().written_bytes(&shard.org), account.balance.lock().released_bytes);
         // Without a majority, local writes go by what this node knows.
         let _ = self.replicator.decide_on_copy(shard).await;
-        let remote = if quota.is_of_org {
+        let remote = if quota.is_of_org && self.engine.get().is_none() {
             self.replicator.remote_shards().into_iter().find(|other| other.org == shard.org)
         } else {
-            self.replicator.is_remote(shard).then(|| shard.clone())
+            self.is_counted_elsewhere(shard).then(|| shard.clone())
         };
         let last = || account.balance.lock().last_count.map(|count| count.usage);
         let of_replica = match &remote {

@@ -70,10 +70,6 @@ impl Connection {
             self.refuse_request(request, &after_unknown_error().into());
             return StartResult::Started;
         }
-        if let Some(why) = self.refusal_on_log(&request) {
-            self.refuse_request(request, &why.into());
-            return StartResult::Started;
-        }
         if let Some(remote_read) = remote_read {
             self.begin_remote_reads(remote_read, request, bytes);
             return StartResult::Started;

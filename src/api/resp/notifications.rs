@@ -19,6 +19,7 @@
 //! whose node was cut off. If the node has missed changes otherwise, as by a voter's crash, subscriptions go on. A connection that has
 //! subscribed to [`GAP_CHANNEL`] is told there in both cases, and stays.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -210,15 +211,15 @@ impl Notifications {
             prefixes.sort_unstable();
             prefixes.dedup();
             let failed = |error| ApiError::from_store(error, Written::No);
-            match self.watches.get(&location) {
-                Some(watch) => watch.set_prefixes(prefixes).map_err(failed)?,
-                None => {
-                    let watch = caller.watch_with_notifier(&location.shard, prefixes, notifier)?;
-                    self.watches.insert(location.clone(), watch);
+            let watch = match self.watches.entry(location.clone()) {
+                Entry::Occupied(known) => {
+                    known.get().set_prefixes(prefixes).map(|()| known.into_mut()).map_err(failed)?
                 }
-            }
+                Entry::Vacant(new) => new.insert(caller.watch_with_notifier(&location.shard, prefixes, notifier)?),
+            };
+            watch.set_subscriber();
             // The connection waits for this before it replies.
-            caller.service().follow_prefixes(&location.shard);
+            caller.service().follow_prefixes(&location.shard, watch);
         }
         Ok(())
     }

@@ -4,21 +4,13 @@ use super::atomic::{AtomicGroup, AtomicItem};
 use super::connection::Connection;
 use super::context::Context;
 use super::order::Order;
-use super::request::{KeySearch, Request};
+use super::request::KeySearch;
 use super::watched::Watched;
-use crate::api::error::ApiError;
-use crate::api::execution::engine::not_on_log;
 use crate::api::metrics::Class;
 
 impl Connection {
     pub(super) fn is_on_log(&self) -> bool {
         self.caller.service().engine.get().is_some()
-    }
-
-    /// The error for a request that the log cannot serve.
-    pub(super) fn refusal_on_log(&self, request: &Request) -> Option<ApiError> {
-        let is_refused = self.session.is_tracking && matches!(request, Request::OnKey(..) | Request::Exclusive(_));
-        (is_refused && self.is_on_log()).then(|| ApiError::NotSupported(not_on_log("CLIENT TRACKING")))
     }
 
     /// The leader runs `KEYS`, `SCAN` and the like, as it does in a transaction.

@@ -71,7 +71,7 @@ pub(super) struct PeerQueries {
 impl PeerQueries {
     /// From now on the node answers its peers' queries.
     pub(super) fn start(service: &Arc<Service>, shared: Weak<Shared>) -> Self {
-        if let Some(peers) = service.peers.get() {
+        if let Some(peers) = service.nodes.get() {
             let service = Arc::downgrade(service);
             peers.handlers().query.set(move |call| {
                 if let Some((shared, service)) = shared.upgrade().zip(service.upgrade()) {
@@ -92,7 +92,7 @@ impl PeerQueries {
     /// The answers of all other nodes, joined.
     pub(super) async fn ask_all(&self, service: &Service, query: &PeerQuery) -> Vec<u8> {
         let mut answers = Vec::new();
-        if let Some(peers) = service.peers.get() {
+        if let Some(peers) = service.nodes.get() {
             let (nodes, relay) = peers.to_query();
             self.ask_each(peers, &nodes, relay, query, service.timeout(None), &mut answers).await;
         }
@@ -143,7 +143,7 @@ impl Shared {
 
     async fn serve_query(&self, service: &Service, call: &Call) -> Option<()> {
         let ((query, asked), peers): (QueryRequest, _) =
-            (messagepack::decode(&call.request).ok()?, service.peers.get()?);
+            (messagepack::decode(&call.request).ok()?, service.nodes.get()?);
         let (own, mut answers) = (self.answer_query(service, &query).await?, Vec::new());
         if query.merge(&mut answers, &own).is_continue()
             && let Some(asked) = asked
@@ -165,7 +165,7 @@ impl Shared {
         match query {
             PeerQuery::NamedClients(shard, is_subscriber) => {
                 let ((node, slot), is_blocked) =
-                    (service.peers.get()?.identity(), |id| self.blocked_clients.is_blocked(id));
+                    (service.nodes.get()?.identity(), |id| self.blocked_clients.is_blocked(id));
                 return Some(
                     self.clients
                         .list_for_peer(shard, *is_subscriber, (&node, slot?), service.monotonic(), is_blocked)
@@ -179,7 +179,10 @@ impl Shared {
                 shards.iter().for_each(|shard| self.trackers.forget_reads(shard));
                 self.clients.invalidate_all(shards);
             }
-            PeerQuery::CatchUp(shard) => Box::pin(service.catch_up_before_listing(shard)).await.ok()?,
+            PeerQuery::CatchUp(shard) => match service.engine.get() {
+                Some(engine) => Box::pin(engine.catch_up_with_leader()).await?,
+                None => Box::pin(service.catch_up_before_listing(shard)).await.ok()?,
+            },
         }
         Some(Bytes::new())
     }

@@ -35,7 +35,7 @@ fn written_shards(caller: &Caller, keyspace: &Keyspace) -> Vec<ShardId> {
 }
 
 fn beside_primary_in_majority(caller: &Caller) -> usize {
-    caller.service().peers.get().map_or(0, |peers| peers.majority() - 1)
+    caller.service().nodes.get().map_or(0, |peers| peers.majority() - 1)
 }
 
 /// The count that is known without waiting.
@@ -67,7 +67,7 @@ impl Context {
     /// Raises the count of one shard until it is `wanted`. As in Redis, that never ends if there are too few replicas.
     async fn raise_count(&self, shard: &ShardId, count: &mut usize, wanted: usize) {
         let service = self.caller.service();
-        let Some(peers) = service.peers.get() else { return std::future::pending().await };
+        let Some(peers) = service.nodes.get() else { return std::future::pending().await };
         if let Some(copy) = service.store().loaded_shard(shard) {
             wait_for_local_writes(&copy).await;
         }

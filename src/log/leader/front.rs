@@ -1,23 +1,39 @@
-//! A voter's end of an origin's stream. It tells the origin when this voter leads, and carries requests and answers meanwhile.
+//! A voter's end of an origin's streams. It tells the origin when this voter leads, and carries requests, answers and changes meanwhile.
 
 use std::convert::Infallible;
 use std::io;
+use std::sync::Arc;
 
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::future::OptionFuture;
 use tokio::sync::{mpsc, watch};
 
+use super::Queries;
+use super::tail::{LastApplied, Tail};
+use crate::raft::{Group, Term};
 use crate::request::{Answer, Attachments, LeadershipId, Notice, OriginId, Progress, Request, Requests};
 use crate::stream::{Reader, Writer};
+use crate::subscription::SubscriptionUpdate;
 
 /// A message takes no further answer once it has this many bytes.
 const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
-type Answers = (LeadershipId, Vec<(u64, Answer)>);
+/// What the writer of a stream has to do, in order.
+enum Output {
+    /// They follow the changes up to this index.
+    Answers(LeadershipId, u64, Vec<(u64, Answer)>),
+    /// The tail is for the case that the subscription begins with this.
+    Subscribe(SubscriptionUpdate, Box<Tail>),
+}
 
 /// The way to a leadership that goes on.
-#[derive(Clone)]
 pub(crate) struct Inbox {
     pub(super) leadership: LeadershipId,
     pub(super) sender: mpsc::Sender<Input>,
+    pub(super) applied: watch::Receiver<LastApplied>,
+    pub(super) term: Term,
+    pub(super) queries: Queries,
 }
 
 pub(super) struct Input {
@@ -29,11 +45,11 @@ pub(super) struct Input {
 
 /// The origin's unconfirmed answers bound what waits in it.
 #[derive(Clone)]
-pub(super) struct AnswerSender(mpsc::UnboundedSender<Answers>);
+pub(super) struct AnswerSender(mpsc::UnboundedSender<Output>);
 
 impl AnswerSender {
     /// An origin whose stream has broken asks again.
-    pub(super) fn send(&self, leadership: LeadershipId, mut answers: Vec<(u64, Answer)>) {
+    pub(super) fn send(&self, leadership: LeadershipId, applied: u64, mut answers: Vec<(u64, Answer)>) {
         while !answers.is_empty() {
             let mut bytes = 0;
             let is_full = |(_, answer): &(u64, Answer)| {
@@ -41,7 +57,7 @@ impl AnswerSender {
                 bytes >= MESSAGE_BYTES_MAX
             };
             let rest = answers.iter().position(is_full).map(|last| answers.split_off(last + 1)).unwrap_or_default();
-            let _ = self.0.send((leadership, std::mem::replace(&mut answers, rest)));
+            let _ = self.0.send(Output::Answers(leadership, applied, std::mem::replace(&mut answers, rest)));
         }
     }
 
@@ -50,16 +66,31 @@ impl AnswerSender {
     }
 }
 
+/// Ends the stream without a message unless a majority confirms that this voter leads.
+pub(crate) async fn serve_query(query: Bytes, mut writer: Writer, inbox: Option<Arc<Inbox>>) -> io::Result<()> {
+    let (inbox, needs_quorum) = (inbox.ok_or(io::ErrorKind::NotConnected)?, true);
+    inbox.term.confirm(needs_quorum).await.map_err(|deposed| io::Error::other(deposed.0))?;
+    let mut parts = (inbox.queries)(query);
+    drop(inbox);
+    while let Some(part) = parts.next().await {
+        writer.send_bytes(part).await?;
+    }
+    Ok(())
+}
+
 /// Ends when the stream does.
 pub(crate) async fn serve_origin(
     origin: OriginId,
     (writer, reader): (Writer, Reader),
-    current: watch::Receiver<Option<Inbox>>,
+    group: &Group,
+    current: watch::Receiver<Option<Arc<Inbox>>>,
 ) -> io::Result<()> {
-    let (sender, answers) = mpsc::unbounded_channel();
+    // Both run on one task, so the writer takes a subscription's update before any entry that is applied after it.
+    let (sender, outputs) = mpsc::unbounded_channel();
+    let notices = NoticeWriter { writer, group, tail: None };
     tokio::select! {
         biased;
-        Err(error) = write_notices(writer, answers, current.clone()) => Err(error),
+        Err(error) = notices.run(outputs, current.clone()) => Err(error),
         Err(error) = read_requests(origin, reader, AnswerSender(sender), current) => Err(error),
     }
 }
@@ -68,36 +99,78 @@ async fn read_requests(
     origin: OriginId,
     mut reader: Reader,
     answers: AnswerSender,
-    current: watch::Receiver<Option<Inbox>>,
+    current: watch::Receiver<Option<Arc<Inbox>>>,
 ) -> io::Result<Infallible> {
     let mut attachments = Attachments::default();
     loop {
-        let Requests(progress, requests) = reader.next().await?;
+        let Requests(mut progress, requests) = reader.next().await?;
         let requests = requests.into_iter().map(|request| attachments.unpack(request)).collect::<Option<_>>();
         let requests = requests.ok_or(io::ErrorKind::InvalidData)?;
         let inbox = current.borrow().clone().filter(|inbox| inbox.leadership == progress.leadership);
-        if let Some(inbox) = inbox {
-            // If that leadership ends first, the origin hears of the next.
-            let _ = inbox.sender.send(Input { origin, progress, requests, answers: answers.clone() }).await;
+        let Some(inbox) = inbox else { continue };
+        if let Some(update) = progress.subscription.take() {
+            let after = update.after.unwrap_or_else(|| inbox.applied.borrow().0);
+            let tail = Tail::new(inbox.leadership, inbox.applied.clone(), after);
+            let _ = answers.0.send(Output::Subscribe(update, Box::new(tail)));
         }
+        // If that leadership ends first, the origin hears of the next.
+        let _ = inbox.sender.send(Input { origin, progress, requests, answers: answers.clone() }).await;
     }
 }
 
-async fn write_notices(
-    mut writer: Writer,
-    mut answers: mpsc::UnboundedReceiver<Answers>,
-    mut current: watch::Receiver<Option<Inbox>>,
-) -> io::Result<Infallible> {
-    current.mark_changed();
-    loop {
-        let notice = tokio::select! {
-            biased;
-            Some((leadership, answers)) = answers.recv() => Notice::Answers(leadership, answers),
-            changed = current.changed() => {
-                changed.map_err(io::Error::other)?;
-                Notice::Leads(current.borrow_and_update().as_ref().map(|inbox| inbox.leadership))
+struct NoticeWriter<'a> {
+    writer: Writer,
+    group: &'a Group,
+    /// While the origin has a subscription.
+    tail: Option<Box<Tail>>,
+}
+
+impl NoticeWriter<'_> {
+    async fn run(
+        mut self,
+        mut outputs: mpsc::UnboundedReceiver<Output>,
+        mut current: watch::Receiver<Option<Arc<Inbox>>>,
+    ) -> io::Result<Infallible> {
+        current.mark_changed();
+        loop {
+            tokio::select! {
+                biased;
+                Some(output) = outputs.recv() => match output {
+                    Output::Answers(leadership, applied, answers) => self.send(leadership, applied, answers).await?,
+                    Output::Subscribe(update, new) => {
+                        let mut tail = self.tail.take_if(|tail| tail.leadership == new.leadership).unwrap_or(new);
+                        tail.filter.update(update);
+                        self.tail = Some(tail).filter(|tail| !tail.filter.is_empty());
+                    }
+                },
+                changed = current.changed() => {
+                    changed.map_err(io::Error::other)?;
+                    let leadership = current.borrow_and_update().as_ref().map(|inbox| inbox.leadership);
+                    self.writer.send(&Notice::Leads(leadership)).await?;
+                }
+                Some(Ok(())) = OptionFuture::from(self.tail.as_mut().map(|tail| tail.applied.changed())) => {
+                    let Some(tail) = &self.tail else { continue };
+                    let (leadership, applied) = (tail.leadership, tail.applied.borrow().0);
+                    self.send(leadership, applied, Vec::new()).await?;
+                }
             }
+        }
+    }
+
+    /// Sends the changes up to the index `applied`, and the answers with the last of them.
+    async fn send(&mut self, leadership: LeadershipId, applied: u64, answers: Vec<(u64, Answer)>) -> io::Result<()> {
+        let Some(tail) = self.tail.as_mut().filter(|tail| tail.leadership == leadership) else {
+            return self.writer.send(&Notice::Answers(leadership, None, answers)).await;
         };
-        writer.send(&notice).await?;
+        loop {
+            let (committed, is_due) = tail.read(self.group, applied)?;
+            if committed.upto < applied {
+                self.writer.send(&Notice::Answers(leadership, Some(committed), Vec::new())).await?;
+            } else if is_due || !answers.is_empty() {
+                return self.writer.send(&Notice::Answers(leadership, Some(committed), answers)).await;
+            } else {
+                return Ok(());
+            }
+        }
     }
 }

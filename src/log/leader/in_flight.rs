@@ -1,6 +1,5 @@
 //! The writes that the leader has run, and that its shards do not show yet. Later commands run on top of them. Pure.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use outrigger_protocol::store::update::Op;
@@ -8,7 +7,7 @@ use outrigger_types::{Ballot, Key, KeyMap, ShardId};
 use parking_lot::Mutex;
 
 use super::sessions::EntryNumber;
-use crate::entry::Row;
+use crate::entry::{Cause, Change, Changes};
 
 /// The writes of the entries that are being replicated or gathered.
 #[derive(Default)]
@@ -16,6 +15,9 @@ pub struct InFlight {
     writes: Mutex<KeyMap<ShardId, KeyMap<Key, Write>>>,
     /// The last entry of which the running command has seen a write.
     seen: AtomicU64,
+    /// How many entries were proposed.
+    sealed: AtomicU64,
+    guards: Mutex<Vec<(EntryNumber, Box<dyn Send>)>>,
 }
 
 struct Write {
@@ -38,31 +40,40 @@ impl InFlight {
         self.writes.lock().contains_key(shard)
     }
 
+    /// Drops the guard once the shards show what the running command writes, or the leadership has ended.
+    pub fn keep(&self, guard: impl Send + 'static) {
+        self.guards.lock().push((self.sealed.load(Ordering::Relaxed) + 1, Box::new(guard)));
+    }
+
     pub(super) fn take_seen(&self) -> EntryNumber {
         self.seen.swap(0, Ordering::Relaxed)
     }
 
-    pub(super) fn add(&self, shard: ShardId, changes: Vec<(Key, Op)>, version: Ballot, entry: EntryNumber) {
-        let writes = changes.into_iter().map(|(key, op)| (key, Write { op, version, entry }));
-        self.writes.lock().entry(shard).or_default().extend(writes);
+    pub(super) fn add(&self, shard: &ShardId, changes: &[Change], entry: EntryNumber) {
+        let write =
+            |Change { row, .. }: &Change| (row.key.clone(), Write { op: row.op.clone(), version: row.version, entry });
+        self.writes.lock().entry(shard.clone()).or_default().extend(changes.iter().map(write));
     }
 
-    /// The rows of the next entry, in the order of their versions. Those of the entry before it are forgotten by then.
-    pub(super) fn rows(&self) -> Vec<(ShardId, Vec<Row>)> {
-        let rows_of = |writes: &KeyMap<Key, Write>| {
-            let row =
-                |(key, write): (&Key, &Write)| Row { key: key.clone(), op: write.op.clone(), version: write.version };
-            let mut rows: Vec<_> = writes.iter().map(row).collect();
-            rows.sort_unstable_by(|one, other| (one.version, &one.key).cmp(&(other.version, &other.key)));
-            rows
-        };
-        let by_shard: BTreeMap<_, _> =
-            self.writes.lock().iter().map(|(shard, writes)| (shard.clone(), rows_of(writes))).collect();
-        by_shard.into_iter().collect()
+    /// Ends the entry that is being gathered. Its changes that are overwritten lose their values, or go if no subscriber would get them.
+    pub(super) fn seal(&self, gathered: &mut Changes) {
+        self.sealed.fetch_add(1, Ordering::Relaxed);
+        let writes = self.writes.lock();
+        for (shard, changes) in gathered {
+            let Some(writes) = writes.get(shard) else { continue };
+            changes.retain_mut(|change| {
+                let is_last = writes.get(&change.row.key).is_some_and(|last| last.version == change.row.version);
+                if !is_last {
+                    *change = change.hollowed();
+                }
+                is_last || change.cause != Cause::Internal
+            });
+        }
     }
 
     /// The shards show this entry now.
     pub(super) fn forget(&self, applied: EntryNumber) {
+        self.guards.lock().retain(|(entry, _)| *entry > applied);
         self.writes.lock().retain(|_, writes| {
             writes.retain(|_, write| write.entry > applied);
             !writes.is_empty()

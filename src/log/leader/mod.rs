@@ -7,6 +7,7 @@
 mod front;
 mod in_flight;
 pub(crate) mod sessions;
+mod tail;
 mod waiters;
 
 use std::collections::BTreeMap;
@@ -18,18 +19,19 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, OptionFuture};
-use outrigger_protocol::store::update::Op;
-use outrigger_types::{Ballot, Key, ShardId, Slot};
+use futures_util::stream::BoxStream;
+use outrigger_types::{Ballot, ShardId, Slot};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use self::front::{AnswerSender, Input};
-pub(crate) use self::front::{Inbox, serve_origin};
+pub(crate) use self::front::{Inbox, serve_origin, serve_query};
 pub use self::in_flight::InFlight;
 use self::sessions::{Access, Sessions};
+use self::tail::LastApplied;
 pub use self::waiters::Awaited;
 use crate::Time;
-use crate::entry::Effects;
+use crate::entry::{Change, Changes, Effects};
 use crate::raft::{Deposed, Group, Proposal, Term};
 use crate::request::{Answer, Command, LeadershipId, OriginId, Request};
 
@@ -54,28 +56,41 @@ pub trait Runner: Send + 'static {
 
     /// Work that runs on a task of its own while this voter leads. It writes as any client does.
     fn chores(&self) -> BoxFuture<'static, ()>;
+
+    /// What answers [queries](crate::Origin::query).
+    fn queries(&self) -> Queries;
 }
+
+/// Gives the parts of a query's answer, at least one. It reads the shards, which have every acknowledged write, while commands go on.
+pub type Queries = Arc<dyn Fn(Bytes) -> BoxStream<'static, Bytes> + Send + Sync>;
 
 /// How a run has ended.
 pub enum Ran {
     /// With this reply, and without a write.
     Read(Bytes),
     /// With this reply, and these changes of one shard. There is at least one.
-    Wrote(Bytes, ShardId, Vec<(Key, Op)>),
+    Wrote(Bytes, ShardId, Vec<Change>),
     /// A [blocking](Command::blocking) command has found nothing. It may have prepared its wait by some changes, which wake nobody,
     /// and which it must be safe to make again.
-    Blocked(Awaited, Vec<(Key, Op)>),
+    Blocked(Awaited, Vec<Change>),
     /// The command is to run again once nothing is in flight, for example because it lists keys.
     NeedsAppliedLog,
 }
 
 /// Leads whenever Raft makes this voter the leader, and publishes each leadership's inbox. Ends when Raft does.
-pub(crate) async fn lead(group: Group, mut runner: Box<dyn Runner>, time: Time, current: watch::Sender<Option<Inbox>>) {
+pub(crate) async fn lead(
+    group: Group,
+    mut runner: Box<dyn Runner>,
+    time: Time,
+    current: watch::Sender<Option<Arc<Inbox>>>,
+) {
     runner.ready().await;
     while let Some((term, id)) = group.begin_leadership().await {
         tracing::info!(index = id, "this voter leads");
         let ((sender, inputs), (version, kept)) = (mpsc::channel(INPUTS_MAX), group.applied());
-        current.send_replace(Some(Inbox { leadership: id, sender }));
+        let (last_applied, applied) = watch::channel((id, Arc::default()));
+        let inbox = Inbox { leadership: id, sender, applied, term: term.clone(), queries: runner.queries() };
+        current.send_replace(Some(Arc::new(inbox)));
         let mut chores = JoinSet::new();
         chores.spawn(runner.chores());
         let mut leadership = Leadership {
@@ -89,6 +104,8 @@ pub(crate) async fn lead(group: Group, mut runner: Box<dyn Runner>, time: Time, 
             origins: BTreeMap::new(),
             gathered: None,
             proposal: None,
+            proposed: Changes::new(),
+            last_applied,
             needs_quorum: false,
         };
         let Deposed(why) = tokio::select! {
@@ -116,11 +133,15 @@ struct Leadership<'a> {
     gathered: Option<Gathered>,
     /// The entry that is being replicated.
     proposal: Option<Proposal>,
+    /// Its changes.
+    proposed: Changes,
+    last_applied: watch::Sender<LastApplied>,
     /// A quorum read has run since the leadership was last confirmed.
     needs_quorum: bool,
 }
 
 struct Gathered {
+    changes: BTreeMap<ShardId, Vec<Change>>,
     bytes: usize,
     /// The earliest of its writes.
     deadline: i64,
@@ -205,7 +226,7 @@ impl Leadership<'_> {
         match ran {
             Ran::Read(reply) => drop(self.sessions.finish(origin, &request, Answer::Reply(reply), Access::Read(seen))),
             Ran::Wrote(reply, shard, changes) => {
-                self.sessions.waiters.on_write(&shard, changes.iter().map(|(key, _)| key));
+                self.sessions.waiters.on_write(&shard, changes.iter().map(|change| &change.row.key));
                 let kept_bytes = self.sessions.finish(origin, &request, Answer::Reply(reply), Access::Write);
                 self.gather(shard, changes, kept_bytes, deadline);
             }
@@ -230,12 +251,12 @@ impl Leadership<'_> {
         Ok(())
     }
 
-    fn gather(&mut self, shard: ShardId, changes: Vec<(Key, Op)>, reply_bytes: usize, deadline: i64) {
-        let gathered = self.gathered.get_or_insert(Gathered { bytes: 0, deadline });
-        gathered.bytes +=
-            reply_bytes + changes.iter().map(|(key, op)| key.as_str().len() + op.value_bytes()).sum::<usize>();
+    fn gather(&mut self, shard: ShardId, changes: Vec<Change>, reply_bytes: usize, deadline: i64) {
+        let gathered = self.gathered.get_or_insert(Gathered { changes: BTreeMap::new(), bytes: 0, deadline });
+        gathered.bytes += reply_bytes + changes.iter().map(Change::bytes).sum::<usize>();
         gathered.deadline = gathered.deadline.min(deadline);
-        self.in_flight.add(shard, changes, self.version, self.sessions.next_entry());
+        self.in_flight.add(&shard, &changes, self.sessions.next_entry());
+        gathered.changes.entry(shard).or_default().extend(changes);
     }
 
     /// Waits for the entry that is being replicated, and proposes the next.
@@ -255,28 +276,34 @@ impl Leadership<'_> {
     }
 
     fn on_applied(&mut self, applied: Result<u64, Deposed>) -> Result<(), Deposed> {
-        applied?;
+        self.last_applied.send_replace((applied?, Arc::new(std::mem::take(&mut self.proposed))));
         self.proposal = None;
         self.in_flight.forget(self.sessions.on_applied());
         Ok(())
     }
 
     fn send_answers(&mut self) {
+        let applied = self.last_applied.borrow().0;
         for (origin, answers) in self.sessions.take_due() {
-            self.origins.get(&origin).inspect(|known| known.send(self.id, answers));
+            self.origins.get(&origin).inspect(|known| known.send(self.id, applied, answers));
         }
     }
 
     /// Proposes the gathered entry, unless another is still being replicated.
     async fn propose(&mut self) -> Result<(), Deposed> {
-        let Some(Gathered { deadline, .. }) = self.gathered.take_if(|_| self.proposal.is_none()) else { return Ok(()) };
+        let Some(Gathered { changes, deadline, .. }) = self.gathered.take_if(|_| self.proposal.is_none()) else {
+            return Ok(());
+        };
         if deadline.saturating_add(PROPOSAL_GRACE_NANOS) < (self.time)() {
             return Err(Deposed("writes have waited for the log until long after their timeouts".to_owned()));
         }
         // Raft refuses a write while the lease has run out.
         self.confirm().await?;
-        let effects = Effects { version: self.version, rows: self.in_flight.rows(), replies: self.sessions.seal() };
+        let mut changes = changes.into_iter().collect();
+        self.in_flight.seal(&mut changes);
+        let effects = Effects { version: self.version, changes, replies: self.sessions.seal() };
         self.proposal = Some(self.term.propose(&effects).await?);
+        self.proposed = effects.changes;
         Ok(())
     }
 }

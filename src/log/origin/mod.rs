@@ -11,21 +11,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt};
 use outrigger_types::NodeId;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::JoinSet;
 
 use self::unanswered::{Unanswered, Voter};
 use crate::Time;
 use crate::request::{Answer, Attachments, Blocking, Command, Notice, OriginId, Requests};
 use crate::stream::{Network, Opening, Reader, Writer};
+use crate::subscription::{Committed, Prefix};
 
 /// How often a stream to a voter that is out of reach is tried again.
 const REOPEN_EVERY: Duration = Duration::from_millis(50);
 /// A blocked command is withdrawn after this long, and sent anew. So it has a deadline like any other, which bounds how long its reply is kept.
 const RENEW_EVERY: Duration = Duration::from_secs(60);
+/// Each takes one of a connection's streams, and Raft needs some too.
+const QUERIES_MAX: usize = 24;
 
 /// Why a command has no reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -41,15 +45,22 @@ pub enum Failure {
     Unknown,
 }
 
+/// Takes the changes under an origin's [prefixes](Origin::subscribe), in order. It must not wait, nor use the origin.
+pub type OnCommit = Box<dyn Fn(Committed) + Send + Sync>;
+
 /// Sends commands to the leader, and again to the next one, until they are answered. Each takes effect at most once.
 pub struct Origin {
     shared: Arc<Shared>,
     time: Time,
+    queries: Arc<Semaphore>,
     _streams: JoinSet<Infallible>,
 }
 
 struct Shared {
     id: OriginId,
+    voters: Vec<NodeId>,
+    network: Arc<dyn Network>,
+    on_commit: OnCommit,
     unanswered: Mutex<Unanswered<oneshot::Sender<Answer>>>,
     /// For each voter: wakes the writer of its stream.
     writers: Vec<Notify>,
@@ -57,19 +68,67 @@ struct Shared {
 
 impl Origin {
     /// `id` has to be random, and new for each start.
-    pub fn start(id: u64, voters: &[NodeId], network: &Arc<dyn Network>, time: Time) -> Self {
-        let writers = voters.iter().map(|_| Notify::new()).collect();
-        let shared = Arc::new(Shared { id, unanswered: Mutex::default(), writers });
+    pub fn start(id: u64, voters: &[NodeId], network: Arc<dyn Network>, time: Time, on_commit: OnCommit) -> Self {
+        let (writers, unanswered) = (voters.iter().map(|_| Notify::new()).collect(), Mutex::default());
+        let shared = Arc::new(Shared { id, voters: voters.to_vec(), network, on_commit, unanswered, writers });
         let mut streams = JoinSet::new();
-        for (voter, name) in voters.iter().enumerate() {
-            streams.spawn(Arc::clone(&shared).keep_stream(voter, name.clone(), Arc::clone(network)));
+        for voter in 0..voters.len() {
+            streams.spawn(Arc::clone(&shared).keep_stream(voter));
         }
-        Self { shared, time, _streams: streams }
+        Self { shared, time, queries: Arc::new(Semaphore::new(QUERIES_MAX)), _streams: streams }
     }
 
     /// Whether a voter in reach says that it leads.
     pub fn has_leader(&self) -> bool {
-        self.shared.unanswered.lock().leader().is_some()
+        self.shared.leader().is_some()
+    }
+
+    /// Brings the changes under the prefix, at the latest from the moment at which this origin's next command runs. A reply comes after
+    /// the changes of every write that was acknowledged before its command ran.
+    pub fn subscribe(&self, prefix: Prefix) {
+        self.shared.change(|unanswered| unanswered.subscription.set(prefix, true));
+    }
+
+    /// Some more of its changes may still come.
+    pub fn unsubscribe(&self, prefix: Prefix) {
+        self.shared.change(|unanswered| unanswered.subscription.set(prefix, false));
+    }
+
+    /// Has the leader [answer](crate::Queries) a read that may be long, on a stream of its own. The parts end early if that breaks.
+    /// Until the first has come, other leaders are tried. The `timeout` bounds all but the time that a leader takes to read.
+    pub async fn query(&self, query: Bytes, timeout: Duration) -> Result<BoxStream<'static, Bytes>, Failure> {
+        let (opening, mut timed_out) = (Opening::Query(query), pin!(tokio::time::sleep(timeout)));
+        let permit = tokio::select! {
+            biased;
+            Ok(permit) = Arc::clone(&self.queries).acquire_owned() => permit,
+            () = &mut timed_out => return Err(Failure::Late),
+        };
+        loop {
+            let leader = self.shared.leader();
+            let asking = async {
+                let opened = tokio::time::timeout_at(timed_out.deadline(), self.shared.open(leader?, &opening));
+                let (_, Reader(mut parts)) = opened.await.ok()?.ok()?;
+                Some(stream::iter([parts.next().await?]).chain(parts))
+            };
+            let deposed = async {
+                while self.shared.leader() == leader {
+                    tokio::time::sleep(REOPEN_EVERY).await;
+                }
+            };
+            let parts = tokio::select! {
+                biased;
+                parts = asking => parts,
+                () = deposed => None,
+            };
+            if let Some(parts) = parts {
+                return Ok(parts.inspect(move |_| _ = &permit).boxed());
+            }
+            tokio::select! {
+                biased;
+                () = &mut timed_out => return Err(Failure::NoLeader),
+                () = tokio::time::sleep(REOPEN_EVERY) => {}
+            }
+        }
     }
 
     /// Queues a command, which no leader begins after the `timeout`. `follows` is the [number](Submitted::number) of the same client's
@@ -189,17 +248,25 @@ impl Shared {
         result
     }
 
-    async fn keep_stream(self: Arc<Self>, voter: Voter, name: NodeId, network: Arc<dyn Network>) -> Infallible {
+    fn leader(&self) -> Option<Voter> {
+        self.unanswered.lock().leader()
+    }
+
+    async fn open(&self, voter: Voter, opening: &Opening) -> io::Result<(Writer, Reader)> {
+        self.network.open(self.voters.get(voter).ok_or(io::ErrorKind::NotFound)?).await?.begin(opening).await
+    }
+
+    async fn keep_stream(self: Arc<Self>, voter: Voter) -> Infallible {
         loop {
-            let Err(error) = self.converse(voter, &name, &*network).await;
-            tracing::trace!(voter = %name, %error, "no stream for commands");
+            let Err(error) = self.converse(voter).await;
+            tracing::trace!(voter, %error, "no stream for commands");
             self.unanswered.lock().on_leads(voter, None);
             tokio::time::sleep(REOPEN_EVERY).await;
         }
     }
 
-    async fn converse(&self, voter: Voter, name: &NodeId, network: &dyn Network) -> io::Result<Infallible> {
-        let (writer, reader) = network.open(name).await?.begin(&Opening::Requests(self.id)).await?;
+    async fn converse(&self, voter: Voter) -> io::Result<Infallible> {
+        let (writer, reader) = self.open(voter, &Opening::Requests(self.id)).await?;
         tokio::select! {
             biased;
             broken = self.read_notices(voter, reader) => broken,
@@ -211,7 +278,12 @@ impl Shared {
         loop {
             match reader.next().await? {
                 Notice::Leads(leadership) => self.change(|unanswered| unanswered.on_leads(voter, leadership)),
-                Notice::Answers(leadership, answers) => self.change(|unanswered| {
+                Notice::Answers(leadership, committed, answers) => self.change(|unanswered| {
+                    if let Some(committed) =
+                        committed.and_then(|committed| unanswered.on_committed(leadership, committed))
+                    {
+                        (self.on_commit)(committed);
+                    }
                     for (number, answer) in answers {
                         if let Some(waiter) = unanswered.on_answer(leadership, number, &answer) {
                             let _ = waiter.send(answer);

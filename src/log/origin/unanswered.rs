@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::request::{Answer, Command, LeadershipId, Progress, Request, StillAwaited};
+use crate::subscription::{Committed, Subscription};
 
 /// A message takes no further request once it has this many bytes.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024;
@@ -27,6 +28,7 @@ pub(crate) struct Unanswered<W> {
     /// Its voter, unless it has ended or is out of reach.
     leader: Option<Voter>,
     round: Round,
+    pub(crate) subscription: Subscription,
 }
 
 /// One pass over the unanswered requests, and what its next message has to say.
@@ -44,9 +46,19 @@ struct Round {
 
 impl<W> Default for Unanswered<W> {
     fn default() -> Self {
-        let (requests, withdrawn, round) = Default::default();
+        let (requests, withdrawn, round, subscription) = Default::default();
         let (next_number, confirmed, first_never_sent) = (0, 0, 0);
-        Self { requests, withdrawn, next_number, confirmed, first_never_sent, leadership: 0, leader: None, round }
+        Self {
+            requests,
+            withdrawn,
+            next_number,
+            confirmed,
+            first_never_sent,
+            leadership: 0,
+            leader: None,
+            round,
+            subscription,
+        }
     }
 }
 
@@ -60,7 +72,7 @@ impl<W> Unanswered<W> {
         let Round { has_begun, first_unsent, withdrawn, unconfirmed_bytes, .. } = &self.round;
         let has_unsent = self.requests.last_key_value().is_some_and(|(last, _)| last >= first_unsent);
         let is_due = has_unsent || !has_begun || !withdrawn.is_empty() || *unconfirmed_bytes >= UNCONFIRMED_BYTES_MAX;
-        self.leader.filter(|_| is_due)
+        self.leader.filter(|_| is_due || self.subscription.has_unsent())
     }
 
     /// Returns the request's number. `follows` is that of its client's last request.
@@ -105,6 +117,7 @@ impl<W> Unanswered<W> {
         match leadership {
             Some(id) if id >= self.leadership => {
                 (self.leadership, self.leader) = (id, Some(voter));
+                self.subscription.send_again();
                 self.begin_round();
             }
             _ => drop(self.leader.take_if(|leader| *leader == voter)),
@@ -113,6 +126,11 @@ impl<W> Unanswered<W> {
 
     fn begin_round(&mut self) {
         self.round = Round { number: self.round.number + 1, ..Round::default() };
+    }
+
+    /// Returns the changes if they count. An earlier leadership may lack some prefixes, and the next sends the same changes again.
+    pub(crate) fn on_committed(&mut self, leadership: LeadershipId, committed: Committed) -> Option<Committed> {
+        (leadership == self.leadership).then(|| self.subscription.on_committed(committed))?
     }
 
     /// What waits for this answer. An earlier leadership's answers no longer count: mixed with those of the next, a client's reads could go
@@ -157,6 +175,7 @@ impl<W> Unanswered<W> {
         round.unconfirmed_bytes = 0;
         let (leadership, confirmed, withdrawn) =
             (self.leadership, self.confirmed, std::mem::take(&mut round.withdrawn));
-        Some((Progress { leadership, round: round.number, confirmed, blocking, withdrawn }, requests))
+        let subscription = self.subscription.take_unsent();
+        Some((Progress { leadership, round: round.number, confirmed, blocking, withdrawn, subscription }, requests))
     }
 }

@@ -8,11 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::compression::{Compressor, Decompressor};
 use super::types::{Checkpoint, Entry, LogId, Vote};
 use crate::stream::{decode, encode};
 
 /// How often a full disk is tried again.
 const FULL_RETRY: Duration = Duration::from_millis(200);
+/// A batch begins a new compressed stream after this many bytes of records. A stream is kept or dropped as a whole.
+const STREAM_BYTES_MAX: usize = 1024 * 1024;
 
 /// Numbered batches of bytes on a disk. Its methods block.
 pub trait Journal: Send + 'static {
@@ -48,7 +51,8 @@ pub(super) enum Record {
 /// The variant is the format, so a build refuses a batch that it would misread.
 #[derive(Serialize, Deserialize)]
 enum Batch {
-    Raft1(Vec<Record>),
+    /// A journal drops whole files, which may hold gigabytes of records. So a start skips the batches before the last `first_needed`.
+    Raft2 { first_needed: u64, begins_stream: bool, compressed: Bytes },
 }
 
 /// Called once the records are durable.
@@ -59,17 +63,45 @@ pub(super) type JournalQueue = Sender<(Vec<Record>, OnDurable)>;
 
 struct JournalThread {
     journal: Box<dyn Journal>,
-    /// The number of each batch that has entries, with their highest index.
+    /// For each batch that has entries: the number of the batch that has begun its stream, and their highest index.
     batches: VecDeque<(u64, u64)>,
+    /// The same number for the last batch.
+    stream_start: u64,
+    /// The batches before this one are forgotten. It begins a stream.
+    first_needed: u64,
+    /// Its stream, with the bytes of records so far. A start begins a new one.
+    stream: Option<(Compressor, usize)>,
+    stream_bytes_max: usize,
 }
 
 /// Passes the stored records to `replay`, and starts the thread.
-pub(super) fn start(opened: OpenedJournal, mut replay: impl FnMut(Record)) -> io::Result<JournalQueue> {
-    let mut thread = JournalThread { journal: opened.journal, batches: VecDeque::new() };
-    for (number, bytes) in opened.batches {
-        let unreadable = |_| io::Error::other("the journal is of another version; start the version that wrote it");
-        let Batch::Raft1(records) = decode(&bytes).map_err(unreadable)?;
-        thread.note_entries(number, &records);
+pub(super) fn start(
+    opened: OpenedJournal,
+    snapshot_bytes: usize,
+    mut replay: impl FnMut(Record),
+) -> io::Result<JournalQueue> {
+    let unreadable = |_| io::Error::other("the journal is of another version; start the version that wrote it");
+    let read = |bytes: &Bytes| decode::<Batch>(bytes).map_err(unreadable);
+    let last = opened.batches.last().map(|(_, bytes)| read(bytes)).transpose()?;
+    let first_needed = last.map_or(0, |Batch::Raft2 { first_needed, .. }| first_needed);
+    let mut thread = JournalThread {
+        journal: opened.journal,
+        batches: VecDeque::new(),
+        stream_start: 0,
+        first_needed,
+        stream: None,
+        stream_bytes_max: STREAM_BYTES_MAX.min(snapshot_bytes),
+    };
+    let mut stream = None;
+    for (number, bytes) in opened.batches.into_iter().filter(|(number, _)| *number >= first_needed) {
+        let Batch::Raft2 { begins_stream, compressed, .. } = read(&bytes)?;
+        if begins_stream {
+            stream = Some(Decompressor::new()?);
+        }
+        // The last batch has been followed by a `forget_before`, which has kept the end of a stream.
+        let Some(stream) = &mut stream else { continue };
+        let records: Vec<_> = decode(&stream.next(&compressed)?)?;
+        thread.note(number, begins_stream, &records);
         records.into_iter().for_each(&mut replay);
     }
     let (queue, submitted) = mpsc::channel();
@@ -83,30 +115,38 @@ impl JournalThread {
         while let Ok(first) = submitted.recv() {
             let (records, callbacks): (Vec<_>, Vec<_>) = std::iter::once(first).chain(submitted.try_iter()).unzip();
             // A failed sync is never retried: the system may have dropped the pages, and would report success.
-            result = result.and_then(|()| self.write(records.into_iter().flatten().collect()));
+            result = result.and_then(|()| self.write(&records.into_iter().flatten().collect::<Vec<_>>()));
             for on_durable in callbacks {
                 on_durable(result.as_ref().copied().map_err(|error| io::Error::new(error.kind(), error.to_string())));
             }
         }
     }
 
-    fn write(&mut self, records: Vec<Record>) -> io::Result<()> {
-        let batch = Batch::Raft1(records);
-        let bytes = encode(&batch)?;
-        let number = until_there_is_space(|| self.journal.append(&bytes))?;
-        let Batch::Raft1(records) = batch;
-        self.note_entries(number, &records);
+    fn write(&mut self, records: &[Record]) -> io::Result<()> {
+        let (mut stream, bytes_before) = match self.stream.take().filter(|(_, bytes)| *bytes < self.stream_bytes_max) {
+            Some(stream) => stream,
+            None => (Compressor::new()?, 0),
+        };
+        let (encoded, begins_stream) = (encode(&records)?, bytes_before == 0);
+        let compressed = stream.next(&encoded)?.into();
+        let batch = encode(&Batch::Raft2 { first_needed: self.first_needed, begins_stream, compressed })?;
+        self.stream = Some((stream, bytes_before + encoded.len()));
+        let number = until_there_is_space(|| self.journal.append(&batch))?;
+        self.note(number, begins_stream, records);
         let purged =
             records.iter().filter_map(|record| if let Record::Purge(id) = record { Some(id.index) } else { None });
         let Some(purged) = purged.max() else { return Ok(()) };
         while self.batches.pop_front_if(|(_, highest)| *highest <= purged).is_some() {}
-        let first_needed = self.batches.front().map_or(number, |(first, _)| *first);
-        until_there_is_space(|| self.journal.forget_before(first_needed))
+        self.first_needed = self.batches.front().map_or(self.stream_start, |(first, _)| *first);
+        until_there_is_space(|| self.journal.forget_before(self.first_needed))
     }
 
-    fn note_entries(&mut self, number: u64, records: &[Record]) {
+    fn note(&mut self, number: u64, begins_stream: bool, records: &[Record]) {
+        if begins_stream {
+            self.stream_start = number;
+        }
         let index = |record: &Record| if let Record::Entry(entry) = record { Some(entry.log_id.index) } else { None };
-        self.batches.extend(records.iter().filter_map(index).max().map(|highest| (number, highest)));
+        self.batches.extend(records.iter().filter_map(index).max().map(|highest| (self.stream_start, highest)));
     }
 }
 

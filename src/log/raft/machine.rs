@@ -80,8 +80,10 @@ impl RaftStateMachine<Types> for Machine {
             match entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(effects) => {
-                    let Effects { version, rows, replies } = decode(&effects.0)?;
-                    for (shard, rows) in rows {
+                    let Effects { version, changes, replies } = decode(&effects.0)?;
+                    for (shard, changes) in changes {
+                        let stored = changes.into_iter().filter(|change| !change.is_hollow);
+                        let rows: Vec<_> = stored.map(|change| change.row).collect();
                         debug_assert!(rows.iter().all(|row| row.version > self.version() && row.version <= version));
                         self.shards.apply(&shard, rows).await;
                     }

@@ -1,6 +1,7 @@
 //! A voter's Raft node. Only this folder knows openraft.
 
 mod calls;
+mod compression;
 mod journal;
 mod machine;
 mod snapshot;
@@ -25,7 +26,7 @@ pub(crate) use self::storage::Storage;
 pub(crate) use self::term::{Deposed, Proposal, Term};
 pub(crate) use self::types::Types;
 use self::voters::Identity;
-use crate::entry::Effects;
+use crate::entry::{Effects, EncodedEffects};
 use crate::kept::KeptReplies;
 use crate::request::LeadershipId;
 use crate::stream::{Network, RaftCall, Reader, Writer};
@@ -94,6 +95,24 @@ impl Group {
     pub(crate) fn applied(&self) -> (Ballot, KeptReplies) {
         let remembered = self.machine.remembered();
         (remembered.version, remembered.replies)
+    }
+
+    pub(crate) fn applied_version(&self) -> Ballot {
+        self.machine.version()
+    }
+
+    pub(crate) async fn wait_until_applied(&self, version: Ballot) -> bool {
+        self.raft.metrics().wait_until(|_| self.machine.version() >= version).await.is_ok()
+    }
+
+    /// See [`Storage::effects_at`]. Only an applied entry stays as it is.
+    pub(crate) fn effects_at(&self, index: u64) -> Option<(Option<EncodedEffects>, usize)> {
+        self.storage.effects_at(index)
+    }
+
+    /// How far the log reaches back, unless a snapshot was installed since.
+    pub(crate) fn log_bytes_min(&self) -> usize {
+        self.storage.snapshot_bytes()
     }
 
     /// That of the last snapshot's last write.

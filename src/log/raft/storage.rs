@@ -13,6 +13,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::journal::{self, JournalQueue, OnDurable, OpenedJournal, Record};
 use super::types::{Checkpoint, Entry, LogId, Types, Vote};
+use crate::entry::EncodedEffects;
 
 /// A message to a follower takes no further entry once it has this many bytes.
 const APPEND_BYTES_MAX: usize = 1024 * 1024;
@@ -68,13 +69,30 @@ impl Log {
 impl Storage {
     pub(crate) fn open(opened: OpenedJournal, snapshot_bytes: usize) -> io::Result<Self> {
         let mut log = Log::default();
-        let journal = journal::start(opened, |record| log.apply(record))?;
+        let journal = journal::start(opened, snapshot_bytes, |record| log.apply(record))?;
+        let covered = log.snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
+        log.added_bytes =
+            log.entries.range(covered.map_or(0, |id| id.index + 1)..).map(|(_, entry)| bytes_of(entry)).sum();
         Ok(Self(Arc::new(StorageState { log: Mutex::new(log), journal, snapshot_bytes, snapshot_due: Notify::new() })))
     }
 
     pub(super) fn has_entries(&self) -> bool {
         let log = self.0.log.lock();
         !log.entries.is_empty() || log.purged.is_some()
+    }
+
+    /// Those of the entry, unless it is one of Raft's own, and its size. `None` if it is purged.
+    pub(super) fn effects_at(&self, index: u64) -> Option<(Option<EncodedEffects>, usize)> {
+        let log = self.0.log.lock();
+        let entry = log.entries.get(&index)?;
+        Some((
+            if let EntryPayload::Normal(effects) = &entry.payload { Some(effects.clone()) } else { None },
+            bytes_of(entry),
+        ))
+    }
+
+    pub(super) fn snapshot_bytes(&self) -> usize {
+        self.0.snapshot_bytes
     }
 
     pub(super) fn snapshot(&self) -> Option<Checkpoint> {

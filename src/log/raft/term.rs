@@ -29,6 +29,7 @@ impl<E: std::error::Error> From<E> for Deposed {
 /// Gives an entry's index once it is committed and applied.
 pub(crate) type Proposal = BoxFuture<'static, Result<u64, Deposed>>;
 
+#[derive(Clone)]
 pub(crate) struct Term {
     raft: Raft<Types, Machine>,
     leader: CommittedLeaderIdOf<Types>,

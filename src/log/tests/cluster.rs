@@ -13,13 +13,17 @@ use outrigger_types::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-use super::fakes::{Counters, FakeDisk, FakeShards, command, number_in};
-use crate::{Failure, Network, Origin, Replica, ReplicaParts, Shards, Stream};
+use super::fakes::{Counters, FakeDisk, FakeShards, command, number_in, shard};
+use crate::{Change, Committed, Failure, Network, Origin, Prefix, Replica, ReplicaParts, Shards, Stream};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn name(node: usize) -> NodeId {
     NodeId::parse(&format!("n{node}")).unwrap()
+}
+
+fn prefix(text: &str, with_values: bool) -> Prefix {
+    Prefix { shard: shard(), text: text.to_owned(), with_values }
 }
 
 #[derive(Default)]
@@ -62,14 +66,23 @@ struct Cluster {
     disks: Vec<FakeDisk>,
     voters: BTreeMap<usize, (Replica, Arc<FakeShards>)>,
     pod: Arc<Origin>,
+    /// What the pod's subscription has brought. `None` stands for a gap.
+    changes: Arc<Mutex<Vec<Option<Change>>>>,
 }
 
 impl Cluster {
     async fn new() -> Self {
         let wires = Arc::<Wires>::default();
         let network: Arc<dyn Network> = Arc::new(Port(wires.clone(), None));
-        let pod = Arc::new(Origin::start(1, &[0, 1, 2].map(name), &network, Arc::new(|| 1)));
-        let mut cluster = Self { wires, disks: (10..13).map(FakeDisk::new).collect(), voters: BTreeMap::new(), pod };
+        let changes = Arc::<Mutex<Vec<_>>>::default();
+        let heard = changes.clone();
+        let on_commit = move |Committed { has_gap, changes, .. }| {
+            let changes = changes.into_iter().flat_map(|(_, changes)| changes).map(Some);
+            heard.lock().extend(has_gap.then_some(None).into_iter().chain(changes));
+        };
+        let pod = Arc::new(Origin::start(1, &[0, 1, 2].map(name), network, Arc::new(|| 1), Box::new(on_commit)));
+        let disks = (10..13).map(FakeDisk::new).collect();
+        let mut cluster = Self { wires, disks, voters: BTreeMap::new(), pod, changes };
         for voter in 0..3 {
             cluster.start(voter).await;
         }
@@ -106,6 +119,16 @@ impl Cluster {
         pipeline(&self.pod, &[text]).await[0]
     }
 
+    /// Takes the pod's changes, as `key=value` or `gap`.
+    fn heard(&self) -> Vec<String> {
+        let text = |Change { row, .. }| format!("{}={}", row.key, row.op.value().unwrap().as_bytes().escape_ascii());
+        self.changes.lock().drain(..).map(|change| change.map_or("gap".to_owned(), text)).collect()
+    }
+
+    fn other_pod(&self) -> Origin {
+        Origin::start(3, &[0, 1, 2].map(name), Arc::new(Port(self.wires.clone(), None)), Arc::new(|| 1), Box::new(drop))
+    }
+
     async fn all_have_the_same_rows(&self) {
         let rows = || self.voters.values().map(|(_, shards)| shards.rows.lock().clone()).collect::<Vec<_>>();
         until(|| rows().is_sorted_by(|one, other| one == other).then_some(())).await;
@@ -137,6 +160,7 @@ async fn pipeline(origin: &Origin, texts: &[&str]) -> Vec<u64> {
 #[tokio::test]
 async fn pipelines_go_on_exactly_while_leaders_die_stop_and_are_cut_off() {
     let mut cluster = Cluster::new().await;
+    cluster.pod.subscribe(prefix("a", true));
     let (pod, (progress, mut rounds)) = (cluster.pod.clone(), watch::channel(0));
     let counting = tokio::spawn(async move {
         for round in 0.. {
@@ -169,6 +193,9 @@ async fn pipelines_go_on_exactly_while_leaders_die_stop_and_are_cut_off() {
     }
     drop(rounds);
     counting.await.unwrap();
+    let count = cluster.ask("?a").await;
+    let versions: Vec<_> = cluster.changes.lock().iter().map(|change| change.as_ref().unwrap().row.version).collect();
+    assert!(versions.is_sorted_by(|one, next| one < next) && versions.len() as u64 == count);
     cluster.all_have_the_same_rows().await;
 }
 
@@ -178,7 +205,7 @@ async fn a_leader_that_is_cut_off_answers_no_stale_read() {
     assert_eq!(cluster.ask("+a").await, 1);
     let leader = cluster.leader().await;
     let network: Arc<dyn Network> = Arc::new(Port(cluster.wires.clone(), None));
-    let beside_it = Origin::start(2, &[name(leader)], &network, Arc::new(|| 1));
+    let beside_it = Origin::start(2, &[name(leader)], network, Arc::new(|| 1), Box::new(drop));
     until(|| beside_it.has_leader().then_some(())).await;
     cluster.wires.cut_off.send_replace(Some(name(leader)));
     assert_eq!(cluster.ask("+a").await, 2);
@@ -272,4 +299,44 @@ async fn a_snapshot_deletes_the_keys_whose_tombstones_are_gone() {
     let values =
         |voter: &(_, Arc<FakeShards>)| voter.1.rows.lock().values().filter(|row| row.op != Op::Del).cloned().collect();
     until(|| cluster.voters.values().map(values).is_sorted_by(|one: &Vec<_>, other| one == other).then_some(())).await;
+}
+
+#[tokio::test]
+async fn a_reply_follows_the_changes_under_the_prefixes_of_that_time() {
+    let cluster = Cluster::new().await;
+    let other = cluster.other_pod();
+    cluster.ask("+a0").await;
+    [prefix("a", true), prefix("b", false)].into_iter().for_each(|prefix| cluster.pod.subscribe(prefix));
+    pipeline(&cluster.pod, &["+a1", "+b1", "+c1", "+a1"]).await;
+    assert_eq!(cluster.heard(), ["a1=", "b1=", "a1=2"]);
+    cluster.pod.unsubscribe(prefix("a", true));
+    cluster.ask("?a").await;
+    pipeline(&other, &["+a2", "+b2"]).await;
+    until(|| (!cluster.changes.lock().is_empty()).then_some(())).await;
+    assert_eq!(cluster.heard(), ["b2="]);
+}
+
+#[tokio::test]
+async fn a_quiet_subscription_outlasts_the_log_and_its_leader() {
+    let mut cluster = Cluster::new().await;
+    let other = cluster.other_pod();
+    cluster.pod.subscribe(prefix("a", true));
+    cluster.ask("?a").await;
+    for _ in 0..200 {
+        pipeline(&other, &["+b"]).await;
+    }
+    cluster.kill(cluster.leader().await).await;
+    pipeline(&other, &["+a"]).await;
+    cluster.ask("?a").await;
+    assert_eq!(cluster.heard(), ["a=1"]);
+}
+
+#[tokio::test]
+async fn a_query_goes_to_the_next_leader_and_sees_all_writes() {
+    let mut cluster = Cluster::new().await;
+    pipeline(&cluster.pod, &["+a", "+b"]).await;
+    cluster.kill(cluster.leader().await).await;
+    assert_eq!(cluster.pod.query("".into(), PATIENCE).await.unwrap().collect::<Vec<_>>().await, ["a", "b"]);
+    cluster.kill(cluster.leader().await).await;
+    assert_eq!(cluster.pod.query("".into(), Duration::from_millis(100)).await.err(), Some(Failure::NoLeader));
 }

@@ -11,7 +11,7 @@ use outrigger_protocol::store::update::Op;
 use outrigger_types::{Ballot, Key, ShardId, Value};
 use parking_lot::Mutex;
 
-use crate::{Awaited, Command, InFlight, Journal, OpenedJournal, Ran, Row, Runner, Shards};
+use crate::{Awaited, Cause, Change, Command, InFlight, Journal, OpenedJournal, Queries, Ran, Row, Runner, Shards};
 
 /// What outlives a process.
 #[derive(Default)]
@@ -67,7 +67,7 @@ pub(super) struct FakeShards {
     disk: Arc<Mutex<Disk>>,
 }
 
-pub(super) fn shard() -> ShardId {
+pub(crate) fn shard() -> ShardId {
     ShardId::parse("acme", "shop").unwrap()
 }
 
@@ -110,7 +110,7 @@ pub(super) fn number_in(bytes: &[u8]) -> u64 {
 
 #[async_trait]
 impl Runner for Counters {
-    async fn run(&mut self, command: &Command, _: Ballot, in_flight: &Arc<InFlight>) -> Ran {
+    async fn run(&mut self, command: &Command, version: Ballot, in_flight: &Arc<InFlight>) -> Ran {
         let (verb, key) = str::from_utf8(&command.body).unwrap().split_at(1);
         match verb {
             "*" | "#" if in_flight.has_any(&shard()) => return Ran::NeedsAppliedLog,
@@ -126,16 +126,31 @@ impl Runner for Counters {
         }
         match (verb, count) {
             ("-", 0) => return Ran::Blocked(Awaited { shard: shard(), keys: vec![(key, Bytes::new())] }, Vec::new()),
-            ("-", _) => return Ran::Wrote(count.to_string().into(), shard(), vec![(key, Op::Del)]),
+            ("-", _) => {
+                return Ran::Wrote(
+                    count.to_string().into(),
+                    shard(),
+                    vec![Change::new(key, Op::Del, version, Cause::Client)],
+                );
+            }
             _ => {}
         }
         let count = Bytes::from((count + 1).to_string());
-        Ran::Wrote(count.clone(), shard(), vec![(key, Op::Put(Value::from(count)))])
+        Ran::Wrote(count.clone(), shard(), vec![Change::new(key, Op::Put(Value::from(count)), version, Cause::Client)])
     }
 
     async fn ready(&mut self) {}
 
     fn chores(&self) -> BoxFuture<'static, ()> {
         Box::pin(async {})
+    }
+
+    /// Each part is a key.
+    fn queries(&self) -> Queries {
+        let shards = self.0.clone();
+        Arc::new(move |_| {
+            let keys: Vec<_> = shards.rows.lock().keys().map(|key| key.to_string().into()).collect();
+            Box::pin(futures_util::stream::iter(keys))
+        })
     }
 }

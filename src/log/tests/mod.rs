@@ -1,4 +1,4 @@
 mod cluster;
-mod fakes;
+pub(crate) mod fakes;
 mod retries;
 mod storage;

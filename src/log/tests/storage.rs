@@ -29,8 +29,15 @@ async fn it_passes_the_suite_of_openraft() {
 
 #[tokio::test]
 async fn a_purge_frees_the_journal_and_keeps_the_rest() {
+    // Each batch begins a stream, or about every third, or only the first.
+    for (stream_bytes, first_kept) in [(1, 5), (70, 4), (usize::MAX, 1)] {
+        purge_and_open_again(stream_bytes, first_kept).await;
+    }
+}
+
+async fn purge_and_open_again(stream_bytes: usize, first_kept: u64) {
     let (disk, vote) = (FakeDisk::new(1), Vote::new(2, 1));
-    let mut storage = open(&disk);
+    let mut storage = Storage::open(disk.open().0, stream_bytes).unwrap();
     storage.save_vote(&vote).await.unwrap();
     for index in 0..6 {
         storage.blocking_append([blank_ent::<Types>(1, 1, index)]).await.unwrap();
@@ -38,7 +45,7 @@ async fn a_purge_frees_the_journal_and_keeps_the_rest() {
     storage.truncate_after(Some(log_id::<Types>(1, 1, 3))).await.unwrap();
     storage.purge(log_id::<Types>(1, 1, 2)).await.unwrap();
     storage.blocking_append([blank_ent::<Types>(2, 1, 4)]).await.unwrap();
-    assert_eq!(disk.1.lock().batches.keys().next(), Some(&5));
+    assert_eq!(disk.1.lock().batches.keys().next(), Some(&first_kept));
 
     let mut storage = open(&disk);
     assert_eq!(storage.read_vote().await.unwrap(), Some(vote));

@@ -20,6 +20,10 @@ pub(crate) fn eviction_marker(number: usize) -> Key {
     Key::internal(format_args!("e{}", number % EVICTION_MARKERS))
 }
 
+pub(crate) fn is_eviction_marker(key: &Key) -> bool {
+    key.as_str().starts_with(EVICTION_MARKER_PREFIX)
+}
+
 /// The cause of a deletion that is neither a client's nor an expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DeletionCause {
@@ -44,7 +48,7 @@ impl NamedCauses {
         for Frame { key, op, upd, ballot, .. } in frames {
             if op.value().is_some_and(|value| value.keyspace_events().contains(KeyspaceEvents::DELETIONS_ARE_RENAMES)) {
                 causes.renames.push(*upd);
-            } else if key.as_str().starts_with(EVICTION_MARKER_PREFIX) {
+            } else if is_eviction_marker(key) {
                 causes.evictions.push(*ballot);
             }
         }

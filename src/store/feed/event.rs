@@ -43,6 +43,9 @@ pub(crate) struct EventDetails {
     pub(crate) deletion_cause: Option<DeletionCause>,
     /// The version of the value that clients saw before, or zero if there was none. `None` if that is not known.
     pub(crate) replaced: Option<Ballot>,
+    /// Its value has only a type and keyspace events. Watchers that need values do not get it.
+    #[serde(skip)]
+    pub(crate) is_hollow: bool,
 }
 
 /// What is known of a change of a tracked key.

@@ -66,6 +66,10 @@ impl<Notifier: Clone> KeyWatches<Notifier> {
         self.by_shard.get(shard).into_iter().flat_map(HashMap::values).flat_map(BTreeMap::values).cloned()
     }
 
+    pub(super) fn shards(&self) -> impl Iterator<Item = &ShardId> {
+        self.by_shard.keys()
+    }
+
     pub(super) fn all(&self) -> impl Iterator<Item = Notifier> {
         self.by_shard.keys().flat_map(|shard| self.of_shard(shard))
     }

@@ -20,6 +20,7 @@
 mod causes;
 mod event;
 mod key_watches;
+mod log;
 mod prefix_index;
 mod remote;
 mod ring;
@@ -37,12 +38,13 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use self::causes::NamedCauses;
-pub(crate) use self::causes::{DeletionCause, eviction_marker};
+pub(crate) use self::causes::{DeletionCause, eviction_marker, is_eviction_marker};
 pub(in crate::store) use self::event::Previous;
 pub(crate) use self::event::{ChangeSource, EventDetails, KeyChange};
 pub use self::event::{Event, EventBatch, WatchEnd};
 use self::key_watches::KeyWatchId;
 use self::prefix_index::WatcherId;
+pub(crate) use self::ring::with_derived_events;
 use self::ring::{Bounds, ExceededLimit, Ring};
 use super::error::Error;
 use super::update::Op;
@@ -132,7 +134,7 @@ impl fmt::Debug for Feed {
 }
 
 impl Feed {
-    pub(super) fn new(clock: Arc<dyn Clock>, bytes_max: usize) -> Arc<Self> {
+    pub(crate) fn new(clock: Arc<dyn Clock>, bytes_max: usize) -> Arc<Self> {
         // Start in the lower half, so that the counter cannot overflow.
         let first = rand::random::<u64>() >> 1;
         Arc::new(Self {
@@ -295,11 +297,12 @@ impl Feed {
         notifiers.iter().for_each(|notifier| notifier.notify_one());
     }
 
-    /// Drops the events of shards that have not been watched for a long time.
-    pub(super) fn expire(&self) {
+    /// Drops the events of shards that have not been watched for a long time. Returns whether those of any are still kept.
+    pub(crate) fn expire(&self) -> bool {
         let mut ring = self.ring.lock();
         ring.expire(self.clock.monotonic());
         self.is_recording.store(ring.is_recording(), Ordering::Release);
+        ring.is_recording()
     }
 }
 

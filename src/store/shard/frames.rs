@@ -67,6 +67,7 @@ impl Shard {
         // The overlay calls `notify_watchers` under its lock, so that reads and watchers see the frames in the same order.
         let mut record_event = context.feed.recorder(frames);
         let notify_watchers = move |index, frame: &Frame| {
+            state.last_frame_version.fetch_max(frame.upd.0, Ordering::Relaxed);
             let is_same_file = self.file_id() == file_before;
             // A record from before a flush may arrive after it, and changes nothing that clients see.
             if !is_flushed(frame.upd, self.flush_version()) {
@@ -94,6 +95,11 @@ impl Shard {
         self.schedule_orphan_sweep();
         self.count_new_anchors(frames);
         context.report_backlog();
+    }
+
+    /// At the moment of a snapshot: no later frame has this version or a lower one, if frames come in the order of their versions.
+    pub(crate) fn last_frame_version(&self) -> Ballot {
+        Ballot(self.state.last_frame_version.load(Ordering::Relaxed))
     }
 
     /// The previous versions that the feed needs, by frame index. They are read first, because the overlay is locked

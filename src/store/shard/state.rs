@@ -64,6 +64,8 @@ pub(in crate::store) struct ShardState {
     pub(super) remote_generation: CacheGeneration,
     pub(super) remote_gc_floor: AtomicI64,
     pub(super) last_remote_write: AtomicI64,
+    /// The highest version among the frames since it was loaded. Changed under the overlay's lock.
+    pub(super) last_frame_version: AtomicI64,
     unsettled: Mutex<Unsettled>,
     /// The number of entries in `unsettled`, so that reads can skip its lock while there are none.
     unsettled_count: AtomicUsize,
@@ -157,6 +159,7 @@ impl ShardState {
             remote_generation: context.cache.new_generation(),
             remote_gc_floor: AtomicI64::default(),
             last_remote_write: AtomicI64::default(),
+            last_frame_version: AtomicI64::default(),
             overlay: Overlay::new(Arc::clone(&context.backlog), Arc::clone(&context.cache), !has_file),
             context,
             recent: Mutex::default(),

@@ -21,6 +21,7 @@ mod quota;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(in crate::api) use self::quota::ByteLimits;
 pub(crate) use self::quota::QuotaCharge;
 use super::authorizer::Authorizer;
 use super::rules::{ClientIdentity, Peer, Permission};

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use bytesize::ByteSize;
+use serde::{Deserialize, Serialize};
 
 use super::Caller;
 use crate::api::error::ApiError;
@@ -22,11 +23,17 @@ const EVICTION_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// How strictly a quota applies to a write.
 #[derive(Clone, Copy)]
-pub(super) enum QuotaLimit {
+pub(in crate::api) enum QuotaLimit {
     Exact,
     /// The quota may be exceeded by a quarter. This is for commands that move data to a new key, such as `LMOVE` and `RENAME`, and
     /// for workers' bookkeeping, so that they can still take jobs from a full queue.
     WithMargin,
+}
+
+impl From<WritePriority> for QuotaLimit {
+    fn from(priority: WritePriority) -> Self {
+        if priority >= WritePriority::Worker { Self::WithMargin } else { Self::Exact }
+    }
 }
 
 impl QuotaLimit {
@@ -44,7 +51,67 @@ impl QuotaLimit {
 #[must_use]
 pub(crate) struct QuotaCharge(Vec<HeldBytes>);
 
+/// What can refuse a write to a shard. The client's node names it, and the log's leader checks it.
+#[derive(Serialize, Deserialize)]
+pub(in crate::api) struct ByteLimits {
+    quotas: [Option<Quota>; 2],
+    /// The shard evicts as much as it adds, so its writes hold nothing of the org's quota.
+    evicts_all: bool,
+    /// The limit of a cache in which eviction has made no room.
+    full_cache_bytes: Option<u64>,
+}
+
 impl Caller {
+    /// `None` if there are none.
+    pub(in crate::api) fn byte_limits(&self, shard: &ShardId) -> Option<ByteLimits> {
+        let quotas =
+            Some(self.quotas_of(shard)).filter(|quotas| !self.is_undoing && quotas.iter().any(Option::is_some))?;
+        Some(ByteLimits { quotas, evicts_all: self.evictable(shard) == Some(Evictable::All), full_cache_bytes: None })
+    }
+
+    /// [`Self::byte_limits`] for a cache, once its eviction keeps up with a write that adds these bytes, if they are known.
+    pub(in crate::api) async fn wait_for_cache(&self, shard: &ShardId, added_bytes: Option<u64>) -> Option<ByteLimits> {
+        self.service.ensure_cache_task(shard);
+        self.service.wait_while_throttled(shard).await;
+        let mut limits = self.byte_limits(shard);
+        // A script may add nothing, or be a worker's.
+        let limit = if added_bytes.is_some() { QuotaLimit::Exact } else { QuotaLimit::WithMargin };
+        if let Some(ShardBound::Evicts(bytes, Evictable::Expiring)) = self.service.quotas.bound_of(shard)
+            && !self.is_undoing
+            && (self.wait_for_room_in_cache(shard, bytes, limit).await.is_err()
+                || self.service.quotas.refuses_as_exhausted(shard))
+        {
+            limits =
+                Some(ByteLimits { quotas: self.quotas_of(shard), evicts_all: false, full_cache_bytes: Some(bytes) });
+        }
+        added_bytes.inspect(|bytes| self.service.store().throttles().spend(shard, *bytes));
+        limits
+    }
+
+    /// Charges `added_bytes` to the quotas, or fails if that would exceed a limit. It waits for nothing but counts.
+    pub(in crate::api) async fn hold_limits(
+        &self,
+        shard: &ShardId,
+        limits: &ByteLimits,
+        added_bytes: u64,
+        replaces: Option<&Key>,
+        limit: QuotaLimit,
+    ) -> Result<QuotaCharge, ApiError> {
+        if let Some(bytes) = limits.full_cache_bytes {
+            let held =
+                self.service.hold_bytes(shard, Quota { is_of_org: false, bytes }, limit.bytes_max(bytes), 0, None);
+            Box::pin(held).await?.map_err(|used| full_cache_error(shard, used, bytes))?;
+        }
+        let bytes = if limits.evicts_all { 0 } else { added_bytes.saturating_add(COUNTED_BYTES_PER_ROW) };
+        let mut charge = QuotaCharge::default();
+        for quota in limits.quotas.into_iter().flatten() {
+            let held =
+                Box::pin(self.service.hold_bytes(shard, quota, limit.bytes_max(quota.bytes), bytes, replaces)).await?;
+            charge.0.push(held.map_err(|used| self.quota_error(shard, quota, used))?);
+        }
+        Ok(charge)
+    }
+
     /// The quotas that can refuse a write to the shard.
     fn quotas_of(&self, shard: &ShardId) -> [Option<Quota>; 2] {
         let of_shard = match self.service.quotas.bound_of(shard) {
@@ -99,8 +166,7 @@ impl Caller {
         added_bytes: u64,
         priority: WritePriority,
     ) -> impl Future<Output = Result<QuotaCharge, ApiError>> {
-        let limit = if priority >= WritePriority::Worker { QuotaLimit::WithMargin } else { QuotaLimit::Exact };
-        self.reserve_bytes_within(shard, added_bytes, None, limit)
+        self.reserve_bytes_within(shard, added_bytes, None, priority.into())
     }
 
     /// Charges `added_bytes` to the quotas of the shard and of its org, or fails if that would exceed one of them. `replaces` is the
@@ -112,23 +178,18 @@ impl Caller {
         replaces: Option<&Key>,
         limit: QuotaLimit,
     ) -> Result<QuotaCharge, ApiError> {
-        let mut bytes = added_bytes.saturating_add(COUNTED_BYTES_PER_ROW);
         if self.is_cache(shard) {
             self.service.ensure_cache_task(shard);
-            match self.service.quotas.bound_of(shard) {
-                Some(ShardBound::Evicts(bytes_max, Evictable::Expiring)) if !self.is_undoing => {
-                    Box::pin(self.wait_for_room_in_cache(shard, bytes_max, limit)).await?;
-                }
-                // It evicts as much as it adds, so its writes hold nothing of the org's quota.
-                _ => bytes = 0,
+            if let Some(ShardBound::Evicts(bytes_max, Evictable::Expiring)) = self.service.quotas.bound_of(shard)
+                && !self.is_undoing
+            {
+                Box::pin(self.wait_for_room_in_cache(shard, bytes_max, limit)).await?;
             }
         }
-        let mut charge = QuotaCharge::default();
-        for quota in self.quotas_of(shard).into_iter().flatten().filter(|_| !self.is_undoing) {
-            let held =
-                Box::pin(self.service.hold_bytes(shard, quota, limit.bytes_max(quota.bytes), bytes, replaces)).await?;
-            charge.0.push(held.map_err(|used| self.quota_error(shard, quota, used))?);
-        }
+        let charge = match self.byte_limits(shard) {
+            Some(limits) => self.hold_limits(shard, &limits, added_bytes, replaces, limit).await?,
+            None => QuotaCharge::default(),
+        };
         self.service.store().throttles().spend(shard, added_bytes);
         Ok(charge)
     }
@@ -146,12 +207,7 @@ impl Caller {
             let time_left = gives_up_at.saturating_sub(self.monotonic());
             // A node that drains evicts nothing.
             if self.service.quotas.refuses_as_exhausted(shard) || time_left.is_zero() || self.service.is_draining() {
-                return Err(ApiError::QuotaExceeded(format!(
-                    "shard {shard} has about {} and may have {}, and eviction makes no room: with evict = \"expiring\" it spares \
-                     locks and the keys without a time to live. Delete some, give them a time to live, or raise bytes_max in limits.shards",
-                    ByteSize(used),
-                    ByteSize(bytes)
-                )));
+                return Err(full_cache_error(shard, used, bytes));
             }
             self.service.ensure_cache_task(shard);
             drop(tokio::time::timeout(time_left, measured).await);
@@ -171,4 +227,13 @@ impl Caller {
              Once the names of deleted keys take more than the quota, they count until store.tombstone_grace is over{hint}"
         ))
     }
+}
+
+fn full_cache_error(shard: &ShardId, used: u64, bytes_max: u64) -> ApiError {
+    ApiError::QuotaExceeded(format!(
+        "shard {shard} has about {} and may have {}, and eviction makes no room: with evict = \"expiring\" it spares \
+         locks and the keys without a time to live. Delete some, give them a time to live, or raise bytes_max in limits.shards",
+        ByteSize(used),
+        ByteSize(bytes_max)
+    ))
 }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::api::access::caller::ByteLimits;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::executor::ForwardedCommand;
 use crate::api::messages::Publication;
@@ -17,7 +18,7 @@ const USUAL_BYTES: usize = 128;
 #[derive(Serialize, Deserialize)]
 pub(super) enum LeaderCommand {
     /// Its reply is a [`RedisReply`].
-    Redis(ShardId, ForwardedCommand),
+    Redis(ShardId, ForwardedCommand, Option<ByteLimits>),
     /// Its reply is a `Result<Outcome, Rejection>`.
     Update(ShardId, Key, Update),
     /// Its reply is a `Result<TransactionOutcome, Rejection>`.
@@ -32,7 +33,7 @@ pub(super) enum LeaderCommand {
 
 impl LeaderCommand {
     pub(super) fn shard(&self) -> &ShardId {
-        let (Self::Redis(shard, _)
+        let (Self::Redis(shard, ..)
         | Self::Update(shard, ..)
         | Self::Transaction(shard, _)
         | Self::Versions(shard, _)
@@ -57,6 +58,8 @@ pub(super) struct RedisReply {
     pub(super) error: Option<(String, bool)>,
     /// It would have written or published without the right to, and has done nothing.
     pub(super) is_forbidden: bool,
+    /// It is a pop that was not to wait, and has found nothing.
+    pub(super) is_empty: bool,
     /// The command had to wait for what it has found.
     pub(super) has_blocked: bool,
     /// For a read: whether each of its keys had a value.
@@ -65,6 +68,10 @@ pub(super) struct RedisReply {
     pub(super) messages: Vec<Publication>,
     /// What the origin has yet to charge to the org: the keys used beyond those named, and the messages.
     pub(super) operations: usize,
+    /// The bytes that it has added, unless its origin knew them before.
+    pub(super) growth: Option<u64>,
+    /// That of its writes, if the origin has asked for it.
+    pub(super) version: Option<Ballot>,
 }
 
 /// These types always encode.

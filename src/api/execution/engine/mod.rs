@@ -2,37 +2,59 @@
 //!
 //! - `origin.rs` sends the commands of the Redis dialect.
 //! - `replicator.rs` sends updates and transactions, as which the HTTP dialect reads and writes.
-//! - `runner.rs` runs both at the leader, on the rows of `rows.rs`.
+//! - `runner.rs` runs both at the leader, on the rows of `rows.rs`. `causes.rs` says why each key has changed.
+//! - `subscriptions.rs` brings those changes to the node's watchers.
+//! - `queries.rs` has the leader list and count keys, beside its commands.
 //! - `collector.rs` looks for garbage beside the leader, and sends it commands too. `garbage.rs` runs those.
 
+mod causes;
 mod collector;
 mod garbage;
 mod messages;
-mod origin;
+pub(super) mod origin;
+pub(super) mod queries;
 mod replicator;
 pub(super) mod rows;
 mod runner;
+mod subscriptions;
+mod tombstones;
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use outrigger_log::{Origin, Replica};
+
+use self::subscriptions::Subscriptions;
+use super::service::Service;
+use crate::store::feed::Feed;
 
 /// A node's way to the log.
 pub(crate) struct Engine {
     origin: Origin,
     /// An observer has none. Weak, because it holds the service, which holds this.
     replica: Weak<Replica>,
+    /// Has the changes that the origin brings. The store's own feed has no watchers.
+    pub(in crate::api) feed: Arc<Feed>,
+    subscriptions: Subscriptions,
     timeout_default: Duration,
 }
 
 impl Engine {
-    pub(crate) fn new(origin: Origin, replica: Weak<Replica>, timeout_default: Duration) -> Self {
-        Self { origin, replica, timeout_default }
+    pub(crate) fn new(origin: Origin, replica: Weak<Replica>, feed: Arc<Feed>, timeout_default: Duration) -> Self {
+        Self { origin, replica, feed, subscriptions: Subscriptions::default(), timeout_default }
+    }
+
+    /// The work that needs no request. Never ends.
+    pub(crate) async fn keep_house(self: Arc<Self>, service: Arc<Service>, tombstone_grace: Duration) {
+        tokio::join!(biased; self.drop_unneeded_prefixes(), self.drop_tombstones(&service, tombstone_grace));
     }
 
     pub(crate) fn has_leader(&self) -> bool {
         self.origin.has_leader()
+    }
+
+    pub(in crate::api) fn leads(&self) -> bool {
+        self.replica.upgrade().is_some_and(|replica| replica.leads())
     }
 }
 

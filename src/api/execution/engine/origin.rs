@@ -5,69 +5,117 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::FutureExt;
+use futures_util::future::Either;
 use outrigger_log::{Command, Failure, Submitted};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 
 use super::messages::{LeaderCommand, RedisReply, decode_reply, encode};
 use super::{Engine, not_on_log};
 use crate::api::access::Permission;
+use crate::api::access::caller::ByteLimits;
 use crate::api::error::{ApiError, Written, known_label};
-use crate::api::execution::executor::{CommandKind, CommandResponse, CommandResult, QueuedCommand};
+use crate::api::execution::executor::{
+    CommandKind, CommandResponse, CommandResult, QueuedCommand, missing_outcome_error,
+};
+use crate::api::execution::transaction_buffer::SoleWrite;
 use crate::timers::OUTCOME_WAIT;
 
+/// A connection's last command, which its next one follows.
+#[derive(Default)]
+pub(in crate::api) struct LastCommand {
+    number: Option<u64>,
+    /// Gives that number, if the command was held back.
+    held: Option<oneshot::Receiver<Option<u64>>>,
+}
+
 impl Engine {
-    /// The command is queued on return, before the future is polled. `last` is the number of its connection's last command, which it follows.
+    /// The command has its place after its connection's `last` on return, before the future is polled.
     pub(in crate::api) fn submit(
-        &self,
+        self: &Arc<Self>,
         command: Arc<QueuedCommand>,
-        last: Option<&mut Option<u64>>,
+        last: &mut LastCommand,
     ) -> impl Future<Output = CommandResult> + use<> {
-        let submitted = self.send(&command, last.as_deref().copied().flatten());
-        if let (Ok(submitted), Some(last)) = (&submitted, last) {
-            *last = Some(submitted.number());
-        }
+        let sending = admit(&command).map(|()| self.send_in_order(&command, last));
         let in_flight = command.caller.service().track_request();
         async move {
             let _in_flight = in_flight;
-            let reply = submitted?.reply(overtime_of(&command)).await.map_err(|failure| error_of(failure, &command))?;
-            respond(&command, decode_reply(&reply)?).await.map(Some)
+            let submitted = match sending? {
+                Either::Left(sent) => sent?,
+                Either::Right(held) => held.await.map_err(|_| missing_outcome_error())??,
+            };
+            let reply = submitted.reply(overtime_of(&command)).await.map_err(|failure| error_of(failure, &command))?;
+            respond(&command, decode_reply(&reply)?).await
         }
     }
 
-    fn send(&self, command: &QueuedCommand, follows: Option<u64>) -> Result<Submitted, ApiError> {
-        if !is_read(command) {
-            command.caller.service().check_not_draining()?;
+    /// A write to a cache is held back while eviction makes room. It waits here, since at the leader it would hold up everybody.
+    fn send_in_order(
+        self: &Arc<Self>,
+        command: &Arc<QueuedCommand>,
+        last: &mut LastCommand,
+    ) -> Either<Result<Submitted, ApiError>, JoinHandle<Result<Submitted, ApiError>>> {
+        if let Some(Ok(number)) = last.held.as_mut().map(oneshot::Receiver::try_recv) {
+            *last = LastCommand { number, held: None };
         }
-        // Only a quota makes this wait, and the command has to take its place in the order now.
-        command.admit_to_forward().now_or_never().ok_or_else(|| unsupported("waiting for a quota"))??;
-        let (packed, timeout) = pack(command)?;
-        Ok(self.origin.submit(packed, follows, timeout))
+        if last.held.is_none()
+            && let Some(limits) = command.wait_for_room().now_or_never()
+        {
+            return Either::Left(self.send(command, limits, &mut last.number));
+        }
+        let (engine, command, (on_sent, held)) = (Arc::clone(self), Arc::clone(command), oneshot::channel());
+        let LastCommand { mut number, held } = std::mem::replace(last, LastCommand { number: None, held: Some(held) });
+        Either::Right(tokio::spawn(async move {
+            if let Some(held) = held {
+                number = held.await.ok().flatten();
+            }
+            let sent = engine.send(&command, command.wait_for_room().await, &mut number);
+            let _ = on_sent.send(number);
+            sent
+        }))
+    }
+
+    fn send(
+        &self,
+        command: &QueuedCommand,
+        limits: Option<ByteLimits>,
+        last: &mut Option<u64>,
+    ) -> Result<Submitted, ApiError> {
+        let (packed, timeout) = pack(command, limits)?;
+        let submitted = self.origin.submit(packed, *last, timeout);
+        *last = Some(submitted.number());
+        Ok(submitted)
     }
 
     /// Has a blocking pop wait at the leader until it is served, or its wait is `over`. The caller has admitted it.
     pub(in crate::api) async fn wait(&self, pop: &QueuedCommand, over: impl Future<Output = ()>) -> CommandResult {
-        let (packed, timeout) = pack(pop)?;
+        let (packed, timeout) = pack(pop, pop.wait_for_room().await)?;
         let reply = match self.origin.wait(packed, over, timeout, overtime_of(pop)).await {
             // A read has taken nothing, whatever its outcome.
             Err(Failure::Unknown) if is_read(pop) => None,
             reply => reply.map_err(|failure| error_of(failure, pop))?,
         };
         let Some(reply) = reply else { return Ok(None) };
-        respond(pop, decode_reply(&reply)?).await.map(Some)
+        respond(pop, decode_reply(&reply)?).await
     }
 }
 
+fn admit(command: &QueuedCommand) -> Result<(), ApiError> {
+    if !is_read(command) {
+        command.caller.service().check_not_draining()?;
+    }
+    // Only a quota could make this wait, and those are left to the leader.
+    command.admit_to_forward().now_or_never().unwrap_or_else(|| Err(missing_outcome_error()))
+}
+
 /// Also returns its timeout.
-fn pack(command: &QueuedCommand) -> Result<(Command, Duration), ApiError> {
-    let packed = command.pack().ok_or_else(|| unsupported("this command"))?;
-    let body = encode(&LeaderCommand::Redis(command.shard.clone(), packed));
+fn pack(command: &QueuedCommand, limits: Option<ByteLimits>) -> Result<(Command, Duration), ApiError> {
+    let packed = command.pack().ok_or_else(|| ApiError::NotSupported(not_on_log("this command")))?;
+    let body = encode(&LeaderCommand::Redis(command.shard.clone(), packed, limits));
     let timeout = command.caller.service().default_transaction_timeout(command.keys.len(), body.len());
     let attachments = command.scripts().into_iter().cloned().collect();
     let is_quorum_read = command.kind() == Some(CommandKind::Read);
     Ok((Command { body, attachments, is_quorum_read, blocking: None }, timeout))
-}
-
-fn unsupported(what: &str) -> ApiError {
-    ApiError::NotSupported(not_on_log(what))
 }
 
 /// How long after its timeout a command still waits for its outcome.
@@ -87,16 +135,27 @@ fn error_of(failure: Failure, command: &QueuedCommand) -> ApiError {
     }
 }
 
-async fn respond(
-    QueuedCommand { caller, shard, .. }: &QueuedCommand,
-    reply: RedisReply,
-) -> Result<CommandResponse, ApiError> {
-    let RedisReply { encoded, error, is_forbidden, has_blocked, lookups, messages, operations } = reply;
+async fn respond(QueuedCommand { caller, shard, keys, .. }: &QueuedCommand, reply: RedisReply) -> CommandResult {
+    let RedisReply {
+        encoded,
+        error,
+        is_forbidden,
+        is_empty,
+        has_blocked,
+        lookups,
+        messages,
+        operations,
+        growth,
+        version,
+    } = reply;
+    if is_empty {
+        return Ok(None);
+    }
     if is_forbidden {
         caller.check(Permission::Write(shard))?;
         return Err(ApiError::Forbidden("this client may not publish; nothing was written".to_owned()));
     }
-    caller.charge_forwarded_usage(shard, operations, None);
+    caller.charge_forwarded_usage(shard, operations, growth);
     let mut published_after = None;
     if !messages.is_empty() {
         published_after = Some(Box::pin(caller.messages().publish_all(messages, caller.timeout(None))).await);
@@ -104,7 +163,11 @@ async fn respond(
     // The command has taken effect, so its reply is not refused for lack of memory.
     let mut reservation = caller.reply_reservation(&shard.org);
     let _ = reservation.resize(encoded.len());
-    Ok(CommandResponse {
+    // No other command has its version.
+    let sole_write = |position| version.map(|_| SoleWrite { position, base: None });
+    Ok(Some(CommandResponse {
+        version: version.unwrap_or_default(),
+        sole_writes: (0..keys.len()).map_while(sole_write).collect(),
         encoded_reply: BytesMut::from(encoded),
         error: error.as_ref().and_then(|(label, _)| known_label(label)),
         is_own_error: error.is_some_and(|(_, is_own)| is_own),
@@ -113,5 +176,5 @@ async fn respond(
         has_blocked,
         published_after,
         ..CommandResponse::default()
-    })
+    }))
 }

@@ -8,6 +8,7 @@ use outrigger_log::{Command, Failure};
 use serde::de::DeserializeOwned;
 
 use super::messages::{KeyVersions, LeaderCommand, decode_reply, encode};
+use super::queries::LeaderQuery;
 use super::{Engine, not_on_log};
 use crate::api::error::{ApiError, Written};
 use crate::replication::{Decision, Proposal, Replicator};
@@ -29,7 +30,7 @@ impl Engine {
         self.run(LeaderCommand::Flush(shard)).await.map_err(|error| ApiError::from_store(error, Written::Unknown))
     }
 
-    pub(super) async fn collect(&self, shard: ShardId, keys: Vec<Key>) -> Result<usize, Error> {
+    pub(in crate::api) async fn collect(&self, shard: ShardId, keys: Vec<Key>) -> Result<usize, Error> {
         self.run(LeaderCommand::Collect(shard, keys)).await
     }
 
@@ -66,7 +67,7 @@ impl Engine {
 }
 
 fn no_copy() -> Rejection {
-    Rejection::Refused(not_on_log("a list or a copy of a shard"))
+    Rejection::Refused(not_on_log("a copy of a shard"))
 }
 
 #[async_trait]
@@ -123,7 +124,7 @@ impl Replicator for Engine {
     }
 
     async fn shards(&self) -> Result<Vec<ShardId>, Rejection> {
-        Err(no_copy())
+        Ok(self.ask(&LeaderQuery::Shards).await?.0)
     }
 
     async fn close(&self) {}

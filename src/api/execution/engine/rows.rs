@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use outrigger_log::InFlight;
 
+use super::causes::{Causes, StoredValue};
 use crate::store::update::{Op, Row};
 use crate::store::{Error, Rejection, Shard, Store, StoredRow, flush_marker, flushed_up_to, is_flushed};
-use crate::types::{Ballot, Key, ShardId};
+use crate::types::{Ballot, Key, ShardId, Value};
 
 #[derive(Clone)]
 pub(in crate::api) struct LeaderRows {
@@ -17,10 +18,16 @@ pub(in crate::api) struct LeaderRows {
     in_flight: Arc<InFlight>,
     /// That of the last flush, or zero.
     flush_version: Ballot,
+    causes: Arc<Causes>,
 }
 
 impl LeaderRows {
-    pub(super) async fn open(store: &Store, id: ShardId, in_flight: &Arc<InFlight>) -> Result<Self, Error> {
+    pub(super) async fn open(
+        store: &Store,
+        id: ShardId,
+        in_flight: &Arc<InFlight>,
+        causes: &Arc<Causes>,
+    ) -> Result<Self, Error> {
         let stored = store.find(&id).await?;
         if store.is_missing_rows(&id) {
             return Err(Rejection::Refused(format!("the leader has lost its file of {id}")).into());
@@ -29,12 +36,17 @@ impl LeaderRows {
             Some((Op::Put(_), version)) => version,
             _ => stored.as_ref().map_or(Ballot::ZERO, |shard| shard.flush_version()),
         };
-        Ok(Self { id, stored, in_flight: Arc::clone(in_flight), flush_version })
+        Ok(Self { id, stored, in_flight: Arc::clone(in_flight), flush_version, causes: Arc::clone(causes) })
     }
 
     /// Whether the store has all writes, so that its keys can be listed.
     pub(super) fn is_applied(&self) -> bool {
         !self.in_flight.has_any(&self.id)
+    }
+
+    /// See [`InFlight::keep`].
+    pub(super) fn keep(&self, guard: impl Send + 'static) {
+        self.in_flight.keep(guard);
     }
 
     pub(in crate::api) fn in_flight(&self, key: &Key) -> Option<StoredRow> {
@@ -53,16 +65,26 @@ impl LeaderRows {
 
     /// The key's row, even if that is flushed. Blocking.
     pub(super) fn stored_row(&self, key: &Key) -> Result<Option<StoredRow>, Error> {
-        match (self.in_flight(key), &self.stored) {
-            (None, Some(shard)) => shard.stored(key),
-            (row, _) => Ok(row),
-        }
+        let row = match (self.in_flight(key), &self.stored) {
+            (None, Some(shard)) => shard.stored(key)?,
+            (row, _) => row,
+        };
+        Ok(row.inspect(|row| self.note(key, row)))
     }
 
     pub(super) async fn stored_row_async(&self, key: &Key) -> Result<Option<StoredRow>, Error> {
-        match (self.in_flight(key), &self.stored) {
-            (None, Some(shard)) => Ok(shard.committed_row_without_blocking(key).await?.row),
-            (row, _) => Ok(row),
+        let row = match (self.in_flight(key), &self.stored) {
+            (None, Some(shard)) => shard.committed_row_without_blocking(key).await?.row,
+            (row, _) => row,
+        };
+        Ok(row.inspect(|row| self.note(key, row)))
+    }
+
+    fn note(&self, key: &Key, row: &StoredRow) {
+        if self.is_flushed(key, row) {
+            self.causes.note(key, StoredValue::Flushed);
+        } else if let Some(expiry) = row.op.value().and_then(Value::expires) {
+            self.causes.note(key, StoredValue::Expiring(expiry));
         }
     }
 

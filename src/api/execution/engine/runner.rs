@@ -1,6 +1,7 @@
 //! Runs one command at the leader. Nothing else writes meanwhile, so it needs no lock, no condition and no second attempt.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -8,16 +9,16 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture};
-use outrigger_log::{Awaited, Command, InFlight, Ran, Runner};
+use outrigger_log::{Awaited, Cause, Command, InFlight, Queries, Ran, Runner};
 use serde::Serialize;
 
-use super::Engine;
+use super::causes::Causes;
 use super::collector::GarbageTask;
-use super::garbage;
 use super::messages::{KeyVersions, LeaderCommand, RedisReply, encode};
 use super::rows::{LeaderRows, row_at};
+use super::{Engine, garbage, queries};
 use crate::api::access::authorizer::Authorizer;
-use crate::api::access::caller::Caller;
+use crate::api::access::caller::{ByteLimits, Caller};
 use crate::api::admission::budget::{Budget, ITEM_STEPS, READ_STEPS, Stop, TimeSlice};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::executor::{
@@ -28,11 +29,12 @@ use crate::api::execution::pages::RequestResources;
 use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::{TransactionBuffer, check_total_bytes};
 use crate::api::listening::presence::ClientProbe;
-use crate::blocking;
+use crate::store::feed::is_eviction_marker;
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Change, Op, Outcome, Row, Update, Verdict};
 use crate::store::{self, Rejection, StoredRow, WritePriority, flush_marker};
 use crate::types::{Ballot, Key, ShardId, Value};
+use crate::{blocking, telemetry};
 
 /// How often a voter that has just started looks whether it knows the time.
 const TIME_CHECK_EVERY: Duration = Duration::from_millis(5);
@@ -58,47 +60,73 @@ impl Runner for CommandRunner {
         else {
             return Ran::Read(Bytes::new());
         };
-        let rows = LeaderRows::open(self.service.store(), decoded.shard().clone(), in_flight).await;
-        match decoded {
-            LeaderCommand::Redis(shard, mut packed) => {
+        // A version tells the time only coarsely, but never goes back. Updates and transactions go by it alone.
+        let time = match decoded {
+            LeaderCommand::Redis(..) | LeaderCommand::Versions(..) => self.service.store().time().max(version.nanos()),
+            _ => version.nanos(),
+        };
+        let (shard, causes) = (decoded.shard().clone(), Arc::new(Causes::new(version, time)));
+        let rows = LeaderRows::open(self.service.store(), shard.clone(), in_flight, &causes).await;
+        let mut of_deletions = Cause::Client;
+        let (reply, writes) = match decoded {
+            LeaderCommand::Redis(_, mut packed, limits) => {
                 let has_waited = command.blocking.is_some_and(|blocking| blocking.has_waited);
                 if let (true, ForwardedWork::PopFromAny(args)) = (has_waited, &packed.work) {
                     packed.work = ForwardedWork::PopFromReady(Arc::clone(args));
                 }
                 let running = async {
-                    let command = self.unpack(&dialect, &shard, packed, &command.attachments)?;
-                    self.run_redis(command, rows.map_err(store_error)?, version, has_waited).await
+                    let unpacked = Arc::new(self.unpack(&dialect, &shard, packed, &command.attachments)?);
+                    let rows = rows.map_err(store_error)?;
+                    Ok((self.run_redis(&unpacked, rows, &causes, limits, has_waited).await?, unpacked))
                 };
-                let failure = match running.await {
-                    Ok(ran) => return ran,
+                let (reply, writes) = match running.await {
+                    Ok(((Some(reply), writes), _)) => (reply, writes),
+                    Ok(((None, writes), pop)) if command.blocking.is_some() => {
+                        return Ran::Blocked(
+                            Awaited { shard, keys: pop.awaited() },
+                            causes.changes(writes, of_deletions),
+                        );
+                    }
+                    Ok(((None, writes), _)) => (RedisReply { is_empty: true, ..RedisReply::default() }, writes),
                     Err(Stop::NeedsCatchUp) => return Ran::NeedsAppliedLog,
-                    Err(Stop::NeedsPages(_)) => lost_page_error(),
-                    Err(stop) => stop.error("the command", self.service.timeout(None)),
+                    Err(Stop::NeedsPages(_)) => (reply_of(dialect.error_reply(&lost_page_error())), Vec::new()),
+                    Err(stop) => (
+                        reply_of(dialect.error_reply(&stop.error("the command", self.service.timeout(None)))),
+                        Vec::new(),
+                    ),
                 };
-                Ran::Read(encode(&reply_of(dialect.error_reply(&failure))))
+                (encode(&reply), writes)
             }
-            LeaderCommand::Update(shard, key, update) => {
-                let updated = async { self.run_update(&shard, &rows?, key, &update, version).await }.await;
-                ran(shard, or_rejection(updated))
+            LeaderCommand::Update(_, key, update) => {
+                or_rejection(async { self.run_update(&shard, &rows?, key, &update, version).await }.await)
             }
-            LeaderCommand::Transaction(shard, transaction) => {
-                let transacted = async { self.run_transaction(&shard, &rows?, &transaction, version).await }.await;
-                ran(shard, or_rejection(transacted))
+            LeaderCommand::Transaction(_, transaction) => {
+                if transaction.when.last().is_some_and(|(key, _)| is_eviction_marker(key)) {
+                    of_deletions = Cause::Evicted;
+                }
+                or_rejection(async { self.run_transaction(&shard, &rows?, &transaction, version).await }.await)
             }
-            LeaderCommand::Versions(shard, keys) => {
-                let read = async { self.read_versions(&rows?, &keys, version).await }.await;
-                ran(shard, or_rejection(read))
+            LeaderCommand::Versions(_, keys) => {
+                or_rejection(async { self.read_versions(&rows?, &keys, &causes).await }.await)
             }
-            LeaderCommand::Flush(_) if rows.as_ref().is_ok_and(|rows| !rows.is_applied()) => Ran::NeedsAppliedLog,
-            LeaderCommand::Flush(shard) => ran(shard, off_thread(rows, flush).await),
-            LeaderCommand::Collect(shard, keys) => {
+            LeaderCommand::Flush(_) if rows.as_ref().is_ok_and(|rows| !rows.is_applied()) => {
+                return Ran::NeedsAppliedLog;
+            }
+            LeaderCommand::Flush(_) => off_thread(rows, flush).await,
+            LeaderCommand::Collect(_, keys) => {
                 let collect = move |rows: &LeaderRows| {
-                    let found = garbage::find(rows, keys, version.nanos())?;
+                    let found = garbage::find(rows, keys, time)?;
                     Ok((found.len(), found.into_iter().map(|key| (key, Op::Del)).collect()))
                 };
-                ran(shard, off_thread(rows, collect).await)
+                off_thread(rows, collect).await
             }
+        };
+        if writes.is_empty() {
+            return Ran::Read(reply);
         }
+        let changes = causes.changes(writes, of_deletions);
+        self.count_expired(changes.iter().filter(|change| change.cause == Cause::Expired).count() as u64);
+        Ran::Wrote(reply, shard, changes)
     }
 
     async fn ready(&mut self) {
@@ -111,6 +139,11 @@ impl Runner for CommandRunner {
         let collector =
             |engine: &Arc<_>| GarbageTask { engine: Arc::clone(engine), store: Arc::clone(self.service.store()) };
         OptionFuture::from(self.service.engine.get().map(collector).map(GarbageTask::run)).map(drop).boxed()
+    }
+
+    fn queries(&self) -> Queries {
+        let service = Arc::clone(&self.service);
+        Arc::new(move |query| queries::answer(Arc::clone(&service), query))
     }
 }
 
@@ -152,15 +185,16 @@ impl CommandRunner {
         })
     }
 
+    /// There is no reply if it is a pop that has found nothing.
     async fn run_redis(
         &mut self,
-        command: QueuedCommand,
+        command: &Arc<QueuedCommand>,
         rows: LeaderRows,
-        version: Ballot,
+        &Causes { version, time, .. }: &Causes,
+        limits: Option<ByteLimits>,
         has_waited: bool,
-    ) -> Result<Ran, Stop> {
+    ) -> Result<WithChanges<Option<RedisReply>>, Stop> {
         let (store, config) = (self.service.store(), self.service.config());
-        let time = self.time_of(version);
         let mut buffer = TransactionBuffer::new(None::<(_, &Row)>, time, store.clock_offset(), config.value_bytes_max);
         buffer.begin_command();
         for key in &command.keys {
@@ -168,11 +202,11 @@ impl CommandRunner {
             buffer.check_size()?;
             self.time_slice.spend_and_yield(READ_STEPS).await;
         }
-        let command = Arc::new(command);
-        let (response, mut buffer) = self.compute(&command, buffer, rows).await?;
+        let (response, mut buffer) = self.compute(command, buffer, rows.clone()).await?;
+        self.service.touch(&command.shard, buffer.used_keys());
         let (effect, messages) = (buffer.effect(), buffer.take_messages());
         if !command.may_write && (effect.writes || !messages.is_empty()) {
-            return Ok(Ran::Read(encode(&RedisReply { is_forbidden: true, ..RedisReply::default() })));
+            return Ok((Some(RedisReply { is_forbidden: true, ..RedisReply::default() }), Vec::new()));
         }
         // A pop that finds nothing may create its consumer. It need not do that each time that it is woken.
         let then = if response.is_none() && has_waited { Vec::new() } else { buffer.changes() };
@@ -180,14 +214,25 @@ impl CommandRunner {
         if !written.then.is_empty() {
             let shard = self.service.store().shard(&command.shard);
             shard.admit_transaction(&written, command.priority(effect)).map_err(store_error)?;
+            if let Some(limits) = limits {
+                match Box::pin(command.hold_quotas(&limits, effect)).await {
+                    Ok(charge) => rows.keep(charge),
+                    // The writes in flight may free some room, or need less than they hold.
+                    Err(ApiError::QuotaExceeded(_)) if !rows.is_applied() => return Err(Stop::NeedsCatchUp),
+                    Err(why) => return Err(why.into()),
+                }
+            }
         }
-        let operations = effect.keys.saturating_sub(command.keys.len()) + messages.len();
+        let reply = response.map(|response| RedisReply {
+            operations: effect.keys.saturating_sub(command.keys.len()) + messages.len(),
+            messages,
+            growth: command.actual_growth(effect),
+            version: command.wants_sole_writes.then_some(version),
+            has_blocked: has_waited,
+            ..reply_of(response)
+        });
         let op = |(key, change)| (key, if let Change::Put(value) = change { Op::Put(value) } else { Op::Del });
-        let (shard, changes) = (command.shard.clone(), written.then.into_iter().map(op).collect());
-        Ok(match response.map(reply_of) {
-            Some(reply) => ran(shard, (RedisReply { messages, operations, has_blocked: has_waited, ..reply }, changes)),
-            None => Ran::Blocked(Awaited { shard, keys: command.awaited() }, changes),
-        })
+        Ok((reply, written.then.into_iter().map(op).collect()))
     }
 
     /// Runs the command on this task. If that takes too long, starts it again on another thread.
@@ -222,9 +267,9 @@ impl CommandRunner {
         &mut self,
         rows: &LeaderRows,
         keys: &[Key],
-        now: Ballot,
+        &Causes { version: now, time, .. }: &Causes,
     ) -> Result<WithChanges<KeyVersions>, store::Error> {
-        let (mut of_keys, mut changes, time) = (Vec::with_capacity(keys.len()), Vec::new(), self.time_of(now));
+        let (mut of_keys, mut changes) = (Vec::with_capacity(keys.len()), Vec::new());
         for key in keys {
             let stored = rows.stored_row_async(key).await?;
             let is_hidden = |row: &StoredRow| rows.is_garbage(key, row, time);
@@ -236,9 +281,11 @@ impl CommandRunner {
         Ok((KeyVersions { of_keys, now }, changes))
     }
 
-    /// A version tells the time only coarsely, but never goes back.
-    fn time_of(&self, version: Ballot) -> i64 {
-        self.service.store().time().max(version.nanos())
+    fn count_expired(&self, count: u64) {
+        if count > 0 {
+            metrics::counter!(telemetry::EXPIRED).increment(count);
+            self.service.store().removed().expired.fetch_add(count, Ordering::Relaxed);
+        }
     }
 
     async fn run_update(
@@ -254,6 +301,7 @@ impl CommandRunner {
             &update.change,
             WritePriority::of_update(update, false),
         )?;
+        self.service.touch(shard, [&key]);
         let (before, last_write) = before(rows.last_write_async(&key).await?);
         let outcome = update.evaluate(before, last_write, version, self.service.config().value_bytes_max);
         let op = || outcome.after.as_ref().map_or(Op::Del, |row| Op::Put(row.value.clone()));
@@ -289,10 +337,10 @@ fn flush(rows: &LeaderRows) -> Result<WithChanges<u64>, store::Error> {
     Ok((count, (count > 0).then(|| (flush_marker(), Op::Put(Value::default()))).into_iter().collect()))
 }
 
-async fn off_thread<T: Send + 'static>(
+async fn off_thread<T: Serialize + Send + 'static>(
     rows: Result<LeaderRows, store::Error>,
     work: impl FnOnce(&LeaderRows) -> Result<WithChanges<T>, store::Error> + Send + 'static,
-) -> WithChanges<Result<T, Rejection>> {
+) -> WithChanges<Bytes> {
     or_rejection(blocking::run(move || work(&rows?)).await.unwrap_or(Err(store::Error::Closed)))
 }
 
@@ -302,16 +350,14 @@ fn before(last_write: Option<StoredRow>) -> (Option<Row>, Ballot) {
     (last_write.and_then(StoredRow::into_row), version)
 }
 
-fn ran(shard: ShardId, (reply, changes): WithChanges<impl Serialize>) -> Ran {
-    if changes.is_empty() { Ran::Read(encode(&reply)) } else { Ran::Wrote(encode(&reply), shard, changes) }
-}
-
-fn or_rejection<T>(result: Result<WithChanges<T>, store::Error>) -> WithChanges<Result<T, Rejection>> {
-    match result {
+/// The reply is a `Result<T, Rejection>`.
+fn or_rejection<T: Serialize>(result: Result<WithChanges<T>, store::Error>) -> WithChanges<Bytes> {
+    let (reply, changes) = match result {
         Ok((outcome, changes)) => (Ok(outcome), changes),
         Err(store::Error::Rejected(rejection)) => (Err(rejection), Vec::new()),
         Err(error) => (Err(Rejection::Refused(error.without_path())), Vec::new()),
-    }
+    };
+    (encode(&reply), changes)
 }
 
 fn reply_of(response: CommandResponse) -> RedisReply {

@@ -18,7 +18,7 @@ use super::batched_transaction::EvaluatedTransaction;
 use super::forwarded_batch::{FORWARDED_BYTES_MAX, ForwardedCommand, ForwardedKeyspace, ForwardedWork};
 use super::response::CommandResponse;
 use crate::api::access::Permission;
-use crate::api::access::caller::{Caller, QuotaCharge};
+use crate::api::access::caller::{ByteLimits, Caller, QuotaCharge};
 use crate::api::access::limits::replaced_key;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Stop};
 use crate::api::admission::work_memory::{MemoryUse, replication_bytes};
@@ -273,7 +273,7 @@ impl QueuedCommand {
     }
 
     /// The bytes that the command has added, if they were not known before it ran.
-    pub(super) fn actual_growth(&self, effect: CommandEffect) -> Option<u64> {
+    pub(in crate::api::execution) fn actual_growth(&self, effect: CommandEffect) -> Option<u64> {
         effect.growth.filter(|_| matches!(self.kind(), Some(CommandKind::Atomic | CommandKind::Pop { .. })))
     }
 
@@ -325,7 +325,9 @@ impl QueuedCommand {
             _ => {
                 self.check_pop_client()?;
                 let operations = 1;
-                self.charge(Permission::Write(&self.shard), operations, self.growth()).await
+                // On the log, the leader checks the quotas.
+                let growth = self.growth().filter(|_| self.caller.service().engine.get().is_none());
+                self.charge(Permission::Write(&self.shard), operations, growth).await
             }
         }
     }
@@ -363,6 +365,38 @@ impl QueuedCommand {
         Ok(())
     }
 
+    /// At the origin: returns the limits for [`Self::hold_quotas`], once a cache has room for the command.
+    pub(in crate::api::execution) async fn wait_for_room(&self) -> Option<ByteLimits> {
+        match self.kind()? {
+            CommandKind::Edit { growth: Some(_) } | CommandKind::Atomic if self.caller.is_cache(&self.shard) => {
+                Box::pin(self.caller.wait_for_cache(&self.shard, self.growth())).await
+            }
+            CommandKind::Edit { growth: Some(_) } | CommandKind::Atomic | CommandKind::Pop { .. } => {
+                self.caller.byte_limits(&self.shard)
+            }
+            _ => None,
+        }
+    }
+
+    /// At the leader, after a run that has written.
+    pub(in crate::api::execution) async fn hold_quotas(
+        &self,
+        limits: &ByteLimits,
+        effect: CommandEffect,
+    ) -> Result<QuotaCharge, ApiError> {
+        let (growth, priority) = match (self.growth(), self.actual_growth(effect)) {
+            (Some(growth), _) => (growth, WritePriority::NewData),
+            (None, Some(growth)) => (growth, self.priority(effect)),
+            (None, None) => return Ok(QuotaCharge::default()),
+        };
+        self.caller.hold_limits(&self.shard, limits, growth, self.replaced_key(), priority.into()).await
+    }
+
+    fn replaced_key(&self) -> Option<&Key> {
+        let CommandWork::Dialect(_, command) = &self.work else { return None };
+        replaced_key(self.keys.first()?, &command.as_update()?.change)
+    }
+
     /// Checks the right, and charges the org for those of the `operations` that an earlier run has not paid for.
     async fn charge(&self, permission: Permission<'_>, operations: usize, growth: Option<u64>) -> Result<(), ApiError> {
         let unpaid = operations.saturating_sub(self.charged.load(Ordering::Relaxed));
@@ -370,8 +404,7 @@ impl QueuedCommand {
             // The token may have been revoked in the meantime.
             return self.caller.check(permission);
         }
-        let update = if let CommandWork::Dialect(_, command) = &self.work { command.as_update() } else { None };
-        let replaces = update.and_then(|update| replaced_key(self.keys.first()?, &update.change));
+        let replaces = self.replaced_key();
         let charge = self.caller.admit_operations(permission, &self.shard, unpaid, growth, replaces).await?;
         *self.quota_charge.lock() = charge;
         self.charged.store(operations, Ordering::Relaxed);

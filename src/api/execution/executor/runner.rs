@@ -18,6 +18,7 @@ use super::sequence::SequenceTag;
 use super::state::RunningBatch;
 use super::{Executor, origin};
 use crate::api::admission::budget::Stop;
+use crate::api::execution::engine::origin::LastCommand;
 use crate::traces::{self, SpanParent};
 use crate::types::Key;
 
@@ -29,12 +30,18 @@ pub(in crate::api) struct Sequence {
     /// A batch that has its latches, and waits for the rest of what the connection has received.
     unstarted: Option<LatchedBatch<LatchName, QueueEntry>>,
     /// The number of its last command on the Raft log.
-    last_on_log: Option<u64>,
+    last_on_log: LastCommand,
 }
 
 impl Sequence {
     pub(in crate::api) fn new(executor: &Arc<Executor>, connection: i64) -> Self {
-        Self { executor: Arc::clone(executor), connection, tag: Arc::default(), unstarted: None, last_on_log: None }
+        Self {
+            executor: Arc::clone(executor),
+            connection,
+            tag: Arc::default(),
+            unstarted: None,
+            last_on_log: LastCommand::default(),
+        }
     }
 
     /// Lets the commands run that were queued so far. The connection has to call this before it waits.
@@ -76,7 +83,8 @@ impl Executor {
         sequence: Option<&mut Sequence>,
     ) -> impl Future<Output = CommandResult> + use<> {
         if let Some(engine) = self.service.engine.get() {
-            return Either::Left(engine.submit(command, sequence.map(|sequence| &mut sequence.last_on_log)));
+            let none = &mut LastCommand::default();
+            return Either::Left(engine.submit(command, sequence.map_or(none, |sequence| &mut sequence.last_on_log)));
         }
         let (result_tx, result) = oneshot::channel();
         let keys = command.latched_keys().iter().map(|key| LatchName::of(&command.shard, key));

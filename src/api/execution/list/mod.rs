@@ -63,6 +63,18 @@ pub(in crate::api) enum SnapshotRows {
 }
 
 impl SnapshotRows {
+    /// See [`Service::open_snapshot`].
+    pub(super) async fn open(
+        shard: Arc<Shard>,
+        query: ListQuery,
+        _permit: FairPermit,
+        on_snapshot: impl FnMut() + Send + 'static,
+    ) -> Result<Self, ApiError> {
+        let rows =
+            shard.rows_as_of(query, on_snapshot).await.map_err(|error| ApiError::from_store(error, Written::No))?;
+        Ok(Self::Local { rows, _shard: shard, _permit })
+    }
+
     pub(in crate::api) async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
         match self {
             Self::Local { rows, .. } => rows.next().await.map_err(|error| ApiError::from_store(error, Written::No)),
@@ -156,17 +168,19 @@ impl Service {
         on_snapshot: impl FnMut() + Send + 'static,
     ) -> Result<Option<SnapshotRows>, ApiError> {
         self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
+        let permit = self.snapshot_permit(shard).await?;
+        let Some(shard) = self.open_without_partial_transaction(shard).await? else { return Ok(None) };
+        SnapshotRows::open(shard, query, permit, on_snapshot).await.map(Some)
+    }
+
+    pub(super) async fn snapshot_permit(&self, shard: &ShardId) -> Result<FairPermit, ApiError> {
         let permit = tokio::time::timeout(SNAPSHOT_PERMIT_TIMEOUT, self.permits.snapshots.take(Some(&shard.org))).await;
-        let _permit = permit.map_err(|_| {
+        permit.map_err(|_| {
             let max = self.store().open_shards_max().div_ceil(2);
             ApiError::Busy(format!(
                 "too many whole lists and snapshots of watches are being read: an org has {max} at most; try again"
             ))
-        })?;
-        let Some(shard) = self.open_without_partial_transaction(shard).await? else { return Ok(None) };
-        let rows =
-            shard.rows_as_of(query, on_snapshot).await.map_err(|error| ApiError::from_store(error, Written::No))?;
-        Ok(Some(SnapshotRows::Local { rows, _shard: shard, _permit }))
+        })
     }
 
     /// Starts a full list. An org's list covers the shards that `is_visible` accepts. `rows_max` is the most rows that the client will

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture};
+use outrigger_log::Prefix;
 
 use super::call::without_copy_error;
 use super::lists::RemoteRows;
@@ -22,7 +23,7 @@ use crate::api::error::ApiError;
 use crate::api::execution::checked::{IfWithheld, SnapshotRead};
 use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::RowVersion;
-use crate::store::feed::{ChangeSource, Event, EventId, KeyChange, WatchEnd};
+use crate::store::feed::{ChangeSource, Event, EventId, KeyChange, Watch, WatchEnd};
 use crate::store::{Frame, ListQuery, Subscriber};
 use crate::timers::{EVENTS_CATCH_UP_TIMEOUT, POLL_EVERY, POLL_RETRY, WATCH_LINGER};
 use crate::types::{Ballot, Key, NodeId, ShardId};
@@ -52,8 +53,11 @@ impl Service {
         !self.replicator.has_or_is_fetching_copy(shard)
     }
 
-    /// Call it when the shard's watchers have changed their prefixes. Those are followed after the wait.
-    pub(in crate::api) fn follow_prefixes(&self, shard: &ShardId) -> Option<PollWait> {
+    /// Call it when a watch on the shard has got new prefixes. Those are followed after the wait.
+    pub(in crate::api) fn follow_prefixes(&self, shard: &ShardId, watch: &Watch) -> Option<PollWait> {
+        if let Some(engine) = self.engine.get() {
+            return engine.subscribe(watch.prefixes_needed()).map(|barrier| barrier.map(drop).boxed());
+        }
         self.with_follower(shard, |follower| {
             let mut interest = follower.interest.lock();
             interest.prefixes_poll = interest.next_poll();
@@ -63,6 +67,9 @@ impl Service {
 
     /// After the wait, the feed has the event of every write that was acknowledged before the call, if it is ever to have it.
     pub(in crate::api) fn events_caught_up(self: &Arc<Self>, shard: &ShardId) -> Option<PollWait> {
+        if let Some(engine) = self.engine.get() {
+            return Some(engine.barrier(shard).map(drop).boxed());
+        }
         self.peers.get()?;
         if !self.replicator.is_remote(shard) {
             let (service, shard) = (Arc::clone(self), shard.clone());
@@ -99,6 +106,9 @@ impl Service {
 
     /// Whether the shard is remote, and no replica has answered the last poll for its changes.
     pub(in crate::api) fn lacks_events(&self, shard: &ShardId) -> bool {
+        if let Some(engine) = self.engine.get() {
+            return engine.last_barrier().is_some_and(|barrier| barrier.peek() == Some(&None));
+        }
         self.follower(shard).is_some_and(|follower| {
             let progress = follower.progress.borrow();
             progress.ended > 0 && progress.subscription.is_none()
@@ -107,6 +117,7 @@ impl Service {
 
     /// Waits for what [`Self::follow_prefixes`] has begun in any shard.
     pub(in crate::api) async fn prefixes_followed(&self) {
+        OptionFuture::from(self.engine.get().and_then(|engine| engine.last_barrier())).await;
         let wait = |follower: &Arc<ShardFollower>| follower.wait_for(follower.interest.lock().prefixes_poll);
         let waits: Vec<_> = self.remote.followers.lock().values().filter_map(wait).collect();
         futures_util::future::join_all(waits).await;
@@ -114,6 +125,11 @@ impl Service {
 
     /// After the wait, the feed tells of the next change of each key, or else makes the shard's watchers start over.
     pub(in crate::api) fn follow_keys(&self, shard: &ShardId, keys: &[Key]) -> Option<PollWait> {
+        if let Some(engine) = self.engine.get() {
+            // The reads of the keys come after this on the origin's stream.
+            let barrier = engine.subscribe([Prefix::all_keys(shard.clone())]).filter(|_| keys.is_empty());
+            return barrier.map(|barrier| barrier.map(drop).boxed());
+        }
         self.with_follower(shard, |follower| {
             let known =
                 |key| self.remote_row(shard, key).and_then(|known| known.row).map_or(Ballot::ZERO, |row| row.upd);
@@ -160,6 +176,10 @@ impl Service {
 
     /// Whether the feed will tell of the key's next change, after the wait of [`Self::follow_keys`].
     pub(in crate::api) fn hears_of(&self, shard: &ShardId, key: &Key) -> bool {
+        if let Some(engine) = self.engine.get() {
+            engine.subscribe([Prefix::all_keys(shard.clone())]);
+            return true;
+        }
         !self.needs_follower(shard)
             || self.follower(shard).is_some_and(|follower| follower.interest.lock().is_wanted(key))
     }

@@ -9,9 +9,10 @@ use super::call::{ReplicaCall, without_copy_error};
 use super::messages::{ReplicaQuery, SentRow};
 use crate::api::admission::fair::FairPermit;
 use crate::api::error::{ApiError, Written};
+use crate::api::execution::engine::queries::{AnswerParts, LeaderQuery};
 use crate::api::execution::service::Service;
 use crate::store::{Item, KeyCounts, KeyPage, ListQuery, Page, PageQuery, StoredUsage};
-use crate::types::{Key, NodeId, ShardId, ValueType};
+use crate::types::{Ballot, Key, NodeId, ShardId, ValueType};
 
 /// How long a list waits for its turn.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,8 +21,18 @@ const OUTBOX_CHECK_EVERY: Duration = Duration::from_millis(5);
 /// How often a list turns to another replica without getting a row.
 const FAILOVERS_MAX: usize = 3;
 
-/// The rows of a replica's snapshot. If that replica fails, the rest comes from a later snapshot of another.
-pub(in crate::api) struct RemoteRows {
+/// The rows of another node's snapshot.
+pub(in crate::api) enum RemoteRows {
+    OfReplica(Box<ReplicaRows>),
+    /// The parts are `None` at the end.
+    OfLeader {
+        parts: Option<AnswerParts>,
+        _permit: FairPermit,
+    },
+}
+
+/// If that replica fails, the rest comes from a later snapshot of another.
+pub(in crate::api) struct ReplicaRows {
     service: Arc<Service>,
     shard: ShardId,
     /// What is left to list.
@@ -35,6 +46,20 @@ pub(in crate::api) struct RemoteRows {
 
 impl RemoteRows {
     pub(in crate::api) async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
+        match self {
+            Self::OfReplica(rows) => rows.next().await,
+            Self::OfLeader { parts, .. } => {
+                let Some(rest) = parts else { return Ok(None) };
+                let rows: Vec<SentRow> = rest.next().await?;
+                parts.take_if(|_| rows.is_empty());
+                Ok(parts.is_some().then(|| rows.into_iter().map(Item::from).collect()))
+            }
+        }
+    }
+}
+
+impl ReplicaRows {
+    async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
         for _ in 0..FAILOVERS_MAX {
             let Some(call) = &mut self.call else { return Ok(None) };
             match call.next::<Vec<SentRow>>().await {
@@ -69,6 +94,7 @@ impl Service {
     }
 
     /// Opens a snapshot on `replica`, or on any. Also returns the number of that replica's last event before it.
+    /// On the log, that is the version up to which the leader's snapshot has the writes.
     pub(in crate::api) async fn remote_rows(
         &self,
         shard: &ShardId,
@@ -76,28 +102,30 @@ impl Service {
         replica: Option<&NodeId>,
     ) -> Result<(u64, RemoteRows), ApiError> {
         let _permit = self.begin_remote_list(shard).await?;
+        if let Some(engine) = self.engine.get() {
+            let ListQuery { prefix, after, keys_only } = query;
+            let query = LeaderQuery::Rows { shard: shard.clone(), prefix, after, keys_only };
+            let (version, parts): (Ballot, _) = engine.ask(&query).await?;
+            return Ok((version.0.cast_unsigned(), RemoteRows::OfLeader { parts: Some(parts), _permit }));
+        }
         let (last_event, call) = match replica {
             Some(replica) => self.call_replica(replica, shard, &rows_query(&query)).await?,
             None => self.call_any_replica(shard, &rows_query(&query)).await?,
         };
         let service = self.this.upgrade().ok_or_else(|| ApiError::Busy("this node is shutting down".to_owned()))?;
-        Ok((
-            last_event,
-            RemoteRows {
-                service,
-                shard: shard.clone(),
-                query,
-                call: Some(call),
-                is_of_watch: replica.is_some(),
-                _permit,
-            },
-        ))
+        let (shard, is_of_watch) = (shard.clone(), replica.is_some());
+        let rows = ReplicaRows { service, shard, query, call: Some(call), is_of_watch, _permit };
+        Ok((last_event, RemoteRows::OfReplica(Box::new(rows))))
     }
 
     pub(in crate::api) async fn remote_page(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {
         let PageQuery { prefix, after, limit, keys_only, bytes_max } = query;
-        let query = ReplicaQuery::Page { prefix, after, keys_only, limit, bytes_max };
-        let (rows, next): (Vec<SentRow>, _) = self.list_remotely(shard, query).await?;
+        let (rows, next): (Vec<SentRow>, _) = if let Some(engine) = self.engine.get() {
+            let _permit = self.begin_remote_list(shard).await?;
+            engine.ask(&LeaderQuery::Page { shard: shard.clone(), prefix, after, keys_only, limit, bytes_max }).await?.0
+        } else {
+            self.list_remotely(shard, ReplicaQuery::Page { prefix, after, keys_only, limit, bytes_max }).await?
+        };
         Ok(Page { items: rows.into_iter().map(Item::from).collect(), next })
     }
 
@@ -122,11 +150,18 @@ impl Service {
         shard: &ShardId,
         is_exact: bool,
     ) -> Result<KeyCounts, ApiError> {
+        if let Some(engine) = self.engine.get() {
+            let _permit = self.begin_remote_list(shard).await?;
+            return Ok(engine.ask(&LeaderQuery::KeyCounts(shard.clone())).await?.0);
+        }
         self.list_remotely(shard, ReplicaQuery::KeyCounts { is_exact }).await
     }
 
     /// Writes wait for this, so it does not queue behind lists.
     pub(in crate::api) async fn remote_usage(&self, shard: &ShardId, is_of_org: bool) -> Result<StoredUsage, ApiError> {
+        if let Some(engine) = self.engine.get() {
+            return Ok(Box::pin(engine.ask(&LeaderQuery::Usage { shard: shard.clone(), is_of_org })).await?.0);
+        }
         Ok(Box::pin(self.call_any_replica(shard, &ReplicaQuery::Usage { is_of_org })).await?.0)
     }
 

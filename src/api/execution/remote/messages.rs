@@ -78,7 +78,7 @@ pub(super) struct PollEnd {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct SentRow(Key, Option<Value>, Ballot);
+pub(in crate::api::execution) struct SentRow(Key, Option<Value>, Ballot);
 
 impl From<Item> for SentRow {
     fn from(Item { key, value, upd }: Item) -> Self {

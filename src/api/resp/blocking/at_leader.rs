@@ -1,4 +1,5 @@
 //! A blocking pop on the Raft log. It is one request, which waits in the leader's memory until a write serves it.
+//! One on keys of several namespaces waits on its own node instead, and tries again when they change.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use super::waiters::is_transient;
 use crate::api::access::Permission;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
-use crate::api::execution::engine::{Engine, not_on_log};
+use crate::api::execution::engine::Engine;
 use crate::api::execution::executor::{CommandResult, missing_outcome_error};
 use crate::api::listening::presence::client_disconnected;
 use crate::api::resp::context::{CommandResponse, Context};
@@ -50,9 +51,7 @@ impl Context {
         sources: &[Address],
         wait_over: impl Future<Output = CommandResult>,
     ) -> Result<CommandResponse, ApiError> {
-        let shard =
-            sources.first().map(|first| &first.shard).filter(|shard| sources.iter().all(|at| at.shard == **shard));
-        let shard = shard.ok_or_else(|| ApiError::NotSupported(not_on_log("a wait for keys of several namespaces")))?;
+        let shard = &sources.first().ok_or_else(missing_outcome_error)?.shard;
         let raw_args = self.resolved_xread(pop).map(Arc::new).or_else(|| self.raw_args.clone());
         let command = Self { raw_args, ..self.clone() }.pop_from_any_command(shard.clone(), Arc::clone(pop));
         match command.admit_to_forward().await {

@@ -67,7 +67,9 @@ impl Context {
         pop: Arc<BlockingPop>,
         client: i64,
     ) -> Result<CommandResponse, ApiError> {
-        if let Some(engine) = self.caller.service().engine.get().cloned() {
+        if let Some(engine) = self.caller.service().engine.get().cloned()
+            && self.keyspace.common_shard(&pop.wait.keys.iter().collect::<Vec<_>>()).is_ok()
+        {
             return self.pop_at_leader(engine, pop, client).await;
         }
         let blocked_clients = &self.shared.blocked_clients;

@@ -167,7 +167,7 @@ impl Tracker {
         prefixes.into_iter().for_each(|prefix| state.interests.add_prefix(prefix, id));
         self.watch.set_needed_prefixes(state.interests.key_prefixes());
         if has_prefixes {
-            self.service.follow_prefixes(&state.shard);
+            self.service.follow_prefixes(&state.shard, &self.watch);
         }
         self.replace_follower(&mut state, id, Some(follower));
         Ok(())
@@ -223,7 +223,7 @@ impl Tracker {
             if *cut != WatchEnd::Stopping {
                 self.watch.skip_to_latest();
                 // The shard may have become remote.
-                self.service.follow_prefixes(&state.shard);
+                self.service.follow_prefixes(&state.shard, &self.watch);
             }
             state.followers.values().for_each(|follower| follower.invalidate(None));
         });

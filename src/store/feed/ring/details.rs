@@ -1,5 +1,7 @@
 //! What the ring knows of an event beyond its frame.
 
+use std::sync::LazyLock;
+
 use super::Ring;
 use crate::store::Frame;
 use crate::store::feed::causes::DeletionCause;
@@ -9,14 +11,15 @@ use crate::store::update::Op;
 use crate::types::{Expiry, KeyspaceEvents};
 
 /// A string that was simply set carries no keyspace events. If it has got a new time to live with that, it is given those of `SET … EX`.
-pub(super) fn with_derived_events(op: &Op, previous_expiry: Option<Expiry>) -> Op {
+pub(crate) fn with_derived_events(op: &Op, previous_expiry: Option<Expiry>) -> Op {
+    static OF_SET_EX: LazyLock<KeyspaceEvents> = LazyLock::new(|| KeyspaceEvents::default().with("expire").with("set"));
     match op {
         Op::Put(value)
             if !value.is_collection()
                 && value.keyspace_events().is_empty()
                 && value.expires().is_some_and(|expires| Some(expires) != previous_expiry) =>
         {
-            Op::Put(value.clone().with_keyspace_events(KeyspaceEvents::default().with("expire").with("set")))
+            Op::Put(value.clone().with_keyspace_events(*OF_SET_EX))
         }
         _ => op.clone(),
     }

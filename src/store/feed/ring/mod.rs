@@ -13,12 +13,13 @@
 //! either, the channel's history is incomplete, and its watchers start over with a snapshot.
 
 mod details;
+mod log;
 mod remote;
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
-use self::details::with_derived_events;
+pub(crate) use self::details::with_derived_events;
 use super::causes::DeletionCause;
 use super::event::{Event, EventBatch, EventDetails, Previous, WatchEnd};
 use super::key_watches::{KeyWatchId, KeyWatches};
@@ -82,6 +83,8 @@ struct Channel {
     floor: u64,
     /// The events up to this number were dropped because of an unknown change, and not for room.
     gap: u64,
+    /// No watcher can resume from before this number, because the shard was flushed there.
+    flushed_at: u64,
     index: PrefixIndex,
     /// The number of watchers, including key watches.
     watchers: usize,
@@ -103,6 +106,8 @@ struct Watcher<Notifier> {
     has_missed_change: bool,
     /// It goes on once the ring is closed.
     outlasts_close: bool,
+    /// It only passes on the names of events, and keeps no state that a flush would outdate.
+    is_subscriber: bool,
     notifier: Notifier,
 }
 
@@ -110,6 +115,10 @@ impl<Notifier> Watcher<Notifier> {
     /// Whether it has missed a change, or has lost unread events to one.
     fn has_gap(&self, channel: &Channel) -> bool {
         self.has_missed_change || self.next_unread.is_some_and(|next| next <= channel.gap)
+    }
+
+    fn needs_values(&self) -> bool {
+        !self.is_subscriber && self.tracking.is_none()
     }
 
     fn is_concerned_by(&self, key: &Key) -> bool {
@@ -259,7 +268,7 @@ impl<Notifier: Clone> Ring<Notifier> {
             Event { number: 0, key: key.clone(), op: with_derived_events(op, previous_expiry), upd, has_expired };
         let is_only_read = *op == Op::Del && replaced == Some(Ballot::ZERO) && upd < ballot;
         let deletion_cause = is_only_read.then_some(DeletionCause::OnlyRead);
-        self.append(shard, event, EventDetails { deletion_cause, replaced }, ballot)
+        self.append(shard, event, EventDetails { deletion_cause, replaced, is_hollow: false }, ballot)
     }
 
     /// Gives the event the next number, and adds it.
@@ -398,6 +407,7 @@ impl<Notifier: Clone> Ring<Notifier> {
             next_unread: None,
             has_missed_change: false,
             outlasts_close: false,
+            is_subscriber: false,
             notifier,
         };
         self.watchers.insert(id, watcher);
@@ -437,7 +447,7 @@ impl<Notifier: Clone> Ring<Notifier> {
         self.leave_channel(shard, now);
     }
 
-    /// Counts one more watcher or key watch of the shard. Returns the channel's floor.
+    /// Counts one more watcher or key watch of the shard. Returns the first position from which it can resume.
     fn enter_channel(&mut self, shard: &ShardId) -> Result<u64, ExceededLimit> {
         if !self.channels.contains_key(shard) {
             if self.channels.len() >= self.bounds.shards_max {
@@ -451,7 +461,7 @@ impl<Notifier: Clone> Ring<Notifier> {
             .entry(shard.clone())
             .or_insert_with(|| Channel { floor: self.last_number, ..Channel::default() });
         channel.watchers += 1;
-        Ok(channel.floor)
+        Ok(channel.floor.max(channel.flushed_at))
     }
 
     fn leave_channel(&mut self, shard: &ShardId, now: Duration) {
@@ -546,13 +556,13 @@ impl<Notifier: Clone> Ring<Notifier> {
         let start = channel.events.partition_point(|event| event.number < next);
         let (mut events, mut bytes) = (Vec::new(), 0);
         let mut upto = next - 1;
-        let mut unread = channel.events.range(start..).peekable();
+        let mut unread = channel.events.range(start..).zip(channel.details.range(start..)).peekable();
         // Read on from there, but not into withheld events. `upto` advances over events of other prefixes too.
         let last_visible = self.withheld_after.get(&watcher.shard).copied().unwrap_or(self.last_number);
-        let visible = std::iter::from_fn(|| unread.next_if(|event| event.number <= last_visible));
-        for event in visible.take(SCAN_EVENTS_MAX) {
+        let visible = std::iter::from_fn(|| unread.next_if(|(event, _)| event.number <= last_visible));
+        for (event, details) in visible.take(SCAN_EVENTS_MAX) {
             upto = event.number;
-            if watcher.is_concerned_by(&event.key) {
+            if watcher.is_concerned_by(&event.key) && !(details.is_hollow && watcher.needs_values()) {
                 bytes += event.bytes();
                 events.push(event.clone());
                 if events.len() >= events_max || bytes >= bytes_max {
@@ -560,7 +570,7 @@ impl<Notifier: Clone> Ring<Notifier> {
                 }
             }
         }
-        watcher.next_unread = unread.next().map(|event| event.number);
+        watcher.next_unread = unread.next().map(|(event, _)| event.number);
         let more = watcher.next_unread.is_some_and(|next| next <= last_visible);
         if watcher.next_unread.is_none() {
             upto = self.last_number;

@@ -1,0 +1,113 @@
+//! Keeps the origin subscribed to the prefixes that the feed's watchers need.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Shared};
+use outrigger_log::{Command, Prefix};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::Engine;
+use super::messages::{LeaderCommand, encode};
+use crate::store::feed::{EventId, WATCHED_PREFIXES_MAX};
+use crate::types::ShardId;
+
+/// How often the prefixes are compared with the watchers.
+const SWEEP_EVERY: Duration = Duration::from_secs(1);
+/// A prefix outlasts its last watcher by so many sweeps, so that a watch can resume.
+const IDLE_SWEEPS_MAX: u32 = 60;
+/// With more prefixes than this, none does.
+const PREFIXES_MAX: usize = 2 * WATCHED_PREFIXES_MAX;
+
+/// A round trip to the leader. It gives a position in the feed from which all earlier subscriptions hold, or `None` if it fails.
+pub(in crate::api) type Barrier = Shared<BoxFuture<'static, Option<u64>>>;
+
+#[derive(Default)]
+pub(super) struct Subscriptions {
+    by_prefix: Mutex<BTreeMap<Prefix, Subscribed>>,
+    last_barrier: Mutex<Option<Barrier>>,
+    added: Notify,
+}
+
+struct Subscribed {
+    barrier: Barrier,
+    idle_sweeps: u32,
+}
+
+impl Engine {
+    /// Once it has succeeded, the feed has the changes of all writes that were acknowledged before the call, if it is ever to have them.
+    pub(in crate::api) fn barrier(&self, shard: &ShardId) -> Barrier {
+        let command =
+            Command { body: encode(&LeaderCommand::Versions(shard.clone(), Vec::new())), ..Command::default() };
+        let (reply, feed) = (self.origin.submit(command, None, self.timeout_default), Arc::clone(&self.feed));
+        let barrier = async move { reply.reply(Duration::ZERO).await.ok().map(|_| feed.position().number) };
+        self.subscriptions.last_barrier.lock().insert(barrier.boxed().shared()).clone()
+    }
+
+    /// It comes after all subscriptions so far.
+    pub(in crate::api) fn last_barrier(&self) -> Option<Barrier> {
+        self.subscriptions.last_barrier.lock().clone()
+    }
+
+    /// The prefixes cover this node's later commands at once, and those of other nodes after the barrier. Their watchers must exist already.
+    pub(in crate::api) fn subscribe(&self, prefixes: impl IntoIterator<Item = Prefix>) -> Option<Barrier> {
+        let (mut by_prefix, mut new, mut is_pending) = (self.subscriptions.by_prefix.lock(), Vec::new(), false);
+        for prefix in prefixes {
+            match by_prefix.get_mut(&prefix).filter(|known| known.barrier.peek() != Some(&None)) {
+                Some(known) => (known.idle_sweeps, is_pending) = (0, is_pending || known.barrier.peek().is_none()),
+                None => new.push(prefix),
+            }
+        }
+        new.iter().for_each(|prefix| self.origin.subscribe(prefix.clone()));
+        let Some(barrier) = new.first().map(|first| self.barrier(&first.shard)) else {
+            return is_pending.then(|| self.last_barrier())?;
+        };
+        // It tells the position at which it is polled.
+        tokio::spawn(barrier.clone());
+        by_prefix
+            .extend(new.into_iter().map(|prefix| (prefix, Subscribed { barrier: barrier.clone(), idle_sweeps: 0 })));
+        self.subscriptions.added.notify_one();
+        Some(barrier)
+    }
+
+    /// Whether the feed has got all changes under these prefixes since then.
+    pub(in crate::api) fn was_subscribed(&self, prefixes: &[Prefix], since: EventId) -> bool {
+        let by_prefix = self.subscriptions.by_prefix.lock();
+        let from = |prefix| *by_prefix.get(prefix)?.barrier.peek()?;
+        prefixes.iter().all(|prefix| from(prefix).is_some_and(|from| from <= since.number))
+    }
+
+    /// Never ends.
+    pub(super) async fn drop_unneeded_prefixes(&self) {
+        let mut had_leader = true;
+        loop {
+            if !self.feed.expire() && self.subscriptions.by_prefix.lock().is_empty() {
+                self.subscriptions.added.notified().await;
+            }
+            tokio::time::sleep(SWEEP_EVERY).await;
+            let mut by_prefix = self.subscriptions.by_prefix.lock();
+            let needed = self.feed.prefixes_needed();
+            let idle_sweeps_max = if by_prefix.len() > PREFIXES_MAX { 0 } else { IDLE_SWEEPS_MAX };
+            let is_unneeded = |prefix: &Prefix, subscribed: &mut Subscribed| {
+                subscribed.idle_sweeps = if needed.contains(prefix) { 0 } else { subscribed.idle_sweeps + 1 };
+                subscribed.idle_sweeps > idle_sweeps_max
+            };
+            by_prefix.extract_if(.., is_unneeded).for_each(|(prefix, _)| self.origin.unsubscribe(prefix));
+            // New subscribers are told of a gap while the last barrier is one that has failed.
+            if let Some(any) = needed.first()
+                && self.last_barrier().is_some_and(|last| last.peek() == Some(&None))
+                && self.has_leader()
+            {
+                tokio::spawn(self.barrier(&any.shard));
+            }
+            // The changes wait in the log meanwhile, but a client's cache would go stale.
+            if std::mem::replace(&mut had_leader, self.has_leader()) && !had_leader {
+                let shards: BTreeSet<_> = needed.iter().map(|prefix| &prefix.shard).collect();
+                shards.into_iter().for_each(|shard| self.feed.reset_key_readers(shard));
+            }
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Reads the log for one origin's subscription, at the pace of its stream. So a slow origin takes no memory.
+
+use std::io;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use crate::entry::{Changes, Effects};
+use crate::raft::Group;
+use crate::request::LeadershipId;
+use crate::stream::decode;
+use crate::subscription::{Committed, Filter};
+
+/// A message covers no further entry after this many bytes of entries.
+const READ_BYTES_MAX: usize = 1024 * 1024;
+/// The origin hears how far it has got whenever this share of the log has passed, so that it can go on with another leader.
+const LOG_DIVISOR: usize = 8;
+
+/// The index of a leadership's last applied entry, and its changes.
+pub(super) type LastApplied = (u64, Arc<Changes>);
+
+pub(super) struct Tail {
+    pub(super) leadership: LeadershipId,
+    pub(super) applied: watch::Receiver<LastApplied>,
+    pub(super) filter: Filter,
+    /// The last entry that was read.
+    upto: u64,
+    /// Of the entries that were read since the last message.
+    untold_bytes: usize,
+}
+
+impl Tail {
+    pub(super) fn new(leadership: LeadershipId, mut applied: watch::Receiver<LastApplied>, after: u64) -> Self {
+        applied.mark_changed();
+        Self { leadership, applied, filter: Filter::default(), upto: after, untold_bytes: 0 }
+    }
+
+    /// Reads some entries, at most up to the index `until`. Also returns whether they are worth a message of their own. If not, all are read.
+    pub(super) fn read(&mut self, group: &Group, until: u64) -> io::Result<(Committed, bool)> {
+        let (mut committed, bytes_max) =
+            (Committed::default(), READ_BYTES_MAX.min(group.log_bytes_min() / LOG_DIVISOR));
+        while self.upto < until && self.untold_bytes <= bytes_max {
+            self.upto += 1;
+            let Some((effects, bytes)) = group.effects_at(self.upto) else {
+                (self.upto, committed.has_gap) = (until, true);
+                break;
+            };
+            self.untold_bytes += bytes;
+            let last = self.applied.borrow().clone();
+            let changes = match (last, effects) {
+                ((index, changes), _) if index == self.upto => changes,
+                (_, Some(effects)) => Arc::new(decode::<Effects>(&effects.0)?.changes),
+                (_, None) => continue,
+            };
+            committed.changes.extend(self.filter.select(&changes));
+        }
+        let is_due = committed.has_gap || !committed.changes.is_empty() || self.untold_bytes > bytes_max;
+        if is_due {
+            self.untold_bytes = 0;
+        }
+        Ok((Committed { upto: self.upto, ..committed }, is_due))
+    }
+}
