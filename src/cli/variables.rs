@@ -20,10 +20,10 @@ pub(super) fn warn_of_unknown(options: &ClientOptions) {
 
 /// Advice on the variable with this `name`, given without the prefix. `None` if nothing is wrong with it.
 fn advice(name: &str, options: &ClientOptions) -> Option<String> {
-    // These are in use. The configuration reads the two that the chart sets, and checks the `OUTRIGGER__*` variables itself. The `lock`
-    // subcommand sets `OUTRIGGER_LOCK_*` for the command that it runs.
+    // These are in use. The configuration reads the three that are named here, and checks the `OUTRIGGER__*` variables itself.
+    // The `lock` subcommand sets `OUTRIGGER_LOCK_*` for the command that it runs.
     if READ.contains(&name)
-        || matches!(name, "STATEFUL_SET" | "EMPTY_DIR_LIMIT")
+        || matches!(name, "STATEFUL_SET" | "EMPTY_DIR_LIMIT" | "REPLICATION")
         || name.starts_with('_')
         || name.starts_with("LOCK_")
         || is_service_link(name)

@@ -25,7 +25,7 @@ mod tests;
 use std::sync::Arc;
 
 pub use entry::{Cause, Change, Row};
-pub use leader::{Awaited, InFlight, Queries, Ran, Runner};
+pub use leader::{Awaited, InFlight, Prepared, Queries, Ran, Runner, Turn};
 pub use origin::{Failure, OnCommit, Origin, Submitted};
 pub use raft::{Journal, OpenedJournal, Shards};
 pub use replica::{Replica, ReplicaParts};

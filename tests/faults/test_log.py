@@ -154,6 +154,56 @@ def test_nodes_share_their_scripts_and_clients_and_count_replicas(install: Calla
     assert other.incr("n") == 2 and other.wait(2, 200) == 1
 
 
+def test_a_long_list_goes_on_at_the_next_leader(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, voters=PATIENT).start()
+    (pod,), keys = installation.pods, [f"k{n:03}" for n in range(400)]
+    for first in range(0, len(keys), 50):
+        pod.redis().mset(dict.fromkeys(keys[first : first + 50], bytes(40_000)))
+    with contextlib.closing(HTTPConnection("localhost")) as connection:
+        connection.sock = pod.connect()
+        connection.request("GET", "/v1/kv/_/default", headers={"Accept": "application/x-ndjson"})
+        listing = connection.getresponse()
+        with paused(leader(installation)):
+            assert [json.loads(line)["key"] for line in listing] == keys
+
+
+def test_a_long_script_holds_up_only_its_client_and_loses_no_write(install: Callable[..., Installation]) -> None:
+    (pod,) = install(PATIENT, voters=PATIENT).start().pods
+    script = """
+        local before, step = redis.call('GET', 'shared'), 0
+        repeat
+            for _ = 1, 3e6 do end
+            step = step + 1
+        until redis.call('EXISTS', 'go' .. step) == 1
+        redis.call('SET', 'shared', before + 1)
+        return redis.call('GET', 'own')
+    """
+    other = pod.redis()
+    other.mset({"own": 0, "shared": 0})
+    pipeline = pod.redis().pipeline(transaction=False).set("begun", 1).eval(script, 0).incr("own")
+    with ThreadPoolExecutor() as threads:
+        long = threads.submit(pipeline.execute)
+        until(lambda: other.get("begun"))
+        assert other.get("own") == b"0" and other.incr("shared") == 1
+        other.mset({f"go{step}": 1 for step in range(3_000)})
+        assert long.result() == [True, b"0", 1] and other.get("shared") == b"2"
+    assert other.eval("for _ = 1, 2e7 do end return redis.call('INCR', 'own')", 0) == 2 and other.get("own") == b"2"
+
+
+def test_the_commands_of_a_shard_with_workers_wait_out_an_outage(install: Callable[..., Installation]) -> None:
+    installation = install("", voters=PATIENT).start()
+    (pod,), first = installation.pods, leader(installation)
+    worker, other = pod.redis(), pod.redis()
+    assert worker.blpop(["jobs"], 0.01) is None and other.select(1)
+    with ThreadPoolExecutor() as threads:
+        with paused(*(voter for voter in installation.voters if voter is not first)):
+            counted = threads.submit(worker.incr, "done")
+            for _ in "ab":
+                with pytest.raises(redis.ResponseError, match=r"NOQUORUM|TIMEOUT"):
+                    other.incr("elsewhere")
+        assert counted.result() == 1
+
+
 def blocked(node: Node, count: int) -> None:
     """The read follows those commands on the node's stream, so the leader has them too."""
     client = node.redis()

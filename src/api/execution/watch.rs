@@ -113,7 +113,7 @@ impl Service {
             let (version, rows) = Box::pin(self.remote_rows(shard, ListQuery::prefix(prefix), None)).await?;
             caught_up().await?;
             let began = watch.skip_to_version(Ballot(version.cast_signed()))?;
-            (watch, Some(SnapshotRows::Remote(Box::new(rows))), Arc::new(Mutex::new(began)))
+            (watch, Some(SnapshotRows::Remote(Box::new(rows.of_watch()))), Arc::new(Mutex::new(began)))
         } else if is_remote {
             OptionFuture::from(self.follow_prefixes(shard, &watch)).await;
             let (rows, began) = Box::pin(self.remote_snapshot(shard, prefix)).await?;

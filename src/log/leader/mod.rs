@@ -10,6 +10,7 @@ pub(crate) mod sessions;
 mod tail;
 mod waiters;
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::pin::pin;
@@ -41,6 +42,8 @@ const INPUTS_MAX: usize = 64;
 const ENTRY_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long an entry that could be proposed waits for further commands. The timer rounds this up to a millisecond.
 const LINGER_MAX: Duration = Duration::from_micros(500);
+/// How many commands run in the background at once. The runner needs one more thread for those that run alone.
+const BACKGROUND_MAX: usize = 3;
 /// No write is proposed later than this after its deadline, in nanoseconds. So a write that has timed out does not strike much later.
 const PROPOSAL_GRACE_NANOS: i64 = 2_000_000_000;
 
@@ -48,8 +51,15 @@ const PROPOSAL_GRACE_NANOS: i64 = 2_000_000_000;
 #[async_trait]
 pub trait Runner: Send + 'static {
     /// Runs a command on the writes in flight, and on the shards for all other keys. It changes neither. What it writes gets this `version`,
-    /// which also tells a time that never goes back.
-    async fn run(&mut self, command: &Command, version: Ballot, in_flight: &Arc<InFlight>) -> Ran;
+    /// which also tells a time that never goes back. It must not go on after the time of its `deadline`.
+    async fn run(
+        &mut self,
+        command: &Command,
+        version: Ballot,
+        deadline: i64,
+        in_flight: &Arc<InFlight>,
+        turn: Turn,
+    ) -> Ran;
 
     /// Waits until it may run commands. That needs the right time, since versions never go back.
     async fn ready(&mut self);
@@ -64,6 +74,19 @@ pub trait Runner: Send + 'static {
 /// Gives the parts of a query's answer, at least one. It reads the shards, which have every acknowledged write, while commands go on.
 pub type Queries = Arc<dyn Fn(Bytes) -> BoxStream<'static, Bytes> + Send + Sync>;
 
+/// What a command has worked out in the background. Only its runner knows the type.
+pub type Prepared = Box<dyn Any + Send>;
+
+/// How a command is to run.
+pub enum Turn {
+    /// If it takes long, it may go on in the [background](Ran::InBackground).
+    First,
+    /// To its end, while all others wait.
+    Alone,
+    /// The same, but it can use its work in the background if no write has outdated that.
+    Resumed(Prepared),
+}
+
 /// How a run has ended.
 pub enum Ran {
     /// With this reply, and without a write.
@@ -75,6 +98,8 @@ pub enum Ran {
     Blocked(Awaited, Vec<Change>),
     /// The command is to run again once nothing is in flight, for example because it lists keys.
     NeedsAppliedLog,
+    /// Other clients' commands go on beside this work, which has no effect by itself. Then the command is [resumed](Turn::Resumed).
+    InBackground(BoxFuture<'static, Prepared>),
 }
 
 /// Leads whenever Raft makes this voter the leader, and publishes each leadership's inbox. Ends when Raft does.
@@ -102,6 +127,7 @@ pub(crate) async fn lead(
             sessions: Sessions::new(kept),
             in_flight: Arc::default(),
             origins: BTreeMap::new(),
+            background: JoinSet::new(),
             gathered: None,
             proposal: None,
             proposed: Changes::new(),
@@ -129,6 +155,7 @@ struct Leadership<'a> {
     in_flight: Arc<InFlight>,
     /// Where each origin's answers go.
     origins: BTreeMap<OriginId, AnswerSender>,
+    background: JoinSet<(OriginId, Request, Prepared)>,
     /// The next entry, once it has a write.
     gathered: Option<Gathered>,
     /// The entry that is being replicated.
@@ -164,6 +191,10 @@ impl Leadership<'_> {
                     }
                 }
                 () = &mut lingered, if expected > 0 => expected = 0,
+                Some(ended) = self.background.join_next() => {
+                    self.resume(ended?).await?;
+                    self.confirm().await?;
+                }
                 _ = inbox.recv_many(&mut inputs, INPUTS_MAX) => {
                     for input in inputs.drain(..) {
                         expected = expected.saturating_sub(input.requests.len());
@@ -188,16 +219,31 @@ impl Leadership<'_> {
                 self.sessions.waiters.remove_all_of(gone);
             }
         }
-        for request in requests {
-            let time = self.next_version();
-            if self.sessions.begin(origin, &request, time) {
-                self.execute(origin, request).await?;
-                self.serve_waiters().await?;
-            }
-        }
+        self.begin(origin, requests).await?;
         let last_entry = self.sessions.next_entry() - u64::from(self.gathered.is_none());
         progress.withdrawn.into_iter().for_each(|number| self.sessions.withdraw(origin, number, last_entry));
         Ok(())
+    }
+
+    async fn begin(&mut self, origin: OriginId, requests: Vec<Request>) -> Result<(), Deposed> {
+        for request in requests {
+            let time = self.next_version();
+            if self.sessions.begin(origin, &request, time) {
+                let may_leave = request.command.blocking.is_none() && self.background.len() < BACKGROUND_MAX;
+                self.execute(origin, request, if may_leave { Turn::First } else { Turn::Alone }).await?;
+                self.serve_waiters().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn resume(&mut self, (origin, request, prepared): (OriginId, Request, Prepared)) -> Result<(), Deposed> {
+        let (parked, time) = (self.sessions.leave_background(origin, request.number), self.next_version());
+        if self.sessions.is_in_time(origin, &request, time) {
+            self.execute(origin, request, Turn::Resumed(prepared)).await?;
+            self.serve_waiters().await?;
+        }
+        self.begin(origin, parked).await
     }
 
     /// Returns its time. Versions are even.
@@ -213,14 +259,14 @@ impl Leadership<'_> {
             let (is_there, time) =
                 (self.origins.get(&origin).is_some_and(|known| !known.is_closed()), self.next_version());
             if is_there && self.sessions.is_in_time(origin, &request, time) {
-                self.execute(origin, request).await?;
+                self.execute(origin, request, Turn::Alone).await?;
             }
         }
         Ok(())
     }
 
-    async fn execute(&mut self, origin: OriginId, request: Request) -> Result<(), Deposed> {
-        let ran = self.runner.run(&request.command, self.version, &self.in_flight).await;
+    async fn execute(&mut self, origin: OriginId, request: Request, turn: Turn) -> Result<(), Deposed> {
+        let ran = self.runner.run(&request.command, self.version, request.deadline, &self.in_flight, turn).await;
         let (seen, deadline) = (self.in_flight.take_seen(), request.deadline);
         self.needs_quorum |= request.command.is_quorum_read;
         match ran {
@@ -242,7 +288,11 @@ impl Leadership<'_> {
                 }
                 // The entry that has just ended claims all versions so far.
                 self.next_version();
-                return Box::pin(self.execute(origin, request)).await;
+                return Box::pin(self.execute(origin, request, Turn::Alone)).await;
+            }
+            Ran::InBackground(work) => {
+                self.sessions.enter_background(origin, request.number);
+                self.background.spawn(async move { (origin, request, work.await) });
             }
         }
         if self.gathered.as_ref().is_some_and(|gathered| gathered.bytes >= ENTRY_BYTES_MAX) {

@@ -6,7 +6,7 @@
 //!   keeps that answer too. Otherwise the next leader would run the read again, after the write.
 //! - A blocking request takes nothing after it has been answered as late.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::waiters::Waiters;
 use crate::kept::{KeptReplies, may_be_forgotten};
@@ -48,6 +48,26 @@ struct Session {
     held_bytes: usize,
     /// The same for blocking requests.
     served: BTreeMap<u64, Run>,
+    /// The requests that run in the background.
+    in_background: BTreeSet<u64>,
+    /// Those that wait for them.
+    parked: BTreeMap<u64, Request>,
+}
+
+impl Session {
+    fn is_pending(&self, number: u64) -> bool {
+        self.in_background.contains(&number) || self.parked.contains_key(&number)
+    }
+
+    /// Whether the request has to wait for one in the background: for its client's order, or because that one keeps the origin from
+    /// confirming any later reply.
+    fn must_park(&self, request: &Request) -> bool {
+        let has_not_run =
+            |number| self.is_pending(number) || (number >= self.confirmed && !self.runs.contains_key(&number));
+        !self.in_background.is_empty()
+            && request.command.blocking.is_none()
+            && (request.follows.is_some_and(has_not_run) || self.held_bytes >= HELD_BYTES_MAX)
+    }
 }
 
 struct Run {
@@ -114,11 +134,12 @@ impl Sessions {
         true
     }
 
-    /// Whether a request that has arrived has to run now. It then [finishes](Self::finish), or becomes a waiter. Any other is dealt with.
+    /// Whether a request that has arrived has to run now. It then [finishes](Self::finish), becomes a waiter, or goes to the background.
+    /// Any other is dealt with.
     pub(crate) fn begin(&mut self, origin: OriginId, request: &Request, time: i64) -> bool {
         let (session, number) = (self.by_origin.entry(origin).or_default(), request.number);
         session.deadline = session.deadline.max(request.deadline);
-        if session.is_paused {
+        if session.is_paused || session.is_pending(number) {
             return false;
         }
         if let Some(run) = session.runs.get(&number).or_else(|| session.served.get(&number)) {
@@ -126,14 +147,31 @@ impl Sessions {
             self.answer(origin, number, answer, awaits);
             return false;
         }
-        // Only earlier answers can be confirmed while this request is unanswered.
-        if session.held_bytes >= HELD_BYTES_MAX && session.runs.range(..number).next().is_some() {
+        if session.must_park(request) {
+            session.parked.insert(number, request.clone());
+            return false;
+        }
+        // Only earlier answers can be confirmed while this request is unanswered, and only up to one in the background.
+        let may_confirm = session.in_background.is_empty() && session.runs.range(..number).next().is_some();
+        if session.held_bytes >= HELD_BYTES_MAX && may_confirm {
             session.is_paused = true;
             let awaits = session.runs.values().map(|run| run.awaits).max().unwrap_or(0);
             self.answer(origin, number, Answer::SendAgain, awaits);
             return false;
         }
         self.is_in_time(origin, request, time)
+    }
+
+    /// Other clients' requests run meanwhile. A blocking request must not go there.
+    pub(crate) fn enter_background(&mut self, origin: OriginId, number: u64) {
+        self.by_origin.entry(origin).or_default().in_background.insert(number);
+    }
+
+    /// The request has to finish now. Returns those that have to [begin](Self::begin) again after that.
+    pub(crate) fn leave_background(&mut self, origin: OriginId, number: u64) -> Vec<Request> {
+        let session = self.by_origin.entry(origin).or_default();
+        session.in_background.remove(&number);
+        std::mem::take(&mut session.parked).into_values().collect()
     }
 
     /// Answers the request if it is not.

@@ -94,8 +94,9 @@ impl Origin {
         self.shared.change(|unanswered| unanswered.subscription.set(prefix, false));
     }
 
-    /// Has the leader [answer](crate::Queries) a read that may be long, on a stream of its own. The parts end early if that breaks.
-    /// Until the first has come, other leaders are tried. The `timeout` bounds all but the time that a leader takes to read.
+    /// Has the leader [answer](crate::Queries) a read that may be long, on a stream of its own. The parts end early if that breaks,
+    /// or falls silent under another leader. Until the first has come, other leaders are tried.
+    /// The `timeout` bounds all but the time that a leader takes to read.
     pub async fn query(&self, query: Bytes, timeout: Duration) -> Result<BoxStream<'static, Bytes>, Failure> {
         let (opening, mut timed_out) = (Opening::Query(query), pin!(tokio::time::sleep(timeout)));
         let permit = tokio::select! {
@@ -105,23 +106,21 @@ impl Origin {
         };
         loop {
             let leader = self.shared.leader();
-            let asking = async {
-                let opened = tokio::time::timeout_at(timed_out.deadline(), self.shared.open(leader?, &opening));
-                let (_, Reader(mut parts)) = opened.await.ok()?.ok()?;
-                Some(stream::iter([parts.next().await?]).chain(parts))
-            };
-            let deposed = async {
-                while self.shared.leader() == leader {
-                    tokio::time::sleep(REOPEN_EVERY).await;
+            let opening = async { self.shared.open(leader?, &opening).await.ok() };
+            if let Ok(Some((_, Reader(parts)))) = tokio::time::timeout_at(timed_out.deadline(), opening).await {
+                let next = move |(shared, mut parts): (Arc<Shared>, BoxStream<'static, Bytes>)| async move {
+                    loop {
+                        match tokio::time::timeout(REOPEN_EVERY, parts.next()).await {
+                            Ok(part) => return Some((part?, (shared, parts))),
+                            Err(_) if shared.leader() != leader => return None,
+                            Err(_) => {}
+                        }
+                    }
+                };
+                let mut parts = stream::unfold((Arc::clone(&self.shared), parts), next).fuse().boxed();
+                if let Some(first) = parts.next().await {
+                    return Ok(stream::iter([first]).chain(parts).inspect(move |_| _ = &permit).boxed());
                 }
-            };
-            let parts = tokio::select! {
-                biased;
-                parts = asking => parts,
-                () = deposed => None,
-            };
-            if let Some(parts) = parts {
-                return Ok(parts.inspect(move |_| _ = &permit).boxed());
             }
             tokio::select! {
                 biased;
@@ -203,11 +202,29 @@ impl Submitted {
     }
 
     /// Waits for the command's timeout. If a leader may have got it by then, it waits for the outcome for the `overtime` too.
-    pub async fn reply(mut self, overtime: Duration) -> Result<Bytes, Failure> {
-        let answer = match tokio::time::timeout(self.timeout, &mut self.answer).await {
+    pub async fn reply(self, overtime: Duration) -> Result<Bytes, Failure> {
+        self.reply_unless(std::future::pending(), overtime).await
+    }
+
+    /// The same, but the command is given up if no leader has got it by the time that it is `unwanted`.
+    pub async fn reply_unless(
+        mut self,
+        unwanted: impl Future<Output = ()>,
+        overtime: Duration,
+    ) -> Result<Bytes, Failure> {
+        let (mut timed_out, mut unwanted) = (pin!(tokio::time::sleep(self.timeout)), pin!(unwanted.fuse()));
+        let answer = loop {
+            tokio::select! {
+                biased;
+                answer = &mut self.answer => break Ok(answer),
+                () = &mut timed_out => break Err(()),
+                () = &mut unwanted => if self.give_up_if_unsent() { return Err(Failure::NoLeader) },
+            }
+        };
+        let answer = match answer {
             Ok(answer) => answer,
-            Err(_) if self.give_up_if_unsent() => return Err(Failure::NoLeader),
-            Err(_) => tokio::time::timeout(overtime, &mut self.answer).await.map_err(|_| Failure::Unknown)?,
+            Err(()) if self.give_up_if_unsent() => return Err(Failure::NoLeader),
+            Err(()) => tokio::time::timeout(overtime, &mut self.answer).await.map_err(|_| Failure::Unknown)?,
         };
         self.outcome(answer.ok())
     }

@@ -110,7 +110,14 @@ pub(super) fn number_in(bytes: &[u8]) -> u64 {
 
 #[async_trait]
 impl Runner for Counters {
-    async fn run(&mut self, command: &Command, version: Ballot, in_flight: &Arc<InFlight>) -> Ran {
+    async fn run(
+        &mut self,
+        command: &Command,
+        version: Ballot,
+        _: i64,
+        in_flight: &Arc<InFlight>,
+        _: crate::Turn,
+    ) -> Ran {
         let (verb, key) = str::from_utf8(&command.body).unwrap().split_at(1);
         match verb {
             "*" | "#" if in_flight.has_any(&shard()) => return Ran::NeedsAppliedLog,

@@ -1,4 +1,5 @@
-//! The origin's and the leader's decisions together, while streams break, entries are lost and leaders change. Raft is taken as given.
+//! The origin's and the leader's decisions together, while streams break, entries are lost, leaders change and commands take long.
+//! Raft is taken as given.
 //!
 //! Each client pipelines increments and reads of a counter of its own, so every reply is known in advance. Workers wait for the jobs of one
 //! queue, and withdraw at any moment.
@@ -38,6 +39,7 @@ enum Fault {
     WritesInFlightAreNotAwaited,
     OvertakenMessagesAreTaken,
     WithdrawalsAreNotRemembered,
+    BackgroundIsNotNoted,
 }
 
 struct Leader {
@@ -47,11 +49,14 @@ struct Leader {
     /// The entry of each counter's last write.
     written_in: Counts,
     proposed: Option<(Counts, KeptReplies)>,
+    background: VecDeque<Request>,
+    has_long_commands: bool,
 }
 
 impl Leader {
-    fn new((counts, kept): (Counts, KeptReplies), fault: Fault) -> Self {
-        Self { fault, sessions: Sessions::new(kept), counts, written_in: Counts::default(), proposed: None }
+    fn new((counts, kept): (Counts, KeptReplies), fault: Fault, has_long_commands: bool) -> Self {
+        let (written_in, proposed, background) = Default::default();
+        Self { fault, sessions: Sessions::new(kept), counts, written_in, proposed, background, has_long_commands }
     }
 
     /// Returns the withdrawn requests that the planted fault answers by itself.
@@ -59,15 +64,7 @@ impl Leader {
         if !self.sessions.receive(ORIGIN, &progress, 0) && self.fault != Fault::OvertakenMessagesAreTaken {
             return Vec::new();
         }
-        for mut request in requests {
-            request.follows = request.follows.filter(|_| self.fault != Fault::OrderIsNotSent);
-            if self.sessions.begin(ORIGIN, &request, 0) {
-                self.run(request);
-                while let Some((_, request)) = self.sessions.waiters.take_ready() {
-                    self.run(request);
-                }
-            }
-        }
+        self.begin(requests);
         if self.fault == Fault::WithdrawalsAreNotRemembered {
             return progress
                 .withdrawn
@@ -77,6 +74,39 @@ impl Leader {
         }
         progress.withdrawn.into_iter().for_each(|number| self.sessions.withdraw(ORIGIN, number, 0));
         Vec::new()
+    }
+
+    fn begin(&mut self, requests: Vec<Request>) {
+        for mut request in requests {
+            request.follows = request.follows.filter(|_| self.fault != Fault::OrderIsNotSent);
+            if !self.sessions.begin(ORIGIN, &request, 0) {
+                continue;
+            }
+            if request.command.blocking.is_some() || !self.has_long_commands || !request.number.is_multiple_of(13) {
+                self.run_and_serve(request);
+                continue;
+            }
+            if self.fault != Fault::BackgroundIsNotNoted {
+                self.sessions.enter_background(ORIGIN, request.number);
+            }
+            self.background.push_back(request);
+        }
+    }
+
+    fn resume(&mut self, is_oldest: bool) {
+        let Some(request) = (if is_oldest { self.background.pop_front() } else { self.background.pop_back() }) else {
+            return;
+        };
+        let parked = self.sessions.leave_background(ORIGIN, request.number);
+        self.run_and_serve(request);
+        self.begin(parked);
+    }
+
+    fn run_and_serve(&mut self, request: Request) {
+        self.run(request);
+        while let Some((_, request)) = self.sessions.waiters.take_ready() {
+            self.run(request);
+        }
     }
 
     fn run(&mut self, request: Request) {
@@ -110,7 +140,7 @@ fn holds(seed: u64, fault: Fault) -> bool {
         log.0 = counts;
         log.1.add(kept);
     };
-    let (mut leader, mut leadership) = (Leader::new(log.clone(), fault), 1);
+    let (mut leader, mut leadership) = (Leader::new(log.clone(), fault, seed % 4 == 1), 1);
     let (mut origin, mut sent, mut last) = (Unanswered::<Expected>::default(), Counts::default(), [None; CLIENTS]);
     let (mut requests, mut delayed, mut answers) = (VecDeque::new(), VecDeque::new(), VecDeque::new());
     let (mut open, mut workers, mut jobs) = (0, Vec::new(), BTreeSet::new());
@@ -168,7 +198,7 @@ fn holds(seed: u64, fault: Fault) -> bool {
                     .filter(|_| random.random())
                     .into_iter()
                     .for_each(|entry| commit(&mut log, entry));
-                (leader, leadership) = (Leader::new(log.clone(), fault), leadership + 1);
+                (leader, leadership) = (Leader::new(log.clone(), fault, seed % 4 == 1), leadership + 1);
                 origin.on_leads(0, None);
             }
             12 if is_stormy => {
@@ -177,6 +207,7 @@ fn holds(seed: u64, fault: Fault) -> bool {
                 open += 1;
             }
             13 if !workers.is_empty() => origin.withdraw(workers.swap_remove(random.random_range(0..workers.len())), 1),
+            14 if !leader.background.is_empty() => leader.resume(random.random()),
             _ => {}
         }
         answers.extend(leader.sessions.take_due().into_values().flatten().map(|answer| (leadership, answer)));
@@ -200,6 +231,7 @@ fn planted_faults_are_found() {
         WritesInFlightAreNotAwaited,
         OvertakenMessagesAreTaken,
         WithdrawalsAreNotRemembered,
+        BackgroundIsNotNoted,
     ] {
         assert!((0..3_000).any(|seed| !holds(seed, fault)), "{fault:?}");
     }
@@ -217,7 +249,7 @@ fn a_request_is_not_begun_after_its_deadline() {
 
 #[test]
 fn a_request_that_waits_for_long_makes_the_log_keep_no_other_reply() {
-    let (mut origin, mut leader) = (Unanswered::default(), Leader::new(Default::default(), Fault::None));
+    let (mut origin, mut leader) = (Unanswered::default(), Leader::new(Default::default(), Fault::None, false));
     let (mut kept, blocking) = (KeptReplies::default(), Some(Blocking { since: 0, has_waited: false }));
     let pop = Command { blocking, ..command(&format!("+{TAKEN}")) };
     origin.on_leads(0, Some(1));

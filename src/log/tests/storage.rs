@@ -30,7 +30,7 @@ async fn it_passes_the_suite_of_openraft() {
 #[tokio::test]
 async fn a_purge_frees_the_journal_and_keeps_the_rest() {
     // Each batch begins a stream, or about every third, or only the first.
-    for (stream_bytes, first_kept) in [(1, 5), (70, 4), (usize::MAX, 1)] {
+    for (stream_bytes, first_kept) in [(1, 5), (50, 4), (usize::MAX, 1)] {
         purge_and_open_again(stream_bytes, first_kept).await;
     }
 }

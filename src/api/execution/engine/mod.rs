@@ -3,12 +3,14 @@
 //! - `origin.rs` sends the commands of the Redis dialect.
 //! - `replicator.rs` sends updates and transactions, as which the HTTP dialect reads and writes.
 //! - `runner.rs` runs both at the leader, on the rows of `rows.rs`. `causes.rs` says why each key has changed.
+//! - `compute.rs` works out a Redis command for it, if need be in the background.
 //! - `subscriptions.rs` brings those changes to the node's watchers.
 //! - `queries.rs` has the leader list and count keys, beside its commands.
 //! - `collector.rs` looks for garbage beside the leader, and sends it commands too. `garbage.rs` runs those.
 
 mod causes;
 mod collector;
+mod compute;
 mod garbage;
 mod messages;
 pub(super) mod origin;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::FutureExt;
-use futures_util::future::Either;
+use futures_util::future::{Either, select};
 use outrigger_log::{Command, Failure, Submitted};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -44,7 +44,8 @@ impl Engine {
                 Either::Left(sent) => sent?,
                 Either::Right(held) => held.await.map_err(|_| missing_outcome_error())??,
             };
-            let reply = submitted.reply(overtime_of(&command)).await.map_err(|failure| error_of(failure, &command))?;
+            let reply = submitted.reply_unless(end_of_outage_wait(&command), overtime_of(&command)).await;
+            let reply = reply.map_err(|failure| error_of(failure, &command))?;
             respond(&command, decode_reply(&reply)?).await
         }
     }
@@ -112,10 +113,23 @@ fn admit(command: &QueuedCommand) -> Result<(), ApiError> {
 fn pack(command: &QueuedCommand, limits: Option<ByteLimits>) -> Result<(Command, Duration), ApiError> {
     let packed = command.pack().ok_or_else(|| ApiError::NotSupported(not_on_log("this command")))?;
     let body = encode(&LeaderCommand::Redis(command.shard.clone(), packed, limits));
-    let timeout = command.caller.service().default_transaction_timeout(command.keys.len(), body.len());
+    let service = command.caller.service();
+    let mut timeout = service.default_transaction_timeout(command.keys.len(), body.len());
+    if command.is_beside_worker {
+        timeout = timeout.max(service.outage_wait().unwrap_or_default());
+    }
     let attachments = command.scripts().into_iter().cloned().collect();
     let is_quorum_read = command.kind() == Some(CommandKind::Read);
     Ok((Command { body, attachments, is_quorum_read, blocking: None }, timeout))
+}
+
+/// Workers exit on an error, so a command in their shard waits out an outage. But not if its client has left, or its node stops.
+async fn end_of_outage_wait(QueuedCommand { caller, is_beside_worker, .. }: &QueuedCommand) {
+    if !is_beside_worker {
+        return std::future::pending().await;
+    }
+    tokio::time::sleep(caller.timeout(None)).await;
+    select(Box::pin(caller.client_probe().disconnected()), Box::pin(caller.service().drain_begun())).await;
 }
 
 /// How long after its timeout a command still waits for its outcome.

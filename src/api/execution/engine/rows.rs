@@ -6,6 +6,7 @@ use std::sync::Arc;
 use outrigger_log::InFlight;
 
 use super::causes::{Causes, StoredValue};
+use crate::api::error::{ApiError, Written};
 use crate::store::update::{Op, Row};
 use crate::store::{Error, Rejection, Shard, Store, StoredRow, flush_marker, flushed_up_to, is_flushed};
 use crate::types::{Ballot, Key, ShardId, Value};
@@ -106,4 +107,8 @@ impl LeaderRows {
 /// What is left of a key's last write at this time.
 pub(in crate::api) fn row_at(last_write: Option<StoredRow>, time: i64) -> Option<Row> {
     last_write?.into_row()?.at(time)
+}
+
+pub(super) fn store_error(error: Error) -> ApiError {
+    ApiError::from_store(error, Written::No)
 }

@@ -1,4 +1,4 @@
-//! Runs one command at the leader. Nothing else writes meanwhile, so it needs no lock, no condition and no second attempt.
+//! Runs one command at the leader. Nothing else writes meanwhile, so it needs no lock and no condition.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -9,25 +9,24 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture};
-use outrigger_log::{Awaited, Cause, Command, InFlight, Queries, Ran, Runner};
+use outrigger_log::{Awaited, Cause, Command, InFlight, Queries, Ran, Runner, Turn};
 use serde::Serialize;
 
 use super::causes::Causes;
 use super::collector::GarbageTask;
+use super::compute::{Computation, Unfinished};
 use super::messages::{KeyVersions, LeaderCommand, RedisReply, encode};
-use super::rows::{LeaderRows, row_at};
+use super::rows::{LeaderRows, store_error};
 use super::{Engine, garbage, queries};
 use crate::api::access::authorizer::Authorizer;
 use crate::api::access::caller::{ByteLimits, Caller};
-use crate::api::admission::budget::{Budget, ITEM_STEPS, READ_STEPS, Stop, TimeSlice};
+use crate::api::admission::budget::{ITEM_STEPS, READ_STEPS, Stop, TimeSlice};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::executor::{
     CommandResponse, DialectHooks, ForwardedCommand, ForwardedWork, QueuedCommand, UnpackError,
 };
-use crate::api::execution::local_copy::{Listable, LocalCopy};
-use crate::api::execution::pages::RequestResources;
 use crate::api::execution::service::Service;
-use crate::api::execution::transaction_buffer::{TransactionBuffer, check_total_bytes};
+use crate::api::execution::transaction_buffer::check_total_bytes;
 use crate::api::listening::presence::ClientProbe;
 use crate::store::feed::is_eviction_marker;
 use crate::store::transaction::{Transaction, TransactionOutcome};
@@ -42,6 +41,13 @@ const TIME_CHECK_EVERY: Duration = Duration::from_millis(5);
 /// A reply, and the changes that go with it.
 type WithChanges<T> = (T, Vec<(Key, Op)>);
 
+/// What the leader says about one run of a command.
+struct RunTerms {
+    turn: Turn,
+    deadline: i64,
+    has_waited: bool,
+}
+
 struct CommandRunner {
     service: Arc<Service>,
     dialect: Weak<dyn DialectHooks>,
@@ -52,7 +58,14 @@ struct CommandRunner {
 
 #[async_trait]
 impl Runner for CommandRunner {
-    async fn run(&mut self, command: &Command, version: Ballot, in_flight: &Arc<InFlight>) -> Ran {
+    async fn run(
+        &mut self,
+        command: &Command,
+        version: Ballot,
+        deadline: i64,
+        in_flight: &Arc<InFlight>,
+        turn: Turn,
+    ) -> Ran {
         self.time_slice.spend_and_yield(ITEM_STEPS + command.body.len()).await;
         // The origin cannot read an empty reply, and reports that.
         let (Ok(decoded), Some(dialect)) =
@@ -77,7 +90,11 @@ impl Runner for CommandRunner {
                 let running = async {
                     let unpacked = Arc::new(self.unpack(&dialect, &shard, packed, &command.attachments)?);
                     let rows = rows.map_err(store_error)?;
-                    Ok((self.run_redis(&unpacked, rows, &causes, limits, has_waited).await?, unpacked))
+                    Ok((
+                        self.run_redis(&unpacked, rows, &causes, limits, RunTerms { turn, deadline, has_waited })
+                            .await?,
+                        unpacked,
+                    ))
                 };
                 let (reply, writes) = match running.await {
                     Ok(((Some(reply), writes), _)) => (reply, writes),
@@ -88,9 +105,12 @@ impl Runner for CommandRunner {
                         );
                     }
                     Ok(((None, writes), _)) => (RedisReply { is_empty: true, ..RedisReply::default() }, writes),
-                    Err(Stop::NeedsCatchUp) => return Ran::NeedsAppliedLog,
-                    Err(Stop::NeedsPages(_)) => (reply_of(dialect.error_reply(&lost_page_error())), Vec::new()),
-                    Err(stop) => (
+                    Err(Unfinished::InBackground(work)) => return Ran::InBackground(work),
+                    Err(Unfinished::Stopped(Stop::NeedsCatchUp)) => return Ran::NeedsAppliedLog,
+                    Err(Unfinished::Stopped(Stop::NeedsPages(_))) => {
+                        (reply_of(dialect.error_reply(&lost_page_error())), Vec::new())
+                    }
+                    Err(Unfinished::Stopped(stop)) => (
                         reply_of(dialect.error_reply(&stop.error("the command", self.service.timeout(None)))),
                         Vec::new(),
                     ),
@@ -190,19 +210,12 @@ impl CommandRunner {
         &mut self,
         command: &Arc<QueuedCommand>,
         rows: LeaderRows,
-        &Causes { version, time, .. }: &Causes,
+        causes: &Causes,
         limits: Option<ByteLimits>,
-        has_waited: bool,
-    ) -> Result<WithChanges<Option<RedisReply>>, Stop> {
-        let (store, config) = (self.service.store(), self.service.config());
-        let mut buffer = TransactionBuffer::new(None::<(_, &Row)>, time, store.clock_offset(), config.value_bytes_max);
-        buffer.begin_command();
-        for key in &command.keys {
-            buffer.load(key, row_at(rows.last_write_async(key).await.map_err(store_error)?, time));
-            buffer.check_size()?;
-            self.time_slice.spend_and_yield(READ_STEPS).await;
-        }
-        let (response, mut buffer) = self.compute(command, buffer, rows.clone()).await?;
+        RunTerms { turn, deadline, has_waited }: RunTerms,
+    ) -> Result<WithChanges<Option<RedisReply>>, Unfinished> {
+        let computation = Computation { command, rows: &rows, causes, time_slice: &mut self.time_slice };
+        let (response, mut buffer) = computation.run(turn, deadline).await?;
         self.service.touch(&command.shard, buffer.used_keys());
         let (effect, messages) = (buffer.effect(), buffer.take_messages());
         if !command.may_write && (effect.writes || !messages.is_empty()) {
@@ -218,7 +231,7 @@ impl CommandRunner {
                 match Box::pin(command.hold_quotas(&limits, effect)).await {
                     Ok(charge) => rows.keep(charge),
                     // The writes in flight may free some room, or need less than they hold.
-                    Err(ApiError::QuotaExceeded(_)) if !rows.is_applied() => return Err(Stop::NeedsCatchUp),
+                    Err(ApiError::QuotaExceeded(_)) if !rows.is_applied() => return Err(Stop::NeedsCatchUp.into()),
                     Err(why) => return Err(why.into()),
                 }
             }
@@ -227,40 +240,12 @@ impl CommandRunner {
             operations: effect.keys.saturating_sub(command.keys.len()) + messages.len(),
             messages,
             growth: command.actual_growth(effect),
-            version: command.wants_sole_writes.then_some(version),
+            version: command.wants_sole_writes.then_some(causes.version),
             has_blocked: has_waited,
             ..reply_of(response)
         });
         let op = |(key, change)| (key, if let Change::Put(value) = change { Op::Put(value) } else { Op::Del });
         Ok((reply, written.then.into_iter().map(op).collect()))
-    }
-
-    /// Runs the command on this task. If that takes too long, starts it again on another thread.
-    async fn compute(
-        &mut self,
-        command: &Arc<QueuedCommand>,
-        mut buffer: TransactionBuffer,
-        rows: LeaderRows,
-    ) -> Result<(Option<CommandResponse>, TransactionBuffer), Stop> {
-        let listable = if rows.is_applied() { Listable::CaughtUp(rows.stored.clone()) } else { Listable::NotYet };
-        let copy = LocalCopy {
-            shard: command.shard.clone(),
-            listable,
-            has_long_timeout: true,
-            leader_rows: Some(rows.clone()),
-        };
-        let resources = Arc::new(RequestResources::at_leader(Arc::clone(&self.service), command.shard.clone(), rows));
-        let budget = Budget::of_steps(command.steps_max());
-        let response = command.run(&mut buffer, &copy, &resources, &budget);
-        self.time_slice.spend(command.steps_max() - budget.steps_left());
-        if !matches!(response, Err(Stop::BudgetExhausted)) {
-            return Ok((response?, buffer));
-        }
-        buffer.undo_command();
-        let deadline = self.service.deadline(self.service.default_transaction_timeout(command.keys.len(), 0));
-        let moved = Arc::clone(command);
-        let work = move |budget: &Budget| Ok((moved.run(&mut buffer, &copy, &resources, budget)?, buffer));
-        Box::pin(self.service.compute(&command.shard.org, &deadline, work)).await
     }
 
     async fn read_versions(
@@ -363,10 +348,6 @@ fn or_rejection<T: Serialize>(result: Result<WithChanges<T>, store::Error>) -> W
 fn reply_of(response: CommandResponse) -> RedisReply {
     let error = response.error.map(|label| (label.to_owned(), response.is_own_error));
     RedisReply { encoded: response.encoded_reply.freeze(), error, lookups: response.lookups, ..RedisReply::default() }
-}
-
-fn store_error(error: store::Error) -> ApiError {
-    ApiError::from_store(error, Written::No)
 }
 
 fn lost_page_error() -> ApiError {

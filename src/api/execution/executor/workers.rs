@@ -15,8 +15,14 @@ use crate::types::ShardId;
 impl Executor {
     /// How long a command in this shard waits for a majority. `None` if the shard has no workers, or the node is shutting down.
     pub(in crate::api) fn outage_wait(&self, shard: &ShardId) -> Option<Duration> {
-        let waits = self.workers.has_any_in(shard) && !self.service.is_draining();
-        waits.then(|| OUTAGE_WAIT.min(self.service.config().timeout_max / 2))
+        self.service.outage_wait().filter(|_| self.workers.has_any_in(shard))
+    }
+}
+
+impl Service {
+    /// The same for any shard that has workers.
+    pub(in crate::api::execution) fn outage_wait(&self) -> Option<Duration> {
+        (!self.is_draining()).then(|| OUTAGE_WAIT.min(self.config().timeout_max / 2))
     }
 }
 

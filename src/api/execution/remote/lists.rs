@@ -21,66 +21,50 @@ const OUTBOX_CHECK_EVERY: Duration = Duration::from_millis(5);
 /// How often a list turns to another replica without getting a row.
 const FAILOVERS_MAX: usize = 3;
 
-/// The rows of another node's snapshot.
-pub(in crate::api) enum RemoteRows {
-    OfReplica(Box<ReplicaRows>),
-    /// The parts are `None` at the end.
-    OfLeader {
-        parts: Option<AnswerParts>,
-        _permit: FairPermit,
-    },
-}
-
-/// If that replica fails, the rest comes from a later snapshot of another.
-pub(in crate::api) struct ReplicaRows {
+/// The rows of another node's snapshot. If that node fails, the rest comes from a later snapshot of another.
+pub(in crate::api) struct RemoteRows {
     service: Arc<Service>,
     shard: ShardId,
     /// What is left to list.
     query: ListQuery,
     /// `None` at the end.
-    call: Option<ReplicaCall>,
+    source: Option<RowSource>,
     /// A watch's changes go on from this very snapshot.
     is_of_watch: bool,
     _permit: FairPermit,
 }
 
-impl RemoteRows {
-    pub(in crate::api) async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
-        match self {
-            Self::OfReplica(rows) => rows.next().await,
-            Self::OfLeader { parts, .. } => {
-                let Some(rest) = parts else { return Ok(None) };
-                let rows: Vec<SentRow> = rest.next().await?;
-                parts.take_if(|_| rows.is_empty());
-                Ok(parts.is_some().then(|| rows.into_iter().map(Item::from).collect()))
-            }
-        }
-    }
+enum RowSource {
+    Replica(ReplicaCall),
+    Leader(AnswerParts),
 }
 
-impl ReplicaRows {
-    async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
+impl RemoteRows {
+    pub(in crate::api::execution) fn of_watch(self) -> Self {
+        Self { is_of_watch: true, ..self }
+    }
+
+    pub(in crate::api) async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
         for _ in 0..FAILOVERS_MAX {
-            let Some(call) = &mut self.call else { return Ok(None) };
-            match call.next::<Vec<SentRow>>().await {
+            let rows: Result<Vec<SentRow>, ApiError> = match &mut self.source {
+                None => return Ok(None),
+                Some(RowSource::Replica(call)) => call.next().await.map_err(Into::into),
+                Some(RowSource::Leader(parts)) => parts.next().await.map_err(Into::into),
+            };
+            match rows {
                 Ok(rows) => {
                     let items: Vec<Item> = rows.into_iter().map(Item::from).collect();
                     self.query.after = items.last().map(|last| last.key.clone());
-                    self.call.take_if(|_| items.is_empty());
-                    return Ok(self.call.is_some().then_some(items));
+                    self.source.take_if(|_| items.is_empty());
+                    return Ok(self.source.is_some().then_some(items));
                 }
-                Err(why) if self.is_of_watch => return Err(why.into()),
+                Err(why) if self.is_of_watch => return Err(why),
                 Err(_) => {}
             }
-            (_, *call) = self.service.call_any_replica::<u64>(&self.shard, &rows_query(&self.query)).await?;
+            self.source = Some(self.service.open_rows(&self.shard, &self.query, None).await?.1);
         }
         Err(without_copy_error(&self.shard, "its replicas keep breaking off the list"))
     }
-}
-
-fn rows_query(query: &ListQuery) -> ReplicaQuery {
-    let ListQuery { prefix, after, keys_only } = query.clone();
-    ReplicaQuery::Rows { prefix, after, keys_only }
 }
 
 impl Service {
@@ -102,20 +86,30 @@ impl Service {
         replica: Option<&NodeId>,
     ) -> Result<(u64, RemoteRows), ApiError> {
         let _permit = self.begin_remote_list(shard).await?;
-        if let Some(engine) = self.engine.get() {
-            let ListQuery { prefix, after, keys_only } = query;
-            let query = LeaderQuery::Rows { shard: shard.clone(), prefix, after, keys_only };
-            let (version, parts): (Ballot, _) = engine.ask(&query).await?;
-            return Ok((version.0.cast_unsigned(), RemoteRows::OfLeader { parts: Some(parts), _permit }));
-        }
-        let (last_event, call) = match replica {
-            Some(replica) => self.call_replica(replica, shard, &rows_query(&query)).await?,
-            None => self.call_any_replica(shard, &rows_query(&query)).await?,
-        };
+        let (last_event, source) = self.open_rows(shard, &query, replica).await?;
         let service = self.this.upgrade().ok_or_else(|| ApiError::Busy("this node is shutting down".to_owned()))?;
         let (shard, is_of_watch) = (shard.clone(), replica.is_some());
-        let rows = ReplicaRows { service, shard, query, call: Some(call), is_of_watch, _permit };
-        Ok((last_event, RemoteRows::OfReplica(Box::new(rows))))
+        Ok((last_event, RemoteRows { service, shard, query, source: Some(source), is_of_watch, _permit }))
+    }
+
+    async fn open_rows(
+        &self,
+        shard: &ShardId,
+        query: &ListQuery,
+        replica: Option<&NodeId>,
+    ) -> Result<(u64, RowSource), ApiError> {
+        let ListQuery { prefix, after, keys_only } = query.clone();
+        if let Some(engine) = self.engine.get() {
+            let query = LeaderQuery::Rows { shard: shard.clone(), prefix, after, keys_only };
+            let (version, parts): (Ballot, _) = engine.ask(&query).await?;
+            return Ok((version.0.cast_unsigned(), RowSource::Leader(parts)));
+        }
+        let query = ReplicaQuery::Rows { prefix, after, keys_only };
+        let (last_event, call) = match replica {
+            Some(replica) => self.call_replica(replica, shard, &query).await?,
+            None => self.call_any_replica(shard, &query).await?,
+        };
+        Ok((last_event, RowSource::Replica(call)))
     }
 
     pub(in crate::api) async fn remote_page(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {

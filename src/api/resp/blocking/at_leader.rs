@@ -53,7 +53,8 @@ impl Context {
     ) -> Result<CommandResponse, ApiError> {
         let shard = &sources.first().ok_or_else(missing_outcome_error)?.shard;
         let raw_args = self.resolved_xread(pop).map(Arc::new).or_else(|| self.raw_args.clone());
-        let command = Self { raw_args, ..self.clone() }.pop_from_any_command(shard.clone(), Arc::clone(pop));
+        let mut command = Self { raw_args, ..self.clone() }.pop_from_any_command(shard.clone(), Arc::clone(pop));
+        command.is_beside_worker = self.outage_wait(shard).is_some();
         match command.admit_to_forward().await {
             Err(ApiError::SlowClient(_)) => return Ok(CommandResponse::close_without_reply()),
             // Workers exit on an error.

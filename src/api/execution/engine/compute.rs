@@ -1,0 +1,130 @@
+//! Works out a Redis command's reply and writes, without making them: on the leader's task, on another thread if that takes too long, and
+//! in the background if it takes longer still.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use outrigger_log::{Prepared, Turn};
+
+use super::causes::Causes;
+use super::rows::{LeaderRows, row_at, store_error};
+use crate::api::admission::budget::{Budget, READ_STEPS, Stop, TimeSlice};
+use crate::api::execution::executor::{CommandResponse, QueuedCommand};
+use crate::api::execution::local_copy::{Listable, LocalCopy};
+use crate::api::execution::pages::RequestResources;
+use crate::api::execution::transaction_buffer::TransactionBuffer;
+use crate::store::field_expiry::is_due;
+use crate::store::update::Row;
+use crate::types::Ballot;
+
+/// How long all other commands wait for one. After that it goes on beside them, and has to run again if they write its keys.
+const FOREGROUND_MAX: Duration = Duration::from_millis(10);
+
+/// There is no response if it is a pop that has found nothing.
+pub(super) type Computed = (Option<CommandResponse>, TransactionBuffer);
+
+pub(super) enum Unfinished {
+    Stopped(Stop),
+    InBackground(BoxFuture<'static, Prepared>),
+}
+
+impl<T: Into<Stop>> From<T> for Unfinished {
+    fn from(stop: T) -> Self {
+        Self::Stopped(stop.into())
+    }
+}
+
+/// What has come of a run in the background, with the version at its start.
+struct BackgroundRun(Ballot, Result<Computed, Stop>);
+
+pub(super) struct Computation<'a> {
+    pub(super) command: &'a Arc<QueuedCommand>,
+    pub(super) rows: &'a LeaderRows,
+    pub(super) causes: &'a Causes,
+    pub(super) time_slice: &'a mut TimeSlice,
+}
+
+impl Computation<'_> {
+    pub(super) async fn run(mut self, turn: Turn, deadline: i64) -> Result<Computed, Unfinished> {
+        let may_leave = matches!(turn, Turn::First);
+        if let Turn::Resumed(prepared) = turn {
+            match prepared.downcast().map(|run| *run) {
+                Ok(BackgroundRun(began, Ok(computed))) if self.is_current(&computed.1, began).await? => {
+                    return Ok(computed);
+                }
+                Ok(BackgroundRun(_, Err(stop @ (Stop::BudgetExhausted | Stop::WaitTimedOut)))) => {
+                    return Err(stop.into());
+                }
+                // Any other failure may come from the writes beside it.
+                _ => {}
+            }
+        }
+        let mut buffer = self.load().await?;
+        let (command, rows, service) = (self.command, self.rows, self.command.caller.service());
+        let listable = if rows.is_applied() { Listable::CaughtUp(rows.stored.clone()) } else { Listable::NotYet };
+        let mut copy = LocalCopy {
+            shard: command.shard.clone(),
+            listable,
+            has_long_timeout: true,
+            leader_rows: Some(rows.clone()),
+        };
+        let resources = Arc::new(RequestResources::at_leader(Arc::clone(service), command.shard.clone(), rows.clone()));
+        let budget = Budget::of_steps(command.steps_max());
+        let response = command.run(&mut buffer, &copy, &resources, &budget);
+        self.time_slice.spend(command.steps_max() - budget.steps_left());
+        if !matches!(response, Err(Stop::BudgetExhausted)) {
+            return Ok((response?, buffer));
+        }
+        buffer.undo_command();
+        // A list of keys cannot be checked afterwards. A command that needs one runs again, alone.
+        if may_leave {
+            copy.listable = Listable::NotYet;
+        }
+        let time_left = Duration::from_nanos(deadline.saturating_sub(self.causes.time).try_into().unwrap_or(0));
+        let deadline = service.deadline(service.default_transaction_timeout(command.keys.len(), 0).min(time_left));
+        let (service, org, command) = (Arc::clone(service), command.shard.org.clone(), Arc::clone(command));
+        let work = move |budget: &Budget| Ok((command.run(&mut buffer, &copy, &resources, budget)?, buffer));
+        let mut working = Box::pin(async move { service.compute(&org, &deadline, work).await });
+        if !may_leave {
+            return Ok(working.await?);
+        }
+        let Ok(computed) = tokio::time::timeout(FOREGROUND_MAX, &mut working).await else {
+            let began = self.causes.version;
+            let prepared = move |computed| Box::new(BackgroundRun(began, computed)) as Prepared;
+            return Err(Unfinished::InBackground(working.map(prepared).boxed()));
+        };
+        Ok(computed?)
+    }
+
+    async fn load(&mut self) -> Result<TransactionBuffer, Stop> {
+        let (service, time) = (self.command.caller.service(), self.causes.time);
+        let (clock_offset, value_bytes_max) = (service.store().clock_offset(), service.config().value_bytes_max);
+        let mut buffer = TransactionBuffer::new(None::<(_, &Row)>, time, clock_offset, value_bytes_max);
+        buffer.begin_command();
+        for key in &self.command.keys {
+            buffer.load(key, row_at(self.rows.last_write_async(key).await.map_err(store_error)?, time));
+            buffer.check_size()?;
+            self.time_slice.spend_and_yield(READ_STEPS).await;
+        }
+        Ok(buffer)
+    }
+
+    /// Whether none of the buffer's keys was written since it `began`, and none has lost its value or a field to expiry.
+    async fn is_current(&mut self, buffer: &TransactionBuffer, began: Ballot) -> Result<bool, Stop> {
+        let time = self.causes.time;
+        for key in buffer.keys() {
+            let last_write = self.rows.last_write_async(key).await.map_err(store_error)?;
+            let is_written = last_write.as_ref().is_some_and(|row| row.upd > began);
+            let row = row_at(last_write, buffer.time());
+            let has_expired = row.as_ref().is_some_and(|row| is_due(&row.value, time));
+            // A deletion's tombstone may be gone already.
+            if is_written || has_expired || row.map(|row| row.upd) != buffer.loaded_version(key) {
+                return Ok(false);
+            }
+            self.time_slice.spend_and_yield(READ_STEPS).await;
+        }
+        Ok(true)
+    }
+}
