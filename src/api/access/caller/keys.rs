@@ -61,7 +61,11 @@ impl Caller {
 
     /// The size of a key's value, if that takes no waiting. Nothing is looked up for a caller that may not read the shard.
     pub(crate) fn value_bytes(&self, at: &Address) -> Option<usize> {
-        if self.can_read(&at.shard) { self.service.store().value_size(&at.shard, &at.key) } else { Some(0) }
+        if !self.can_read(&at.shard) {
+            return Some(0);
+        }
+        // On the log only the leader knows it.
+        self.service.engine.get().is_none().then(|| self.service.store().value_size(&at.shard, &at.key))?
     }
 
     /// Whether large commands of `org` are waiting for admission.
