@@ -10,6 +10,7 @@
 //! log. Raft itself is openraft's. This crate knows nothing of files, sockets or what a command means: its user supplies a [`Journal`], the
 //! [`Shards`], a [`Network`] and a [`Runner`].
 
+mod change;
 mod entry;
 mod kept;
 mod leader;
@@ -24,7 +25,7 @@ mod tests;
 
 use std::sync::Arc;
 
-pub use entry::{Cause, Change, Row};
+pub use change::{Cause, Change, Row};
 pub use leader::{Awaited, InFlight, Prepared, Queries, Ran, Runner, Turn};
 pub use origin::{Failure, OnCommit, Origin, Submitted};
 pub use raft::{Journal, OpenedJournal, Shards};

@@ -10,7 +10,7 @@ use std::ops::Bound;
 use outrigger_types::{KeyMap, ShardId};
 use serde::{Deserialize, Serialize};
 
-use crate::entry::{Cause, Change, Changes};
+use crate::change::{Cause, Change, Changes};
 
 /// Some keys whose changes an origin wants.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

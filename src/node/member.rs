@@ -221,7 +221,8 @@ impl Member {
         service.syncs_writes.store(syncs_writes, std::sync::atomic::Ordering::Relaxed);
         let mut tasks = housekeeping::spawn_tasks(&view, &service, !config.is_alone());
         if let Some(log) = view.log.get() {
-            tasks.spawn(log.engine.clone().keep_house(service.clone(), config.store.tombstone_grace));
+            tasks.spawn(log.engine.clone().drop_unneeded_prefixes());
+            tasks.spawn(log.engine.clone().drop_tombstones(service.clone(), config.store.tombstone_grace));
         }
         Ok(Self { view, service, disk, _housekeeping: tasks })
     }

@@ -7,7 +7,7 @@ use outrigger_types::{Ballot, Key, KeyMap, ShardId};
 use parking_lot::Mutex;
 
 use super::sessions::EntryNumber;
-use crate::entry::{Cause, Change, Changes};
+use crate::change::{Cause, Change, Changes};
 
 /// The writes of the entries that are being replicated or gathered.
 #[derive(Default)]

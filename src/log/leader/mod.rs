@@ -32,7 +32,8 @@ use self::sessions::{Access, Sessions};
 use self::tail::LastApplied;
 pub use self::waiters::Awaited;
 use crate::Time;
-use crate::entry::{Change, Changes, Effects};
+use crate::change::{Change, Changes};
+use crate::entry::Effects;
 use crate::raft::{Deposed, Group, Proposal, Term};
 use crate::request::{Answer, Command, LeadershipId, OriginId, Request};
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::entry::{Changes, Effects};
+use crate::change::Changes;
+use crate::entry::Effects;
 use crate::raft::Group;
 use crate::request::LeadershipId;
 use crate::stream::decode;

@@ -16,7 +16,8 @@ use parking_lot::Mutex;
 
 use super::storage::Storage;
 use super::types::{Checkpoint, LogId, Remembered, Types};
-use crate::entry::{Effects, Row};
+use crate::change::Row;
+use crate::entry::Effects;
 use crate::stream::decode;
 
 /// A voter's rows.

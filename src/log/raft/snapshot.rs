@@ -10,7 +10,7 @@ use outrigger_protocol::store::update::Op;
 use outrigger_types::{Ballot, Key, ShardId};
 
 use super::machine::{Machine, Shards};
-use crate::entry::Row;
+use crate::change::Row;
 use crate::stream::{Reader, Writer};
 
 /// The next rows of a shard, in the order of their keys. `None` ends the snapshot.

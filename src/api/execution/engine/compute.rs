@@ -25,12 +25,12 @@ const FOREGROUND_MAX: Duration = Duration::from_millis(10);
 /// There is no response if it is a pop that has found nothing.
 pub(super) type Computed = (Option<CommandResponse>, TransactionBuffer);
 
-pub(super) enum Unfinished {
+pub(super) enum NotComputed {
     Stopped(Stop),
     InBackground(BoxFuture<'static, Prepared>),
 }
 
-impl<T: Into<Stop>> From<T> for Unfinished {
+impl<T: Into<Stop>> From<T> for NotComputed {
     fn from(stop: T) -> Self {
         Self::Stopped(stop.into())
     }
@@ -47,7 +47,7 @@ pub(super) struct Computation<'a> {
 }
 
 impl Computation<'_> {
-    pub(super) async fn run(mut self, turn: Turn, deadline: i64) -> Result<Computed, Unfinished> {
+    pub(super) async fn run(mut self, turn: Turn, deadline: i64) -> Result<Computed, NotComputed> {
         let may_leave = matches!(turn, Turn::First);
         if let Turn::Resumed(prepared) = turn {
             match prepared.downcast().map(|run| *run) {
@@ -93,7 +93,7 @@ impl Computation<'_> {
         let Ok(computed) = tokio::time::timeout(FOREGROUND_MAX, &mut working).await else {
             let began = self.causes.version;
             let prepared = move |computed| Box::new(BackgroundRun(began, computed)) as Prepared;
-            return Err(Unfinished::InBackground(working.map(prepared).boxed()));
+            return Err(NotComputed::InBackground(working.map(prepared).boxed()));
         };
         Ok(computed?)
     }

@@ -5,9 +5,10 @@
 //! - `runner.rs` runs both at the leader, on the rows of `rows.rs`. `causes.rs` says why each key has changed.
 //! - `compute.rs` works out a Redis command for it, if need be in the background.
 //! - `subscriptions.rs` brings those changes to the node's watchers.
-//! - `queries.rs` has the leader list and count keys, beside its commands.
+//! - `queries.rs` has the leader list and count keys, which `answers.rs` does beside its commands.
 //! - `collector.rs` looks for garbage beside the leader, and sends it commands too. `garbage.rs` runs those.
 
+mod answers;
 mod causes;
 mod collector;
 mod compute;
@@ -26,8 +27,7 @@ use std::time::Duration;
 
 use outrigger_log::{Origin, Replica};
 
-use self::subscriptions::Subscriptions;
-use super::service::Service;
+use self::subscriptions::SubscribedPrefixes;
 use crate::store::feed::Feed;
 
 /// A node's way to the log.
@@ -37,18 +37,13 @@ pub(crate) struct Engine {
     replica: Weak<Replica>,
     /// Has the changes that the origin brings. The store's own feed has no watchers.
     pub(in crate::api) feed: Arc<Feed>,
-    subscriptions: Subscriptions,
+    subscriptions: SubscribedPrefixes,
     timeout_default: Duration,
 }
 
 impl Engine {
     pub(crate) fn new(origin: Origin, replica: Weak<Replica>, feed: Arc<Feed>, timeout_default: Duration) -> Self {
-        Self { origin, replica, feed, subscriptions: Subscriptions::default(), timeout_default }
-    }
-
-    /// The work that needs no request. Never ends.
-    pub(crate) async fn keep_house(self: Arc<Self>, service: Arc<Service>, tombstone_grace: Duration) {
-        tokio::join!(biased; self.drop_unneeded_prefixes(), self.drop_tombstones(&service, tombstone_grace));
+        Self { origin, replica, feed, subscriptions: SubscribedPrefixes::default(), timeout_default }
     }
 
     pub(crate) fn has_leader(&self) -> bool {

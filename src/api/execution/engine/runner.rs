@@ -14,10 +14,10 @@ use serde::Serialize;
 
 use super::causes::Causes;
 use super::collector::GarbageTask;
-use super::compute::{Computation, Unfinished};
+use super::compute::{Computation, NotComputed};
 use super::messages::{KeyVersions, LeaderCommand, RedisReply, encode};
 use super::rows::{LeaderRows, store_error};
-use super::{Engine, garbage, queries};
+use super::{Engine, answers, garbage};
 use crate::api::access::authorizer::Authorizer;
 use crate::api::access::caller::{ByteLimits, Caller};
 use crate::api::admission::budget::{ITEM_STEPS, READ_STEPS, Stop, TimeSlice};
@@ -105,12 +105,12 @@ impl Runner for CommandRunner {
                         );
                     }
                     Ok(((None, writes), _)) => (RedisReply { is_empty: true, ..RedisReply::default() }, writes),
-                    Err(Unfinished::InBackground(work)) => return Ran::InBackground(work),
-                    Err(Unfinished::Stopped(Stop::NeedsCatchUp)) => return Ran::NeedsAppliedLog,
-                    Err(Unfinished::Stopped(Stop::NeedsPages(_))) => {
+                    Err(NotComputed::InBackground(work)) => return Ran::InBackground(work),
+                    Err(NotComputed::Stopped(Stop::NeedsCatchUp)) => return Ran::NeedsAppliedLog,
+                    Err(NotComputed::Stopped(Stop::NeedsPages(_))) => {
                         (reply_of(dialect.error_reply(&lost_page_error())), Vec::new())
                     }
-                    Err(Unfinished::Stopped(stop)) => (
+                    Err(NotComputed::Stopped(stop)) => (
                         reply_of(dialect.error_reply(&stop.error("the command", self.service.timeout(None)))),
                         Vec::new(),
                     ),
@@ -163,7 +163,7 @@ impl Runner for CommandRunner {
 
     fn queries(&self) -> Queries {
         let service = Arc::clone(&self.service);
-        Arc::new(move |query| queries::answer(Arc::clone(&service), query))
+        Arc::new(move |query| answers::answer(Arc::clone(&service), query))
     }
 }
 
@@ -213,7 +213,7 @@ impl CommandRunner {
         causes: &Causes,
         limits: Option<ByteLimits>,
         RunTerms { turn, deadline, has_waited }: RunTerms,
-    ) -> Result<WithChanges<Option<RedisReply>>, Unfinished> {
+    ) -> Result<WithChanges<Option<RedisReply>>, NotComputed> {
         let computation = Computation { command, rows: &rows, causes, time_slice: &mut self.time_slice };
         let (response, mut buffer) = computation.run(turn, deadline).await?;
         self.service.touch(&command.shard, buffer.used_keys());

@@ -26,7 +26,7 @@ const PREFIXES_MAX: usize = 2 * WATCHED_PREFIXES_MAX;
 pub(in crate::api) type Barrier = Shared<BoxFuture<'static, Option<u64>>>;
 
 #[derive(Default)]
-pub(super) struct Subscriptions {
+pub(super) struct SubscribedPrefixes {
     by_prefix: Mutex<BTreeMap<Prefix, Subscribed>>,
     last_barrier: Mutex<Option<Barrier>>,
     added: Notify,
@@ -81,7 +81,7 @@ impl Engine {
     }
 
     /// Never ends.
-    pub(super) async fn drop_unneeded_prefixes(&self) {
+    pub(crate) async fn drop_unneeded_prefixes(self: Arc<Self>) {
         let mut had_leader = true;
         loop {
             if !self.feed.expire() && self.subscriptions.by_prefix.lock().is_empty() {

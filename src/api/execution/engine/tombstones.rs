@@ -12,7 +12,7 @@ use crate::types::{Ballot, Slot};
 
 impl Engine {
     /// Never ends on a voter that runs.
-    pub(super) async fn drop_tombstones(&self, service: &Service, grace: Duration) {
+    pub(crate) async fn drop_tombstones(self: Arc<Self>, service: Arc<Service>, grace: Duration) {
         let grace_if = |is_cache: bool| if is_cache { grace.min(CACHE_TOMBSTONE_GRACE) } else { grace };
         while let Some(snapshot_version) = self.replica.upgrade().map(|replica| replica.snapshot_version()) {
             for (id, summary) in service.store().summaries_with_tombstones() {

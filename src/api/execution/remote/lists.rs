@@ -9,7 +9,7 @@ use super::call::{ReplicaCall, without_copy_error};
 use super::messages::{ReplicaQuery, SentRow};
 use crate::api::admission::fair::FairPermit;
 use crate::api::error::{ApiError, Written};
-use crate::api::execution::engine::queries::{AnswerParts, LeaderQuery};
+use crate::api::execution::engine::queries::{LeaderAnswer, LeaderQuery};
 use crate::api::execution::service::Service;
 use crate::store::{Item, KeyCounts, KeyPage, ListQuery, Page, PageQuery, StoredUsage};
 use crate::types::{Ballot, Key, NodeId, ShardId, ValueType};
@@ -28,15 +28,15 @@ pub(in crate::api) struct RemoteRows {
     /// What is left to list.
     query: ListQuery,
     /// `None` at the end.
-    source: Option<RowSource>,
+    source: Option<ListSource>,
     /// A watch's changes go on from this very snapshot.
     is_of_watch: bool,
     _permit: FairPermit,
 }
 
-enum RowSource {
+enum ListSource {
     Replica(ReplicaCall),
-    Leader(AnswerParts),
+    Leader(LeaderAnswer),
 }
 
 impl RemoteRows {
@@ -48,8 +48,8 @@ impl RemoteRows {
         for _ in 0..FAILOVERS_MAX {
             let rows: Result<Vec<SentRow>, ApiError> = match &mut self.source {
                 None => return Ok(None),
-                Some(RowSource::Replica(call)) => call.next().await.map_err(Into::into),
-                Some(RowSource::Leader(parts)) => parts.next().await.map_err(Into::into),
+                Some(ListSource::Replica(call)) => call.next().await.map_err(Into::into),
+                Some(ListSource::Leader(parts)) => parts.next().await.map_err(Into::into),
             };
             match rows {
                 Ok(rows) => {
@@ -97,19 +97,19 @@ impl Service {
         shard: &ShardId,
         query: &ListQuery,
         replica: Option<&NodeId>,
-    ) -> Result<(u64, RowSource), ApiError> {
+    ) -> Result<(u64, ListSource), ApiError> {
         let ListQuery { prefix, after, keys_only } = query.clone();
         if let Some(engine) = self.engine.get() {
             let query = LeaderQuery::Rows { shard: shard.clone(), prefix, after, keys_only };
             let (version, parts): (Ballot, _) = engine.ask(&query).await?;
-            return Ok((version.0.cast_unsigned(), RowSource::Leader(parts)));
+            return Ok((version.0.cast_unsigned(), ListSource::Leader(parts)));
         }
         let query = ReplicaQuery::Rows { prefix, after, keys_only };
         let (last_event, call) = match replica {
             Some(replica) => self.call_replica(replica, shard, &query).await?,
             None => self.call_any_replica(shard, &query).await?,
         };
-        Ok((last_event, RowSource::Replica(call)))
+        Ok((last_event, ListSource::Replica(call)))
     }
 
     pub(in crate::api) async fn remote_page(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {
