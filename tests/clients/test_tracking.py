@@ -15,6 +15,8 @@ class Tracked:
         self.writer = cluster.client(namespace, "b")
         self.told: list[bytes | None] = []
         self.client.connection._parser.set_invalidation_push_handler(lambda push: self.told.extend(push[1] or [None]))
+        # A new node flushes its clients' caches until its messages flow. This waits for that.
+        self.client.publish("ready", "")
         self.ask(f"CLIENT TRACKING ON {options}")
 
     def ask(self, *commands: str) -> None:
