@@ -86,9 +86,11 @@ async fn nodes_that_stand_still_or_die_hold_up_no_other_and_are_forgotten() {
     listeners[2].0.read_to_end(&mut Vec::new()).unwrap();
     let again = Listener::on(&cluster.nodes[2], &["all".to_owned()]);
     counts(&cluster.nodes[0], "all", 4).await;
-    drop(again);
+    // Only node 1's subscriber stays. It dies so soon after node 2's return that node 0 may take both for away, and disconnect its own.
+    drop((again, late, listeners.swap_remove(0)));
+    counts(&cluster.nodes[0], "all", 1).await;
     cluster.nodes[1].kill();
-    counts(&cluster.nodes[0], "all", 2).await;
+    counts(&cluster.nodes[0], "all", 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
