@@ -84,6 +84,29 @@ def test_the_removal_of_a_flushed_value_is_no_write_to_a_watch(install: Callable
     assert [client.execute_command(*command.split()) for command in ("MULTI", "INCR n", "EXEC")][-1] == [1]
 
 
+def test_watch_sees_a_field_expire(install: Callable[..., Installation]) -> None:
+    client = install(voters=PATIENT).start().voters[0].redis()
+    for attempt in range(10):
+        key = f"h{attempt}"
+        client.hset(key, mapping={"stays": 1, "goes": 1})
+        client.hpexpire(key, 20, "goes")
+        client.execute_command("WATCH", key)
+        had_field = client.hexists(key, "goes")
+        while client.hexists(key, "goes"):
+            pass
+        has_run = [client.execute_command(*command.split()) for command in ("MULTI", "INCR n", "EXEC")][-1] is not None
+        assert not (had_field and has_run)
+    client.hset("due", mapping={"stays": 1, "goes": 1})
+    client.hpexpire("due", 1, "goes")
+    until(lambda: not client.hexists("due", "goes"))
+
+    def runs() -> bool:
+        return [client.execute_command(*command.split()) for command in ("WATCH due", "MULTI", "INCR n", "EXEC")][-1] is not None
+
+    # The removal of the field from the file is one write.
+    assert runs() or runs()
+
+
 def test_lists_show_every_acknowledged_write(install: Callable[..., Installation]) -> None:
     installation = install(PATIENT, voters=PATIENT).start()
     keys = [f"k{n:04}" for n in range(3_000)]

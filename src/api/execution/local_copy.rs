@@ -15,8 +15,9 @@ use super::transaction_buffer::TransactionBuffer;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, READ_STEPS, Stop};
 use crate::api::error::{ApiError, Written};
+use crate::store::field_expiry::is_due;
 use crate::store::{KeyPage, ListQuery, Shard};
-use crate::types::{Ballot, Key, ShardId};
+use crate::types::{Ballot, FieldTimes, Key, ShardId};
 
 /// A script that loads more undeclared keys than this needs the longer timeout of a large transaction.
 const SHORT_TIMEOUT_KEYS_MAX: usize = KEYS_PER_SECOND;
@@ -83,6 +84,14 @@ impl LocalCopy {
         let remembered = caller.service().remote_row(&self.shard, key).unwrap_or_default();
         let stored = caller.service().store().after_flush(&self.shard, key, stored.unwrap_or_default());
         Ok(stored.last_write().max(remembered.last_write()))
+    }
+
+    /// Whether a field of the key's hash has expired since its last write. Without a leader, that would have given it a new version.
+    pub(in crate::api) fn has_lost_fields(&self, key: &Key, buffer: &TransactionBuffer) -> Result<bool, ApiError> {
+        let has_times = buffer.peek_value(key).and_then(FieldTimes::of).is_some();
+        let Some(rows) = self.leader_rows.as_ref().filter(|_| has_times) else { return Ok(false) };
+        let last_write = rows.last_write(key).map_err(|error| ApiError::from_store(error, Written::No))?;
+        Ok(last_write.is_some_and(|row| row.op.value().is_some_and(|value| is_due(value, buffer.time()))))
     }
 
     /// A command on an async task must not wait for a slow file. It stops instead, and runs again on a thread for long work.

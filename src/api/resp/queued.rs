@@ -235,8 +235,10 @@ impl DialectCommand for RedisCommand {
             RedisWork::Group(group, watched) => {
                 // Each version that is checked becomes a condition of the write, so a lagging copy cannot cause a wrong nil reply.
                 let aborted = || Ok(Some(CommandResponse::new(self.version, |reply| reply.nil_array())));
-                if !watched.iter().all(|(key, row)| workspace.buffer.has_version(key, row.version)) {
-                    return aborted();
+                for (key, row) in watched {
+                    if !workspace.buffer.has_version(key, row.version) || copy.has_lost_fields(key, workspace.buffer)? {
+                        return aborted();
+                    }
                 }
                 let absent = || watched.iter().filter_map(|(key, row)| Some((key, row.absent_since?)));
                 for (key, since) in absent() {

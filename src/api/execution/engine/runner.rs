@@ -29,6 +29,7 @@ use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::check_total_bytes;
 use crate::api::listening::presence::ClientProbe;
 use crate::store::feed::is_eviction_marker;
+use crate::store::field_expiry::expire_fields;
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Change, Op, Outcome, Row, Update, Verdict};
 use crate::store::{self, Rejection, StoredRow, WritePriority, flush_marker};
@@ -257,10 +258,16 @@ impl CommandRunner {
         let (mut of_keys, mut changes) = (Vec::with_capacity(keys.len()), Vec::new());
         for key in keys {
             let stored = rows.stored_row_async(key).await?;
-            let is_hidden = |row: &StoredRow| rows.is_garbage(key, row, time);
-            // If that were left to the collector, it would look like a later write.
-            changes.extend(stored.as_ref().is_some_and(is_hidden).then(|| (key.clone(), Op::Del)));
-            of_keys.push(stored.filter(|row| !is_hidden(row)).and_then(StoredRow::into_row).map(|row| row.upd));
+            // If what is due were left to the collector, it would look like a later write.
+            let due = match &stored {
+                Some(row) if rows.is_garbage(key, row, time) => Some(Op::Del),
+                row => row.as_ref().and_then(|row| expire_fields(row.op.value()?, time)).map(Op::Put),
+            };
+            of_keys.push(match &due {
+                Some(op) => op.value().map(|_| now),
+                None => stored.and_then(StoredRow::into_row).map(|row| row.upd),
+            });
+            changes.extend(due.map(|op| (key.clone(), op)));
             self.time_slice.spend_and_yield(READ_STEPS).await;
         }
         Ok((KeyVersions { of_keys, now }, changes))
