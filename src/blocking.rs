@@ -143,6 +143,11 @@ impl Worker {
         let thread = std::thread::Builder::new().name(name.to_owned());
         Ok(Self(Some(thread.spawn(move || runtime.block_on(work))?)))
     }
+
+    /// Lets the work end by itself.
+    pub(crate) fn detach(mut self) {
+        self.0 = None;
+    }
 }
 
 impl Drop for Worker {

@@ -70,11 +70,10 @@ fn unknown_level(directives: &str) -> Option<&str> {
     })
 }
 
-/// A bare level applies to this program. Its dependencies log only warnings and errors.
+/// A bare level applies to this program. Its dependencies log only warnings and errors, and Raft would warn of each call to a voter that is down.
 fn directives(level: &str) -> String {
     match level.to_ascii_lowercase().as_str() {
-        "off" | "error" | "warn" => level.to_owned(),
-        "info" | "debug" | "trace" => format!("warn,outrigger={level}"),
+        "warn" | "info" | "debug" | "trace" => format!("warn,openraft=error,outrigger={level}"),
         _ => level.to_owned(),
     }
 }
@@ -85,8 +84,8 @@ mod tests {
 
     #[test]
     fn a_bare_level_in_either_case_applies_only_to_this_program() {
-        assert_eq!(directives("debug"), "warn,outrigger=debug");
-        assert_eq!(directives("DEBUG"), "warn,outrigger=DEBUG");
+        assert_eq!(directives("debug"), "warn,openraft=error,outrigger=debug");
+        assert_eq!(directives("DEBUG"), "warn,openraft=error,outrigger=DEBUG");
     }
 
     #[test]

@@ -13,7 +13,7 @@ use crate::blocking;
 use crate::store::update::Op;
 use crate::store::{self, Frame, Store, Subscriber, flush_marker};
 use crate::transport::Transport;
-use crate::types::{Key, NodeId, ShardId};
+use crate::types::{Ballot, Key, NodeId, ShardId};
 
 /// The bounds on one part of a snapshot.
 const PART_ROWS_MAX: usize = 4_096;
@@ -64,6 +64,10 @@ impl Shards for StoredShards {
             ballot: version,
         };
         self.store.on_commit_together(&(first..).zip(rows).map(frame).collect::<Vec<_>>());
+    }
+
+    fn reach(&self, version: Ballot) {
+        self.store.note_logged(version.nanos());
     }
 
     async fn sync(&self) -> io::Result<()> {

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{FutureExt, Stream, StreamExt};
+use futures_util::{Stream, StreamExt, TryStreamExt};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{BasicNode, Raft, RaftNetworkFactory, RaftNetworkV2, Snapshot};
@@ -19,7 +19,8 @@ use outrigger_types::NodeId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::machine::{Machine, Shards};
+use super::appends::{self, Acknowledged, Follower};
+use super::machine::Machine;
 use super::snapshot;
 use super::types::{Checkpoint, Remembered, Types, Vote};
 use crate::stream::{Network, Opening, RaftCall, Reader, Writer};
@@ -27,32 +28,26 @@ use crate::stream::{Network, Opening, RaftCall, Reader, Writer};
 /// A call with one answer is given up after this, so that those to a silent voter do not pile up.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The last message that answers a stream of appends is `None`. So a stream that has broken is told from one that has ended.
-type AppendAnswer = Option<StreamAppendResult<Types>>;
-
 pub(super) struct Callers {
     pub(super) network: Arc<dyn Network>,
-    pub(super) shards: Arc<dyn Shards>,
+    pub(super) machine: Machine,
+    pub(super) acknowledged: Acknowledged,
 }
 
 impl RaftNetworkFactory<Types> for Callers {
     type Network = Caller;
 
     async fn new_client(&mut self, disk_id: u64, node: &BasicNode) -> Caller {
-        Caller {
-            network: Arc::clone(&self.network),
-            shards: Arc::clone(&self.shards),
-            disk_id,
-            name: node.addr.clone(),
-        }
+        let follower =
+            Follower { disk_id, acknowledged: Arc::clone(&self.acknowledged), machine: self.machine.clone() };
+        Caller { network: Arc::clone(&self.network), follower, name: node.addr.clone() }
     }
 }
 
 /// Calls one voter.
 pub(super) struct Caller {
     network: Arc<dyn Network>,
-    shards: Arc<dyn Shards>,
-    disk_id: u64,
+    follower: Follower,
     name: String,
 }
 
@@ -63,7 +58,7 @@ fn unreachable(error: io::Error) -> Unreachable<Types> {
 impl Caller {
     async fn open(&self, call: RaftCall) -> io::Result<(Writer, Reader)> {
         let name = NodeId::parse(&self.name).map_err(io::Error::other)?;
-        self.network.open(&name).await?.begin(&Opening::Raft(self.disk_id, call)).await
+        self.network.open(&name).await?.begin(&Opening::Raft(self.follower.disk_id, call)).await
     }
 
     async fn call<A: DeserializeOwned>(&self, call: RaftCall, request: impl Serialize) -> Result<A, RPCError<Types>> {
@@ -81,26 +76,9 @@ impl Caller {
         let (mut writer, mut reader) = self.open(RaftCall::Snapshot).await?;
         tracing::info!(voter = self.name, "sending a snapshot");
         writer.send(&(vote, snapshot)).await?;
-        snapshot::send_rows(&*self.shards, &mut writer).await?;
+        snapshot::send_rows(&*self.follower.machine.shards, &mut writer).await?;
         reader.next().await
     }
-}
-
-/// Raft follows each commit with a request that has no entries. The next request or heartbeat says the same, so one is sent only at either
-/// end of the stream. That halves the messages.
-fn merge_commit_notices(
-    requests: impl Stream<Item = AppendEntriesRequest<Types>> + Unpin,
-) -> impl Stream<Item = AppendEntriesRequest<Types>> {
-    stream::unfold((requests.fuse(), true), |(mut requests, is_first)| async move {
-        let mut request = requests.next().await?;
-        while !is_first
-            && request.entries.is_empty()
-            && let Some(next) = requests.next().await
-        {
-            request = next;
-        }
-        Some((request, (requests, false)))
-    })
 }
 
 impl RaftNetworkV2<Types> for Caller {
@@ -124,26 +102,9 @@ impl RaftNetworkV2<Types> for Caller {
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
         Box::pin(async move {
-            let (mut writer, reader) = self.open(RaftCall::Append).await.map_err(unreachable)?;
-            // The reader notices a stream that has broken.
-            let sending = async move {
-                let mut requests = std::pin::pin!(merge_commit_notices(requests));
-                while let Some(request) = requests.next().await
-                    && writer.send(&request).await.is_ok()
-                {}
-            };
-            let answers =
-                stream::try_unfold((sending.boxed().fuse(), reader), |(mut sending, mut reader)| async move {
-                    let answer = loop {
-                        tokio::select! {
-                            biased;
-                            () = &mut sending => {}
-                            answer = reader.next::<AppendAnswer>() => break answer.map_err(unreachable)?,
-                        }
-                    };
-                    Ok(answer.map(|answer| (answer.map_err(Into::into), (sending, reader))))
-                });
-            Ok(answers.boxed())
+            let stream = self.open(RaftCall::Append).await.map_err(unreachable)?;
+            let answers = self.follower.append(requests, stream);
+            Ok(answers.map_err(|error| unreachable(error).into()).boxed())
         })
     }
 
@@ -194,15 +155,7 @@ pub(super) async fn answer(
     (mut writer, mut reader): (Writer, Reader),
 ) -> io::Result<()> {
     match call {
-        RaftCall::Append => {
-            let requests = stream::unfold(reader, |mut reader| async { Some((reader.next().await.ok()?, reader)) });
-            let mut results = std::pin::pin!(raft.stream_append(requests));
-            while let Some(result) = results.next().await {
-                let answer: AppendAnswer = Some(result.map_err(io::Error::other)?.map_err(Into::into));
-                writer.send(&answer).await?;
-            }
-            writer.send(&AppendAnswer::None).await
-        }
+        RaftCall::Append => appends::answer(raft, machine, (writer, reader)).await,
         RaftCall::PreVote => writer.send(&raft.pre_vote(reader.next().await?).await.map_err(io::Error::other)?).await,
         RaftCall::Vote => writer.send(&raft.vote(reader.next().await?).await.map_err(io::Error::other)?).await,
         RaftCall::TransferLeader => {

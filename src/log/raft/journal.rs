@@ -1,12 +1,14 @@
-//! The log on disk: its records, and the thread that writes them. While one sync runs, records gather for the next.
+//! The log on disk: its records, and their writer. While one sync runs, records gather for the next.
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 
 use super::compression::{Compressor, Decompressor};
 use super::types::{Checkpoint, Entry, LogId, Vote};
@@ -17,14 +19,18 @@ const FULL_RETRY: Duration = Duration::from_millis(200);
 /// A batch begins a new compressed stream after this many bytes of records. A stream is kept or dropped as a whole.
 const STREAM_BYTES_MAX: usize = 1024 * 1024;
 
-/// Numbered batches of bytes on a disk. Its methods block.
+/// Numbered batches of bytes on a disk.
+#[async_trait]
 pub trait Journal: Send + 'static {
     /// Makes a batch durable, and returns its number. After [`io::ErrorKind::StorageFull`] it gets the same batch again, and after any
     /// other error nothing more.
-    fn append(&mut self, batch: &[u8]) -> io::Result<u64>;
+    async fn append(&mut self, batch: &[u8]) -> io::Result<u64>;
 
     /// The batches before this one are no longer needed.
-    fn forget_before(&mut self, number: u64) -> io::Result<()>;
+    async fn forget_before(&mut self, number: u64) -> io::Result<()>;
+
+    /// Has the next start find an empty journal, with a new disk id.
+    async fn fence(&mut self, why: &str) -> io::Result<()>;
 }
 
 /// A journal as a start finds it.
@@ -35,6 +41,8 @@ pub struct OpenedJournal {
     pub batches: Vec<(u64, Bytes)>,
     /// For further ones.
     pub journal: Box<dyn Journal>,
+    /// Runs the writer where the journal's methods may block.
+    pub spawn: fn(BoxFuture<'static, ()>) -> io::Result<()>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -46,6 +54,9 @@ pub(super) enum Record {
     Snapshot(Box<Checkpoint>),
     /// The entries up to this one are dropped. Its batch repeats the vote and the snapshot.
     Purge(LogId),
+    /// Ends the journal for this reason, in place of being written.
+    #[serde(skip)]
+    Fence(String),
 }
 
 /// The variant is the format, so a build refuses a batch that it would misread.
@@ -58,11 +69,12 @@ enum Batch {
 /// Called once the records are durable.
 pub(super) type OnDurable = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// The way to the thread, which ends once this is dropped. Raft bounds what waits here.
-pub(super) type JournalQueue = Sender<(Vec<Record>, OnDurable)>;
+/// The way to the writer, which ends once this is dropped. Raft bounds what waits here.
+pub(super) type JournalQueue = UnboundedSender<(Vec<Record>, OnDurable)>;
 
-struct JournalThread {
+struct RecordWriter {
     journal: Box<dyn Journal>,
+    submitted: UnboundedReceiver<(Vec<Record>, OnDurable)>,
     /// For each batch that has entries: the number of the batch that has begun its stream, and their highest index.
     batches: VecDeque<(u64, u64)>,
     /// The same number for the last batch.
@@ -74,7 +86,7 @@ struct JournalThread {
     stream_bytes_max: usize,
 }
 
-/// Passes the stored records to `replay`, and starts the thread.
+/// Passes the stored records to `replay`, and starts the writer.
 pub(super) fn start(
     opened: OpenedJournal,
     snapshot_bytes: usize,
@@ -84,8 +96,10 @@ pub(super) fn start(
     let read = |bytes: &Bytes| decode::<Batch>(bytes).map_err(unreadable);
     let last = opened.batches.last().map(|(_, bytes)| read(bytes)).transpose()?;
     let first_needed = last.map_or(0, |Batch::Raft2 { first_needed, .. }| first_needed);
-    let mut thread = JournalThread {
+    let (queue, submitted) = mpsc::unbounded_channel();
+    let mut writer = RecordWriter {
         journal: opened.journal,
+        submitted,
         batches: VecDeque::new(),
         stream_start: 0,
         first_needed,
@@ -101,28 +115,33 @@ pub(super) fn start(
         // The last batch has been followed by a `forget_before`, which has kept the end of a stream.
         let Some(stream) = &mut stream else { continue };
         let records: Vec<_> = decode(&stream.next(&compressed)?)?;
-        thread.note(number, begins_stream, &records);
+        writer.note(number, begins_stream, &records);
         records.into_iter().for_each(&mut replay);
     }
-    let (queue, submitted) = mpsc::channel();
-    std::thread::Builder::new().name("journal".to_owned()).spawn(move || thread.run(&submitted))?;
+    (opened.spawn)(Box::pin(writer.run()))?;
     Ok(queue)
 }
 
-impl JournalThread {
-    fn run(mut self, submitted: &Receiver<(Vec<Record>, OnDurable)>) {
-        let mut result = Ok(());
-        while let Ok(first) = submitted.recv() {
-            let (records, callbacks): (Vec<_>, Vec<_>) = std::iter::once(first).chain(submitted.try_iter()).unzip();
+impl RecordWriter {
+    async fn run(mut self) {
+        let (mut result, mut submissions) = (Ok(()), Vec::new());
+        while self.submitted.recv_many(&mut submissions, usize::MAX).await > 0 {
+            let (records, callbacks): (Vec<_>, Vec<_>) = submissions.drain(..).unzip();
             // A failed sync is never retried: the system may have dropped the pages, and would report success.
-            result = result.and_then(|()| self.write(&records.into_iter().flatten().collect::<Vec<_>>()));
+            if result.is_ok() {
+                result = self.write(&records.into_iter().flatten().collect::<Vec<_>>()).await;
+            }
             for on_durable in callbacks {
                 on_durable(result.as_ref().copied().map_err(|error| io::Error::new(error.kind(), error.to_string())));
             }
         }
     }
 
-    fn write(&mut self, records: &[Record]) -> io::Result<()> {
+    async fn write(&mut self, records: &[Record]) -> io::Result<()> {
+        if let Some(Record::Fence(why)) = records.iter().find(|record| matches!(record, Record::Fence(_))) {
+            self.journal.fence(why).await?;
+            return Err(io::Error::other(why.clone()));
+        }
         let (mut stream, bytes_before) = match self.stream.take().filter(|(_, bytes)| *bytes < self.stream_bytes_max) {
             Some(stream) => stream,
             None => (Compressor::new()?, 0),
@@ -131,14 +150,35 @@ impl JournalThread {
         let compressed = stream.next(&encoded)?.into();
         let batch = encode(&Batch::Raft2 { first_needed: self.first_needed, begins_stream, compressed })?;
         self.stream = Some((stream, bytes_before + encoded.len()));
-        let number = until_there_is_space(|| self.journal.append(&batch))?;
+        let number = self.until_there_is_space(&batch, |journal, batch| journal.append(batch)).await?;
         self.note(number, begins_stream, records);
         let purged =
             records.iter().filter_map(|record| if let Record::Purge(id) = record { Some(id.index) } else { None });
         let Some(purged) = purged.max() else { return Ok(()) };
         while self.batches.pop_front_if(|(_, highest)| *highest <= purged).is_some() {}
         self.first_needed = self.batches.front().map_or(self.stream_start, |(first, _)| *first);
-        until_there_is_space(|| self.journal.forget_before(self.first_needed))
+        let first_needed = self.first_needed;
+        self.until_there_is_space(&first_needed, |journal, first| journal.forget_before(*first)).await
+    }
+
+    /// Gives up once Raft has ended.
+    async fn until_there_is_space<A: Sync, T>(
+        &mut self,
+        argument: &A,
+        write: impl for<'a> Fn(&'a mut dyn Journal, &'a A) -> BoxFuture<'a, io::Result<T>>,
+    ) -> io::Result<T> {
+        let mut was_full = false;
+        loop {
+            match write(&mut *self.journal, argument).await {
+                Err(error) if error.kind() == io::ErrorKind::StorageFull && !self.submitted.is_closed() => {
+                    if !std::mem::replace(&mut was_full, true) {
+                        tracing::error!(%error, "the log waits for space on the disk");
+                    }
+                }
+                written => return written,
+            }
+            tokio::time::sleep(FULL_RETRY).await;
+        }
     }
 
     fn note(&mut self, number: u64, begins_stream: bool, records: &[Record]) {
@@ -147,20 +187,5 @@ impl JournalThread {
         }
         let index = |record: &Record| if let Record::Entry(entry) = record { Some(entry.log_id.index) } else { None };
         self.batches.extend(records.iter().filter_map(index).max().map(|highest| (self.stream_start, highest)));
-    }
-}
-
-fn until_there_is_space<T>(mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    let mut was_full = false;
-    loop {
-        match write() {
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                if !std::mem::replace(&mut was_full, true) {
-                    tracing::error!(%error, "the log waits for space on the disk");
-                }
-                std::thread::sleep(FULL_RETRY);
-            }
-            written => return written,
-        }
     }
 }

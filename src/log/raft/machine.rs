@@ -26,6 +26,9 @@ pub trait Shards: Send + Sync + 'static {
     /// Shows these rows at one moment, except those of which it has a later version. Waits while its files are too far behind.
     async fn apply(&self, shard: &ShardId, rows: Vec<Row>);
 
+    /// The log has got to this version. The cluster's [time](crate::Time) must not stay behind it, or every request would be late.
+    fn reach(&self, version: Ballot);
+
     /// Makes all rows durable that were applied before the call. An error stops this voter.
     async fn sync(&self) -> io::Result<()>;
 
@@ -40,13 +43,15 @@ pub trait Shards: Send + Sync + 'static {
 #[derive(Clone)]
 pub(crate) struct Machine {
     pub(super) shards: Arc<dyn Shards>,
-    storage: Storage,
+    pub(super) storage: Storage,
     applied: Arc<Mutex<Checkpoint>>,
 }
 
 impl Machine {
     pub(crate) fn new(shards: Arc<dyn Shards>, storage: Storage) -> Self {
-        Self { shards, applied: Arc::new(Mutex::new(storage.snapshot().unwrap_or_default())), storage }
+        let applied = storage.snapshot().unwrap_or_default();
+        shards.reach(applied.remembered.version);
+        Self { shards, applied: Arc::new(Mutex::new(applied)), storage }
     }
 
     pub(super) fn remembered(&self) -> Remembered {
@@ -56,6 +61,10 @@ impl Machine {
     /// That of the last write that is applied.
     pub(super) fn version(&self) -> Ballot {
         self.applied.lock().remembered.version
+    }
+
+    pub(super) fn last_applied(&self) -> Option<LogId> {
+        self.applied.lock().meta.last_log_id
     }
 
     async fn save(&self, snapshot: Checkpoint) -> io::Result<()> {
@@ -88,6 +97,7 @@ impl RaftStateMachine<Types> for Machine {
                         debug_assert!(rows.iter().all(|row| row.version > self.version() && row.version <= version));
                         self.shards.apply(&shard, rows).await;
                     }
+                    self.shards.reach(version);
                     let remembered = &mut self.applied.lock().remembered;
                     remembered.version = remembered.version.max(version);
                     remembered.replies.add(replies);
@@ -115,6 +125,7 @@ impl RaftStateMachine<Types> for Machine {
     async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<Types>, remembered: Remembered) -> io::Result<()> {
         let snapshot = Checkpoint { meta: meta.clone(), remembered };
         self.save(snapshot.clone()).await?;
+        self.shards.reach(snapshot.remembered.version);
         *self.applied.lock() = snapshot;
         Ok(())
     }

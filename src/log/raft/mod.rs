@@ -1,5 +1,6 @@
 //! A voter's Raft node. Only this folder knows openraft.
 
+mod appends;
 mod calls;
 mod compression;
 mod journal;
@@ -68,8 +69,8 @@ impl Group {
         };
         let config = Arc::new(config.validate().map_err(io::Error::other)?);
         let (disk_id, storage) = (journal.disk_id, Storage::open(journal, snapshot_bytes)?);
-        let machine = Machine::new(Arc::clone(&shards), storage.clone());
-        let callers = Callers { network, shards };
+        let machine = Machine::new(shards, storage.clone());
+        let callers = Callers { network, machine: machine.clone(), acknowledged: Arc::default() };
         let raft = Raft::new(disk_id, config, callers, storage.clone(), machine.clone()).await;
         Ok(Self { raft: raft.map_err(io::Error::other)?, storage, machine })
     }

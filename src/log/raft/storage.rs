@@ -47,6 +47,10 @@ fn bytes_of(entry: &Entry) -> usize {
 }
 
 impl Log {
+    fn last(&self) -> Option<LogId> {
+        self.entries.values().next_back().map(|entry| entry.log_id).or(self.purged)
+    }
+
     fn apply(&mut self, record: Record) {
         match record {
             Record::Vote(vote) => self.vote = Some(vote),
@@ -62,6 +66,7 @@ impl Log {
             Record::Purge(last) => {
                 (self.entries, self.purged) = (self.entries.split_off(&(last.index + 1)), Some(last));
             }
+            Record::Fence(_) => {}
         }
     }
 }
@@ -77,8 +82,19 @@ impl Storage {
     }
 
     pub(super) fn has_entries(&self) -> bool {
+        self.0.log.lock().last().is_some()
+    }
+
+    /// Whether the log ends before an entry that it once had, although no later leader can have removed that.
+    pub(super) fn has_lost(&self, entry: LogId) -> bool {
         let log = self.0.log.lock();
-        !log.entries.is_empty() || log.purged.is_some()
+        let snapshot = log.snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
+        log.last().max(snapshot) < Some(entry) && log.vote.is_none_or(|vote| vote.leader_id <= entry.leader_id)
+    }
+
+    /// See [`Journal::fence`](super::Journal::fence). All later writes fail.
+    pub(super) async fn fence(&self, why: &str) -> io::Result<()> {
+        self.write(|_| vec![Record::Fence(why.to_owned())]).await
     }
 
     /// Those of the entry, unless it is one of Raft's own, and its size. `None` if it is purged.
@@ -117,7 +133,7 @@ impl Storage {
             log.added_bytes = 0;
             self.0.snapshot_due.notify_one();
         }
-        self.0.journal.send((records, on_durable)).map_err(|_| io::Error::other("the journal's thread has ended"))
+        self.0.journal.send((records, on_durable)).map_err(|_| io::Error::other("the journal's writer has ended"))
     }
 
     async fn write(&self, records: impl FnOnce(&Log) -> Vec<Record>) -> io::Result<()> {
@@ -155,8 +171,7 @@ impl RaftLogStorage<Types> for Storage {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let log = self.0.log.lock();
-        let last_log_id = log.entries.values().next_back().map(|entry| entry.log_id).or(log.purged);
-        Ok(LogState { last_purged_log_id: log.purged, last_log_id })
+        Ok(LogState { last_purged_log_id: log.purged, last_log_id: log.last() })
     }
 
     async fn get_log_reader(&mut self) -> Self {

@@ -1,4 +1,4 @@
-//! Three voters and a pod in one process, with Raft and its real timers.
+//! Three voters and a pod in one process, with Raft, on a paused clock.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -157,7 +157,7 @@ async fn pipeline(origin: &Origin, texts: &[&str]) -> Vec<u64> {
     join_all(texts.iter().map(submit)).await.into_iter().map(|reply| number_in(&reply.unwrap())).collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pipelines_go_on_exactly_while_leaders_die_stop_and_are_cut_off() {
     let mut cluster = Cluster::new().await;
     cluster.pod.subscribe(prefix("a", true));
@@ -199,7 +199,7 @@ async fn pipelines_go_on_exactly_while_leaders_die_stop_and_are_cut_off() {
     cluster.all_have_the_same_rows().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_is_cut_off_answers_no_stale_read() {
     let cluster = Cluster::new().await;
     assert_eq!(cluster.ask("+a").await, 1);
@@ -213,13 +213,13 @@ async fn a_leader_that_is_cut_off_answers_no_stale_read() {
     assert!(matches!(read, Err(Failure::Unknown | Failure::NoLeader)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_list_of_keys_sees_the_writes_before_it() {
     let cluster = Cluster::new().await;
     assert_eq!(pipeline(&cluster.pod, &["+a", "+b", "*", "+c", "#d", "*"]).await, [1, 1, 2, 1, 1, 4]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_power_loss_of_all_and_new_disks_one_by_one_lose_nothing() {
     let mut cluster = Cluster::new().await;
     for key in 0..100 {
@@ -243,7 +243,43 @@ async fn a_power_loss_of_all_and_new_disks_one_by_one_lose_nothing() {
     cluster.all_have_the_same_rows().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_no_commit_needs_syncs_less_often_and_takes_over_from_a_slower_one() {
+    let cluster = Cluster::new().await;
+    cluster.ask("?a").await;
+    let leader = cluster.leader().await;
+    for (fast, slow) in [(1, 2), (2, 1)] {
+        let [fast, slow] = [fast, slow].map(|offset| &cluster.disks[(leader + offset) % 3].1);
+        (fast.lock().is_slow, slow.lock().is_slow) = (false, true);
+        let syncs = || [fast, slow].map(|disk| *disk.lock().batches.keys().next_back().unwrap());
+        let (before, began) = (syncs(), tokio::time::Instant::now());
+        for _ in 0..200 {
+            cluster.ask("+a").await;
+        }
+        let ([fast, slow], took) = ([0, 1].map(|disk| syncs()[disk] - before[disk]), began.elapsed());
+        assert!(4 * slow < fast && took < Duration::from_millis(300), "{fast} and {slow} syncs in {took:?}");
+    }
+    cluster.all_have_the_same_rows().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disk_that_was_rolled_back_is_fenced() {
+    let mut cluster = Cluster::new().await;
+    cluster.ask("+a").await;
+    cluster.all_have_the_same_rows().await;
+    let follower = (cluster.leader().await + 1) % 3;
+    let earlier = cluster.disks[follower].1.lock().clone();
+    cluster.ask("+a").await;
+    cluster.all_have_the_same_rows().await;
+    cluster.kill(follower).await;
+    cluster.disks[follower] = FakeDisk(cluster.disks[follower].0, Arc::new(Mutex::new(earlier)));
+    cluster.start(follower).await;
+    tokio::time::timeout(PATIENCE, cluster.voters[&follower].0.failed()).await.unwrap();
+    assert!((0..3).all(|voter| cluster.disks[voter].1.lock().is_fenced == (voter == follower)));
+    assert_eq!(cluster.ask("+a").await, 3);
+}
+
+#[tokio::test(start_paused = true)]
 async fn without_a_majority_a_write_is_refused_and_never_takes_effect() {
     let mut cluster = Cluster::new().await;
     assert_eq!(cluster.ask("+a").await, 1);
@@ -258,7 +294,7 @@ async fn without_a_majority_a_write_is_refused_and_never_takes_effect() {
     assert_eq!(cluster.ask("?a").await, 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn waiters_are_served_in_order_by_the_next_leader_unless_they_have_left() {
     let mut cluster = Cluster::new().await;
     let pod = cluster.pod.clone();
@@ -276,7 +312,7 @@ async fn waiters_are_served_in_order_by_the_next_leader_unless_they_have_left() 
     assert_eq!(second.await, Ok(Some("1".into())));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_snapshot_deletes_the_keys_whose_tombstones_are_gone() {
     let mut cluster = Cluster::new().await;
     let keys = ["a", "b", "c", "d", "e", "f", "g", "h", "y", "z"];
@@ -301,7 +337,7 @@ async fn a_snapshot_deletes_the_keys_whose_tombstones_are_gone() {
     until(|| cluster.voters.values().map(values).is_sorted_by(|one: &Vec<_>, other| one == other).then_some(())).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_reply_follows_the_changes_under_the_prefixes_of_that_time() {
     let cluster = Cluster::new().await;
     let other = cluster.other_pod();
@@ -316,7 +352,7 @@ async fn a_reply_follows_the_changes_under_the_prefixes_of_that_time() {
     assert_eq!(cluster.heard(), ["b2="]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_quiet_subscription_outlasts_the_log_and_its_leader() {
     let mut cluster = Cluster::new().await;
     let other = cluster.other_pod();
@@ -331,7 +367,7 @@ async fn a_quiet_subscription_outlasts_the_log_and_its_leader() {
     assert_eq!(cluster.heard(), ["a=1"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_query_goes_to_the_next_leader_and_sees_all_writes() {
     let mut cluster = Cluster::new().await;
     pipeline(&cluster.pod, &["+a", "+b"]).await;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -14,8 +15,10 @@ use parking_lot::Mutex;
 use crate::{Awaited, Cause, Change, Command, InFlight, Journal, OpenedJournal, Queries, Ran, Row, Runner, Shards};
 
 /// What outlives a process.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Disk {
+    pub(super) is_fenced: bool,
+    pub(super) is_slow: bool,
     pub(super) batches: BTreeMap<u64, Bytes>,
     /// The next appends fail with these errors, from the last.
     pub(super) failures: Vec<io::ErrorKind>,
@@ -40,12 +43,19 @@ impl FakeDisk {
         disk.starts += 1;
         let (batches, journal) = (disk.batches.clone().into_iter().collect(), FakeJournal(self.1.clone(), disk.starts));
         let shards = FakeShards { rows: Mutex::new(disk.synced_rows.clone()), disk: self.1.clone() };
-        (OpenedJournal { disk_id: self.0, batches, journal: Box::new(journal) }, Arc::new(shards))
+        let spawn = |writer| {
+            tokio::spawn(writer);
+            Ok(())
+        };
+        (OpenedJournal { disk_id: self.0, batches, journal: Box::new(journal), spawn }, Arc::new(shards))
     }
 }
 
+#[async_trait]
 impl Journal for FakeJournal {
-    fn append(&mut self, batch: &[u8]) -> io::Result<u64> {
+    async fn append(&mut self, batch: &[u8]) -> io::Result<u64> {
+        let millis = if self.0.lock().is_slow { 2 } else { 1 };
+        tokio::time::sleep(Duration::from_millis(millis)).await;
         let mut disk = self.0.lock();
         if let Some(failure) = disk.failures.pop().or((disk.starts != self.1).then_some(io::ErrorKind::Other)) {
             return Err(failure.into());
@@ -55,8 +65,13 @@ impl Journal for FakeJournal {
         Ok(number)
     }
 
-    fn forget_before(&mut self, number: u64) -> io::Result<()> {
+    async fn forget_before(&mut self, number: u64) -> io::Result<()> {
         self.0.lock().batches.retain(|kept, _| *kept >= number);
+        Ok(())
+    }
+
+    async fn fence(&mut self, _: &str) -> io::Result<()> {
+        self.0.lock().is_fenced = true;
         Ok(())
     }
 }
@@ -81,6 +96,8 @@ impl Shards for FakeShards {
             }
         }
     }
+
+    fn reach(&self, _: Ballot) {}
 
     async fn sync(&self) -> io::Result<()> {
         self.disk.lock().synced_rows = self.rows.lock().clone();

@@ -22,12 +22,12 @@ impl StoreBuilder<Types, Storage, Machine> for NewDisks {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn it_passes_the_suite_of_openraft() {
     Suite::test_all(NewDisks).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_purge_frees_the_journal_and_keeps_the_rest() {
     // Each batch begins a stream, or about every third, or only the first.
     for (stream_bytes, first_kept) in [(1, 5), (50, 4), (usize::MAX, 1)] {
@@ -53,7 +53,7 @@ async fn purge_and_open_again(stream_bytes: usize, first_kept: u64) {
     assert_eq!(ids, [log_id::<Types>(1, 1, 3), log_id::<Types>(2, 1, 4)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_full_disk_is_waited_for_and_a_failed_sync_is_final() {
     let disk = FakeDisk::new(1);
     let mut storage = open(&disk);

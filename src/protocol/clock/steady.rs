@@ -62,6 +62,7 @@ pub struct SteadyClock {
     origin: AtomicI64,
     clock_offset: AtomicI64,
     is_in_doubt: AtomicBool,
+    logged: AtomicI64,
 }
 
 impl SteadyClock {
@@ -73,6 +74,7 @@ impl SteadyClock {
             origin: AtomicI64::default(),
             clock_offset: AtomicI64::default(),
             is_in_doubt: AtomicBool::default(),
+            logged: AtomicI64::default(),
         };
         let is_in_doubt = true;
         clock.set(Now { wall: clock_offset.time_at(date.wall), ..date }, clock_offset, is_in_doubt);
@@ -84,6 +86,16 @@ impl SteadyClock {
         self.origin.store(time.wall.saturating_sub(nanos(time.monotonic)), Ordering::Relaxed);
         self.clock_offset.store(clock_offset.0, Ordering::Relaxed);
         self.is_in_doubt.store(is_in_doubt, Ordering::Release);
+    }
+
+    /// Tells the driver that the Raft log has a write of this time.
+    pub fn note_logged(&self, time: i64) {
+        self.logged.fetch_max(time, Ordering::Relaxed);
+    }
+
+    /// The latest such time. It is ahead of the clocks if they once were ahead.
+    pub fn logged(&self) -> i64 {
+        self.logged.load(Ordering::Relaxed)
     }
 
     /// Whether this node's time may still turn out to be far from the cluster's.

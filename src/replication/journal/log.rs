@@ -2,10 +2,12 @@
 
 use std::io;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use outrigger_log::OpenedJournal;
 
 use super::{FoundJournal, Journal, JournalConfig, JournalError, Replay, segment};
+use crate::blocking::{Worker, run_then_delay};
 use crate::types::Ballot;
 
 /// Like [`Journal::open`]. A damaged journal that may not start over is an error.
@@ -26,7 +28,8 @@ pub(crate) fn open_for_log(config: JournalConfig, fresh_storage_id: u64) -> io::
         }
     };
     let journal = journal.map_err(io::Error::other)?;
-    Ok(OpenedJournal { disk_id: journal.header.storage_id().0, batches, journal: Box::new(journal) })
+    let spawn = |writer| Worker::start("journal", writer).map(Worker::detach);
+    Ok(OpenedJournal { disk_id: journal.header.storage_id().0, batches, journal: Box::new(journal), spawn })
 }
 
 impl Journal {
@@ -42,16 +45,21 @@ impl Journal {
     }
 }
 
+#[async_trait]
 impl outrigger_log::Journal for Journal {
-    fn append(&mut self, batch: &[u8]) -> io::Result<u64> {
-        let written = segment::encode_bytes(self.next_number, batch).and_then(|batch| self.write(&batch));
+    async fn append(&mut self, batch: &[u8]) -> io::Result<u64> {
+        let written = run_then_delay(|| self.write(&segment::encode_bytes(self.next_number, batch)?)).await;
         written.map(|()| self.position()).map_err(|error| self.fail(error))
     }
 
-    fn forget_before(&mut self, number: u64) -> io::Result<()> {
+    async fn forget_before(&mut self, number: u64) -> io::Result<()> {
         let firsts =
             self.segments.iter().map(|closed| closed.first).chain(self.current.as_ref().map(segment::Segment::first));
         let first_needed = firsts.filter(|first| *first <= number).max().unwrap_or(0);
-        self.drop_before(first_needed).map_err(|error| self.fail(error))
+        run_then_delay(|| self.drop_before(first_needed)).await.map_err(|error| self.fail(error))
+    }
+
+    async fn fence(&mut self, why: &str) -> io::Result<()> {
+        run_then_delay(|| self.header.fence(why)).await.map_err(io::Error::other)
     }
 }

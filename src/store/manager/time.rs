@@ -50,6 +50,11 @@ impl Store {
         self.context.expiry_clock.cluster_clock.write().clone_from(&other.context.expiry_clock.cluster_clock.read());
     }
 
+    /// See [`SteadyClock::note_logged`].
+    pub(crate) fn note_logged(&self, time: i64) {
+        self.context.expiry_clock.cluster_clock.read().iter().for_each(|clock| clock.note_logged(time));
+    }
+
     /// Adjusts the expiry clock: `correction_nanos` is added to each reading, and no reading is earlier than the timestamp in
     /// `highest_ballot`. A node never calls this. It is for programs that use the store directly, and for tests.
     pub fn adjust_expiry_clock(&self, correction_nanos: i64, highest_ballot: Ballot) {

@@ -154,7 +154,7 @@ impl Members {
             is_voter: is_voter(self.me),
             majority: majority(self.membership().voter_count()),
             // A ceiling is `ceiling_lead` ahead of the ballots in use. The timekeeper needs the ballots, so subtract that.
-            horizon: horizon.nanos().saturating_sub(nanos(self.config.ceiling_lead)),
+            horizon: horizon.nanos().saturating_sub(nanos(self.config.ceiling_lead)).max(self.handles.clock.logged()),
             ..PeerClocks::default()
         };
         for (node, (reading, at)) in &self.time.readings {

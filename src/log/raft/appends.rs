@@ -1,0 +1,140 @@
+//! Both ends of a stream of entries from a leader to one follower.
+//!
+//! A commit needs only a majority. A follower whose answer came after the commit is *late*, and gets its next entries together, a little
+//! later. It gets each entry at once again as soon as one of its answers has come in time.
+//!
+//! Each request names the last entry that the follower's disk has acknowledged. So a follower notices a disk that was rolled back.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, Fuse, OptionFuture};
+use futures_util::{FutureExt, Stream, StreamExt, stream};
+use openraft::Raft;
+use openraft::raft::{AppendEntriesRequest, AppendResult, StreamAppendResult};
+use parking_lot::Mutex;
+use tokio::time::{Sleep, sleep};
+
+use super::machine::Machine;
+use super::types::{LogId, Types};
+use crate::stream::{Reader, Writer};
+
+/// How long a late follower's entries are held back. A commit may wait that long, once, when another follower fails.
+const LATE_DELAY: Duration = Duration::from_millis(8);
+
+const ROLLED_BACK: &str = "the disk was rolled back: it lacks entries that it has acknowledged";
+
+/// A request, and the last entry that its receiver is known to have made durable.
+type AppendMessage = (AppendEntriesRequest<Types>, Option<LogId>);
+/// The last message that answers a stream of appends is `None`. So a stream that has broken is told from one that has ended.
+type AppendAnswer = Option<StreamAppendResult<Types>>;
+
+/// The last entry that each disk has acknowledged to this process.
+pub(super) type Acknowledged = Arc<Mutex<BTreeMap<u64, Option<LogId>>>>;
+
+/// The leader's end.
+#[derive(Clone)]
+pub(super) struct Follower {
+    pub(super) disk_id: u64,
+    pub(super) acknowledged: Acknowledged,
+    /// The leader's own.
+    pub(super) machine: Machine,
+}
+
+struct AppendStream {
+    follower: Follower,
+    sending: Fuse<BoxFuture<'static, ()>>,
+    reader: Reader,
+    /// Nothing is sent before this has ended.
+    delay: Option<Pin<Box<Sleep>>>,
+}
+
+impl Follower {
+    /// Sends the requests while the next answer is awaited.
+    pub(super) fn append(
+        &self,
+        requests: impl Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
+        (mut writer, reader): (Writer, Reader),
+    ) -> impl Stream<Item = io::Result<AppendResult<Types>>> + 'static {
+        let (disk_id, acknowledged) = (self.disk_id, Arc::clone(&self.acknowledged));
+        // The reader notices a stream that has broken.
+        let sending = async move {
+            let with_acknowledged = |request| (request, acknowledged.lock().get(&disk_id).copied().flatten());
+            let mut messages = pin!(merge_commit_notices(requests).map::<AppendMessage, _>(with_acknowledged));
+            while let Some(message) = messages.next().await
+                && writer.send(&message).await.is_ok()
+            {}
+        };
+        let appends = AppendStream { follower: self.clone(), sending: sending.boxed().fuse(), reader, delay: None };
+        stream::try_unfold(appends, |mut appends| async move {
+            Ok(appends.next_answer().await?.map(|answer| (answer.map_err(Into::into), appends)))
+        })
+    }
+}
+
+impl AppendStream {
+    async fn next_answer(&mut self) -> io::Result<AppendAnswer> {
+        let answer: AppendAnswer = loop {
+            let may_send = self.delay.is_none();
+            tokio::select! {
+                biased;
+                Some(()) = OptionFuture::from(self.delay.as_mut()) => self.delay = None,
+                () = &mut self.sending, if may_send => {}
+                answer = self.reader.next() => break answer?,
+            }
+        };
+        if let Some(Ok(matched)) = answer {
+            let Follower { disk_id, acknowledged, machine } = &self.follower;
+            acknowledged.lock().entry(*disk_id).and_modify(|last| *last = matched.max(*last)).or_insert(matched);
+            let (is_late, delay) = (machine.last_applied() >= matched, self.delay.take());
+            self.delay = is_late.then(|| delay.unwrap_or_else(|| Box::pin(sleep(LATE_DELAY))));
+        }
+        Ok(answer)
+    }
+}
+
+/// Raft follows each commit with a request that has no entries. The next request or heartbeat says the same, so one is sent only at either
+/// end of the stream. That halves the messages.
+fn merge_commit_notices(
+    requests: impl Stream<Item = AppendEntriesRequest<Types>> + Unpin,
+) -> impl Stream<Item = AppendEntriesRequest<Types>> {
+    stream::unfold((requests.fuse(), true), |(mut requests, is_first)| async move {
+        let mut request = requests.next().await?;
+        while !is_first
+            && request.entries.is_empty()
+            && let Some(next) = requests.next().await
+        {
+            request = next;
+        }
+        Some((request, (requests, false)))
+    })
+}
+
+/// The follower's end. A disk that was rolled back is fenced, and Raft stops.
+pub(super) async fn answer(
+    raft: &Raft<Types, Machine>,
+    machine: &Machine,
+    (mut writer, reader): (Writer, Reader),
+) -> io::Result<()> {
+    let requests =
+        stream::unfold((reader, raft.clone(), machine.storage.clone()), |(mut reader, raft, storage)| async {
+            let (request, acknowledged): AppendMessage = reader.next().await.ok()?;
+            if acknowledged.is_some_and(|entry| storage.has_lost(entry)) {
+                tracing::error!("{ROLLED_BACK}; after a restart, this voter catches up as a new disk");
+                // Either fails only if Raft ends anyway.
+                let _ = storage.fence(ROLLED_BACK).await;
+                let _ = raft.shutdown().await;
+                return None;
+            }
+            Some((request, (reader, raft, storage)))
+        });
+    let mut results = pin!(raft.stream_append(requests));
+    while let Some(result) = results.next().await {
+        let answer: AppendAnswer = Some(result.map_err(io::Error::other)?.map_err(Into::into));
+        writer.send(&answer).await?;
+    }
+    writer.send(&AppendAnswer::None).await
+}
