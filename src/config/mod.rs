@@ -129,7 +129,8 @@ pub struct Setup {
     /// The Kubernetes StatefulSet that the environment variable `OUTRIGGER_STATEFUL_SET` names.
     pub(crate) stateful_set: Option<StatefulSet>,
     /// Whether the shards are on the Raft log, which `OUTRIGGER_REPLICATION=log` asks for. That is unfinished, and not in the manual.
-    pub(crate) uses_log: bool,
+    #[doc(hidden)]
+    pub uses_log: bool,
     /// Whether the environment is that of a container in Kubernetes.
     pub(crate) is_in_pod: bool,
     /// `[traces]`, if tracing is enabled.

@@ -261,7 +261,7 @@ impl Member {
     /// The shards.
     #[must_use]
     pub fn store(&self) -> &Arc<Store> {
-        &self.view.store
+        self.view.clients_store()
     }
 
     /// The node's status, as the socket and the admin port show it.

@@ -29,8 +29,6 @@ mod scaling;
 #[cfg(test)]
 mod scaling_tests;
 mod settings;
-#[cfg(test)]
-mod tests;
 mod view;
 
 use std::net::SocketAddr;

@@ -11,10 +11,12 @@ const SHORT: Tier = Tier {
     checks: &[
         Check::Determinism,
         Check::Seeds,
+        Check::Log,
         Check::Refounding,
         Check::Absences,
         Check::WithoutCopies,
         Check::OldKeys,
+        Check::HotKeys,
     ],
 };
 /// What `--ignored` and `--include-ignored` do.
@@ -25,10 +27,12 @@ const LONG: Tier = Tier {
         Check::Determinism,
         Check::Bugs,
         Check::Seeds,
+        Check::Log,
         Check::Refounding,
         Check::Absences,
         Check::WithoutCopies,
         Check::OldKeys,
+        Check::HotKeys,
         Check::Fleet,
     ],
 };
@@ -39,6 +43,7 @@ const VALUED: &[&str] = &["--test-threads", "--format", "--color", "--logfile", 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Check {
     Seeds,
+    Log,
     Determinism,
     Bugs,
     /// This and the following run in this very process, so they come last.
@@ -46,6 +51,7 @@ pub(crate) enum Check {
     Absences,
     WithoutCopies,
     OldKeys,
+    HotKeys,
     Fleet,
 }
 
@@ -53,12 +59,14 @@ impl Check {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Seeds => "seeds",
+            Self::Log => "log",
             Self::Determinism => "determinism",
             Self::Bugs => "bugs",
             Self::Refounding => "refounding",
             Self::Absences => "absences",
             Self::WithoutCopies => "without-copies",
             Self::OldKeys => "old-keys",
+            Self::HotKeys => "hot-keys",
             Self::Fleet => "fleet",
         }
     }
@@ -84,7 +92,7 @@ pub(crate) struct Arguments {
 
 impl Arguments {
     pub(crate) fn seeds(&self, check: Check) -> Range<u64> {
-        let usual = if check == Check::Seeds { self.tier.seeds } else { self.tier.seeds_twice };
+        let usual = if matches!(check, Check::Seeds | Check::Log) { self.tier.seeds } else { self.tier.seeds_twice };
         self.from..self.from.saturating_add(self.count.unwrap_or(usual))
     }
 

@@ -83,6 +83,8 @@ pub(crate) struct Inner {
     pub(crate) depot: JobQueue,
     pub(crate) events: Events,
     pub(crate) pipelines: Pipelines,
+    /// The nodes use the Raft log, and so have no local reads.
+    pub(crate) uses_log: bool,
     /// Whether there are leases.
     pub(crate) leases: bool,
     /// Nobody asks for anything more.
@@ -200,8 +202,11 @@ pub(crate) fn start(
         clients.push(tokio::spawn(after(late, events::run(node.clone(), log.clone(), stream()))));
         clients.push(tokio::spawn(after(late, prices::subscribe(number, node))));
     }
-    let reader = read_locally(node.clone(), boot, service.clone(), handle.clone(), log.clone(), addresses, stream());
-    clients.push(tokio::spawn(after(late, reader)));
+    if !log.with(|log| log.uses_log) {
+        let reader =
+            read_locally(node.clone(), boot, service.clone(), handle.clone(), log.clone(), addresses, stream());
+        clients.push(tokio::spawn(after(late, reader)));
+    }
     for shard in used {
         let (node, service, log) = (node.clone(), service.clone(), log.clone());
         clients.push(tokio::spawn(after(late, Watcher { node, boot, shard, service, log, random: stream() }.run())));

@@ -33,6 +33,8 @@ const PASSING: [fn(&mut World, usize); 12] =
     [kill, lose_power, cut_power_soon, lose_power_everywhere, pause, part, mend, jump, mislead, fill, slow_down, visit];
 /// What costs a disk its vote: a minority of a world's disks, at most.
 const HARMING: [fn(&mut World, usize); 6] = [fail_sync, fail_write, rot, roll_back, empty, lie];
+/// The log does not notice a changed byte of a shard's file yet, and no protocol can always notice a disk that lies.
+const HARMING_ON_LOG: [fn(&mut World, usize); 4] = [fail_sync, fail_write, roll_back, empty];
 /// What another program does to a file that it opens.
 const DEEDS: [&str; 4] = ["SELECT count(*) FROM kv", "PRAGMA wal_checkpoint(TRUNCATE)", "VACUUM", "REINDEX"];
 /// One event in so many is a harming one.
@@ -42,8 +44,8 @@ const HARM_ONE_IN: u32 = 15;
 pub(crate) fn befall(world: &mut World, machine: usize) {
     world.faults += 1;
     if world.random.random_ratio(1, HARM_ONE_IN) && world.may_harm(machine) {
-        let which = world.random.random_range(0..HARMING.len());
-        return HARMING[which](world, machine);
+        let harming = if world.log.with(|log| log.uses_log) { &HARMING_ON_LOG[..] } else { &HARMING };
+        return harming[world.random.random_range(0..harming.len())](world, machine);
     }
     if !world.machines[machine].host.is_up() {
         sometimes!("a host was started again");

@@ -5,6 +5,7 @@
 //! cargo test --test sim                                # a few seeds, and that one repeats
 //! cargo test --test sim -- --ignored                   # 40 seeds or more, every rare state, and that planted bugs are found
 //! cargo test --test sim -- seeds --seeds 5000 --from 1000    # --until-failure: no further than the first that fails
+//! cargo test --test sim -- log --seeds 100             # the same worlds on the Raft log
 //! OBSERVERS=500 cargo test --test sim -- fleet         # a Deployment of that size, with rollouts
 //! cargo test --test sim -- refounding --seeds 100      # all voters lose their disks under running observers
 //! cargo test --test sim -- absences --seeds 100        # old copies return to new disks, lost files and slow voters
@@ -38,6 +39,7 @@ mod fleet;
 #[path = "../common/history.rs"]
 mod history;
 mod host;
+mod hot_keys;
 mod invariants;
 mod job_queue;
 mod later;
@@ -124,12 +126,14 @@ fn replay(seed: u64) -> ExitCode {
 fn check_one(check: Check, arguments: &Arguments, known: &mut Vec<Report>) -> bool {
     let (passed, took) = timed(|| match check {
         Check::Seeds => seeds(arguments, std::mem::take(known)),
+        Check::Log => seeds_on_log(arguments),
         Check::Determinism => determinism(arguments, known),
         Check::Bugs => every_bug_is_found(),
         Check::Refounding => arguments.seeds(check).all(refounding::holds),
         Check::Absences => absences::hold(arguments.seeds(check)),
         Check::WithoutCopies => without_copies::hold(arguments.seeds(check), !arguments.only_ignored),
         Check::OldKeys => old_keys::holds(arguments.from),
+        Check::HotKeys => hot_keys::holds(arguments.from),
         Check::Fleet => fleet::holds(arguments.from),
     });
     println!("test {} ... {} ({:.1} s)\n", check.name(), if passed { "ok" } else { "FAILED" }, took.as_secs_f64());
@@ -150,12 +154,27 @@ fn seeds(arguments: &Arguments, mut reports: Vec<Report>) -> bool {
     if arguments.is_whole() {
         look_for_rare_states(&mut reports);
     }
+    let (have_held, unseen) = (show(&reports), unseen(&reports));
+    if arguments.is_whole() && !unseen.is_empty() {
+        println!("never seen: {unseen:?}");
+        return false;
+    }
+    have_held
+}
+
+fn seeds_on_log(arguments: &Arguments) -> bool {
+    let seeds: Vec<u64> = arguments.seeds(Check::Log).map(|seed| world::FIRST_SEED_ON_LOG + seed).collect();
+    show(&children::live_through(&seeds, arguments.until))
+}
+
+/// Returns whether no world has failed.
+fn show(reports: &[Report]) -> bool {
     let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
     let mut counted: BTreeMap<&str, u64> = sometimes::DECLARED.iter().map(|state| (*state, 0)).collect();
     for (state, times) in reports.iter().flat_map(|report| &report.sometimes) {
         *counted.entry(state).or_default() += times;
     }
-    println!("{:>12} seeds, from {}", reports.len(), arguments.from);
+    println!("{:>12} seeds", reports.len());
     println!("{:>12} s simulated", sum(|report| report.simulated_ms) / 1000);
     println!("{:>12} operations", sum(|report| report.operations));
     println!("{:>12} faults", sum(|report| report.faults));
@@ -171,11 +190,6 @@ fn seeds(arguments: &Arguments, mut reports: Vec<Report>) -> bool {
     for report in failed.iter().take(STORIES_MAX) {
         println!("the end of seed {}:", report.seed);
         report.story.iter().for_each(|line| println!("    {line}"));
-    }
-    let unseen = unseen(&reports);
-    if arguments.is_whole() && !unseen.is_empty() {
-        println!("never seen: {unseen:?}");
-        return false;
     }
     failed.is_empty()
 }
@@ -220,7 +234,8 @@ fn every_bug_is_found() -> bool {
 
 /// A seed is a world: two processes that live through the same one tell the same story.
 fn determinism(arguments: &Arguments, known: &mut Vec<Report>) -> bool {
-    let twice: Vec<u64> = arguments.seeds(Check::Determinism).flat_map(|seed| [seed, seed]).collect();
+    let seeds = arguments.seeds(Check::Determinism).flat_map(|seed| [seed, world::FIRST_SEED_ON_LOG + seed]);
+    let twice: Vec<u64> = seeds.flat_map(|seed| [seed, seed]).collect();
     let reports = children::live_through(&twice, Until::End);
     let mut same = true;
     for pair in reports.chunks_exact(2) {
@@ -240,6 +255,6 @@ fn determinism(arguments: &Arguments, known: &mut Vec<Report>) -> bool {
         }
     }
     println!("{:>12} seeds lived through twice", reports.len() / 2);
-    known.extend(reports.into_iter().step_by(2));
+    known.extend(reports.into_iter().step_by(2).filter(|report| report.seed < world::FIRST_SEED_ON_LOG));
     same
 }

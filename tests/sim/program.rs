@@ -174,6 +174,7 @@ impl Program {
         };
         let mut setup = Setup::from(config(&name, &voters, boot, grace, factor));
         setup.copy_size_max = copy_size_max;
+        setup.uses_log = log.with(|log| log.uses_log);
         let member = match Box::pin(Member::start_with(&setup, environment)).await {
             Ok(member) => member,
             Err(error) => {

@@ -34,6 +34,8 @@ use crate::story::{self, tell};
 use crate::time::{TICK, Wall};
 use crate::voters;
 
+/// The worlds from this seed on use the Raft log. They have one pod without a copy, and leave out what the log lacks.
+pub(crate) const FIRST_SEED_ON_LOG: u64 = 1_000_000_000;
 /// One world in so many has five machines, the others three.
 const FIVE_ONE_IN: u32 = 4;
 /// In one world in so many all clients want the same key.
@@ -180,16 +182,18 @@ impl World {
         let mut random = random::stream(seed, "world");
         let weather = Arc::new(SeededWeather::new(seed));
         let network = Network::with_model(weather.clone());
-        let ends_ahead = bug.is_none() && ahead::is_meant(seed);
+        let uses_log = seed >= FIRST_SEED_ON_LOG;
+        let ends_ahead = bug.is_none() && ahead::is_meant(seed) && !uses_log;
         let count = if random.random_ratio(1, FIVE_ONE_IN) && !ends_ahead { 5 } else { 3 };
-        let read_mostly = bug.map_or(read_mostly::voters(seed), |bug| (bug == Bug::LocalUrl).then_some(3));
+        let read_mostly =
+            bug.map_or(read_mostly::voters(seed), |bug| (bug == Bug::LocalUrl).then_some(3)).filter(|_| !uses_log);
         let (count, is_usual) = (read_mostly.unwrap_or(count), read_mostly.is_none());
         sometimes!(count == 5, "five nodes");
         let has_slow_syncs = random.random_ratio(1, SLOW_SYNCS_ONE_IN) && is_usual;
-        let changes = voters::of(seed).filter(|_| !ends_ahead && is_usual);
+        let changes = voters::of(seed).filter(|_| !ends_ahead && is_usual && !uses_log);
         let others = if is_usual { changes.as_ref().map_or(0, |_| voters::NEWCOMERS) } else { read_mostly::OBSERVERS };
         let mut machines = Vec::new();
-        for n in 0..count + others {
+        for n in 0..count + others + usize::from(uses_log) {
             let name = NodeId::parse(&format!("n{n}")).expect("a fine name");
             let drift_ppm = random.random_range(-DRIFT_PPM_MAX..=DRIFT_PPM_MAX);
             let host = Host::new(name, drift_ppm, Wall::off_by(random.random_range(0..1_000_000)));
@@ -222,10 +226,10 @@ impl World {
         let log = Log::default();
         let hot = random.random_ratio(1, HOT_ONE_IN).then(|| random.random_range(0..clients::addresses().len()));
         let local = random.random_ratio(1, LOCAL_ONE_IN).then(|| random.random_range(0.02..0.4));
-        let local = local.filter(|_| !ends_ahead);
+        let local = local.filter(|_| !ends_ahead && !uses_log);
         // A stream of its own: worlds without leases are what they were.
         let leases = random::stream(seed, "leases").random_ratio(1, leases::ONE_IN);
-        log.with(|log| log.leases = leases);
+        log.with(|log| (log.leases, log.uses_log) = (leases, uses_log));
         let bank = random::stream(seed, "bank").random_ratio(1, bank::ONE_IN)
             || matches!(bug, Some(Bug::SplitTransfers | Bug::ReadsBeside));
         log.with(|log| log.bank.is_open = bank);
@@ -233,19 +237,19 @@ impl World {
         let is_bulky = random::stream(seed, "bulky").random_bool(0.5);
         log.with(|log| (log.depot.is_open, log.depot.is_bulky) = (depot, is_bulky));
         log.with(|log| log.depot.has_rushes = random::stream(seed, "rushes").random_bool(0.5));
-        log.with(|log| log.pipelines.is_open = bug.is_none() && pipelines::is_meant(seed));
+        log.with(|log| log.pipelines.is_open = bug.is_none() && (pipelines::is_meant(seed) || uses_log));
         log.with(|log| log.pipelines.is_directed = !is_usual);
         counters::install();
         log.with(|log| (log.bug, log.hot, log.local) = (bug, hot, local.unwrap_or(0.0)));
         let mut versions = random::stream(seed, "versions");
-        let versions = versions.random_ratio(1, MIXED_ONE_IN).then_some(versions);
+        let versions = versions.random_ratio(1, MIXED_ONE_IN).then_some(versions).filter(|_| !uses_log);
         let mut late = random::stream(seed, "late");
         let late = late.random_ratio(1, LATE_ONE_IN).then_some(late);
         log.with(|log| log.anew.sums_alone = local.is_some());
         let mut graces = random::stream(seed, "grace");
         let is_forgetful = graces.random_ratio(1, FORGETFUL_ONE_IN);
         let grace = is_forgetful.then(|| Duration::from_millis(graces.random_range(GRACE_MS)));
-        let factor = voters::factor(seed).filter(|_| !ends_ahead && is_usual);
+        let factor = voters::factor(seed).filter(|_| !ends_ahead && is_usual && !uses_log);
         log.with(|log| log.choosy = factor.map(|factor| factor + seed as usize % 3));
         let mut world = Self {
             copy_size_max: [Some(0), None, Some(1_024), None][random::stream(seed, "copies").random_range(0..4)],
@@ -270,7 +274,7 @@ impl World {
             log,
             bug,
         };
-        let newcomer = voters::first_newcomer(&world).filter(|_| bug.is_none());
+        let newcomer = voters::first_newcomer(&world).filter(|_| bug.is_none()).or(uses_log.then_some(count));
         (0..count).chain(newcomer).for_each(|machine| world.boot(machine));
         world
     }
@@ -608,7 +612,7 @@ impl World {
 
     /// Another program changes a row in a file, and what all nodes hold is soon what it was.
     fn scrub(&mut self, finals: &Finals) {
-        if story::failed() || !self.random.random_ratio(1, TAMPERED_ONE_IN) {
+        if story::failed() || !self.random.random_ratio(1, TAMPERED_ONE_IN) || self.log.with(|log| log.uses_log) {
             return;
         }
         let (nodes, machines) = (self.sound_nodes(), &self.machines);

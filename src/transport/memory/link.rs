@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
+use futures_util::{Stream, StreamExt, stream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -116,8 +117,13 @@ impl MemoryLink {
         self.gossip.close_and_clear();
     }
 
-    fn peer_is_dead(&self) -> bool {
-        self.peer.upgrade().is_none_or(|peer| peer.is_dead())
+    /// If the peer was killed, waits until the link has noticed that, and returns true.
+    pub(super) async fn hide_death(&self) -> bool {
+        let is_dead = self.peer.upgrade().is_none_or(|peer| peer.is_dead());
+        if is_dead {
+            self.wire.cut_signal.wait().await;
+        }
+        is_dead
     }
 
     /// The error for a call that has broken off: the reason why the wire was cut, or else that the peer has dropped the call.
@@ -239,7 +245,7 @@ async fn exchange(
     request: Bytes,
     to_caller: &mpsc::Sender<Result<Bytes, CallError>>,
 ) -> bool {
-    let (answers, from_handler) = mpsc::channel(CALL_ANSWERS_MAX);
+    let (answers, mut from_handler) = mpsc::channel(CALL_ANSWERS_MAX);
     let Some(peer) = link.peer.upgrade() else {
         link.wire.cut_signal.wait().await;
         return false;
@@ -250,14 +256,12 @@ async fn exchange(
     drop(peer);
     let was_delivered = delivery.await.unwrap_or(false);
     if was_delivered {
-        forward_answers(caller, link, from_handler, to_caller).await;
+        // `said` lets the model rewrite an answer.
+        let said = |answer| Ok(caller.model().said(&link.peer_name, TrafficKind::Answer, answer));
+        let answers = stream::poll_fn(move |context| from_handler.poll_recv(context)).map(said);
+        carry_in_order(caller, &link.peer_name, answers, to_caller).await;
     }
-    if link.peer_is_dead() {
-        // The peer was killed while its handlers were answering, and the link has not noticed yet.
-        link.wire.cut_signal.wait().await;
-        return false;
-    }
-    was_delivered
+    !link.hide_death().await && was_delivered
 }
 
 /// Brings a call to its handler, on the handler's runtime.
@@ -275,31 +279,29 @@ async fn deliver_request(
     link.wire.cut_signal.run_until_set(work).await.unwrap_or(false)
 }
 
-/// Brings the answers back in order, a few of them on their way at a time.
-async fn forward_answers(
-    caller: &MemoryNode,
-    link: &MemoryLink,
-    mut from_handler: mpsc::Receiver<Bytes>,
-    to_caller: &mpsc::Sender<Result<Bytes, CallError>>,
+/// Brings messages from the peer to the `local` node in order, a few of them on their way at a time.
+pub(super) async fn carry_in_order<T>(
+    local: &MemoryNode,
+    peer: &NodeId,
+    mut sent: impl Stream<Item = T> + Unpin,
+    arrived: &mpsc::Sender<T>,
 ) {
-    let (departing, mut arriving) = mpsc::channel::<(Option<Instant>, Bytes)>(CALL_ANSWERS_MAX);
+    let (departing, mut arriving) = mpsc::channel::<(Option<Instant>, T)>(CALL_ANSWERS_MAX);
     let depart = async move {
-        while let Some(answer) = from_handler.recv().await {
-            // `said` lets the model rewrite the answer.
-            let answer = caller.model().said(&link.peer_name, TrafficKind::Answer, answer);
-            let delay = resend_until_delivered(caller.model(), &link.peer_name, &caller.node).await;
+        while let Some(message) = sent.next().await {
+            let delay = resend_until_delivered(local.model(), peer, &local.node).await;
             let due = (!delay.is_zero()).then(|| sleep(delay).deadline());
-            if departing.send((due, answer)).await.is_err() {
+            if departing.send((due, message)).await.is_err() {
                 return;
             }
         }
     };
     let arrive = async move {
-        while let Some((due, answer)) = arriving.recv().await {
+        while let Some((due, message)) = arriving.recv().await {
             if let Some(due) = due {
                 sleep_until(due).await;
             }
-            if to_caller.send(Ok(answer)).await.is_err() {
+            if arrived.send(message).await.is_err() {
                 return;
             }
         }

@@ -10,15 +10,17 @@
 
 mod link;
 mod network_model;
+mod streams;
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use outrigger_log::Stream;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -89,6 +91,8 @@ struct MemoryNode {
     dialer: Dialer,
     refusals: Refusals,
     inbox: InboxSender,
+    /// Takes the streams that peers open.
+    streams: OnceLock<mpsc::Sender<Stream>>,
 }
 
 impl Network {
@@ -125,6 +129,7 @@ impl Network {
             dialer: Dialer::new(BACKOFF_MAX),
             refusals: Refusals::new(),
             inbox: to_inbox,
+            streams: OnceLock::new(),
         });
         topology.nodes.insert(addr, Arc::downgrade(&shared));
         (Arc::new(MemoryTransport { shared }), inbox)
@@ -396,6 +401,15 @@ impl Transport for MemoryTransport {
         let (to_caller, answers) = mpsc::channel(CALL_ANSWERS_MAX);
         self.shared.handle.spawn(run_call(Arc::clone(&self.shared), link, request, to_caller, permit));
         Ok(answers)
+    }
+
+    async fn open_stream(&self, to: &NodeId) -> Result<Stream, CallError> {
+        let link = self.shared.registry.get(to).ok_or_else(|| CallError::NotConnected(to.clone()))?;
+        Ok(streams::open(&self.shared, link))
+    }
+
+    fn accept_streams(&self, accepted: mpsc::Sender<Stream>) {
+        let _ = self.shared.streams.set(accepted);
     }
 
     fn links(&self) -> Vec<Link> {
