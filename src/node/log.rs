@@ -6,18 +6,18 @@
 use std::io;
 use std::sync::Arc;
 
-use outrigger_log::{Network, Origin, Replica, ReplicaParts, Time};
+use outrigger_log::{Network, OpenedJournal, Origin, Replica, ReplicaParts, Time};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::api::Engine;
 use crate::blocking;
-use crate::config::Setup;
+use crate::config::{Config, Setup};
 use crate::replication::journal::{self, JournalConfig};
 use crate::replication::log::{PeerStreams, StoredShards};
 use crate::replication::quorum::{IdleTimer, free_space};
-use crate::store::Store;
 use crate::store::feed::Feed;
+use crate::store::{Store, free_space_to_start};
 use crate::transport::Transport;
 
 /// How many streams of peers wait to be accepted.
@@ -39,10 +39,26 @@ pub(super) fn setup_of_driver(setup: &Setup) -> Setup {
     setup
 }
 
+/// The first step of a start, before anything else takes the space that it releases. An observer has a journal too, since that locks the
+/// directory and refuses one that the driver has written.
+pub(super) async fn open_journal(
+    Setup { config, backup, .. }: &Setup,
+    journal: JournalConfig,
+) -> io::Result<OpenedJournal> {
+    if backup.is_some() || config.cluster.voters.is_empty() {
+        return Err(io::Error::other("it needs [cluster] voters, and makes no backups"));
+    }
+    if journal.durability != journal::Durability::Fsync {
+        return Err(io::Error::other("it needs store.durability = \"fsync\""));
+    }
+    free_space_to_start(&*journal.disk, &config.node.data_dir);
+    blocking::run(move || journal::open_for_log(journal, rand::random())).await?
+}
+
 impl LogMember {
     pub(super) async fn start(
-        Setup { config, backup, .. }: &Setup,
-        journal: JournalConfig,
+        config: &Config,
+        (journal, segment_bytes): (OpenedJournal, u64),
         store: Arc<Store>,
         transport: &Arc<dyn Transport>,
         time: Time,
@@ -50,16 +66,7 @@ impl LogMember {
         feed_bytes_max: usize,
     ) -> io::Result<Self> {
         let (name, voters) = (config.node.name.clone(), config.cluster.voters.to_vec());
-        if backup.is_some() || voters.is_empty() {
-            return Err(io::Error::other("it needs [cluster] voters, and makes no backups"));
-        }
-        if journal.durability != journal::Durability::Fsync {
-            return Err(io::Error::other("it needs store.durability = \"fsync\""));
-        }
-        let segment_bytes = journal.segment_bytes;
         let snapshot_bytes = usize::try_from(segment_bytes).unwrap_or(usize::MAX);
-        // An observer too, since that locks the directory and refuses one that the driver has written.
-        let journal = blocking::run(move || journal::open_for_log(journal, rand::random())).await??;
         let mut network: Arc<dyn Network> = Arc::new(PeerStreams(Arc::clone(transport)));
         let (mut replica, mut tasks) = (None, JoinSet::new());
         if voters.contains(&name) {

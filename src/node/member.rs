@@ -136,6 +136,9 @@ impl Member {
         let data_dir = &config.node.data_dir;
 
         // 1. The journal and the store. The reserved disk space is released first, if the start needs it.
+        let of_log =
+            setup.uses_log.then(|| log::open_journal(setup, journal_config(whole_config, &disk, segment_bytes)));
+        let journal_of_log = OptionFuture::from(of_log).await.transpose().map_err(Error::Log)?;
         free_space_to_start(&*disk, data_dir);
         let former_files_note = set_former_files_aside(config, &disk).await?;
         // The journal has not vanished then.
@@ -197,16 +200,23 @@ impl Member {
             *view.gossip.write() = Some(gossip);
         }
 
-        if setup.uses_log {
+        if let Some(journal) = journal_of_log {
             let store = store_config(whole_config, &disk, open_shards_max);
             let store = Store::without_evictor(store, view.store.clock(), memory)?;
             store.use_clock_of(&view.store);
-            let journal = journal_config(whole_config, &disk, segment_bytes);
+            let journal = (journal, segment_bytes);
             let of_driver = view.store.clone();
             let time = Arc::new(move || of_driver.time());
-            let log =
-                LogMember::start(setup, journal, store, &view.transport, time, &view.replicator.idle, memory.feed)
-                    .await;
+            let log = LogMember::start(
+                whole_config,
+                journal,
+                store,
+                &view.transport,
+                time,
+                &view.replicator.idle,
+                memory.feed,
+            )
+            .await;
             let log = log.map_err(Error::Log)?;
             view.log.get_or_init(|| log);
         }

@@ -139,6 +139,9 @@ fn live(seed: u64, episode: Episode) -> bool {
         }
         machines.iter_mut().for_each(|(host, _)| host.pass());
     }
+    if episode.fault.is_some_and(|(victim, _)| machines[victim].0.is_up() && !machines[victim].0.is_stopped()) {
+        story::fail("the fault never struck".to_owned());
+    }
     judge(&mut ledger.lock(), &writers, episode);
     let report = story::end();
     for (host, disk) in &mut machines {

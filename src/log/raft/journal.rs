@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use tokio::sync::watch;
 
 use super::compression::{Compressor, Decompressor};
 use super::types::{Checkpoint, Entry, LogId, Vote};
@@ -69,12 +70,37 @@ enum Batch {
 /// Called once the records are durable.
 pub(super) type OnDurable = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// The way to the writer, which ends once this is dropped. Raft bounds what waits here.
-pub(super) type JournalQueue = UnboundedSender<(Vec<Record>, OnDurable)>;
+/// The way to the writer, which ends once this is dropped.
+pub(super) struct JournalQueue {
+    /// Raft bounds what waits here.
+    pub(super) records: UnboundedSender<(Vec<Record>, OnDurable)>,
+    phase: watch::Sender<Phase>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Running,
+    /// A full disk is no longer waited for.
+    Stopping,
+    Stopped,
+}
+
+impl JournalQueue {
+    /// Waits for the `last_writes`, and then until the writer has dropped its journal.
+    pub(super) async fn close_after<T>(&self, last_writes: impl Future<Output = T>) -> T {
+        self.phase.send_replace(Phase::Stopping);
+        let result = last_writes.await;
+        self.phase.send_replace(Phase::Stopped);
+        self.phase.closed().await;
+        result
+    }
+}
 
 struct RecordWriter {
     journal: Box<dyn Journal>,
     submitted: UnboundedReceiver<(Vec<Record>, OnDurable)>,
+    /// Dropped after the journal.
+    phase: watch::Receiver<Phase>,
     /// For each batch that has entries: the number of the batch that has begun its stream, and their highest index.
     batches: VecDeque<(u64, u64)>,
     /// The same number for the last batch.
@@ -96,10 +122,11 @@ pub(super) fn start(
     let read = |bytes: &Bytes| decode::<Batch>(bytes).map_err(unreadable);
     let last = opened.batches.last().map(|(_, bytes)| read(bytes)).transpose()?;
     let first_needed = last.map_or(0, |Batch::Raft2 { first_needed, .. }| first_needed);
-    let (queue, submitted) = mpsc::unbounded_channel();
+    let ((records, submitted), phase) = (mpsc::unbounded_channel(), watch::Sender::new(Phase::Running));
     let mut writer = RecordWriter {
         journal: opened.journal,
         submitted,
+        phase: phase.subscribe(),
         batches: VecDeque::new(),
         stream_start: 0,
         first_needed,
@@ -119,13 +146,18 @@ pub(super) fn start(
         records.into_iter().for_each(&mut replay);
     }
     (opened.spawn)(Box::pin(writer.run()))?;
-    Ok(queue)
+    Ok(JournalQueue { records, phase })
 }
 
 impl RecordWriter {
     async fn run(mut self) {
         let (mut result, mut submissions) = (Ok(()), Vec::new());
-        while self.submitted.recv_many(&mut submissions, usize::MAX).await > 0 {
+        loop {
+            tokio::select! {
+                biased;
+                1.. = self.submitted.recv_many(&mut submissions, usize::MAX) => {}
+                _ = self.phase.wait_for(|phase| *phase == Phase::Stopped) => return,
+            }
             let (records, callbacks): (Vec<_>, Vec<_>) = submissions.drain(..).unzip();
             // A failed sync is never retried: the system may have dropped the pages, and would report success.
             if result.is_ok() {
@@ -161,7 +193,6 @@ impl RecordWriter {
         self.until_there_is_space(&first_needed, |journal, first| journal.forget_before(*first)).await
     }
 
-    /// Gives up once Raft has ended.
     async fn until_there_is_space<A: Sync, T>(
         &mut self,
         argument: &A,
@@ -169,15 +200,16 @@ impl RecordWriter {
     ) -> io::Result<T> {
         let mut was_full = false;
         loop {
-            match write(&mut *self.journal, argument).await {
-                Err(error) if error.kind() == io::ErrorKind::StorageFull && !self.submitted.is_closed() => {
-                    if !std::mem::replace(&mut was_full, true) {
-                        tracing::error!(%error, "the log waits for space on the disk");
-                    }
-                }
+            let error = match write(&mut *self.journal, argument).await {
+                Err(error) if error.kind() == io::ErrorKind::StorageFull => error,
                 written => return written,
+            };
+            if !std::mem::replace(&mut was_full, true) {
+                tracing::error!(%error, "the log waits for space on the disk");
             }
-            tokio::time::sleep(FULL_RETRY).await;
+            if tokio::time::timeout(FULL_RETRY, self.phase.wait_for(|phase| *phase != Phase::Running)).await.is_ok() {
+                return Err(error);
+            }
         }
     }
 

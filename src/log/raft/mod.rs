@@ -184,7 +184,7 @@ impl Group {
     }
 
     pub(crate) async fn close(&self) {
-        if let Err(error) = self.raft.shutdown().await {
+        if let Err(error) = self.storage.close_after(self.raft.shutdown()).await {
             tracing::warn!(%error, "the log did not stop in order");
         }
     }

@@ -86,7 +86,7 @@ impl Storage {
     }
 
     /// Whether the log ends before an entry that it once had, although no later leader can have removed that.
-    pub(super) fn has_lost(&self, entry: LogId) -> bool {
+    pub(crate) fn has_lost(&self, entry: LogId) -> bool {
         let log = self.0.log.lock();
         let snapshot = log.snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
         log.last().max(snapshot) < Some(entry) && log.vote.is_none_or(|vote| vote.leader_id <= entry.leader_id)
@@ -124,6 +124,11 @@ impl Storage {
         self.0.snapshot_due.notified().await;
     }
 
+    /// See [`JournalQueue::close_after`].
+    pub(crate) async fn close_after<T>(&self, last_writes: impl Future<Output = T>) -> T {
+        self.0.journal.close_after(last_writes).await
+    }
+
     /// The journal gets the records in the order in which memory does.
     fn submit(&self, records: impl FnOnce(&Log) -> Vec<Record>, on_durable: OnDurable) -> io::Result<()> {
         let mut log = self.0.log.lock();
@@ -133,7 +138,11 @@ impl Storage {
             log.added_bytes = 0;
             self.0.snapshot_due.notify_one();
         }
-        self.0.journal.send((records, on_durable)).map_err(|_| io::Error::other("the journal's writer has ended"))
+        self.0
+            .journal
+            .records
+            .send((records, on_durable))
+            .map_err(|_| io::Error::other("the journal's writer has ended"))
     }
 
     async fn write(&self, records: impl FnOnce(&Log) -> Vec<Record>) -> io::Result<()> {

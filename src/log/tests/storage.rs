@@ -65,3 +65,26 @@ async fn a_full_disk_is_waited_for_and_a_failed_sync_is_final() {
     }
     assert_eq!(open(&disk).read_vote().await.unwrap(), Some(Vote::new(1, 1)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_close_waits_for_no_full_disk_and_releases_the_journal() {
+    let disk = FakeDisk::new(1);
+    let (journal, _) = disk.open();
+    let storage = Storage::open(journal, usize::MAX).unwrap();
+    disk.1.lock().failures = vec![ErrorKind::StorageFull; 100];
+    let holders = std::sync::Arc::strong_count(&disk.1);
+    storage.close_after(storage.clone().save_vote(&Vote::new(1, 1))).await.unwrap_err();
+    assert_eq!(std::sync::Arc::strong_count(&disk.1), holders - 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_entry_that_a_later_leader_has_removed_is_not_lost() {
+    let (mut storage, entry) = (open(&FakeDisk::new(1)), log_id::<Types>(1, 1, 0));
+    storage.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
+    assert!(storage.has_lost(entry));
+    storage.blocking_append([blank_ent::<Types>(1, 1, 0)]).await.unwrap();
+    assert!(!storage.has_lost(entry));
+    storage.save_vote(&Vote::new_committed(2, 2)).await.unwrap();
+    storage.truncate_after(None).await.unwrap();
+    assert!(!storage.has_lost(entry));
+}

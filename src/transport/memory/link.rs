@@ -32,7 +32,7 @@ pub(super) struct MemoryLink {
     protocol: SendQueue,
     gossip: SendQueue,
     /// Limits the calls that are open at once.
-    pub(super) calls: Arc<Semaphore>,
+    calls: Arc<Semaphore>,
     /// Notified of every keep-alive that arrives at this end.
     keep_alive_received: Notify,
     /// Set once the peer has taken all that was queued before the queues were closed.
@@ -117,6 +117,14 @@ impl MemoryLink {
         self.gossip.close_and_clear();
     }
 
+    /// Waits until another call or stream may be open.
+    pub(super) async fn permit(&self) -> Result<OwnedSemaphorePermit, CallError> {
+        tokio::select! {
+            permit = Arc::clone(&self.calls).acquire_owned() => permit.map_err(|_| self.broken()),
+            () = self.wire.cut_signal.wait() => Err(self.broken()),
+        }
+    }
+
     /// If the peer was killed, waits until the link has noticed that, and returns true.
     pub(super) async fn hide_death(&self) -> bool {
         let is_dead = self.peer.upgrade().is_none_or(|peer| peer.is_dead());
@@ -127,7 +135,7 @@ impl MemoryLink {
     }
 
     /// The error for a call that has broken off: the reason why the wire was cut, or else that the peer has dropped the call.
-    pub(super) fn broken(&self) -> CallError {
+    fn broken(&self) -> CallError {
         let reason = self.wire.reason.get().cloned().unwrap_or_else(|| "it gave the call up".to_owned());
         CallError::Broken(self.peer_name.clone(), reason)
     }

@@ -394,10 +394,7 @@ impl Transport for MemoryTransport {
         }
         let link = self.shared.registry.get(to).ok_or_else(not_connected)?;
         let request = self.shared.rewrite_outgoing(TrafficKind::Request, request);
-        let permit = tokio::select! {
-            permit = Arc::clone(&link.calls).acquire_owned() => permit.map_err(|_| link.broken())?,
-            () = link.wire.cut_signal.wait() => return Err(link.broken()),
-        };
+        let permit = link.permit().await?;
         let (to_caller, answers) = mpsc::channel(CALL_ANSWERS_MAX);
         self.shared.handle.spawn(run_call(Arc::clone(&self.shared), link, request, to_caller, permit));
         Ok(answers)
@@ -405,7 +402,8 @@ impl Transport for MemoryTransport {
 
     async fn open_stream(&self, to: &NodeId) -> Result<Stream, CallError> {
         let link = self.shared.registry.get(to).ok_or_else(|| CallError::NotConnected(to.clone()))?;
-        Ok(streams::open(&self.shared, link))
+        let permit = link.permit().await?;
+        Ok(streams::open(&self.shared, link, permit))
     }
 
     fn accept_streams(&self, accepted: mpsc::Sender<Stream>) {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use outrigger_log::{MessageSender, Stream};
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::super::CALL_ANSWERS_MAX;
 use super::MemoryNode;
@@ -28,8 +28,8 @@ impl MessageSender for MemorySender {
     }
 }
 
-/// `link` is the end of the `local` node.
-pub(super) fn open(local: &Arc<MemoryNode>, link: Arc<MemoryLink>) -> Stream {
+/// `link` is the end of the `local` node. The `permit` is kept while that node may receive.
+pub(super) fn open(local: &Arc<MemoryNode>, link: Arc<MemoryLink>, permit: OwnedSemaphorePermit) -> Stream {
     let ((near, far), opener) = (Stream::pair(), local.node.clone());
     if let Some(peer) = link.peer.upgrade()
         && let Some(opposite) = peer.registry.get(&opener).filter(|opposite| Arc::ptr_eq(&opposite.wire, &link.wire))
@@ -42,7 +42,8 @@ pub(super) fn open(local: &Arc<MemoryNode>, link: Arc<MemoryLink>) -> Stream {
             opposite.wire.cut_signal.run_until_set(accepting).await;
         });
     }
-    end(local, link, near)
+    let Stream { sender, receiver } = near;
+    end(local, link, Stream { sender, receiver: receiver.inspect(move |_| _ = &permit).boxed() })
 }
 
 /// Puts the network between a node and its end of a pair.

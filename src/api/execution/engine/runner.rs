@@ -255,7 +255,7 @@ impl CommandRunner {
         keys: &[Key],
         &Causes { version: now, time, .. }: &Causes,
     ) -> Result<WithChanges<KeyVersions>, store::Error> {
-        let (mut of_keys, mut changes) = (Vec::with_capacity(keys.len()), Vec::new());
+        let (mut of_keys, mut changes, mut bytes) = (Vec::with_capacity(keys.len()), Vec::new(), 0);
         for key in keys {
             let stored = rows.stored_row_async(key).await?;
             // If what is due were left to the collector, it would look like a later write.
@@ -263,6 +263,9 @@ impl CommandRunner {
                 Some(row) if rows.is_garbage(key, row, time) => Some(Op::Del),
                 row => row.as_ref().and_then(|row| expire_fields(row.op.value()?, time)).map(Op::Put),
             };
+            // A hash that is left out aborts the transaction.
+            bytes += due.as_ref().map_or(0, Op::value_bytes);
+            let due = due.filter(|op| *op == Op::Del || check_total_bytes(bytes).is_ok());
             of_keys.push(match &due {
                 Some(op) => op.value().map(|_| now),
                 None => stored.and_then(StoredRow::into_row).map(|row| row.upd),
