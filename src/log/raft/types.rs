@@ -14,7 +14,7 @@ openraft::declare_raft_types!(
 );
 
 pub(super) type Entry = EntryOf<Types>;
-pub(crate) type LogId = LogIdOf<Types>;
+pub(super) type LogId = LogIdOf<Types>;
 pub(super) type Vote = VoteOf<Types>;
 
 /// What the applied entries have left beside the shards' rows.

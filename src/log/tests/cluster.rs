@@ -252,12 +252,11 @@ async fn a_follower_that_no_commit_needs_syncs_less_often_and_takes_over_from_a_
         let [fast, slow] = [fast, slow].map(|offset| &cluster.disks[(leader + offset) % 3].1);
         (fast.lock().is_slow, slow.lock().is_slow) = (false, true);
         let syncs = || [fast, slow].map(|disk| *disk.lock().batches.keys().next_back().unwrap());
-        let (before, began) = (syncs(), tokio::time::Instant::now());
-        for _ in 0..200 {
-            cluster.ask("+a").await;
-        }
-        let ([fast, slow], took) = ([0, 1].map(|disk| syncs()[disk] - before[disk]), began.elapsed());
-        assert!(4 * slow < fast && took < Duration::from_millis(300), "{fast} and {slow} syncs in {took:?}");
+        let (before, writes) = (syncs(), futures_util::stream::iter(0..200).then(|_| cluster.ask("+a")).count());
+        // The slower disk would take 400 ms.
+        tokio::time::timeout(Duration::from_millis(300), writes).await.unwrap();
+        let [fast, slow] = [0, 1].map(|disk| syncs()[disk] - before[disk]);
+        assert!(4 * slow < fast, "{fast} and {slow} syncs");
     }
     cluster.all_have_the_same_rows().await;
 }
