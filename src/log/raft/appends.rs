@@ -25,7 +25,7 @@ use crate::stream::{Reader, Writer};
 /// How long a late follower's entries are held back. A commit may wait that long, once, when another follower fails.
 const LATE_DELAY: Duration = Duration::from_millis(8);
 
-const ROLLED_BACK: &str = "the disk was rolled back: it lacks entries that it has acknowledged";
+const ROLLED_BACK: &str = "the disk was rolled back; at its next start, this voter catches up as a new disk";
 
 /// A request, and the last entry that its receiver is known to have made durable.
 type AppendMessage = (AppendEntriesRequest<Types>, Option<LogId>);
@@ -123,7 +123,6 @@ pub(super) async fn answer(
         stream::unfold((reader, raft.clone(), machine.storage.clone()), |(mut reader, raft, storage)| async {
             let (request, acknowledged): AppendMessage = reader.next().await.ok()?;
             if acknowledged.is_some_and(|entry| storage.has_lost(entry)) {
-                tracing::error!("{ROLLED_BACK}; after a restart, this voter catches up as a new disk");
                 // Either fails only if Raft ends anyway.
                 let _ = storage.fence(ROLLED_BACK).await;
                 let _ = raft.shutdown().await;

@@ -164,7 +164,8 @@ impl Group {
     pub(crate) async fn failed(&self) -> String {
         let _ = self.raft.server_metrics().wait_until(|now| now.state == ServerState::Shutdown).await;
         let ended = self.raft.metrics().borrow_watched().running_state.clone();
-        ended.err().map_or_else(|| "the log has stopped".to_owned(), |why| format!("the log has stopped: {why}"))
+        let why = self.storage.fenced().or_else(|| Some(ended.err()?.to_string()));
+        why.map_or_else(|| "the log has stopped".to_owned(), |why| format!("the log has stopped: {why}"))
     }
 
     /// Campaigns no more. A leader makes the voter with the longest log its successor.

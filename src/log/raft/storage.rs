@@ -40,6 +40,7 @@ struct Log {
     snapshot: Option<Checkpoint>,
     /// Of the entries that were added since a snapshot was last due.
     added_bytes: usize,
+    fenced: Option<String>,
 }
 
 fn bytes_of(entry: &Entry) -> usize {
@@ -66,7 +67,7 @@ impl Log {
             Record::Purge(last) => {
                 (self.entries, self.purged) = (self.entries.split_off(&(last.index + 1)), Some(last));
             }
-            Record::Fence(_) => {}
+            Record::Fence(why) => self.fenced = Some(why),
         }
     }
 }
@@ -90,6 +91,11 @@ impl Storage {
         let log = self.0.log.lock();
         let snapshot = log.snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
         log.last().max(snapshot) < Some(entry) && log.vote.is_none_or(|vote| vote.leader_id <= entry.leader_id)
+    }
+
+    /// The reason for a [fence](Self::fence).
+    pub(super) fn fenced(&self) -> Option<String> {
+        self.0.log.lock().fenced.clone()
     }
 
     /// See [`Journal::fence`](super::Journal::fence). All later writes fail.

@@ -273,7 +273,8 @@ async fn a_disk_that_was_rolled_back_is_fenced() {
     cluster.kill(follower).await;
     cluster.disks[follower] = FakeDisk(cluster.disks[follower].0, Arc::new(Mutex::new(earlier)));
     cluster.start(follower).await;
-    tokio::time::timeout(PATIENCE, cluster.voters[&follower].0.failed()).await.unwrap();
+    let why = tokio::time::timeout(PATIENCE, cluster.voters[&follower].0.failed()).await.unwrap();
+    assert!(why.contains("rolled back"), "{why}");
     assert!((0..3).all(|voter| cluster.disks[voter].1.lock().is_fenced == (voter == follower)));
     assert_eq!(cluster.ask("+a").await, 3);
 }
