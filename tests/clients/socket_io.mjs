@@ -15,10 +15,11 @@ async function pod(url) {
   const connect = () => createClient({ url }).on("error", () => {}).connect();
   const http = createServer().listen(0, "127.0.0.1");
   await once(http, "listening");
-  const server = new Server(http, { adapter: createAdapter(await connect(), await connect()) });
+  const publisher = await connect();
+  const server = new Server(http, { adapter: createAdapter(publisher, await connect()) });
   const browser = io(`http://127.0.0.1:${http.address().port}`);
   await once(browser, "connect");
-  return { server, browser };
+  return { server, browser, publisher };
 }
 
 async function allHear(pods) {
@@ -40,8 +41,9 @@ const pods = await Promise.all(urls.map(pod));
 await allCounted(pods);
 await allHear(pods);
 
+// A message is heard before its PUBLISH is answered. The adapter does not catch the error of one that is cut short, which would end all three servers.
+await pods.pop().publisher.ping();
 process.kill(Number(pid), "SIGKILL");
-pods.pop();
 await allHear(pods);
 await allCounted(pods);
 process.exit(0);
