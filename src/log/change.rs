@@ -70,5 +70,9 @@ impl Change {
     }
 }
 
+pub(crate) fn stored_rows(changes: Vec<Change>) -> Vec<Row> {
+    changes.into_iter().filter(|change| !change.is_hollow).map(|change| change.row).collect()
+}
+
 /// Those of each shard are in the order of their commands.
 pub(crate) type Changes = Vec<(ShardId, Vec<Change>)>;

@@ -14,25 +14,30 @@ mod change;
 mod entry;
 mod kept;
 mod leader;
+mod lease;
 mod origin;
 mod raft;
 mod replica;
 mod request;
 mod stream;
 mod subscription;
+#[cfg(feature = "suite")]
+mod suite;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 
 pub use change::{Cause, Change, Row};
-pub use leader::{Awaited, InFlight, Prepared, Queries, Ran, Runner, Turn};
-pub use origin::{Failure, OnCommit, Origin, Submitted};
+pub use leader::{Awaited, InFlight, Prepared, Queries, Ran, RowReader, Runner, Turn};
+pub use origin::{Failure, OnCommit, Origin, OriginParts, Submitted};
 pub use raft::{Journal, OpenedJournal, Shards};
 pub use replica::{Replica, ReplicaParts};
 pub use request::{Blocking, Command};
 pub use stream::{MessageSender, Network, Stream};
 pub use subscription::{Committed, Prefix};
+#[cfg(feature = "suite")]
+pub use suite::run_storage_suite;
 
 /// Gives the cluster's time, in Unix nanoseconds.
 pub type Time = Arc<dyn Fn() -> i64 + Send + Sync>;

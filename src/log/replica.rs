@@ -4,13 +4,14 @@ use std::io;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use outrigger_protocol::clock::Clock;
 use outrigger_types::{Ballot, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::Time;
-use crate::leader::{self, Inbox, Runner};
+use crate::leader::{self, Inbox, Runner, Settings};
 use crate::raft::{Group, OpenedJournal, Shards};
 use crate::stream::{Network, Opening, Stream};
 
@@ -33,15 +34,17 @@ pub struct ReplicaParts {
     pub incoming: mpsc::Receiver<Stream>,
     /// Versions and deadlines go by it.
     pub time: Time,
-    /// A snapshot is taken after so many bytes of entries. Memory holds twice as many.
-    pub snapshot_bytes: usize,
+    /// The system's, by which leases and rests end.
+    pub clock: Arc<dyn Clock>,
+    /// For the record of the leases that it grants.
+    pub lease_bytes_max: usize,
 }
 
 /// One voter's replica of the log.
 pub struct Replica {
     group: Group,
     network: Arc<dyn Network>,
-    time: Time,
+    settings: Settings,
     leadership: watch::Sender<Option<Arc<Inbox>>>,
     tasks: Mutex<JoinSet<()>>,
 }
@@ -49,17 +52,24 @@ pub struct Replica {
 impl Replica {
     /// Replays the journal, and votes from then on.
     pub async fn start(parts: ReplicaParts) -> io::Result<Self> {
-        let ReplicaParts { name, voters, journal, shards, network, incoming, time, snapshot_bytes } = parts;
+        let ReplicaParts { name, voters, journal, shards, network, incoming, time, clock, lease_bytes_max } = parts;
         let (local, own_streams) = mpsc::channel(LOCAL_STREAMS_MAX);
         let network: Arc<dyn Network> = Arc::new(WithLoopback { name: name.clone(), local, others: network });
-        let group = Group::start(journal, shards, Arc::clone(&network), snapshot_bytes).await?;
+        let group = Group::start(journal, shards, Arc::clone(&network), Arc::clone(&clock)).await?;
         let (leadership, mut tasks) = (watch::Sender::new(None), JoinSet::new());
         for streams in [incoming, own_streams] {
             tasks.spawn(accept(streams, group.clone(), leadership.subscribe()));
         }
         tasks.spawn(group.clone().keep_voters(name, voters, Arc::clone(&network)));
         tasks.spawn(group.clone().compact());
-        Ok(Self { group, network, time, leadership, tasks: Mutex::new(tasks) })
+        tasks.spawn(group.clone().keep_leader());
+        Ok(Self {
+            group,
+            network,
+            settings: Settings { time, clock, lease_bytes_max },
+            leadership,
+            tasks: Mutex::new(tasks),
+        })
     }
 
     /// Reaches this voter too, for its own [`Origin`](crate::Origin).
@@ -70,7 +80,7 @@ impl Replica {
 
     /// From now on, this voter runs commands whenever it is elected. Call it once.
     pub fn run_commands(&self, runner: Box<dyn Runner>) {
-        let leading = leader::lead(self.group.clone(), runner, Arc::clone(&self.time), self.leadership.clone());
+        let leading = leader::lead(self.group.clone(), runner, self.settings.clone(), self.leadership.clone());
         self.tasks.lock().spawn(leading);
     }
 
@@ -143,6 +153,7 @@ async fn serve(stream: Stream, group: &Group, leadership: watch::Receiver<Option
             let inbox = leadership.borrow().clone();
             leader::serve_query(query, writer, inbox).await
         }
+        Opening::Leases => leader::serve_holder((writer, reader), leadership).await,
         Opening::Identify => group.identify(writer).await,
         Opening::Raft(disk_id, call) => group.answer(disk_id, call, (writer, reader)).await,
     }

@@ -38,6 +38,8 @@ pub struct Blocking {
     pub(crate) since: i64,
     /// It may have run before, and found nothing.
     pub has_waited: bool,
+    /// What it takes would be lost with its reply, and it can be [undone](crate::Turn::Undo).
+    pub(crate) can_be_undone: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -70,7 +72,11 @@ impl Answer {
 
 /// From an origin.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Requests(pub(crate) Progress, pub(crate) Vec<SentRequest>);
+pub(crate) enum FromOrigin {
+    Requests(Progress, Vec<SentRequest>),
+    /// It needs a leader, so the group must not rest. Every voter gets this.
+    Need,
+}
 
 /// What an origin says with each message.
 #[derive(Serialize, Deserialize)]
@@ -85,6 +91,8 @@ pub(crate) struct Progress {
     /// These blocking requests are to wait no longer. Each was sent in this round, at the latest with this message.
     pub(crate) withdrawn: Vec<u64>,
     pub(crate) subscription: Option<SubscriptionUpdate>,
+    /// Answers the last [ping](Notice::Ping), unless an earlier message has.
+    pub(crate) ping: Option<u64>,
 }
 
 /// The blocking requests that an origin may send again.
@@ -101,6 +109,8 @@ pub(crate) enum StillAwaited {
 pub(crate) enum Notice {
     /// Whether it leads now. The first message, and one for each change.
     Leads(Option<LeadershipId>),
+    /// Asks for a sign of life.
+    Ping(LeadershipId, u64),
     /// The changes for a subscription, and then the answers. Each has the number of its request.
     Answers(LeadershipId, Option<Committed>, Vec<(u64, Answer)>),
 }

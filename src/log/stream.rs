@@ -76,6 +76,8 @@ pub(crate) enum Opening {
     Requests(OriginId),
     /// The parts of this query's answer come back.
     Query(Bytes),
+    /// The messages of a holder of leases follow.
+    Leases,
     /// Asks a voter which disk it has.
     Identify,
     /// A call of Raft, for the voter on this disk and no other.

@@ -6,13 +6,15 @@
 use std::io;
 use std::sync::Arc;
 
-use outrigger_log::{Network, OpenedJournal, Origin, Replica, ReplicaParts, Time};
+use outrigger_log::{Network, OpenedJournal, Origin, OriginParts, Replica, ReplicaParts, Time};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::api::Engine;
 use crate::blocking;
+use crate::clock::Clock;
 use crate::config::{Config, Setup};
+use crate::memory::MemoryBounds;
 use crate::replication::journal::{self, JournalConfig};
 use crate::replication::log::{PeerStreams, StoredShards};
 use crate::replication::quorum::{IdleTimer, free_space};
@@ -22,6 +24,9 @@ use crate::transport::Transport;
 
 /// How many streams of peers wait to be accepted.
 const INCOMING_STREAMS_MAX: usize = 64;
+
+/// The driver writes only the members. Its margin on the disk follows from this too.
+pub(super) const DRIVER_SEGMENT_BYTES: u64 = 256 * 1024;
 
 pub(super) struct LogMember {
     /// The clients' shards. Only a voter has any.
@@ -43,7 +48,8 @@ pub(super) fn setup_of_driver(setup: &Setup) -> Setup {
 /// directory and refuses one that the driver has written.
 pub(super) async fn open_journal(
     Setup { config, backup, .. }: &Setup,
-    journal: JournalConfig,
+    mut journal: JournalConfig,
+    memory: &MemoryBounds,
 ) -> io::Result<OpenedJournal> {
     if backup.is_some() || config.cluster.voters.is_empty() {
         return Err(io::Error::other("it needs [cluster] voters, and makes no backups"));
@@ -51,6 +57,8 @@ pub(super) async fn open_journal(
     if journal.durability != journal::Durability::Fsync {
         return Err(io::Error::other("it needs store.durability = \"fsync\""));
     }
+    // Memory holds the entries of two segments.
+    journal.segment_bytes = journal.segment_bytes.min(memory.journal as u64 / 2);
     free_space_to_start(&*journal.disk, &config.node.data_dir);
     blocking::run(move || journal::open_for_log(journal, rand::random())).await?
 }
@@ -61,14 +69,14 @@ impl LogMember {
         (journal, segment_bytes): (OpenedJournal, u64),
         store: Arc<Store>,
         transport: &Arc<dyn Transport>,
-        time: Time,
+        (time, clock): (Time, Arc<dyn Clock>),
         idle: &IdleTimer,
-        feed_bytes_max: usize,
+        memory: &MemoryBounds,
     ) -> io::Result<Self> {
         let (name, voters) = (config.node.name.clone(), config.cluster.voters.to_vec());
-        let snapshot_bytes = usize::try_from(segment_bytes).unwrap_or(usize::MAX);
         let mut network: Arc<dyn Network> = Arc::new(PeerStreams(Arc::clone(transport)));
         let (mut replica, mut tasks) = (None, JoinSet::new());
+        let lease_bytes_max = memory.lease_table(voters.contains(&name));
         if voters.contains(&name) {
             store.track_expected_files().await.map_err(io::Error::other)?;
             free_space::reserve_margin(Arc::clone(&store), segment_bytes).await;
@@ -77,15 +85,16 @@ impl LogMember {
             let (accepted, incoming) = mpsc::channel(INCOMING_STREAMS_MAX);
             transport.accept_streams(accepted);
             let shards = Arc::new(StoredShards::new(Arc::clone(&store)));
-            let (voters, time) = (voters.clone(), Arc::clone(&time));
-            let parts = ReplicaParts { name, voters, journal, shards, network, incoming, time, snapshot_bytes };
+            let (voters, time, clock) = (voters.clone(), Arc::clone(&time), Arc::clone(&clock));
+            let parts = ReplicaParts { name, voters, journal, shards, network, incoming, time, clock, lease_bytes_max };
             let started = replica.insert(Arc::new(Replica::start(parts).await?));
             network = Arc::clone(started.network());
         }
-        let feed = Feed::new(store.clock(), feed_bytes_max);
+        let feed = Feed::new(store.clock(), memory.feed);
         let fed = Arc::clone(&feed);
         let on_commit = Box::new(move |committed| fed.push_committed(committed));
-        let origin = Origin::start(rand::random(), &voters, network, time, on_commit);
+        let origin =
+            Origin::start(OriginParts { id: rand::random(), voters, network, time, clock, lease_bytes_max, on_commit });
         let of_engine = replica.as_ref().map(Arc::downgrade).unwrap_or_default();
         let engine = Arc::new(Engine::new(origin, of_engine, feed, config.timeouts.propose));
         store.with_replicator(engine.clone());

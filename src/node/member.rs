@@ -136,14 +136,16 @@ impl Member {
         let data_dir = &config.node.data_dir;
 
         // 1. The journal and the store. The reserved disk space is released first, if the start needs it.
-        let of_log =
-            setup.uses_log.then(|| log::open_journal(setup, journal_config(whole_config, &disk, segment_bytes)));
+        let of_log = setup
+            .uses_log
+            .then(|| log::open_journal(setup, journal_config(whole_config, &disk, segment_bytes), &memory));
         let journal_of_log = OptionFuture::from(of_log).await.transpose().map_err(Error::Log)?;
         free_space_to_start(&*disk, data_dir);
         let former_files_note = set_former_files_aside(config, &disk).await?;
         // The journal has not vanished then.
         let start_kind = if former_files_note.is_some() { StartKind::First } else { start_kind };
-        let (journal, recovered) = open_journal(start_kind, config, &disk, segment_bytes).await?;
+        let of_driver = if setup.uses_log { segment_bytes.min(log::DRIVER_SEGMENT_BYTES) } else { segment_bytes };
+        let (journal, recovered) = open_journal(start_kind, config, &disk, of_driver).await?;
         // This fails if the directory belongs to another node.
         let has_owner_file = has_owner_file(&*disk, data_dir, node)?;
         let store = Store::without_evictor(store_config(config, &disk, open_shards_max), clock.clone(), memory)?;
@@ -164,7 +166,7 @@ impl Member {
         // 3. The driver.
         let started_at_ms = u64::try_from(clock.now().wall / 1_000_000).unwrap_or(0);
         let driver_parts = DriverParts {
-            clock,
+            clock: clock.clone(),
             greeter: handshake.clone(),
             manager: store.clone(),
             transport: transport.clone(),
@@ -206,17 +208,10 @@ impl Member {
             store.use_clock_of(&view.store);
             let journal = (journal, segment_bytes);
             let of_driver = view.store.clone();
-            let time = Arc::new(move || of_driver.time());
-            let log = LogMember::start(
-                whole_config,
-                journal,
-                store,
-                &view.transport,
-                time,
-                &view.replicator.idle,
-                memory.feed,
-            )
-            .await;
+            let clocks = (Arc::new(move || of_driver.time()) as _, clock);
+            let log =
+                LogMember::start(whole_config, journal, store, &view.transport, clocks, &view.replicator.idle, &memory)
+                    .await;
             let log = log.map_err(Error::Log)?;
             view.log.get_or_init(|| log);
         }

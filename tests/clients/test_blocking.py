@@ -106,9 +106,10 @@ def test_a_client_that_has_left_takes_nothing(at: Connect) -> None:
     onlooker = at("a")
 
     def push_and_pop(writer: Line, command: str, element: str) -> None:
-        # An observer's pop waits at a voter, where the push may overtake the news that the client has left.
+        # An observer's pop waits at a voter, and on the log every pop waits at the leader. There the push may overtake the news that the
+        # client has left.
         # A popped element is then put back, but a moved one stays moved.
-        if os.environ.get("WITHOUT_COPIES") and command.startswith("BLMOVE"):
+        if (os.environ.get("WITHOUT_COPIES") or os.environ.get("OUTRIGGER_REPLICATION")) and command.startswith("BLMOVE"):
             until(lambda: onlooker.blocked_clients() == 0)
         assert writer.ask(f"RPUSH l {element}") == 1
         until(lambda: onlooker.blocked_clients() == 0)

@@ -13,6 +13,7 @@ from http.client import HTTPConnection, HTTPResponse
 
 import pytest
 import redis
+from deployment import fresh_reads
 from failures import PATIENCE_SECONDS, Installation, Node, paused, until
 from test_subscribers import FLUSH, Client
 
@@ -450,3 +451,86 @@ def test_the_data_of_the_other_way_is_refused(install: Callable[..., Installatio
     voter.stop(signal.SIGTERM)
     voter.start(OUTRIGGER_REPLICATION=ways[1])
     assert voter.process.wait(60) != 0 and "start the version that wrote it" in voter.log.read_text()
+
+
+def read_until_leased(pod: Node, read: Callable[[], object]) -> None:
+    def by_lease() -> int:
+        return fresh_reads(pod.directory.parent, pod.name)["lease"]
+
+    def is_leased() -> bool:
+        before = by_lease()
+        for _ in range(3):
+            read()
+        return by_lease() > before
+
+    until(is_leased)
+
+
+def test_leased_reads_miss_no_write(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, PATIENT, voters=PATIENT).start()
+    pod, client, writer = installation.pods[0], installation.pods[0].redis(), installation.pods[1].redis()
+    reads: list[tuple[Callable[[], object], str, object]] = [
+        (lambda: client.get("a"), "SET a 1", b"1"),
+        (lambda: client.mget("a", "b"), "SET b 2", [b"1", b"2"]),
+        (lambda: client.hgetall("h"), "HSET h f 3", {b"f": b"3"}),
+        (lambda: client.ttl("b") > 0, "EXPIRE b 600", True),
+        (lambda: pod.http("GET", "/v1/kv/_/default/a").body, "APPEND a 1", b"11"),
+        (lambda: client.exists("a", "b", "h"), "FLUSHDB", 0),
+    ]
+    for read, write, after in reads:
+        read_until_leased(pod, read)
+        writer.execute_command(*write.split())
+        assert read() == after, write
+
+    read_until_leased(pod, lambda: client.get("c"))
+    with installation.cut_off(pod):
+        assert writer.set("c", 4)
+        with ThreadPoolExecutor() as threads:
+            reading = threads.submit(client.get, "c")
+            installation.relay.cut_off.clear()
+            assert reading.result() == b"4"
+
+
+def test_a_cache_keeps_the_keys_that_are_read_under_leases(install: Callable[..., Installation]) -> None:
+    limits = PATIENT + '[limits]\nshards = [{ shard = "_/default", bytes_max = "1MiB", evict = true }]\n'
+    (pod,) = install(limits, voters=limits).start().pods
+    client, hot, value = pod.redis(), [f"hot{n}" for n in range(10)], os.urandom(10_000)
+    client.mset(dict.fromkeys(hot, value))
+    read_until_leased(pod, lambda: client.mget(hot))
+    for n in range(300):
+        assert client.set(f"k{n}", value) and client.mget(hot) == [value] * len(hot)
+
+
+def test_the_jobs_for_a_pod_that_has_died_go_back_unless_they_were_deleted(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, voters=PATIENT).start()
+    (pod,), client = installation.pods, leader(installation).redis()
+    with contextlib.ExitStack() as workers:
+        for queue in ("deleted", "jobs", "jobs"):
+            workers.enter_context(pod.connect()).sendall(f"BLPOP {queue} 0\r\n".encode())
+        blocked(pod, 3)
+        pod.stop()
+    client.pipeline(transaction=False).rpush("deleted", "a").delete("deleted").rpush("jobs", "a", "b", "c").execute()
+    until(lambda: client.llen("jobs") == 3)
+    assert client.lrange("jobs", 0, -1) == [b"a", b"b", b"c"] and not client.exists("deleted")
+
+
+@pytest.mark.parametrize(("stopped_seconds", "period_seconds"), [(0.08, 0.1), (0.25, 0.5)])
+def test_voters_under_a_cpu_limit_go_on(install: Callable[..., Installation], stopped_seconds: float, period_seconds: float) -> None:
+    installation = install(PATIENT, voters=PATIENT).start()
+    client, is_over = installation.pods[0].redis(), threading.Event()
+
+    def throttle(number: int) -> None:
+        is_over.wait(number * period_seconds / 3)
+        while not is_over.wait(period_seconds - stopped_seconds):
+            with paused(installation.voters[number]):
+                is_over.wait(stopped_seconds)
+
+    with ThreadPoolExecutor() as threads:
+        throttling = threads.map(throttle, range(3))
+        try:
+            for count in range(1, 21):
+                assert client.incr("count") == count and client.get("count") == str(count).encode()
+                is_over.wait(period_seconds / 4)
+        finally:
+            is_over.set()
+        list(throttling)

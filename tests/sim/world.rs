@@ -185,15 +185,14 @@ impl World {
         let uses_log = seed >= FIRST_SEED_ON_LOG;
         let ends_ahead = bug.is_none() && ahead::is_meant(seed) && !uses_log;
         let count = if random.random_ratio(1, FIVE_ONE_IN) && !ends_ahead { 5 } else { 3 };
-        let read_mostly =
-            bug.map_or(read_mostly::voters(seed), |bug| (bug == Bug::LocalUrl).then_some(3)).filter(|_| !uses_log);
+        let read_mostly = bug.map_or(read_mostly::voters(seed), |bug| (bug == Bug::LocalUrl).then_some(3));
         let (count, is_usual) = (read_mostly.unwrap_or(count), read_mostly.is_none());
         sometimes!(count == 5, "five nodes");
         let has_slow_syncs = random.random_ratio(1, SLOW_SYNCS_ONE_IN) && is_usual;
         let changes = voters::of(seed).filter(|_| !ends_ahead && is_usual && !uses_log);
         let others = if is_usual { changes.as_ref().map_or(0, |_| voters::NEWCOMERS) } else { read_mostly::OBSERVERS };
         let mut machines = Vec::new();
-        for n in 0..count + others + usize::from(uses_log) {
+        for n in 0..count + others + usize::from(uses_log && is_usual) {
             let name = NodeId::parse(&format!("n{n}")).expect("a fine name");
             let drift_ppm = random.random_range(-DRIFT_PPM_MAX..=DRIFT_PPM_MAX);
             let host = Host::new(name, drift_ppm, Wall::off_by(random.random_range(0..1_000_000)));
@@ -274,7 +273,8 @@ impl World {
             log,
             bug,
         };
-        let newcomer = voters::first_newcomer(&world).filter(|_| bug.is_none()).or(uses_log.then_some(count));
+        let newcomer =
+            voters::first_newcomer(&world).filter(|_| bug.is_none()).or((uses_log && is_usual).then_some(count));
         (0..count).chain(newcomer).for_each(|machine| world.boot(machine));
         world
     }

@@ -27,6 +27,9 @@ const FIRST_COPY_WAIT: Duration = Duration::from_millis(100);
 impl Service {
     /// Reads one key for a client. It retries lost rounds until the timeout.
     pub(in crate::api) async fn get_for_client(&self, get: ClientGet) -> Result<Option<Row>, ApiError> {
+        if let Some(engine) = self.engine.get().filter(|_| get.consistency != ReadConsistency::Quorum) {
+            return Box::pin(engine.get(self, &get)).await;
+        }
         let consistency = match get.consistency {
             ReadConsistency::Local => Consistency::Local,
             ReadConsistency::Quorum => Consistency::Quorum,

@@ -218,7 +218,10 @@ impl LocalCopy {
     fn caught_up(&self) -> Result<Option<&Arc<Shard>>, Stop> {
         match &self.listable {
             Listable::NotYet => Err(Stop::NeedsCatchUp),
-            Listable::CaughtUp(shard) => Ok(shard.as_ref()),
+            Listable::CaughtUp(shard) => {
+                self.leader_rows.iter().for_each(LeaderRows::touch_all);
+                Ok(shard.as_ref())
+            }
             Listable::Remote(_) => Ok(None),
         }
     }

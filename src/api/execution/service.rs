@@ -237,10 +237,10 @@ impl Service {
     /// Enables calls to and from other nodes. Call it before clients are served, and after the `engine` is set, if there is one.
     pub(crate) fn set_peers(&self, peers: Arc<Peers>) {
         let _ = self.nodes.set(Arc::clone(&peers));
+        self.serve_access_times(&peers);
         if self.engine.get().is_some() {
             return;
         }
-        self.serve_access_times(&peers);
         self.serve_remote_shards(&peers);
         self.serve_long_requests(&peers);
         self.follow_own_remote_writes();

@@ -46,7 +46,7 @@ impl Service {
 
     /// Adds to `times` what the connected nodes know of a cache of so many `keys`. Those that do not answer in time are left out.
     pub(super) async fn gather_access_times(&self, shard: &ShardId, keys: usize, times: &AccessTimes) {
-        let Some(peers) = self.peers.get() else { return };
+        let Some(peers) = self.nodes.get() else { return };
         let (nodes, _) = peers.to_query();
         // The answers under way are no larger than the table.
         let count_max = self.memory_bounds().access_table() / ACCESS_BYTES / nodes.len().clamp(2, NODES_AT_ONCE_MAX);

@@ -81,6 +81,7 @@ impl Connection {
             return StartResult::Deferred(request);
         };
         self.track_keys(&request);
+        let Some(request) = self.begin_if_leased(request, bytes) else { return StartResult::Started };
         match request {
             Request::OnKey(key, single_key_op) => match self.session.keyspace.address(key) {
                 Ok(address) => self.begin_on_key(address, single_key_op, bytes, way),

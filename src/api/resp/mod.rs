@@ -36,6 +36,7 @@ mod invalid_arguments;
 mod key_encoding;
 mod keyspace;
 mod keyspace_info;
+mod leased_reads;
 mod monitor;
 mod monitor_feeds;
 mod muted_errors;

@@ -13,7 +13,7 @@ use super::connection::Connection;
 use super::forwarded::may_forward_bytes;
 use super::inline::OwnedArgs;
 use super::input::READ_BYTES;
-use super::operation::{MultiKeyOp, SingleKeyOp};
+use super::operation::SingleKeyOp;
 use super::parse::Step;
 use super::request::{Exclusive, Request};
 use super::spans;
@@ -158,12 +158,7 @@ impl Connection {
 
     /// Notes a read for eviction. Its fast paths have no later step in common.
     fn touch_read_keys(&self, request: &Request) {
-        let keys = match request {
-            Request::OnKey(key, SingleKeyOp::Read(_)) => std::slice::from_ref(key),
-            Request::Exclusive(Exclusive::Keys(MultiKeyOp::ReadEach(keys, _) | MultiKeyOp::Query(keys, _))) => keys,
-            _ => return,
-        };
-        for key in keys {
+        for key in request.keys_read().unwrap_or_default() {
             if let Ok(shard) = self.session.keyspace.shard_of(key.as_str()) {
                 self.caller.touch(&shard, [key]);
             }

@@ -175,10 +175,7 @@ impl MultiKeyOp {
             Self::DeleteEach(keys) => {
                 let mut deleted = 0;
                 for key in keys {
-                    if buffer.get(key).is_some() {
-                        buffer.put(key, None);
-                        deleted += 1;
-                    }
+                    deleted += usize::from(buffer.delete(key));
                 }
                 reply.count(deleted);
             }

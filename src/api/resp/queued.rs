@@ -344,7 +344,7 @@ impl DialectCommand for RedisCommand {
     }
 
     fn undo(&self, command: &QueuedCommand, reply: &[u8]) -> Option<QueuedCommand> {
-        let RedisWork::PopFromAny(pop) = &self.work else { return None };
+        let (RedisWork::PopFromAny(pop) | RedisWork::PopFromReady(pop)) = &self.work else { return None };
         let context = Context::without_connection(command.caller.clone(), self.shared.upgrade()?);
         Context { keyspace: self.keyspace.clone(), ..context }.undo_of(pop, reply)
     }

@@ -31,7 +31,7 @@ struct PendingRead {
 }
 
 /// Why a value that was read is not answered at once.
-enum Deferred {
+pub(super) enum Deferred {
     /// Computing the reply from this value is too much work for the connection's task.
     Expensive(Value),
     /// The value is the head of a paged collection, and the reply needs the pages.
@@ -141,7 +141,7 @@ impl Connection {
     }
 
     /// Writes the reply to a read whose key has this value. If that is not possible at once, returns the reason instead.
-    fn answer_from_value(
+    pub(super) fn answer_from_value(
         &mut self,
         shard: &ShardId,
         value: Option<&Value>,
@@ -166,7 +166,7 @@ impl Connection {
     }
 
     /// Starts an asynchronous job for a read that could not be answered at once.
-    fn start_job(&mut self, address: Address, read_command: Box<dyn ReadCommand>, deferred: Deferred) {
+    pub(super) fn start_job(&mut self, address: Address, read_command: Box<dyn ReadCommand>, deferred: Deferred) {
         let context = self.context();
         match deferred {
             Deferred::Expensive(value) => {

@@ -184,6 +184,15 @@ impl Request {
 
 /// Commands about the connection or the server.
 impl Request {
+    /// Its keys, if it only reads keys that it names, and does not block.
+    pub(super) fn keys_read(&self) -> Option<&[Key]> {
+        match self {
+            Self::OnKey(key, SingleKeyOp::Read(_)) => Some(std::slice::from_ref(key)),
+            Self::Exclusive(Exclusive::Keys(MultiKeyOp::ReadEach(keys, _) | MultiKeyOp::Query(keys, _))) => Some(keys),
+            _ => None,
+        }
+    }
+
     pub(super) fn ok() -> Self {
         Self::constant(|reply| reply.ok())
     }

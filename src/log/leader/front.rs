@@ -5,14 +5,16 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::future::OptionFuture;
+use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, watch};
 
 use super::Queries;
+use super::deliveries::PingNumber;
+use super::leases::Leases;
 use super::tail::{LastApplied, Tail};
 use crate::raft::{Group, Term};
-use crate::request::{Answer, Attachments, LeadershipId, Notice, OriginId, Progress, Request, Requests};
+use crate::request::{Answer, Attachments, FromOrigin, LeadershipId, Notice, OriginId, Progress, Request};
 use crate::stream::{Reader, Writer};
 use crate::subscription::SubscriptionUpdate;
 
@@ -23,6 +25,7 @@ const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 enum Output {
     /// They follow the changes up to this index.
     Answers(LeadershipId, u64, Vec<(u64, Answer)>),
+    Ping(LeadershipId, PingNumber),
     /// The tail is for the case that the subscription begins with this.
     Subscribe(SubscriptionUpdate, Box<Tail>),
 }
@@ -34,6 +37,7 @@ pub(crate) struct Inbox {
     pub(super) applied: watch::Receiver<LastApplied>,
     pub(super) term: Term,
     pub(super) queries: Queries,
+    pub(super) leases: Arc<Leases>,
 }
 
 pub(super) struct Input {
@@ -61,6 +65,10 @@ impl AnswerSender {
         }
     }
 
+    pub(super) fn ping(&self, leadership: LeadershipId, ping: PingNumber) {
+        let _ = self.0.send(Output::Ping(leadership, ping));
+    }
+
     pub(super) fn is_closed(&self) -> bool {
         self.0.is_closed()
     }
@@ -70,11 +78,22 @@ impl AnswerSender {
 pub(crate) async fn serve_query(query: Bytes, mut writer: Writer, inbox: Option<Arc<Inbox>>) -> io::Result<()> {
     let (inbox, needs_quorum) = (inbox.ok_or(io::ErrorKind::NotConnected)?, true);
     inbox.term.confirm(needs_quorum).await.map_err(|deposed| io::Error::other(deposed.0))?;
-    let mut parts = (inbox.queries)(query);
+    let (mut parts, leases) = ((inbox.queries)(query), Arc::clone(&inbox.leases));
     drop(inbox);
     while let Some(part) = parts.next().await {
+        leases.wait_until_released(leases.last()).await;
         writer.send_bytes(part).await?;
     }
+    Ok(())
+}
+
+/// Ends the stream unless this voter leads, and when it stops leading.
+pub(crate) async fn serve_holder(
+    stream: (Writer, Reader),
+    mut current: watch::Receiver<Option<Arc<Inbox>>>,
+) -> io::Result<()> {
+    let leases = current.borrow_and_update().as_ref().map(|inbox| Arc::clone(&inbox.leases));
+    leases.ok_or(io::ErrorKind::NotConnected)?.serve(stream, current.changed().map(drop)).await;
     Ok(())
 }
 
@@ -91,7 +110,7 @@ pub(crate) async fn serve_origin(
     tokio::select! {
         biased;
         Err(error) = notices.run(outputs, current.clone()) => Err(error),
-        Err(error) = read_requests(origin, reader, AnswerSender(sender), current) => Err(error),
+        Err(error) = read_requests(origin, reader, AnswerSender(sender), group, current) => Err(error),
     }
 }
 
@@ -99,18 +118,21 @@ async fn read_requests(
     origin: OriginId,
     mut reader: Reader,
     answers: AnswerSender,
+    group: &Group,
     current: watch::Receiver<Option<Arc<Inbox>>>,
 ) -> io::Result<Infallible> {
     let mut attachments = Attachments::default();
     loop {
-        let Requests(mut progress, requests) = reader.next().await?;
+        // A new stream counts too, since its node may be a voter that has to catch up.
+        group.on_need();
+        let FromOrigin::Requests(mut progress, requests) = reader.next().await? else { continue };
         let requests = requests.into_iter().map(|request| attachments.unpack(request)).collect::<Option<_>>();
         let requests = requests.ok_or(io::ErrorKind::InvalidData)?;
         let inbox = current.borrow().clone().filter(|inbox| inbox.leadership == progress.leadership);
         let Some(inbox) = inbox else { continue };
         if let Some(update) = progress.subscription.take() {
             let after = update.after.unwrap_or_else(|| inbox.applied.borrow().0);
-            let tail = Tail::new(inbox.leadership, inbox.applied.clone(), after);
+            let tail = Tail::new(inbox.leadership, inbox.applied.clone(), Arc::clone(&inbox.leases), after);
             let _ = answers.0.send(Output::Subscribe(update, Box::new(tail)));
         }
         // If that leadership ends first, the origin hears of the next.
@@ -137,6 +159,7 @@ impl NoticeWriter<'_> {
                 biased;
                 Some(output) = outputs.recv() => match output {
                     Output::Answers(leadership, applied, answers) => self.send(leadership, applied, answers).await?,
+                    Output::Ping(leadership, ping) => self.writer.send(&Notice::Ping(leadership, ping)).await?,
                     Output::Subscribe(update, new) => {
                         let mut tail = self.tail.take_if(|tail| tail.leadership == new.leadership).unwrap_or(new);
                         tail.filter.update(update);
@@ -164,6 +187,7 @@ impl NoticeWriter<'_> {
         };
         loop {
             let (committed, is_due) = tail.read(self.group, applied)?;
+            tail.leases.wait_until_released(tail.leases.awaited_by(&committed.changes)).await;
             if committed.upto < applied {
                 self.writer.send(&Notice::Answers(leadership, Some(committed), Vec::new())).await?;
             } else if is_due || !answers.is_empty() {

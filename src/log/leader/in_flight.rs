@@ -1,5 +1,6 @@
 //! The writes that the leader has run, and that its shards do not show yet. Later commands run on top of them. Pure.
 
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use outrigger_protocol::store::update::Op;
@@ -8,6 +9,8 @@ use parking_lot::Mutex;
 
 use super::sessions::EntryNumber;
 use crate::change::{Cause, Change, Changes};
+use crate::lease::KeyHash;
+use crate::lease::holds::Touched;
 
 /// The writes of the entries that are being replicated or gathered.
 #[derive(Default)]
@@ -15,6 +18,12 @@ pub struct InFlight {
     writes: Mutex<KeyMap<ShardId, KeyMap<Key, Write>>>,
     /// The last entry of which the running command has seen a write.
     seen: AtomicU64,
+    /// What it has looked at. The pages of a collection are read only with its key.
+    touched: Mutex<Touched>,
+    /// What it has deleted.
+    deleted: Mutex<Vec<RangeInclusive<KeyHash>>>,
+    /// The entry of the last flush, while that is in flight.
+    flushed_in: AtomicU64,
     /// How many entries were proposed.
     sealed: AtomicU64,
     guards: Mutex<Vec<(EntryNumber, Box<dyn Send>)>>,
@@ -29,10 +38,24 @@ struct Write {
 impl InFlight {
     /// The key's last write and its version, if that is in flight. The running command is then answered only once that write is committed.
     pub fn get(&self, shard: &ShardId, key: &Key) -> Option<(Op, Ballot)> {
+        if !key.is_internal() {
+            self.touched.lock().keys.push(KeyHash::of(shard, key));
+        }
         let writes = self.writes.lock();
         let write = writes.get(shard)?.get(key)?;
         self.seen.fetch_max(write.entry, Ordering::Relaxed);
         Some((write.op.clone(), write.version))
+    }
+
+    /// The running command depends on keys that it has not named, as a list or a count does.
+    pub fn touch_all(&self) {
+        self.touched.lock().is_all = true;
+    }
+
+    /// The running command deletes this key, or all of the shard, if there is anything to delete. No earlier pop of it is undone.
+    pub fn note_deletion(&self, shard: &ShardId, key: Option<&Key>) {
+        let hash = key.map(|key| KeyHash::of(shard, key));
+        self.deleted.lock().push(hash.map_or_else(|| KeyHash::all_of(shard), |hash| hash..=hash));
     }
 
     /// Whether the shard's own rows lack any write.
@@ -45,11 +68,24 @@ impl InFlight {
         self.guards.lock().push((self.sealed.load(Ordering::Relaxed) + 1, Box::new(guard)));
     }
 
-    pub(super) fn take_seen(&self) -> EntryNumber {
-        self.seen.swap(0, Ordering::Relaxed)
+    pub(super) fn take_seen(&self) -> (EntryNumber, Touched) {
+        (self.seen.swap(0, Ordering::Relaxed), std::mem::take(&mut self.touched.lock()))
+    }
+
+    pub(super) fn take_deleted(&self) -> Vec<RangeInclusive<KeyHash>> {
+        std::mem::take(&mut self.deleted.lock())
+    }
+
+    /// False if the shard's own row is the key's last write.
+    pub(super) fn may_change(&self, shard: &ShardId, key: &Key) -> bool {
+        let writes = self.writes.lock();
+        writes.get(shard).is_some_and(|writes| writes.contains_key(key) || self.flushed_in.load(Ordering::SeqCst) > 0)
     }
 
     pub(super) fn add(&self, shard: &ShardId, changes: &[Change], entry: EntryNumber) {
+        if changes.iter().any(|change| change.cause == Cause::Flush) {
+            self.flushed_in.store(entry, Ordering::SeqCst);
+        }
         let write =
             |Change { row, .. }: &Change| (row.key.clone(), Write { op: row.op.clone(), version: row.version, entry });
         self.writes.lock().entry(shard.clone()).or_default().extend(changes.iter().map(write));
@@ -73,6 +109,7 @@ impl InFlight {
 
     /// The shards show this entry now.
     pub(super) fn forget(&self, applied: EntryNumber) {
+        let _ = self.flushed_in.compare_exchange(applied, 0, Ordering::SeqCst, Ordering::SeqCst);
         self.guards.lock().retain(|(entry, _)| *entry > applied);
         self.writes.lock().retain(|_, writes| {
             writes.retain(|_, write| write.entry > applied);

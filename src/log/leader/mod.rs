@@ -4,8 +4,10 @@
 //! every entry that could ever come before it. If anything goes wrong, the leadership ends and forgets what is in flight. The origins then
 //! send their unanswered requests to the next one, which may be on the same voter.
 
+pub(crate) mod deliveries;
 mod front;
 mod in_flight;
+mod leases;
 pub(crate) mod sessions;
 mod tail;
 mod waiters;
@@ -19,21 +21,27 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::BoxStream;
+use outrigger_protocol::clock::Clock;
 use outrigger_types::{Ballot, ShardId, Slot};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
+use self::deliveries::Deliveries;
 use self::front::{AnswerSender, Input};
-pub(crate) use self::front::{Inbox, serve_origin, serve_query};
+pub(crate) use self::front::{Inbox, serve_holder, serve_origin, serve_query};
 pub use self::in_flight::InFlight;
-use self::sessions::{Access, Sessions};
+pub use self::leases::RowReader;
+use self::leases::{Leases, Sources};
+use self::sessions::{Access, EntryNumber, Sessions};
 use self::tail::LastApplied;
 pub use self::waiters::Awaited;
 use crate::Time;
 use crate::change::{Change, Changes};
 use crate::entry::Effects;
+use crate::lease::{KeyHash, RecallNumber};
 use crate::raft::{Deposed, Group, Proposal, Term};
 use crate::request::{Answer, Command, LeadershipId, OriginId, Request};
 
@@ -70,6 +78,9 @@ pub trait Runner: Send + 'static {
 
     /// What answers [queries](crate::Origin::query).
     fn queries(&self) -> Queries;
+
+    /// What reads the rows for [leases](crate::Origin::read_leased).
+    fn rows(&self) -> RowReader;
 }
 
 /// Gives the parts of a query's answer, at least one. It reads the shards, which have every acknowledged write, while commands go on.
@@ -86,6 +97,8 @@ pub enum Turn {
     Alone,
     /// The same, but it can use its work in the background if no write has outdated that.
     Resumed(Prepared),
+    /// It is a blocking command, whose run has had this reply. What it has taken is to be put back.
+    Undo(Bytes),
 }
 
 /// How a run has ended.
@@ -103,11 +116,19 @@ pub enum Ran {
     InBackground(BoxFuture<'static, Prepared>),
 }
 
+/// See [`ReplicaParts`](crate::ReplicaParts).
+#[derive(Clone)]
+pub(crate) struct Settings {
+    pub(crate) time: Time,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) lease_bytes_max: usize,
+}
+
 /// Leads whenever Raft makes this voter the leader, and publishes each leadership's inbox. Ends when Raft does.
 pub(crate) async fn lead(
     group: Group,
     mut runner: Box<dyn Runner>,
-    time: Time,
+    Settings { time, clock, lease_bytes_max }: Settings,
     current: watch::Sender<Option<Arc<Inbox>>>,
 ) {
     runner.ready().await;
@@ -115,7 +136,16 @@ pub(crate) async fn lead(
         tracing::info!(index = id, "this voter leads");
         let ((sender, inputs), (version, kept)) = (mpsc::channel(INPUTS_MAX), group.applied());
         let (last_applied, applied) = watch::channel((id, Arc::default()));
-        let inbox = Inbox { leadership: id, sender, applied, term: term.clone(), queries: runner.queries() };
+        let (in_flight, rows) = (Arc::<InFlight>::default(), runner.rows());
+        let sources = Sources {
+            term: term.clone(),
+            in_flight: in_flight.clone(),
+            rows,
+            time: time.clone(),
+            clock: clock.clone(),
+        };
+        let (leases, queries) = (Arc::new(Leases::new(sources, lease_bytes_max)), runner.queries());
+        let inbox = Inbox { leadership: id, sender, applied, term: term.clone(), queries, leases: leases.clone() };
         current.send_replace(Some(Arc::new(inbox)));
         let mut chores = JoinSet::new();
         chores.spawn(runner.chores());
@@ -124,9 +154,12 @@ pub(crate) async fn lead(
             term: &term,
             runner: &mut *runner,
             time: &time,
+            clock: &*clock,
             version,
             sessions: Sessions::new(kept),
-            in_flight: Arc::default(),
+            in_flight,
+            leases,
+            deliveries: Deliveries::default(),
             origins: BTreeMap::new(),
             background: JoinSet::new(),
             gathered: None,
@@ -150,10 +183,13 @@ struct Leadership<'a> {
     term: &'a Term,
     runner: &'a mut dyn Runner,
     time: &'a Time,
+    clock: &'a dyn Clock,
     /// That of the last command.
     version: Ballot,
     sessions: Sessions,
     in_flight: Arc<InFlight>,
+    leases: Arc<Leases>,
+    deliveries: Deliveries,
     /// Where each origin's answers go.
     origins: BTreeMap<OriginId, AnswerSender>,
     background: JoinSet<(OriginId, Request, Prepared)>,
@@ -175,14 +211,25 @@ struct Gathered {
     deadline: i64,
 }
 
+/// Without a duration, it is ready at its first poll. A timer is not.
+async fn sleep_if_any(duration: Duration) {
+    OptionFuture::from((!duration.is_zero()).then(|| tokio::time::sleep(duration))).await;
+}
+
 impl Leadership<'_> {
     async fn run(&mut self, mut inbox: mpsc::Receiver<Input>) -> Result<Infallible, Deposed> {
-        let mut inputs = Vec::new();
+        let (mut inputs, mut released) = (Vec::new(), self.leases.released.subscribe());
         // How many more requests the gathered entry waits for, and until when.
         let (mut expected, mut lingered) = (0_usize, pin!(tokio::time::sleep(Duration::ZERO)));
         loop {
+            let silent =
+                self.deliveries.next_silent().map(|(at, origin)| (at.saturating_sub(self.clock.monotonic()), origin));
             tokio::select! {
                 biased;
+                Some(origin) = OptionFuture::from(silent.map(|(left, origin)| sleep_if_any(left).map(move |()| origin))) => {
+                    self.undo_pops(origin).await?;
+                    self.confirm().await?;
+                }
                 Some(applied) = OptionFuture::from(self.proposal.as_mut()) => {
                     self.on_applied(applied)?;
                     // Under load, fewer and fuller entries are cheaper. The clients that are answered now will soon be back.
@@ -192,6 +239,7 @@ impl Leadership<'_> {
                     }
                 }
                 () = &mut lingered, if expected > 0 => expected = 0,
+                Ok(()) = released.changed() => {}
                 Some(ended) = self.background.join_next() => {
                     self.resume(ended?).await?;
                     self.confirm().await?;
@@ -220,10 +268,35 @@ impl Leadership<'_> {
                 self.sessions.waiters.remove_all_of(gone);
             }
         }
+        if let Some(ping) = progress.ping {
+            let withheld = self.deliveries.on_ping_answered(origin, ping);
+            self.send(origin, withheld);
+        }
         self.begin(origin, requests).await?;
-        let last_entry = self.sessions.next_entry() - u64::from(self.gathered.is_none());
-        progress.withdrawn.into_iter().for_each(|number| self.sessions.withdraw(origin, number, last_entry));
+        self.withdraw(origin, progress.withdrawn);
         Ok(())
+    }
+
+    fn withdraw(&mut self, origin: OriginId, numbers: Vec<u64>) {
+        let last_entry = self.sessions.next_entry() - u64::from(self.gathered.is_none());
+        numbers.into_iter().for_each(|number| self.sessions.withdraw(origin, number, last_entry, self.leases.last()));
+    }
+
+    /// Puts back what was popped for an origin that has fallen silent. If it returns, it finds its blocking requests late, and sends them anew.
+    async fn undo_pops(&mut self, origin: OriginId) -> Result<(), Deposed> {
+        self.withdraw(origin, self.sessions.waiters.all_of(origin));
+        for (request, reply, may_be_undone) in self.deliveries.take_withheld(origin) {
+            let (number, deadline) = (request.number, self.next_version().saturating_add(PROPOSAL_GRACE_NANOS));
+            let request = Request { deadline, ..request };
+            let undoing = may_be_undone.then(|| self.run_command(origin, &request, Turn::Undo(reply.clone())));
+            match OptionFuture::from(undoing).await {
+                Some((Ran::Wrote(_, shard, changes), _, recall)) => {
+                    self.on_write(origin, &request, Answer::Late, (shard, changes), recall)
+                }
+                _ => self.send(origin, vec![(number, Answer::Reply(reply))]),
+            }
+        }
+        self.serve_waiters().await
     }
 
     async fn begin(&mut self, origin: OriginId, requests: Vec<Request>) -> Result<(), Deposed> {
@@ -266,20 +339,44 @@ impl Leadership<'_> {
         Ok(())
     }
 
-    async fn execute(&mut self, origin: OriginId, request: Request, turn: Turn) -> Result<(), Deposed> {
+    /// Puts its writes in flight. Also returns the last entry that it has seen, and the recall that it waits for.
+    async fn run_command(
+        &mut self,
+        origin: OriginId,
+        request: &Request,
+        turn: Turn,
+    ) -> (Ran, EntryNumber, RecallNumber) {
         let ran = self.runner.run(&request.command, self.version, request.deadline, &self.in_flight, turn).await;
-        let (seen, deadline) = (self.in_flight.take_seen(), request.deadline);
+        let (seen, touched) = self.in_flight.take_seen();
+        self.in_flight.take_deleted().iter().for_each(|keys| self.deliveries.on_deleted(keys));
         self.needs_quorum |= request.command.is_quorum_read;
+        let written = match &ran {
+            Ran::Wrote(_, shard, changes) | Ran::Blocked(Awaited { shard, .. }, changes) if !changes.is_empty() => {
+                self.in_flight.add(shard, changes, self.sessions.next_entry());
+                Some((shard, changes.as_slice()))
+            }
+            _ => None,
+        };
+        let recall = self.leases.on_command(touched, written, self.sessions.awaited_before(origin, request).1);
+        (ran, seen, recall)
+    }
+
+    async fn execute(&mut self, origin: OriginId, request: Request, turn: Turn) -> Result<(), Deposed> {
+        let (ran, seen, recall) = self.run_command(origin, &request, turn).await;
         match ran {
-            Ran::Read(reply) => drop(self.sessions.finish(origin, &request, Answer::Reply(reply), Access::Read(seen))),
+            Ran::Read(reply) => {
+                self.sessions.finish(origin, &request, Answer::Reply(reply), Access::Read(seen), recall);
+            }
             Ran::Wrote(reply, shard, changes) => {
-                self.sessions.waiters.on_write(&shard, changes.iter().map(|change| &change.row.key));
-                let kept_bytes = self.sessions.finish(origin, &request, Answer::Reply(reply), Access::Write);
-                self.gather(shard, changes, kept_bytes, deadline);
+                if request.command.blocking.is_some_and(|blocking| blocking.has_waited && blocking.can_be_undone) {
+                    let keys = changes.iter().map(|change| KeyHash::of(&shard, &change.row.key)).collect();
+                    self.deliveries.add(origin, request.clone(), keys);
+                }
+                self.on_write(origin, &request, Answer::Reply(reply), (shard, changes), recall);
             }
             Ran::Blocked(awaited, changes) => {
                 if !changes.is_empty() {
-                    self.gather(awaited.shard.clone(), changes, 0, deadline);
+                    self.gather(awaited.shard.clone(), changes, 0, request.deadline);
                 }
                 self.sessions.waiters.add(origin, request, awaited);
             }
@@ -302,11 +399,23 @@ impl Leadership<'_> {
         Ok(())
     }
 
+    fn on_write(
+        &mut self,
+        origin: OriginId,
+        request: &Request,
+        answer: Answer,
+        (shard, changes): (ShardId, Vec<Change>),
+        recall: RecallNumber,
+    ) {
+        self.sessions.waiters.on_write(&shard, changes.iter().map(|change| &change.row.key));
+        let kept_bytes = self.sessions.finish(origin, request, answer, Access::Write, recall);
+        self.gather(shard, changes, kept_bytes, request.deadline);
+    }
+
     fn gather(&mut self, shard: ShardId, changes: Vec<Change>, reply_bytes: usize, deadline: i64) {
         let gathered = self.gathered.get_or_insert(Gathered { changes: BTreeMap::new(), bytes: 0, deadline });
         gathered.bytes += reply_bytes + changes.iter().map(Change::bytes).sum::<usize>();
         gathered.deadline = gathered.deadline.min(deadline);
-        self.in_flight.add(&shard, &changes, self.sessions.next_entry());
         gathered.changes.entry(shard).or_default().extend(changes);
     }
 
@@ -334,10 +443,18 @@ impl Leadership<'_> {
     }
 
     fn send_answers(&mut self) {
-        let applied = self.last_applied.borrow().0;
-        for (origin, answers) in self.sessions.take_due() {
-            self.origins.get(&origin).inspect(|known| known.send(self.id, applied, answers));
+        for (origin, ping) in self.deliveries.take_pings() {
+            self.origins.get(&origin).inspect(|known| known.ping(self.id, ping));
         }
+        self.sessions.on_released(*self.leases.released.borrow());
+        for (origin, mut answers) in self.sessions.take_due() {
+            self.deliveries.withhold(self.clock.monotonic(), origin, &mut answers);
+            self.send(origin, answers);
+        }
+    }
+
+    fn send(&self, origin: OriginId, answers: Vec<(u64, Answer)>) {
+        self.origins.get(&origin).inspect(|known| known.send(self.id, self.last_applied.borrow().0, answers));
     }
 
     /// Proposes the gathered entry, unless another is still being replicated.

@@ -1,7 +1,7 @@
 //! Decides which requests the leader runs, which replies go into the log, and when each is answered. Pure.
 //!
 //! - A request runs at most once, however often it is sent.
-//! - No answer shows what is not committed.
+//! - No answer shows what is not committed, nor what a holder of a lease may still contradict.
 //! - A client's requests take effect and are answered in their order. If a write follows a read whose answer may still be lost, the log
 //!   keeps that answer too. Otherwise the next leader would run the read again, after the write.
 //! - A blocking request takes nothing after it has been answered as late.
@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::waiters::Waiters;
 use crate::kept::{KeptReplies, may_be_forgotten};
+use crate::lease::RecallNumber;
 use crate::request::{Answer, OriginId, Progress, Request, StillAwaited};
 
 /// An origin's next request does not run while the leader holds this many bytes of its unconfirmed replies.
@@ -29,7 +30,10 @@ pub(crate) struct Sessions {
     applied: EntryNumber,
     /// For the next entry.
     to_keep: KeptReplies,
-    waiting: BTreeMap<EntryNumber, Vec<(OriginId, u64, Answer)>>,
+    /// The answers that wait for an entry, each with the recall that it waits for after that.
+    waiting: BTreeMap<EntryNumber, Vec<(OriginId, u64, Answer, RecallNumber)>>,
+    held: BTreeMap<RecallNumber, Vec<(OriginId, u64, Answer)>>,
+    released: RecallNumber,
     due: DueAnswers,
     pub(crate) waiters: Waiters,
 }
@@ -73,8 +77,8 @@ impl Session {
 struct Run {
     answer: Answer,
     follows: Option<u64>,
-    /// The answer waits for this entry.
-    awaits: EntryNumber,
+    /// The answer waits for these.
+    awaits: (EntryNumber, RecallNumber),
     is_kept: bool,
 }
 
@@ -87,9 +91,13 @@ pub(crate) enum Access {
     Write,
 }
 
+fn later(one: (EntryNumber, RecallNumber), other: (EntryNumber, RecallNumber)) -> (EntryNumber, RecallNumber) {
+    (one.0.max(other.0), one.1.max(other.1))
+}
+
 impl Sessions {
     pub(crate) fn new(KeptReplies(kept): KeptReplies) -> Self {
-        let run = |(number, answer)| (number, Run { answer, follows: None, awaits: 0, is_kept: true });
+        let run = |(number, answer)| (number, Run { answer, follows: None, awaits: (0, 0), is_kept: true });
         let sessions = kept.into_iter().map(|(origin, kept)| {
             let (confirmed, deadline) = (kept.confirmed, kept.deadline);
             let held_bytes = kept.answers.values().map(Answer::bytes).sum();
@@ -97,8 +105,18 @@ impl Sessions {
             let served = kept.served.into_iter().filter_map(|(number, answer)| Some(run((number, answer?)))).collect();
             (origin, Session { confirmed, deadline, runs, held_bytes, served, ..Session::default() })
         });
-        let (to_keep, waiting, due, waiters) = Default::default();
-        Self { by_origin: sessions.collect(), next_entry: 1, applied: 0, to_keep, waiting, due, waiters }
+        let (to_keep, waiting, held, due, waiters) = Default::default();
+        Self {
+            by_origin: sessions.collect(),
+            next_entry: 1,
+            applied: 0,
+            to_keep,
+            waiting,
+            held,
+            released: 0,
+            due,
+            waiters,
+        }
     }
 
     pub(crate) fn next_entry(&self) -> EntryNumber {
@@ -155,7 +173,7 @@ impl Sessions {
         let may_confirm = session.in_background.is_empty() && session.runs.range(..number).next().is_some();
         if session.held_bytes >= HELD_BYTES_MAX && may_confirm {
             session.is_paused = true;
-            let awaits = session.runs.values().map(|run| run.awaits).max().unwrap_or(0);
+            let awaits = session.runs.values().fold((0, 0), |last, run| later(last, run.awaits));
             self.answer(origin, number, Answer::SendAgain, awaits);
             return false;
         }
@@ -178,28 +196,36 @@ impl Sessions {
     pub(crate) fn is_in_time(&mut self, origin: OriginId, request: &Request, time: i64) -> bool {
         if request.deadline < time {
             let answer = if may_be_forgotten(request.deadline, time) { Answer::Forgotten } else { Answer::Late };
-            self.finish(origin, request, answer, Access::Read(0));
+            self.finish(origin, request, answer, Access::Read(0), 0);
         }
         request.deadline >= time
     }
 
-    /// Answers the request if it still waits. It has found nothing in the entries up to `seen`.
-    pub(crate) fn withdraw(&mut self, origin: OriginId, number: u64, seen: EntryNumber) {
+    /// Answers the request if it still waits. It has found nothing in the entries up to `seen`, whose last `recall` is this.
+    pub(crate) fn withdraw(&mut self, origin: OriginId, number: u64, seen: EntryNumber, recall: RecallNumber) {
         if let Some(request) = self.waiters.remove(origin, number) {
-            self.finish(origin, &request, Answer::Late, Access::Read(seen));
+            self.finish(origin, &request, Answer::Late, Access::Read(seen), recall);
         }
     }
 
-    /// Returns the bytes of the replies that this adds to the next entry.
-    pub(crate) fn finish(&mut self, origin: OriginId, request: &Request, answer: Answer, access: Access) -> usize {
+    /// The entry and the recall that the same client's request before this one waits for.
+    pub(crate) fn awaited_before(&self, origin: OriginId, request: &Request) -> (EntryNumber, RecallNumber) {
+        let earlier = request.follows.and_then(|number| self.by_origin.get(&origin)?.runs.get(&number));
+        earlier.map_or((0, 0), |run| run.awaits)
+    }
+
+    /// The answer waits for the `recall` too. Returns the bytes of the replies that this adds to the next entry.
+    pub(crate) fn finish(
+        &mut self,
+        origin: OriginId,
+        request: &Request,
+        answer: Answer,
+        access: Access,
+        recall: RecallNumber,
+    ) -> usize {
+        let entry = if let Access::Read(seen) = access { seen } else { self.next_entry };
+        let awaits = later((entry, recall), self.awaited_before(origin, request));
         let session = self.by_origin.entry(origin).or_default();
-        let awaits = match access {
-            Access::Read(seen) => {
-                let earlier = request.follows.and_then(|number| session.runs.get(&number));
-                seen.max(earlier.map_or(0, |run| run.awaits))
-            }
-            Access::Write => self.next_entry,
-        };
         let run = Run { answer: answer.clone(), follows: request.follows, awaits, is_kept: false };
         let runs = if request.command.blocking.is_some() {
             &mut session.served
@@ -225,11 +251,13 @@ impl Sessions {
         kept_bytes
     }
 
-    fn answer(&mut self, origin: OriginId, number: u64, answer: Answer, awaits: EntryNumber) {
-        if awaits <= self.applied {
-            self.due.entry(origin).or_default().push((number, answer));
+    fn answer(&mut self, origin: OriginId, number: u64, answer: Answer, (entry, recall): (EntryNumber, RecallNumber)) {
+        if entry > self.applied {
+            self.waiting.entry(entry).or_default().push((origin, number, answer, recall));
+        } else if recall > self.released {
+            self.held.entry(recall).or_default().push((origin, number, answer));
         } else {
-            self.waiting.entry(awaits).or_default().push((origin, number, answer));
+            self.due.entry(origin).or_default().push((number, answer));
         }
     }
 
@@ -249,10 +277,18 @@ impl Sessions {
     /// The oldest sealed entry is committed, and the shards show it. Returns its number.
     pub(crate) fn on_applied(&mut self) -> EntryNumber {
         self.applied += 1;
-        for (origin, number, answer) in self.waiting.remove(&self.applied).unwrap_or_default() {
-            self.due.entry(origin).or_default().push((number, answer));
+        for (origin, number, answer, recall) in self.waiting.remove(&self.applied).unwrap_or_default() {
+            self.answer(origin, number, answer, (0, recall));
         }
         self.applied
+    }
+
+    /// All recalls up to this one are over.
+    pub(crate) fn on_released(&mut self, upto: RecallNumber) {
+        self.released = upto;
+        for (origin, number, answer) in self.held.extract_if(..=upto, |_, _| true).flat_map(|(_, answers)| answers) {
+            self.due.entry(origin).or_default().push((number, answer));
+        }
     }
 
     pub(crate) fn due_count(&self) -> usize {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
+use super::leases::Leases;
 use crate::change::Changes;
 use crate::entry::Effects;
 use crate::raft::Group;
@@ -23,6 +24,7 @@ pub(super) type LastApplied = (u64, Arc<Changes>);
 pub(super) struct Tail {
     pub(super) leadership: LeadershipId,
     pub(super) applied: watch::Receiver<LastApplied>,
+    pub(super) leases: Arc<Leases>,
     pub(super) filter: Filter,
     /// The last entry that was read.
     upto: u64,
@@ -31,9 +33,14 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    pub(super) fn new(leadership: LeadershipId, mut applied: watch::Receiver<LastApplied>, after: u64) -> Self {
+    pub(super) fn new(
+        leadership: LeadershipId,
+        mut applied: watch::Receiver<LastApplied>,
+        leases: Arc<Leases>,
+        after: u64,
+    ) -> Self {
         applied.mark_changed();
-        Self { leadership, applied, filter: Filter::default(), upto: after, untold_bytes: 0 }
+        Self { leadership, applied, leases, filter: Filter::default(), upto: after, untold_bytes: 0 }
     }
 
     /// Reads some entries, at most up to the index `until`. Also returns whether they are worth a message of their own. If not, all are read.

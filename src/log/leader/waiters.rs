@@ -62,10 +62,13 @@ impl Waiters {
         Some(request)
     }
 
+    /// The numbers of the origin's requests.
+    pub(crate) fn all_of(&self, origin: OriginId) -> Vec<u64> {
+        self.by_origin.range((origin, 0)..=(origin, u64::MAX)).map(|((_, number), _)| *number).collect()
+    }
+
     pub(crate) fn remove_all_of(&mut self, origin: OriginId) {
-        while let Some((&(_, number), _)) = self.by_origin.range((origin, 0)..=(origin, u64::MAX)).next() {
-            self.remove(origin, number);
-        }
+        self.all_of(origin).into_iter().for_each(|number| drop(self.remove(origin, number)));
     }
 
     pub(crate) fn on_write<'a>(&mut self, shard: &ShardId, keys: impl Iterator<Item = &'a Key>) {

@@ -2,6 +2,7 @@
 //!
 //! It keeps a stream to each voter, on which a new leader announces itself. All clients share the stream to the leader.
 
+mod leases;
 pub(crate) mod unanswered;
 
 use std::convert::Infallible;
@@ -13,14 +14,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
-use outrigger_types::NodeId;
+use outrigger_protocol::clock::Clock;
+use outrigger_protocol::store::update::Row;
+use outrigger_types::{Key, NodeId, ShardId};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
 
+use self::leases::HeldLeases;
 use self::unanswered::{Unanswered, Voter};
 use crate::Time;
-use crate::request::{Answer, Attachments, Blocking, Command, Notice, OriginId, Requests};
+use crate::raft::rest::NEED_EVERY;
+use crate::request::{Answer, Attachments, Blocking, Command, FromOrigin, Notice, OriginId};
 use crate::stream::{Network, Opening, Reader, Writer};
 use crate::subscription::{Committed, Prefix};
 
@@ -48,6 +53,24 @@ pub enum Failure {
 /// Takes the changes under an origin's [prefixes](Origin::subscribe), in order. It must not wait, nor use the origin.
 pub type OnCommit = Box<dyn Fn(Committed) + Send + Sync>;
 
+/// What an [`Origin`] is made of.
+pub struct OriginParts {
+    /// Random, and new for each start.
+    pub id: u64,
+    /// The names of all voters.
+    pub voters: Vec<NodeId>,
+    /// To the voters.
+    pub network: Arc<dyn Network>,
+    /// Deadlines go by it.
+    pub time: Time,
+    /// The system's, by which leases end.
+    pub clock: Arc<dyn Clock>,
+    /// For the leases that it holds, with their values.
+    pub lease_bytes_max: usize,
+    /// For its subscription.
+    pub on_commit: OnCommit,
+}
+
 /// Sends commands to the leader, and again to the next one, until they are answered. Each takes effect at most once.
 pub struct Origin {
     shared: Arc<Shared>,
@@ -64,23 +87,52 @@ struct Shared {
     unanswered: Mutex<Unanswered<oneshot::Sender<Answer>>>,
     /// For each voter: wakes the writer of its stream.
     writers: Vec<Notify>,
+    /// Something has needed a leader.
+    needed: Notify,
+    /// Changes when the voters are to be told so.
+    needs: watch::Sender<()>,
+    /// Changes when a leader announces itself.
+    announcements: watch::Sender<()>,
+    leases: HeldLeases,
 }
 
 impl Origin {
-    /// `id` has to be random, and new for each start.
-    pub fn start(id: u64, voters: &[NodeId], network: Arc<dyn Network>, time: Time, on_commit: OnCommit) -> Self {
-        let (writers, unanswered) = (voters.iter().map(|_| Notify::new()).collect(), Mutex::default());
-        let shared = Arc::new(Shared { id, voters: voters.to_vec(), network, on_commit, unanswered, writers });
+    /// Its streams end when it is dropped.
+    #[must_use]
+    pub fn start(OriginParts { id, voters, network, time, clock, lease_bytes_max, on_commit }: OriginParts) -> Self {
+        let (writers, leases) =
+            (voters.iter().map(|_| Notify::new()).collect(), HeldLeases::new(clock, lease_bytes_max));
+        let (unanswered, needed, needs, announcements) = Default::default();
+        let shared = Arc::new(Shared {
+            id,
+            voters,
+            network,
+            on_commit,
+            unanswered,
+            writers,
+            needed,
+            needs,
+            announcements,
+            leases,
+        });
         let mut streams = JoinSet::new();
-        for voter in 0..voters.len() {
+        for voter in 0..shared.voters.len() {
             streams.spawn(Arc::clone(&shared).keep_stream(voter));
         }
+        streams.spawn(Arc::clone(&shared).keep_voters_awake());
+        streams.spawn(Arc::clone(&shared).keep_leases());
         Self { shared, time, queries: Arc::new(Semaphore::new(QUERIES_MAX)), _streams: streams }
     }
 
     /// Whether a voter in reach says that it leads.
     pub fn has_leader(&self) -> bool {
         self.shared.leader().is_some()
+    }
+
+    /// What the keys hold at this moment, if this node has leases on all of them. It asks for those of keys that are read again.
+    /// Commands that are still unanswered may not have taken effect yet.
+    pub fn read_leased(&self, shard: &ShardId, keys: &[Key]) -> Option<Vec<Option<Row>>> {
+        self.shared.leases.read(shard, keys)
     }
 
     /// Brings the changes under the prefix, at the latest from the moment at which this origin's next command runs. A reply comes after
@@ -105,6 +157,7 @@ impl Origin {
             () = &mut timed_out => return Err(Failure::Late),
         };
         loop {
+            self.shared.needed.notify_one();
             let leader = self.shared.leader();
             let opening = async { self.shared.open(leader?, &opening).await.ok() };
             if let Ok(Some((_, Reader(parts)))) = tokio::time::timeout_at(timed_out.deadline(), opening).await {
@@ -140,15 +193,18 @@ impl Origin {
     }
 
     /// Has a command wait at the leader until it finds something, or its wait is `over`. `None` means that it has taken nothing.
+    /// If it `can_be_undone`, the leader puts back what it has taken after this node's death.
     /// The two durations are those of [`Self::submit`] and [`Submitted::reply`], and count from the end of the wait.
     pub async fn wait(
         &self,
         command: Command,
+        can_be_undone: bool,
         over: impl Future<Output = ()>,
         timeout: Duration,
         overtime: Duration,
     ) -> Result<Option<Bytes>, Failure> {
-        let (mut over, mut blocking) = (pin!(over), Blocking { since: (self.time)(), has_waited: false });
+        let (mut over, mut blocking) =
+            (pin!(over), Blocking { since: (self.time)(), has_waited: false, can_be_undone });
         loop {
             let command = Command { blocking: Some(blocking), ..command.clone() };
             let mut submitted = self.submit(command, None, RENEW_EVERY + timeout);
@@ -159,7 +215,7 @@ impl Origin {
                 () = tokio::time::sleep(RENEW_EVERY) => (None, false),
             };
             let outcome = match answer {
-                // This node's time is far behind, or its process was paused.
+                // This node's time is far behind, or it has not answered the leader for a while.
                 Some(Some(Answer::Late)) => tokio::time::sleep(REOPEN_EVERY).map(|()| Err(Failure::Late)).await,
                 Some(answer) => submitted.outcome(answer),
                 None if !self.has_leader() && submitted.give_up_if_unsent() => Err(Failure::NoLeader),
@@ -259,10 +315,40 @@ impl Shared {
     fn change<T>(&self, change: impl FnOnce(&mut Unanswered<oneshot::Sender<Answer>>) -> T) -> T {
         let mut unanswered = self.unanswered.lock();
         let result = change(&mut unanswered);
-        if let Some(writer) = unanswered.recipient().and_then(|voter| self.writers.get(voter)) {
-            writer.notify_one();
+        let writer = unanswered.recipient().and_then(|voter| self.writers.get(voter));
+        if writer.inspect(|writer| writer.notify_one()).is_some() || unanswered.leader().is_none() {
+            self.needed.notify_one();
         }
         result
+    }
+
+    async fn keep_voters_awake(self: Arc<Self>) -> Infallible {
+        loop {
+            if !self.unanswered.lock().needs_leader() {
+                self.needed.notified().await;
+            }
+            self.needs.send_replace(());
+            tokio::time::sleep(NEED_EVERY).await;
+        }
+    }
+
+    /// The leases are those of one stream to one leadership.
+    async fn keep_leases(self: Arc<Self>) -> Infallible {
+        loop {
+            self.leases.until_there_is_a_question().await;
+            let mut announcements = self.announcements.subscribe();
+            let conversing = async {
+                let leader = self.leader().ok_or(io::ErrorKind::NotConnected)?;
+                self.leases.converse(self.open(leader, &Opening::Leases).await?).await
+            };
+            tokio::select! {
+                biased;
+                _ = announcements.changed() => {}
+                Err(error) = conversing => tracing::trace!(%error, "no stream for leases"),
+            }
+            self.leases.clear();
+            tokio::time::sleep(REOPEN_EVERY).await;
+        }
     }
 
     fn leader(&self) -> Option<Voter> {
@@ -277,7 +363,7 @@ impl Shared {
         loop {
             let Err(error) = self.converse(voter).await;
             tracing::trace!(voter, %error, "no stream for commands");
-            self.unanswered.lock().on_leads(voter, None);
+            self.change(|unanswered| unanswered.on_leads(voter, None));
             tokio::time::sleep(REOPEN_EVERY).await;
         }
     }
@@ -294,7 +380,11 @@ impl Shared {
     async fn read_notices(&self, voter: Voter, mut reader: Reader) -> io::Result<Infallible> {
         loop {
             match reader.next().await? {
-                Notice::Leads(leadership) => self.change(|unanswered| unanswered.on_leads(voter, leadership)),
+                Notice::Leads(leadership) => {
+                    self.change(|unanswered| unanswered.on_leads(voter, leadership));
+                    self.announcements.send_if_modified(|()| leadership.is_some());
+                }
+                Notice::Ping(leadership, ping) => self.change(|unanswered| unanswered.on_ping(leadership, ping)),
                 Notice::Answers(leadership, committed, answers) => self.change(|unanswered| {
                     if let Some(committed) =
                         committed.and_then(|committed| unanswered.on_committed(leadership, committed))
@@ -314,15 +404,19 @@ impl Shared {
     async fn write_requests(&self, voter: Voter, mut writer: Writer) -> io::Result<Infallible> {
         let (mut attachments, woken) =
             (Attachments::default(), self.writers.get(voter).ok_or(io::ErrorKind::NotFound)?);
+        let mut needs = self.needs.subscribe();
         loop {
             let Some((progress, requests)) = self.unanswered.lock().take_unsent(voter) else {
-                woken.notified().await;
-                // All clients whose commands have arrived get their turn first, and so share one message.
-                tokio::task::yield_now().await;
+                tokio::select! {
+                    biased;
+                    // All clients whose commands have arrived get their turn first, and so share one message.
+                    () = woken.notified() => tokio::task::yield_now().await,
+                    Ok(()) = needs.changed() => writer.send(&FromOrigin::Need).await?,
+                }
                 continue;
             };
             let requests = requests.into_iter().map(|request| attachments.pack(request)).collect();
-            writer.send(&Requests(progress, requests)).await?;
+            writer.send(&FromOrigin::Requests(progress, requests)).await?;
         }
     }
 }

@@ -42,6 +42,7 @@ struct Round {
     ended: Vec<u64>,
     withdrawn: Vec<u64>,
     unconfirmed_bytes: usize,
+    ping: Option<u64>,
 }
 
 impl<W> Default for Unanswered<W> {
@@ -67,12 +68,19 @@ impl<W> Unanswered<W> {
         self.leader
     }
 
+    /// Whether there is no leader, or it has yet to answer a request that does not wait for a write.
+    pub(crate) fn needs_leader(&self) -> bool {
+        self.leader.is_none()
+            || !self.withdrawn.is_empty()
+            || self.requests.range(self.confirmed..).any(|(_, (request, _))| request.command.blocking.is_none())
+    }
+
     /// The leader, if a message to it is due.
     pub(crate) fn recipient(&self) -> Option<Voter> {
         let Round { has_begun, first_unsent, withdrawn, unconfirmed_bytes, .. } = &self.round;
         let has_unsent = self.requests.last_key_value().is_some_and(|(last, _)| last >= first_unsent);
         let is_due = has_unsent || !has_begun || !withdrawn.is_empty() || *unconfirmed_bytes >= UNCONFIRMED_BYTES_MAX;
-        self.leader.filter(|_| is_due || self.subscription.has_unsent())
+        self.leader.filter(|_| is_due || self.round.ping.is_some() || self.subscription.has_unsent())
     }
 
     /// Returns the request's number. `follows` is that of its client's last request.
@@ -128,6 +136,10 @@ impl<W> Unanswered<W> {
         self.round = Round { number: self.round.number + 1, ..Round::default() };
     }
 
+    pub(crate) fn on_ping(&mut self, leadership: LeadershipId, ping: u64) {
+        self.round.ping = self.round.ping.max((leadership == self.leadership).then_some(ping));
+    }
+
     /// Returns the changes if they count. An earlier leadership may lack some prefixes, and the next sends the same changes again.
     pub(crate) fn on_committed(&mut self, leadership: LeadershipId, committed: Committed) -> Option<Committed> {
         (leadership == self.leadership).then(|| self.subscription.on_committed(committed))?
@@ -175,7 +187,10 @@ impl<W> Unanswered<W> {
         round.unconfirmed_bytes = 0;
         let (leadership, confirmed, withdrawn) =
             (self.leadership, self.confirmed, std::mem::take(&mut round.withdrawn));
-        let subscription = self.subscription.take_unsent();
-        Some((Progress { leadership, round: round.number, confirmed, blocking, withdrawn, subscription }, requests))
+        let (subscription, ping) = (self.subscription.take_unsent(), round.ping.take());
+        Some((
+            Progress { leadership, round: round.number, confirmed, blocking, withdrawn, subscription, ping },
+            requests,
+        ))
     }
 }

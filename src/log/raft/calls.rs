@@ -20,6 +20,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::appends::{self, Acknowledged, Follower};
+use super::elections::Elections;
 use super::machine::Machine;
 use super::snapshot;
 use super::types::{Checkpoint, Remembered, Types, Vote};
@@ -75,8 +76,8 @@ impl Caller {
     async fn send_snapshot(&self, vote: Vote, snapshot: Checkpoint) -> io::Result<SnapshotResponse<Types>> {
         let (mut writer, mut reader) = self.open(RaftCall::Snapshot).await?;
         tracing::info!(voter = self.name, "sending a snapshot");
-        writer.send(&(vote, snapshot)).await?;
-        snapshot::send_rows(&*self.follower.machine.shards, &mut writer).await?;
+        writer.send(&vote).await?;
+        snapshot::send(&self.follower.machine, (vote, snapshot), &mut writer, &mut reader).await?;
         reader.next().await
     }
 }
@@ -151,19 +152,25 @@ impl RaftNetworkV2<Types> for Caller {
 pub(super) async fn answer(
     raft: &Raft<Types, Machine>,
     machine: &Machine,
+    elections: &Elections,
     call: RaftCall,
     (mut writer, mut reader): (Writer, Reader),
 ) -> io::Result<()> {
     match call {
         RaftCall::Append => appends::answer(raft, machine, (writer, reader)).await,
         RaftCall::PreVote => writer.send(&raft.pre_vote(reader.next().await?).await.map_err(io::Error::other)?).await,
-        RaftCall::Vote => writer.send(&raft.vote(reader.next().await?).await.map_err(io::Error::other)?).await,
+        RaftCall::Vote => {
+            let answer = raft.vote(reader.next().await?).await.map_err(io::Error::other)?;
+            // Raft forgets the lease of a leader that has stepped down or restarted.
+            elections.keep_promises().await;
+            writer.send(&answer).await
+        }
         RaftCall::TransferLeader => {
             writer.send(&raft.handle_transfer_leader(reader.next().await?).await.map_err(io::Error::other)?).await
         }
         RaftCall::Snapshot => {
-            let (vote, Checkpoint { meta, remembered }) = reader.next().await?;
-            snapshot::receive_rows(machine, remembered.version, &mut reader).await?;
+            let vote = reader.next().await?;
+            let Checkpoint { meta, remembered } = snapshot::receive(machine, &mut writer, &mut reader).await?;
             let installed = raft.install_full_snapshot(vote, Snapshot { meta, snapshot: remembered }).await;
             writer.send(&installed.map_err(io::Error::other)?).await
         }

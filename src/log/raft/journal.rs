@@ -2,6 +2,8 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -26,6 +28,9 @@ pub trait Journal: Send + 'static {
     /// Makes a batch durable, and returns its number. After [`io::ErrorKind::StorageFull`] it gets the same batch again, and after any
     /// other error nothing more.
     async fn append(&mut self, batch: &[u8]) -> io::Result<u64>;
+
+    /// How many bytes of entries may come between two snapshots. The log keeps twice as many, in memory too. It may fall as the disk fills.
+    fn snapshot_bytes(&self) -> usize;
 
     /// The batches before this one are no longer needed.
     async fn forget_before(&mut self, number: u64) -> io::Result<()>;
@@ -75,6 +80,8 @@ pub(super) struct JournalQueue {
     /// Raft bounds what waits here.
     pub(super) records: UnboundedSender<(Vec<Record>, OnDurable)>,
     phase: watch::Sender<Phase>,
+    /// See [`Journal::snapshot_bytes`].
+    pub(super) snapshot_bytes: Arc<AtomicUsize>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -109,20 +116,17 @@ struct RecordWriter {
     first_needed: u64,
     /// Its stream, with the bytes of records so far. A start begins a new one.
     stream: Option<(Compressor, usize)>,
-    stream_bytes_max: usize,
+    snapshot_bytes: Arc<AtomicUsize>,
 }
 
 /// Passes the stored records to `replay`, and starts the writer.
-pub(super) fn start(
-    opened: OpenedJournal,
-    snapshot_bytes: usize,
-    mut replay: impl FnMut(Record),
-) -> io::Result<JournalQueue> {
+pub(super) fn start(opened: OpenedJournal, mut replay: impl FnMut(Record)) -> io::Result<JournalQueue> {
     let unreadable = |_| io::Error::other("the journal is of another version; start the version that wrote it");
     let read = |bytes: &Bytes| decode::<Batch>(bytes).map_err(unreadable);
     let last = opened.batches.last().map(|(_, bytes)| read(bytes)).transpose()?;
     let first_needed = last.map_or(0, |Batch::Raft2 { first_needed, .. }| first_needed);
     let ((records, submitted), phase) = (mpsc::unbounded_channel(), watch::Sender::new(Phase::Running));
+    let snapshot_bytes = Arc::new(AtomicUsize::new(opened.journal.snapshot_bytes()));
     let mut writer = RecordWriter {
         journal: opened.journal,
         submitted,
@@ -131,7 +135,7 @@ pub(super) fn start(
         stream_start: 0,
         first_needed,
         stream: None,
-        stream_bytes_max: STREAM_BYTES_MAX.min(snapshot_bytes),
+        snapshot_bytes: Arc::clone(&snapshot_bytes),
     };
     let mut stream = None;
     for (number, bytes) in opened.batches.into_iter().filter(|(number, _)| *number >= first_needed) {
@@ -146,7 +150,7 @@ pub(super) fn start(
         records.into_iter().for_each(&mut replay);
     }
     (opened.spawn)(Box::pin(writer.run()))?;
-    Ok(JournalQueue { records, phase })
+    Ok(JournalQueue { records, phase, snapshot_bytes })
 }
 
 impl RecordWriter {
@@ -174,7 +178,8 @@ impl RecordWriter {
             self.journal.fence(why).await?;
             return Err(io::Error::other(why.clone()));
         }
-        let (mut stream, bytes_before) = match self.stream.take().filter(|(_, bytes)| *bytes < self.stream_bytes_max) {
+        let stream_bytes_max = STREAM_BYTES_MAX.min(self.journal.snapshot_bytes());
+        let (mut stream, bytes_before) = match self.stream.take().filter(|(_, bytes)| *bytes < stream_bytes_max) {
             Some(stream) => stream,
             None => (Compressor::new()?, 0),
         };
@@ -184,6 +189,7 @@ impl RecordWriter {
         self.stream = Some((stream, bytes_before + encoded.len()));
         let number = self.until_there_is_space(&batch, |journal, batch| journal.append(batch)).await?;
         self.note(number, begins_stream, records);
+        self.snapshot_bytes.store(self.journal.snapshot_bytes(), Ordering::Relaxed);
         let purged =
             records.iter().filter_map(|record| if let Record::Purge(id) = record { Some(id.index) } else { None });
         let Some(purged) = purged.max() else { return Ok(()) };

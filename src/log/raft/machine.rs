@@ -10,13 +10,13 @@ use async_trait::async_trait;
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
-use openraft::{EntryPayload, RaftSnapshotBuilder, Snapshot, StoredMembership};
+use openraft::{EntryPayload, RaftSnapshotBuilder, Snapshot};
 use outrigger_types::{Ballot, Key, ShardId};
 use parking_lot::Mutex;
 
 use super::storage::Storage;
 use super::types::{Checkpoint, LogId, Remembered, Types};
-use crate::change::Row;
+use crate::change::{Row, stored_rows};
 use crate::entry::Effects;
 use crate::stream::decode;
 
@@ -54,8 +54,8 @@ impl Machine {
         Self { shards, applied: Arc::new(Mutex::new(applied)), storage }
     }
 
-    pub(super) fn remembered(&self) -> Remembered {
-        self.applied.lock().remembered.clone()
+    pub(super) fn checkpoint(&self) -> Checkpoint {
+        self.applied.lock().clone()
     }
 
     /// That of the last write that is applied.
@@ -87,26 +87,22 @@ impl RaftStateMachine<Types> for Machine {
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
+            let (mut written, mut members) = (None, None);
             match entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(effects) => {
                     let Effects { version, changes, replies } = decode(&effects.0)?;
                     for (shard, changes) in changes {
-                        let stored = changes.into_iter().filter(|change| !change.is_hollow);
-                        let rows: Vec<_> = stored.map(|change| change.row).collect();
+                        let rows = stored_rows(changes);
                         debug_assert!(rows.iter().all(|row| row.version > self.version() && row.version <= version));
                         self.shards.apply(&shard, rows).await;
                     }
                     self.shards.reach(version);
-                    let remembered = &mut self.applied.lock().remembered;
-                    remembered.version = remembered.version.max(version);
-                    remembered.replies.add(replies);
+                    written = Some((version, replies));
                 }
-                EntryPayload::Membership(membership) => {
-                    self.applied.lock().meta.last_membership = StoredMembership::new(Some(entry.log_id), membership);
-                }
+                EntryPayload::Membership(membership) => members = Some(membership),
             }
-            self.applied.lock().meta.last_log_id = Some(entry.log_id);
+            self.applied.lock().advance(entry.log_id, written, members);
             if let Some(responder) = responder {
                 responder.send(());
             }

@@ -3,8 +3,10 @@
 mod appends;
 mod calls;
 mod compression;
+mod elections;
 mod journal;
 mod machine;
+pub(crate) mod rest;
 mod snapshot;
 mod storage;
 mod term;
@@ -17,9 +19,11 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, Raft, ServerState, SnapshotPolicy};
+use outrigger_protocol::clock::Clock;
 use outrigger_types::{Ballot, NodeId};
 
 use self::calls::Callers;
+use self::elections::{Elections, HEARTBEAT, LEASE};
 pub use self::journal::{Journal, OpenedJournal};
 pub(crate) use self::machine::Machine;
 pub use self::machine::Shards;
@@ -32,10 +36,6 @@ use crate::kept::KeptReplies;
 use crate::request::LeadershipId;
 use crate::stream::{Network, RaftCall, Reader, Writer};
 
-const HEARTBEAT_MILLIS: u64 = 40;
-/// A follower campaigns once the leader's lease, which is the longer of these, and a time between the two have passed.
-const ELECTION_MILLIS_MIN: u64 = 100;
-const ELECTION_MILLIS_MAX: u64 = 130;
 /// How long a stopping leader waits for its successor.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -45,6 +45,7 @@ pub(crate) struct Group {
     raft: Raft<Types, Machine>,
     storage: Storage,
     machine: Machine,
+    elections: Arc<Elections>,
 }
 
 impl Group {
@@ -52,14 +53,18 @@ impl Group {
         journal: OpenedJournal,
         shards: Arc<dyn Shards>,
         network: Arc<dyn Network>,
-        snapshot_bytes: usize,
+        clock: Arc<dyn Clock>,
     ) -> io::Result<Self> {
+        let [heartbeat, lease] = [HEARTBEAT, LEASE].map(|timer| timer.subsec_millis().into());
         let config = Config {
-            heartbeat_interval: HEARTBEAT_MILLIS,
-            heartbeat_min_interval: Some(HEARTBEAT_MILLIS),
-            election_timeout_min: ELECTION_MILLIS_MIN,
-            election_timeout_max: ELECTION_MILLIS_MAX,
-            enable_pre_vote: Some(true),
+            heartbeat_interval: heartbeat,
+            heartbeat_min_interval: Some(heartbeat),
+            // The longer one is also the leader's lease.
+            election_timeout_min: lease - 1,
+            election_timeout_max: lease,
+            enable_elect: false,
+            // A former leader's campaign would end its followers' leases early.
+            enable_leader_restore: Some(false),
             enable_local_lease_read: Some(true),
             backoff: Some("50ms ...400ms".to_owned()),
             // These count entries. `compact` goes by bytes.
@@ -68,17 +73,27 @@ impl Group {
             ..Config::default()
         };
         let config = Arc::new(config.validate().map_err(io::Error::other)?);
-        let (disk_id, storage) = (journal.disk_id, Storage::open(journal, snapshot_bytes)?);
+        let (disk_id, storage) = (journal.disk_id, Storage::open(journal)?);
         let machine = Machine::new(shards, storage.clone());
         let callers = Callers { network, machine: machine.clone(), acknowledged: Arc::default() };
         let raft = Raft::new(disk_id, config, callers, storage.clone(), machine.clone()).await;
-        Ok(Self { raft: raft.map_err(io::Error::other)?, storage, machine })
+        Ok(Self { raft: raft.map_err(io::Error::other)?, storage, machine, elections: Arc::new(Elections::new(clock)) })
+    }
+
+    /// Ends a rest, or puts it off.
+    pub(crate) fn on_need(&self) {
+        self.elections.on_need();
+    }
+
+    /// Sends heartbeats and campaigns, while the group is needed.
+    pub(crate) async fn keep_leader(self) {
+        let _ = tokio::join!(biased; self.elections.send_heartbeats(&self.raft), self.elections.campaign(&self.raft));
     }
 
     /// Waits until this voter is elected and has applied an entry of its own. `None` once Raft has ended.
     pub(crate) async fn begin_leadership(&self) -> Option<(Term, LeadershipId)> {
         loop {
-            let term = Term::won(&self.raft).await?;
+            let term = Term::won(&self.raft, &self.elections).await?;
             let beginning = async {
                 // Raft refuses a write while the lease has run out.
                 term.confirm(false).await?;
@@ -88,13 +103,13 @@ impl Group {
                 Ok(index) => return Some((term, index)),
                 Err(Deposed(why)) => tracing::debug!(why, "this voter cannot lead yet"),
             }
-            tokio::time::sleep(Duration::from_millis(HEARTBEAT_MILLIS)).await;
+            tokio::time::sleep(HEARTBEAT).await;
         }
     }
 
     /// The last version, and the kept replies.
     pub(crate) fn applied(&self) -> (Ballot, KeptReplies) {
-        let remembered = self.machine.remembered();
+        let remembered = self.machine.checkpoint().remembered;
         (remembered.version, remembered.replies)
     }
 
@@ -128,7 +143,7 @@ impl Group {
         {
             tracing::warn!(%error, "this voter has not founded the log");
         }
-        voters::replace_lost_disks(&self.raft, &*network, &voters).await;
+        voters::replace_lost_disks(&self.raft, &self.elections, &*network, &voters).await;
     }
 
     /// Takes snapshots. The log reaches back to the one before the last, so a voter that is a little behind needs none.
@@ -157,7 +172,7 @@ impl Group {
         if disk_id != *self.raft.node_id() {
             return Err(io::Error::other("the call is for an earlier disk of this voter"));
         }
-        calls::answer(&self.raft, &self.machine, call, stream).await
+        calls::answer(&self.raft, &self.machine, &self.elections, call, stream).await
     }
 
     /// Waits until Raft has ended, and says why.
@@ -170,7 +185,9 @@ impl Group {
 
     /// Campaigns no more. A leader makes the voter with the longest log its successor.
     pub(crate) async fn hand_over(&self) {
-        self.raft.runtime_config().elect(false);
+        self.elections.stop();
+        // A successor does not wait for the end of this voter's lease.
+        self.elections.keep_promises().await;
         let (me, progress) = (*self.raft.node_id(), self.raft.metrics().borrow_watched().replication.clone());
         let voters: Vec<_> = self.raft.voter_ids().filter(|id| *id != me).collect();
         let successor =

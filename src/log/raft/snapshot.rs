@@ -1,52 +1,113 @@
-//! The rows of a snapshot on their way to another voter.
+//! A snapshot on its way to another voter.
 //!
-//! They are read while they change. They are all committed, and the entries after the snapshot bring the rest. Each voter drops old tombstones
-//! by itself, so a row from before the snapshot that the sender lacks has been deleted.
+//! The rows are read while they change. They are all committed, and the entries after the snapshot bring the rest. Those travel between the
+//! rows, since the log may drop them before a large snapshot has arrived. So the receiver ends up with the sender's latest state.
+//! Each voter drops old tombstones by itself, so a row from before the snapshot that the sender lacks has been deleted.
 
 use std::collections::BTreeMap;
 use std::io;
 
+use openraft::LogIdOptionExt;
 use outrigger_protocol::store::update::Op;
 use outrigger_types::{Ballot, Key, ShardId};
+use serde::{Deserialize, Serialize};
 
 use super::machine::{Machine, Shards};
-use crate::change::Row;
-use crate::stream::{Reader, Writer};
+use super::types::{Checkpoint, Vote};
+use crate::change::{Row, stored_rows};
+use crate::entry::{Effects, EncodedEffects};
+use crate::stream::{Reader, Writer, decode};
 
-/// The next rows of a shard, in the order of their keys. `None` ends the snapshot.
-type Part = Option<(ShardId, Vec<Row>)>;
-
-pub(super) async fn send_rows(shards: &dyn Shards, writer: &mut Writer) -> io::Result<()> {
-    for shard in shards.list().await? {
-        let mut after = None;
-        loop {
-            let rows = shards.rows_after(&shard, after).await?;
-            let Some(last) = rows.last() else { break };
-            after = Some(last.key.clone());
-            writer.send(&Part::Some((shard.clone(), rows))).await?;
-        }
-    }
-    writer.send(&Part::None).await
+/// The receiver speaks first. It names the index of the first entry that it has not applied.
+#[derive(Serialize, Deserialize)]
+enum Part {
+    /// All rows will come. The snapshot's last write has this version.
+    AllRows(Ballot),
+    /// The next rows of a shard, in the order of their keys.
+    Rows(ShardId, Vec<Row>),
+    Entry(EncodedEffects),
+    /// The state that the receiver has now.
+    End(Box<Checkpoint>),
 }
 
-/// `version` is that of the snapshot's last write.
-pub(super) async fn receive_rows(machine: &Machine, version: Ballot, reader: &mut Reader) -> io::Result<()> {
-    let shards = &*machine.shards;
-    // The last key that has arrived of each shard that this voter had before.
-    let mut compared: BTreeMap<_, _> = shards.list().await?.into_iter().map(|shard| (shard, None)).collect();
-    while let Some((shard, mut rows)) = reader.next::<Part>().await? {
-        if let Some((after, last)) = compared.get_mut(&shard).zip(rows.last()) {
-            delete_missing(shards, &shard, after.replace(last.key.clone()), &rows, version).await?;
+pub(super) async fn send(
+    machine: &Machine,
+    (vote, snapshot): (Vote, Checkpoint),
+    writer: &mut Writer,
+    reader: &mut Reader,
+) -> io::Result<()> {
+    let mut next: u64 = reader.next().await?;
+    // Raft does not know that an earlier snapshot has taken the receiver further than it says.
+    if next < snapshot.meta.last_log_id.next_index() && machine.storage.effects_at(next).is_none() {
+        next = snapshot.meta.last_log_id.next_index();
+        writer.send(&Part::AllRows(snapshot.remembered.version)).await?;
+        for shard in machine.shards.list().await? {
+            let mut after = None;
+            loop {
+                send_entries(machine, &mut next, machine.last_applied().next_index(), writer).await?;
+                let rows = machine.shards.rows_after(&shard, after).await?;
+                let Some(last) = rows.last() else { break };
+                after = Some(last.key.clone());
+                writer.send(&Part::Rows(shard.clone(), rows)).await?;
+            }
         }
-        // This voter has applied the others, and may have dropped the tombstones that followed them.
-        let applied = machine.version();
-        rows.retain(|row| row.version > applied);
-        shards.apply(&shard, rows).await;
     }
-    for (shard, after) in compared {
-        delete_missing(shards, &shard, after, &[], version).await?;
+    let latest = machine.checkpoint();
+    if latest.meta.last_log_id.is_some_and(|last| last.leader_id > vote.leader_id) {
+        return Err(io::Error::other("another voter leads now"));
+    }
+    send_entries(machine, &mut next, latest.meta.last_log_id.next_index(), writer).await?;
+    writer.send(&Part::End(Box::new(latest))).await
+}
+
+async fn send_entries(machine: &Machine, next: &mut u64, end: u64, writer: &mut Writer) -> io::Result<()> {
+    while *next < end {
+        let outrun = || io::Error::other("the writes come faster than the voter that gets a snapshot takes them");
+        if let (Some(effects), _) = machine.storage.effects_at(*next).ok_or_else(outrun)? {
+            writer.send(&Part::Entry(effects)).await?;
+        }
+        *next += 1;
     }
     Ok(())
+}
+
+/// Returns the state whose rows the shards have got.
+pub(super) async fn receive(machine: &Machine, writer: &mut Writer, reader: &mut Reader) -> io::Result<Checkpoint> {
+    writer.send(&machine.last_applied().next_index()).await?;
+    let shards = &*machine.shards;
+    // This voter has applied the older rows, and may have dropped the tombstones that followed them.
+    let apply = async |shard: &ShardId, mut rows: Vec<Row>| {
+        let applied = machine.version();
+        rows.retain(|row| row.version > applied);
+        shards.apply(shard, rows).await;
+    };
+    // The last key that has arrived of each shard that this voter had before.
+    let (mut compared, mut version) = (BTreeMap::new(), Ballot::ZERO);
+    loop {
+        match reader.next().await? {
+            Part::AllRows(of_snapshot) => {
+                (compared, version) =
+                    (shards.list().await?.into_iter().map(|shard| (shard, None)).collect(), of_snapshot);
+            }
+            Part::Rows(shard, rows) => {
+                if let Some((after, last)) = compared.get_mut(&shard).zip(rows.last()) {
+                    delete_missing(shards, &shard, after.replace(last.key.clone()), &rows, version).await?;
+                }
+                apply(&shard, rows).await;
+            }
+            Part::Entry(effects) => {
+                for (shard, changes) in decode::<Effects>(&effects.0)?.changes {
+                    apply(&shard, stored_rows(changes)).await;
+                }
+            }
+            Part::End(state) => {
+                for (shard, after) in compared {
+                    delete_missing(shards, &shard, after, &[], version).await?;
+                }
+                return Ok(*state);
+            }
+        }
+    }
 }
 
 /// Deletes the old values that are not among the `sent` rows, from `after` up to the last of those. If there are none, it goes to the end.

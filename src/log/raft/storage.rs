@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, RaftLogReader};
@@ -26,8 +27,6 @@ pub(crate) struct Storage(Arc<StorageState>);
 struct StorageState {
     log: Mutex<Log>,
     journal: JournalQueue,
-    /// A snapshot is due after so many bytes of entries.
-    snapshot_bytes: usize,
     snapshot_due: Notify,
 }
 
@@ -73,13 +72,13 @@ impl Log {
 }
 
 impl Storage {
-    pub(crate) fn open(opened: OpenedJournal, snapshot_bytes: usize) -> io::Result<Self> {
+    pub(crate) fn open(opened: OpenedJournal) -> io::Result<Self> {
         let mut log = Log::default();
-        let journal = journal::start(opened, snapshot_bytes, |record| log.apply(record))?;
+        let journal = journal::start(opened, |record| log.apply(record))?;
         let covered = log.snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
         log.added_bytes =
             log.entries.range(covered.map_or(0, |id| id.index + 1)..).map(|(_, entry)| bytes_of(entry)).sum();
-        Ok(Self(Arc::new(StorageState { log: Mutex::new(log), journal, snapshot_bytes, snapshot_due: Notify::new() })))
+        Ok(Self(Arc::new(StorageState { log: Mutex::new(log), journal, snapshot_due: Notify::new() })))
     }
 
     pub(super) fn has_entries(&self) -> bool {
@@ -114,7 +113,7 @@ impl Storage {
     }
 
     pub(super) fn snapshot_bytes(&self) -> usize {
-        self.0.snapshot_bytes
+        self.0.journal.snapshot_bytes.load(Ordering::Relaxed)
     }
 
     pub(super) fn snapshot(&self) -> Option<Checkpoint> {
@@ -140,7 +139,7 @@ impl Storage {
         let mut log = self.0.log.lock();
         let records = records(&log);
         records.iter().cloned().for_each(|record| log.apply(record));
-        if log.added_bytes >= self.0.snapshot_bytes {
+        if log.added_bytes >= self.snapshot_bytes() {
             log.added_bytes = 0;
             self.0.snapshot_due.notify_one();
         }

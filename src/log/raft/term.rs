@@ -1,5 +1,6 @@
 //! What a leader asks of Raft. Nothing of it succeeds once this voter has lost the term in which it was elected.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -9,9 +10,11 @@ use openraft::impls::ProgressResponder;
 use openraft::type_config::alias::CommittedLeaderIdOf;
 use openraft::{LinearizerOption, Raft, ServerState};
 
+use super::elections::{Elections, LEASE};
 use super::machine::Machine;
 use super::types::Types;
 use crate::entry::{Effects, EncodedEffects};
+use crate::lease::GRANTOR_TERM;
 use crate::stream::encode;
 
 /// How long a leader waits for a majority to confirm it.
@@ -33,16 +36,25 @@ pub(crate) type Proposal = BoxFuture<'static, Result<u64, Deposed>>;
 pub(crate) struct Term {
     raft: Raft<Types, Machine>,
     leader: CommittedLeaderIdOf<Types>,
+    elections: Arc<Elections>,
+    generation: u64,
 }
 
 impl Term {
-    /// Waits until this voter is elected. `None` once Raft has ended.
-    pub(super) async fn won(raft: &Raft<Types, Machine>) -> Option<Self> {
+    /// Waits until this voter's earlier promises have ended, and it is elected. `None` once Raft has ended.
+    pub(super) async fn won(raft: &Raft<Types, Machine>, elections: &Arc<Elections>) -> Option<Self> {
+        let generation = elections.next_generation();
+        elections.keep_promises().await;
         let mut changes = raft.server_metrics();
         let elected = changes.wait_until(|now| {
             now.state == ServerState::Leader && now.vote.committed && now.vote.leader_id.node_id == now.id
         });
-        Some(Self { raft: raft.clone(), leader: elected.await.ok()?.vote.leader_id })
+        Some(Self {
+            raft: raft.clone(),
+            leader: elected.await.ok()?.vote.leader_id,
+            elections: Arc::clone(elections),
+            generation,
+        })
     }
 
     pub(crate) async fn ended(&self) -> Deposed {
@@ -53,12 +65,26 @@ impl Term {
 
     /// Succeeds if no later term had a leader when this was called. Unless it `needs_quorum`, the leader's lease can show that.
     pub(crate) async fn confirm(&self, needs_quorum: bool) -> Result<(), Deposed> {
-        let (age_max, asks_if_older) = (needs_quorum.then_some(Duration::ZERO), true);
-        let option = LinearizerOption::new(age_max, asks_if_older).with_wait_timeout(CONFIRM_TIMEOUT);
+        self.confirm_within(if needs_quorum { Duration::ZERO } else { LEASE }).await
+    }
+
+    /// Returns whether no other leadership can begin within a [`GRANTOR_TERM`] after the call. The followers' leases see to that, and this
+    /// voter's promise.
+    pub(crate) async fn promise(&self) -> bool {
+        self.elections.on_need();
+        self.elections.promise(self.generation) && self.confirm_within(LEASE - GRANTOR_TERM).await.is_ok()
+    }
+
+    /// Succeeds once a majority has acknowledged a message that was sent no longer than this before the call.
+    async fn confirm_within(&self, age_max: Duration) -> Result<(), Deposed> {
+        let leap = self.elections.leap();
+        let (age_max, asks_if_older) = (if leap.is_some() { Duration::ZERO } else { age_max }, true);
+        let option = LinearizerOption::new(Some(age_max), asks_if_older).with_wait_timeout(CONFIRM_TIMEOUT);
         let confirmed = self.raft.get_local_read_linearizer(option).await?;
         if *confirmed.read_log_id().committed_leader_id() != self.leader {
             return Err(Deposed("another term has begun".to_owned()));
         }
+        leap.into_iter().for_each(|leap| self.elections.on_confirmed(leap));
         Ok(())
     }
 

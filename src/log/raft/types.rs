@@ -1,7 +1,7 @@
 //! The types with which openraft is used. A Raft node's id is that of its disk, so a voter that has lost its disk is another node.
 
-use openraft::BasicNode;
 use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, VoteOf};
+use openraft::{BasicNode, Membership, StoredMembership};
 use outrigger_types::Ballot;
 use serde::{Deserialize, Serialize};
 
@@ -30,4 +30,23 @@ pub(crate) struct Remembered {
 pub(super) struct Checkpoint {
     pub(super) meta: SnapshotMetaOf<Types>,
     pub(super) remembered: Remembered,
+}
+
+impl Checkpoint {
+    /// Takes in the next entry, in one step: a snapshot may be sent at any moment.
+    pub(super) fn advance(
+        &mut self,
+        entry: LogId,
+        written: Option<(Ballot, KeptReplies)>,
+        members: Option<Membership<u64, BasicNode>>,
+    ) {
+        if let Some((version, replies)) = written {
+            self.remembered.version = self.remembered.version.max(version);
+            self.remembered.replies.add(replies);
+        }
+        if let Some(members) = members {
+            self.meta.last_membership = StoredMembership::new(Some(entry), members);
+        }
+        self.meta.last_log_id = Some(entry);
+    }
 }

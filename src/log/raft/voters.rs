@@ -11,6 +11,7 @@ use outrigger_types::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::calls::CALL_TIMEOUT;
+use super::elections::Elections;
 use super::machine::Machine;
 use super::types::Types;
 use crate::stream::{Network, Opening};
@@ -48,18 +49,29 @@ pub(super) async fn found(raft: &Raft<Types, Machine>, network: &dyn Network, vo
 }
 
 /// Never ends.
-pub(super) async fn replace_lost_disks(raft: &Raft<Types, Machine>, network: &dyn Network, voters: &[NodeId]) {
+pub(super) async fn replace_lost_disks(
+    raft: &Raft<Types, Machine>,
+    elections: &Elections,
+    network: &dyn Network,
+    voters: &[NodeId],
+) {
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
         if raft.is_leader()
-            && let Err(error) = replace(raft, network, voters).await
+            && elections.is_awake()
+            && let Err(error) = replace(raft, elections, network, voters).await
         {
             tracing::warn!(%error, "a voter's new disk has no vote yet");
         }
     }
 }
 
-async fn replace(raft: &Raft<Types, Machine>, network: &dyn Network, voters: &[NodeId]) -> io::Result<()> {
+async fn replace(
+    raft: &Raft<Types, Machine>,
+    elections: &Elections,
+    network: &dyn Network,
+    voters: &[NodeId],
+) -> io::Result<()> {
     let identities = join_all(voters.iter().map(|voter| identify(network, voter))).await;
     let stored = raft.server_metrics().borrow_watched().membership_config.clone();
     let (membership, configs) = (stored.membership(), stored.membership().get_joint_config());
@@ -70,6 +82,7 @@ async fn replace(raft: &Raft<Types, Machine>, network: &dyn Network, voters: &[N
         let Some(Identity { disk_id, .. }) = identity.filter(|identity| !wanted.contains(&identity.disk_id)) else {
             continue;
         };
+        elections.on_need();
         let node = BasicNode::new(voter);
         let is_of_voter = |id: &u64| membership.get_node(id) == Some(&node);
         let lost: BTreeSet<_> =

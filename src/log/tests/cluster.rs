@@ -3,18 +3,24 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt};
+use outrigger_protocol::clock::{Clock, nanos};
 use outrigger_protocol::store::update::Op;
-use outrigger_types::NodeId;
+use outrigger_types::{Key, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-use super::fakes::{Counters, FakeDisk, FakeShards, command, number_in, shard};
-use crate::{Change, Committed, Failure, Network, Origin, Prefix, Replica, ReplicaParts, Shards, Stream};
+use super::fakes::{Counters, FakeClock, FakeDisk, FakeShards, command, number_in, shard};
+use crate::leader::deliveries::WITHHELD_MAX;
+use crate::{
+    Change, Committed, Failure, Network, OnCommit, Origin, OriginParts, Prefix, Replica, ReplicaParts, Shards, Stream,
+    Time,
+};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -26,14 +32,30 @@ fn prefix(text: &str, with_values: bool) -> Prefix {
     Prefix { shard: shard(), text: text.to_owned(), with_values }
 }
 
-#[derive(Default)]
 struct Wires {
     listeners: Mutex<BTreeMap<NodeId, mpsc::Sender<Stream>>>,
-    /// Messages between this voter and the other voters are held up.
+    /// Messages between this node and the voters are held up.
     cut_off: watch::Sender<Option<NodeId>>,
+    /// How many messages have arrived.
+    messages: AtomicU64,
+    clock: Arc<FakeClock>,
 }
 
-/// The second field is the voter that uses it.
+impl Wires {
+    fn time(&self) -> Time {
+        let clock = self.clock.clone();
+        Arc::new(move || nanos(clock.monotonic()))
+    }
+
+    /// One that has a name can be cut off.
+    fn origin(self: &Arc<Self>, id: u64, own_name: Option<NodeId>, voters: &[usize], on_commit: OnCommit) -> Origin {
+        let (voters, network) = (voters.iter().copied().map(name).collect(), Arc::new(Port(self.clone(), own_name)));
+        let (time, clock) = (self.time(), self.clock.clone());
+        Origin::start(OriginParts { id, voters, network, time, clock, lease_bytes_max: 1 << 20, on_commit })
+    }
+}
+
+/// The second field is the node that uses it.
 struct Port(Arc<Wires>, Option<NodeId>);
 
 #[async_trait]
@@ -41,8 +63,9 @@ impl Network for Port {
     async fn open(&self, to: &NodeId) -> io::Result<Stream> {
         let held_up = |stream: Stream| {
             let ends: Vec<_> = self.1.iter().flat_map(|from| [from.clone(), to.clone()]).collect();
-            let cut_off = self.0.cut_off.subscribe();
+            let (cut_off, wires) = (self.0.cut_off.subscribe(), self.0.clone());
             let receiver = stream.receiver.then(move |message| {
+                wires.messages.fetch_add(1, Ordering::Relaxed);
                 let (mut cut_off, ends) = (cut_off.clone(), ends.clone());
                 async move {
                     let _ = cut_off.wait_for(|node| node.as_ref().is_none_or(|node| !ends.contains(node))).await;
@@ -72,15 +95,15 @@ struct Cluster {
 
 impl Cluster {
     async fn new() -> Self {
-        let wires = Arc::<Wires>::default();
-        let network: Arc<dyn Network> = Arc::new(Port(wires.clone(), None));
+        let (listeners, cut_off, messages) = Default::default();
+        let wires = Arc::new(Wires { listeners, cut_off, messages, clock: Arc::new(FakeClock::new()) });
         let changes = Arc::<Mutex<Vec<_>>>::default();
         let heard = changes.clone();
         let on_commit = move |Committed { has_gap, changes, .. }| {
             let changes = changes.into_iter().flat_map(|(_, changes)| changes).map(Some);
             heard.lock().extend(has_gap.then_some(None).into_iter().chain(changes));
         };
-        let pod = Arc::new(Origin::start(1, &[0, 1, 2].map(name), network, Arc::new(|| 1), Box::new(on_commit)));
+        let pod = Arc::new(wires.origin(1, None, &[0, 1, 2], Box::new(on_commit)));
         let disks = (10..13).map(FakeDisk::new).collect();
         let mut cluster = Self { wires, disks, voters: BTreeMap::new(), pod, changes };
         for voter in 0..3 {
@@ -99,8 +122,9 @@ impl Cluster {
             shards: shards.clone(),
             network: Arc::new(Port(self.wires.clone(), Some(name(voter)))),
             incoming,
-            time: Arc::new(|| 1),
-            snapshot_bytes: 4_096,
+            time: self.wires.time(),
+            clock: self.wires.clock.clone(),
+            lease_bytes_max: 1 << 20,
         };
         let replica = Replica::start(parts).await.unwrap();
         replica.run_commands(Box::new(Counters(shards.clone())));
@@ -126,13 +150,30 @@ impl Cluster {
     }
 
     fn other_pod(&self) -> Origin {
-        Origin::start(3, &[0, 1, 2].map(name), Arc::new(Port(self.wires.clone(), None)), Arc::new(|| 1), Box::new(drop))
+        self.wires.origin(3, None, &[0, 1, 2], Box::new(drop))
+    }
+
+    /// Node 3, with a lease on the key `a`, which holds 1. It reaches only the leader.
+    async fn holder(&self) -> Origin {
+        self.ask("+a").await;
+        let holder = self.wires.origin(4, Some(name(3)), &[self.leader().await], Box::new(drop));
+        until(|| leased(&holder)).await;
+        holder
+    }
+
+    fn now(&self) -> Duration {
+        self.wires.clock.monotonic()
     }
 
     async fn all_have_the_same_rows(&self) {
         let rows = || self.voters.values().map(|(_, shards)| shards.rows.lock().clone()).collect::<Vec<_>>();
         until(|| rows().is_sorted_by(|one, other| one == other).then_some(())).await;
     }
+}
+
+fn leased(origin: &Origin) -> Option<u64> {
+    let rows = origin.read_leased(&shard(), &[Key::parse("a").unwrap()])?;
+    Some(number_in(rows[0].as_ref().unwrap().value.as_bytes()))
 }
 
 async fn until<T>(found: impl Fn() -> Option<T>) -> T {
@@ -204,8 +245,7 @@ async fn a_leader_that_is_cut_off_answers_no_stale_read() {
     let cluster = Cluster::new().await;
     assert_eq!(cluster.ask("+a").await, 1);
     let leader = cluster.leader().await;
-    let network: Arc<dyn Network> = Arc::new(Port(cluster.wires.clone(), None));
-    let beside_it = Origin::start(2, &[name(leader)], network, Arc::new(|| 1), Box::new(drop));
+    let beside_it = cluster.wires.origin(2, None, &[leader], Box::new(drop));
     until(|| beside_it.has_leader().then_some(())).await;
     cluster.wires.cut_off.send_replace(Some(name(leader)));
     assert_eq!(cluster.ask("+a").await, 2);
@@ -298,7 +338,7 @@ async fn without_a_majority_a_write_is_refused_and_never_takes_effect() {
 async fn waiters_are_served_in_order_by_the_next_leader_unless_they_have_left() {
     let mut cluster = Cluster::new().await;
     let pod = cluster.pod.clone();
-    let wait = |over| Box::pin(pod.wait(command("-a"), tokio::time::sleep(over), PATIENCE, PATIENCE));
+    let wait = |over| Box::pin(pod.wait(command("-a"), true, tokio::time::sleep(over), PATIENCE, PATIENCE));
     let [mut left, mut first, mut second] = [PATIENCE; 3].map(wait);
     assert!([&mut left, &mut first, &mut second].into_iter().all(|waiter| waiter.now_or_never().is_none()));
     assert_eq!(wait(Duration::from_millis(10)).await, Ok(None));
@@ -375,4 +415,143 @@ async fn a_query_goes_to_the_next_leader_and_sees_all_writes() {
     assert_eq!(cluster.pod.query("".into(), PATIENCE).await.unwrap().collect::<Vec<_>>().await, ["a", "b"]);
     cluster.kill(cluster.leader().await).await;
     assert_eq!(cluster.pod.query("".into(), Duration::from_millis(100)).await.err(), Some(Failure::NoLeader));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_machine_was_suspended_trusts_no_lease() {
+    let cluster = Cluster::new().await;
+    cluster.ask("+a").await;
+    let leader = cluster.leader().await;
+    let read = async || cluster.pod.submit(command("?a"), None, Duration::from_millis(20)).reply(Duration::ZERO).await;
+    cluster.wires.cut_off.send_replace(Some(name(leader)));
+    assert_eq!(read().await, Ok("1".into()));
+    cluster.wires.clock.1.store(nanos(PATIENCE), Ordering::Relaxed);
+    assert_eq!(read().await, Err(Failure::Unknown));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recall_adds_no_time_to_a_write_and_the_key_is_leased_again() {
+    let cluster = Cluster::new().await;
+    let holder = cluster.holder().await;
+    let took = async |text| {
+        let began = cluster.now();
+        cluster.ask(text).await;
+        cluster.now() - began
+    };
+    assert!(took("+a").await <= took("+b").await);
+    assert_eq!(leased(&holder), None);
+    assert_eq!(until(|| leased(&holder)).await, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_holder_delays_only_what_would_show_the_write() {
+    let cluster = Cluster::new().await;
+    let (holder, other) = (cluster.holder().await, cluster.other_pod());
+    cluster.pod.subscribe(prefix("a", true));
+    cluster.ask("?b").await;
+    cluster.wires.cut_off.send_replace(Some(name(3)));
+    let write = async {
+        assert_eq!(pipeline(&other, &["+a"]).await, [2]);
+        assert_eq!(leased(&holder), None);
+    };
+    let beside = async {
+        assert_eq!((pipeline(&other, &["+b"]).await, pipeline(&other, &["?b"]).await), (vec![1], vec![1]));
+        assert_eq!(leased(&holder), Some(1));
+        let read = pipeline(&other, &["?a"]).map(drop).boxed_local();
+        let list = other.query("".into(), PATIENCE).map(drop).boxed_local();
+        let event = until(|| cluster.heard().pop()).map(drop).boxed_local();
+        join_all([read, list, event].map(|shown| shown.map(|()| assert_eq!(leased(&holder), None)))).await;
+    };
+    tokio::join!(biased; write, beside);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_lease_outlasts_its_leader() {
+    for fault in ["cut off", "stopped", "killed", "restarted"] {
+        let mut cluster = Cluster::new().await;
+        let (holder, leader) = (cluster.holder().await, cluster.leader().await);
+        cluster.wires.cut_off.send_replace(Some(name(if fault == "cut off" { leader } else { 3 })));
+        match fault {
+            "stopped" => cluster.voters[&leader].0.hand_over().await,
+            "killed" | "restarted" => cluster.kill(leader).await,
+            _ => {}
+        }
+        if fault == "restarted" {
+            cluster.start(leader).await;
+        }
+        let renewing = until(|| leased(&holder).is_none().then_some(()));
+        let ((), count) = tokio::join!(biased; renewing, cluster.ask("+a").map(|count| (count, leased(&holder))));
+        assert_eq!(count, (2, None), "{fault}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_rests_in_silence_and_elects_only_if_its_leader_is_gone() {
+    let cluster = Cluster::new().await;
+    cluster.ask("+a").await;
+    let (leader, messages) = (cluster.leader().await, || cluster.wires.messages.load(Ordering::Relaxed));
+    for count in [2, 3] {
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        let before = messages();
+        tokio::time::sleep(PATIENCE).await;
+        assert_eq!((messages(), cluster.leader().await), (before, leader));
+        cluster.wires.cut_off.send_replace((count == 3).then(|| name(leader)));
+        let within = Duration::from_millis(if count == 3 { 300 } else { 10 });
+        assert_eq!(tokio::time::timeout(within, cluster.ask("+a")).await, Ok(count));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_for_a_silent_node_goes_back_unless_its_key_was_deleted() {
+    for is_deleted in [false, true] {
+        let mut cluster = Cluster::new().await;
+        let silent = cluster.wires.origin(4, Some(name(3)), &[0, 1, 2], Box::new(drop));
+        let wait = || Box::pin(silent.wait(command("-a"), true, std::future::pending(), PATIENCE, PATIENCE));
+        let [mut first, mut second] = [wait(), wait()];
+        assert!([&mut first, &mut second].into_iter().all(|waiter| waiter.now_or_never().is_none()));
+        pipeline(&silent, &["?a"]).await;
+        cluster.wires.cut_off.send_replace(Some(name(3)));
+        assert_eq!(pipeline(&cluster.pod, &["+a", if is_deleted { "!a" } else { "?a" }]).await, [1, 0]);
+        tokio::time::sleep(2 * WITHHELD_MAX).await;
+        assert_eq!(cluster.ask("?a").await, u64::from(!is_deleted));
+
+        // The node was alive after all. It gets the job once, also if it has to ask the next leader.
+        cluster.kill(cluster.leader().await).await;
+        cluster.wires.cut_off.send_replace(None);
+        assert_eq!(first.await, Ok(Some("1".into())));
+        assert!(tokio::time::timeout(WITHHELD_MAX, second).await.is_err());
+        assert_eq!(cluster.ask("?a").await, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_disk_catches_up_although_the_log_turns_over_during_its_snapshot() {
+    let mut cluster = Cluster::new().await;
+    let writes: Vec<_> = (0..300).map(|key| format!("+k{key}")).collect();
+    pipeline(&cluster.pod, &writes.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    let new = (cluster.leader().await + 1) % 3;
+    cluster.kill(new).await;
+    cluster.disks[new] = FakeDisk::new(20);
+    cluster.start(new).await;
+    let (began, leader) = (cluster.now(), cluster.leader().await);
+    for write in writes.iter().cycle() {
+        let applied = |voter| cluster.voters[&voter].0.applied_version().nanos();
+        cluster.ask(write).await;
+        if cluster.voters[&new].0.votes() && applied(leader) - applied(new) < 20_000_000 {
+            break;
+        }
+        assert!(cluster.now() < began + Duration::from_secs(4));
+    }
+    cluster.all_have_the_same_rows().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_journal_shrinks_when_its_disk_fills() {
+    let cluster = Cluster::new().await;
+    let disk = &cluster.disks[cluster.leader().await].1;
+    for (snapshot_bytes, is_long) in [(usize::MAX, true), (1_024, false)] {
+        disk.lock().snapshot_bytes = snapshot_bytes;
+        futures_util::stream::iter(0..50).then(|_| cluster.ask("+a")).count().await;
+        assert_eq!(disk.lock().batches.len() >= 50, is_long);
+    }
 }

@@ -1,24 +1,48 @@
-//! A journal, shards and commands in memory.
+//! A clock, a journal, shards and commands in memory.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use outrigger_protocol::clock::{Clock, Now, nanos};
 use outrigger_protocol::store::update::Op;
 use outrigger_types::{Ballot, Key, ShardId, Value};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
-use crate::{Awaited, Cause, Change, Command, InFlight, Journal, OpenedJournal, Queries, Ran, Row, Runner, Shards};
+use crate::{
+    Awaited, Cause, Change, Command, InFlight, Journal, OpenedJournal, Queries, Ran, Row, RowReader, Runner, Shards,
+};
+
+/// Follows tokio's. The number is by how much its wall clock was set ahead.
+#[derive(Debug)]
+pub(super) struct FakeClock(Instant, pub(super) AtomicI64);
+
+impl FakeClock {
+    #[expect(clippy::disallowed_methods, reason = "this is the tests' clock")]
+    pub(super) fn new() -> Self {
+        Self(Instant::now(), AtomicI64::new(0))
+    }
+}
+
+impl Clock for FakeClock {
+    fn now(&self) -> Now {
+        let monotonic = self.0.elapsed();
+        Now { monotonic, wall: nanos(monotonic) + self.1.load(Ordering::Relaxed) }
+    }
+}
 
 /// What outlives a process.
 #[derive(Clone, Default)]
 pub(super) struct Disk {
     pub(super) is_fenced: bool,
     pub(super) is_slow: bool,
+    pub(super) snapshot_bytes: usize,
     pub(super) batches: BTreeMap<u64, Bytes>,
     /// The next appends fail with these errors, from the last.
     pub(super) failures: Vec<io::ErrorKind>,
@@ -34,7 +58,7 @@ struct FakeJournal(Arc<Mutex<Disk>>, u64);
 
 impl FakeDisk {
     pub(super) fn new(id: u64) -> Self {
-        Self(id, Arc::default())
+        Self(id, Arc::new(Mutex::new(Disk { snapshot_bytes: 4_096, ..Disk::default() })))
     }
 
     /// As after a power loss.
@@ -63,6 +87,10 @@ impl Journal for FakeJournal {
         let number = disk.batches.keys().next_back().map_or(1, |last| last + 1);
         disk.batches.insert(number, Bytes::copy_from_slice(batch));
         Ok(number)
+    }
+
+    fn snapshot_bytes(&self) -> usize {
+        self.0.lock().snapshot_bytes
     }
 
     async fn forget_before(&mut self, number: u64) -> io::Result<()> {
@@ -109,12 +137,13 @@ impl Shards for FakeShards {
     }
 
     async fn rows_after(&self, _: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>> {
+        tokio::time::sleep(Duration::from_millis(5)).await;
         Ok(self.rows.lock().values().filter(|row| Some(&row.key) > after.as_ref()).take(3).cloned().collect())
     }
 }
 
 /// `+key` counts, `?key` reads the count, `-key` waits for one and deletes it, and `*` counts the keys. `#key` counts
-/// once nothing is in flight.
+/// once nothing is in flight. `!key` deletes a key that has no value.
 pub(super) struct Counters(pub(super) Arc<FakeShards>);
 
 pub(super) fn command(text: &str) -> Command {
@@ -133,7 +162,7 @@ impl Runner for Counters {
         version: Ballot,
         _: i64,
         in_flight: &Arc<InFlight>,
-        _: crate::Turn,
+        turn: crate::Turn,
     ) -> Ran {
         let (verb, key) = str::from_utf8(&command.body).unwrap().split_at(1);
         match verb {
@@ -145,7 +174,18 @@ impl Runner for Counters {
         let op =
             in_flight.get(&shard(), &key).map(|(op, _)| op).or_else(|| Some(self.0.rows.lock().get(&key)?.op.clone()));
         let count = op.as_ref().and_then(Op::value).map_or(0, |value| number_in(value.as_bytes()));
-        if verb == "?" {
+        if let crate::Turn::Undo(reply) = turn {
+            let count = Bytes::from((count + number_in(&reply)).to_string());
+            return Ran::Wrote(
+                reply,
+                shard(),
+                vec![Change::new(key, Op::Put(Value::from(count)), version, Cause::Client)],
+            );
+        }
+        if verb == "!" {
+            in_flight.note_deletion(&shard(), Some(&key));
+        }
+        if verb == "?" || verb == "!" {
             return Ran::Read(count.to_string().into());
         }
         match (verb, count) {
@@ -167,6 +207,11 @@ impl Runner for Counters {
 
     fn chores(&self) -> BoxFuture<'static, ()> {
         Box::pin(async {})
+    }
+
+    fn rows(&self) -> RowReader {
+        let shards = self.0.clone();
+        Arc::new(move |_, key| Box::pin(std::future::ready(shards.rows.lock().get(&key).cloned())))
     }
 
     /// Each part is a key.

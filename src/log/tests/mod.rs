@@ -1,4 +1,6 @@
 mod cluster;
 pub(crate) mod fakes;
+mod leases;
+mod rest;
 mod retries;
 mod storage;

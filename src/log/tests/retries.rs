@@ -72,7 +72,7 @@ impl Leader {
                 .filter(|n| self.sessions.waiters.remove(ORIGIN, *n).is_some())
                 .collect();
         }
-        progress.withdrawn.into_iter().for_each(|number| self.sessions.withdraw(ORIGIN, number, 0));
+        progress.withdrawn.into_iter().for_each(|number| self.sessions.withdraw(ORIGIN, number, 0, 0));
         Vec::new()
     }
 
@@ -124,7 +124,7 @@ impl Leader {
             access = Access::Write;
         }
         let length = self.counts[counter] as usize + if request.number.is_multiple_of(5) { PADDING } else { 0 };
-        self.sessions.finish(ORIGIN, &request, Answer::Reply(ZEROS.slice(..length)), access);
+        self.sessions.finish(ORIGIN, &request, Answer::Reply(ZEROS.slice(..length)), access, 0);
     }
 }
 
@@ -202,7 +202,7 @@ fn holds(seed: u64, fault: Fault) -> bool {
                 origin.on_leads(0, None);
             }
             12 if is_stormy => {
-                let blocking = Some(Blocking { since: step, has_waited: false });
+                let blocking = Some(Blocking { since: step, has_waited: false, can_be_undone: false });
                 workers.push(origin.add(Command { blocking, ..command(&format!("+{TAKEN}")) }, None, 1, (TAKEN, None)));
                 open += 1;
             }
@@ -250,10 +250,16 @@ fn a_request_is_not_begun_after_its_deadline() {
 #[test]
 fn a_request_that_waits_for_long_makes_the_log_keep_no_other_reply() {
     let (mut origin, mut leader) = (Unanswered::default(), Leader::new(Default::default(), Fault::None, false));
-    let (mut kept, blocking) = (KeptReplies::default(), Some(Blocking { since: 0, has_waited: false }));
+    let (mut kept, blocking) =
+        (KeptReplies::default(), Some(Blocking { since: 0, has_waited: false, can_be_undone: false }));
     let pop = Command { blocking, ..command(&format!("+{TAKEN}")) };
     origin.on_leads(0, Some(1));
-    origin.add(Command { blocking: Some(Blocking { since: 1, has_waited: false }), ..pop.clone() }, None, 1, ());
+    origin.add(
+        Command { blocking: Some(Blocking { since: 1, has_waited: false, can_be_undone: false }), ..pop.clone() },
+        None,
+        1,
+        (),
+    );
     for _ in 0..100 {
         origin.add(pop.clone(), None, 1, ());
         origin.add(command("+0"), None, 1, ());

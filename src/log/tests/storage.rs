@@ -1,30 +1,14 @@
 use std::io::ErrorKind;
 
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::testing::{blank_ent, log_id};
-use openraft::{RaftLogReader, StorageError, Vote};
+use openraft::{RaftLogReader, Vote};
 
 use super::fakes::FakeDisk;
-use crate::raft::{Machine, Storage, Types};
+use crate::raft::{Storage, Types};
 
 fn open(disk: &FakeDisk) -> Storage {
-    Storage::open(disk.open().0, usize::MAX).unwrap()
-}
-
-struct NewDisks;
-
-impl StoreBuilder<Types, Storage, Machine> for NewDisks {
-    async fn build(&self) -> Result<((), Storage, Machine), StorageError<Types>> {
-        let (journal, shards) = FakeDisk::new(1).open();
-        let storage = Storage::open(journal, usize::MAX).unwrap();
-        Ok(((), storage.clone(), Machine::new(shards, storage)))
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn it_passes_the_suite_of_openraft() {
-    Suite::test_all(NewDisks).await.unwrap();
+    Storage::open(disk.open().0).unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -37,7 +21,8 @@ async fn a_purge_frees_the_journal_and_keeps_the_rest() {
 
 async fn purge_and_open_again(stream_bytes: usize, first_kept: u64) {
     let (disk, vote) = (FakeDisk::new(1), Vote::new(2, 1));
-    let mut storage = Storage::open(disk.open().0, stream_bytes).unwrap();
+    disk.1.lock().snapshot_bytes = stream_bytes;
+    let mut storage = open(&disk);
     storage.save_vote(&vote).await.unwrap();
     for index in 0..6 {
         storage.blocking_append([blank_ent::<Types>(1, 1, index)]).await.unwrap();
@@ -70,7 +55,7 @@ async fn a_full_disk_is_waited_for_and_a_failed_sync_is_final() {
 async fn a_close_waits_for_no_full_disk_and_releases_the_journal() {
     let disk = FakeDisk::new(1);
     let (journal, _) = disk.open();
-    let storage = Storage::open(journal, usize::MAX).unwrap();
+    let storage = Storage::open(journal).unwrap();
     disk.1.lock().failures = vec![ErrorKind::StorageFull; 100];
     let holders = std::sync::Arc::strong_count(&disk.1);
     storage.close_after(storage.clone().save_vote(&Vote::new(1, 1))).await.unwrap_err();

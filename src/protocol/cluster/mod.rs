@@ -38,7 +38,7 @@ pub mod recovery;
 pub mod timekeeping;
 pub mod wanted;
 
-pub(crate) use self::quorums::stable_hash;
+pub use self::quorums::stable_hash;
 
 #[cfg(test)]
 mod tests;

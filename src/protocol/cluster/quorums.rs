@@ -72,7 +72,8 @@ pub(super) fn score(node: &NodeId, shard: &ShardId, key: &str) -> u64 {
 /// FNV-1a over the parts, each followed by the byte `0xff`, which no UTF-8 text holds, so that no
 /// two different tuples read alike; then the finisher of SplitMix64, as FNV alone leaves the high bits of similar
 /// names similar. All nodes must agree on it: changing it is a change of the wire format.
-pub(crate) fn stable_hash<const N: usize>(parts: [&str; N]) -> u64 {
+#[must_use]
+pub fn stable_hash<const N: usize>(parts: [&str; N]) -> u64 {
     const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01b3;
     let mut hash = OFFSET;

@@ -52,6 +52,12 @@ impl outrigger_log::Journal for Journal {
         written.map(|()| self.position()).map_err(|error| self.fail(error))
     }
 
+    /// Segments get smaller as free space does.
+    fn snapshot_bytes(&self) -> usize {
+        let bytes = self.current.as_ref().map_or(u64::MAX, segment::Segment::bytes).min(self.config.segment_bytes);
+        usize::try_from(bytes).unwrap_or(usize::MAX)
+    }
+
     async fn forget_before(&mut self, number: u64) -> io::Result<()> {
         let firsts =
             self.segments.iter().map(|closed| closed.first).chain(self.current.as_ref().map(segment::Segment::first));

@@ -1,12 +1,16 @@
-//! A node and a `redis-server` side by side, and their answers as bytes.
+//! A node on the Raft log and a `redis-server` side by side, and their answers as bytes.
 
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use outrigger::config::{Environment, Overrides, Setup};
+use outrigger::node::Node;
+use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 
-use crate::socket::support::{Node, command};
+use crate::socket::support::{TEST_TIMEOUT, VALUE_BYTES_MAX, command};
 
 pub(super) struct Connection(BufReader<UnixStream>);
 
@@ -91,10 +95,29 @@ pub(super) const REDIS_7_2: Release = Release { version: "redis_version:7.2", va
 pub(super) const REDIS_8_8: Release = Release { version: "redis_version:8.8", variable: "REDIS_8_SERVER" };
 pub(super) const VALKEY_9_1: Release = Release { version: "valkey_version:9.1", variable: "VALKEY_SERVER" };
 
+async fn start_node(dir: &Path) -> (Node, UnixStream) {
+    let (path, socket) = (|name| Some(dir.join(name).display().to_string()), dir.join("outrigger.sock"));
+    let overrides = Overrides::default()
+        .text("node.name", Some("a".to_owned()))
+        .list("cluster.voters", vec!["a".to_owned()])
+        .text("node.data_dir", path("data"))
+        .text("socket.path", path("outrigger.sock"))
+        .text("peer.listen", Some("127.0.0.1:0".to_owned()))
+        .text("admin.listen", Some("127.0.0.1:0".to_owned()))
+        .text("store.key_size_max", Some("1KiB".to_owned()))
+        .text("store.value_size_max", Some(format!("{VALUE_BYTES_MAX}B")))
+        .text("timeouts.propose", Some(format!("{}s", TEST_TIMEOUT.as_secs())));
+    let mut setup = Setup::load(None, &Environment::default(), overrides).unwrap();
+    setup.uses_log = true;
+    let node = Node::builder(setup).start().await.unwrap();
+    node.member().wait_ready().await;
+    (node, UnixStream::connect(socket).await.unwrap())
+}
+
 pub(super) struct Servers {
     pub(super) ours: Connection,
     pub(super) redis: Connection,
-    _running: (Process, Node),
+    _running: (Process, Node, TempDir),
 }
 
 impl Servers {
@@ -103,8 +126,9 @@ impl Servers {
     }
 
     pub(super) async fn beside(Release { version, variable }: Release) -> Self {
-        let node = Node::start().await;
-        let socket = node.dir.path().join("redis.sock");
+        let dir = tempfile::tempdir().unwrap();
+        let (node, ours) = start_node(dir.path()).await;
+        let socket = dir.path().join("redis.sock");
         let mut redis = Command::new(std::env::var_os(variable).unwrap_or_else(|| "redis-server".into()));
         redis.args(["--port", "0", "--save", "", "--notify-keyspace-events", "K$", "--unixsocket"]);
         let process = Process(
@@ -112,13 +136,13 @@ impl Servers {
         );
         for _ in 0..6_000 {
             if let Ok(stream) = UnixStream::connect(&socket).await {
-                let [mut redis, ours] = [stream, node.connect().await.0].map(BufReader::new).map(Connection);
+                let [mut redis, ours] = [stream, ours].map(BufReader::new).map(Connection);
                 let info = redis.ask(&["INFO", "server"]).await;
                 assert!(
                     shown(&info.bulk).contains(&format!("{version}.")),
                     "{variable} must name a server with {version}: {info:?}"
                 );
-                return Self { ours, redis, _running: (process, node) };
+                return Self { ours, redis, _running: (process, node, dir) };
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

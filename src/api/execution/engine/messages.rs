@@ -25,6 +25,8 @@ pub(super) enum LeaderCommand {
     Transaction(ShardId, Transaction),
     /// Its reply is a `Result<KeyVersions, Rejection>`.
     Versions(ShardId, Vec<Key>),
+    /// Its reply is empty. After that, no lease shows a value from before any write that the leader had run.
+    Barrier(ShardId),
     /// Its reply is a `Result<u64, Rejection>`, with the number of keys that the shard had.
     Flush(ShardId),
     /// Deletes the garbage that these keys name. Its reply is a `Result<usize, Rejection>`, with the number of deleted rows.
@@ -37,9 +39,20 @@ impl LeaderCommand {
         | Self::Update(shard, ..)
         | Self::Transaction(shard, _)
         | Self::Versions(shard, _)
+        | Self::Barrier(shard)
         | Self::Flush(shard)
         | Self::Collect(shard, _)) = self;
         shard
+    }
+
+    /// Of a Redis command, only its origin knows that.
+    pub(super) fn is_read(&self) -> bool {
+        match self {
+            Self::Update(_, _, update) => update.is_read(),
+            Self::Transaction(_, transaction) => transaction.is_read(),
+            Self::Versions(..) | Self::Barrier(_) => true,
+            Self::Redis(..) | Self::Flush(_) | Self::Collect(..) => false,
+        }
     }
 }
 

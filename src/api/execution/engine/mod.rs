@@ -4,6 +4,7 @@
 //! - `replicator.rs` sends updates and transactions, as which the HTTP dialect reads and writes.
 //! - `runner.rs` runs both at the leader, on the rows of `rows.rs`. `causes.rs` says why each key has changed.
 //! - `compute.rs` works out a Redis command for it, if need be in the background.
+//! - `leases.rs` answers reads without the leader.
 //! - `subscriptions.rs` brings those changes to the node's watchers.
 //! - `queries.rs` has the leader list and count keys, which `answers.rs` does beside its commands.
 //! - `collector.rs` looks for garbage beside the leader, and sends it commands too. `garbage.rs` runs those.
@@ -13,6 +14,7 @@ mod causes;
 mod collector;
 mod compute;
 mod garbage;
+mod leases;
 mod messages;
 pub(super) mod origin;
 pub(super) mod queries;
@@ -25,7 +27,7 @@ mod tombstones;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use outrigger_log::{Origin, Replica};
+use outrigger_log::{Failure, Origin, Replica};
 
 use self::subscriptions::SubscribedPrefixes;
 use crate::store::feed::Feed;
@@ -48,6 +50,11 @@ impl Engine {
 
     pub(crate) fn has_leader(&self) -> bool {
         self.origin.has_leader()
+    }
+
+    /// A read has no outcome that could be unknown. If its leader has gone without a successor, that is why it has failed.
+    fn failure_of_read(&self, failure: Failure) -> Failure {
+        if failure == Failure::Unknown && !self.has_leader() { Failure::NoLeader } else { failure }
     }
 
     pub(in crate::api) fn leads(&self) -> bool {

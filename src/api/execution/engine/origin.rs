@@ -18,6 +18,7 @@ use crate::api::error::{ApiError, Written, known_label};
 use crate::api::execution::executor::{
     CommandKind, CommandResponse, CommandResult, QueuedCommand, missing_outcome_error,
 };
+use crate::api::execution::remote::without_copy_error;
 use crate::api::execution::transaction_buffer::SoleWrite;
 use crate::timers::OUTCOME_WAIT;
 
@@ -89,9 +90,14 @@ impl Engine {
     }
 
     /// Has a blocking pop wait at the leader until it is served, or its wait is `over`. The caller has admitted it.
-    pub(in crate::api) async fn wait(&self, pop: &QueuedCommand, over: impl Future<Output = ()>) -> CommandResult {
+    pub(in crate::api) async fn wait(
+        &self,
+        pop: &QueuedCommand,
+        can_be_undone: bool,
+        over: impl Future<Output = ()>,
+    ) -> CommandResult {
         let (packed, timeout) = pack(pop, pop.wait_for_room().await)?;
-        let reply = match self.origin.wait(packed, over, timeout, overtime_of(pop)).await {
+        let reply = match self.origin.wait(packed, can_be_undone, over, timeout, overtime_of(pop)).await {
             // A read has taken nothing, whatever its outcome.
             Err(Failure::Unknown) if is_read(pop) => None,
             reply => reply.map_err(|failure| error_of(failure, pop))?,
@@ -142,14 +148,17 @@ fn is_read(command: &QueuedCommand) -> bool {
 }
 
 fn error_of(failure: Failure, command: &QueuedCommand) -> ApiError {
-    match failure {
+    let of_read = command.caller.service().engine.get().filter(|_| is_read(command));
+    match of_read.map_or(failure, |engine| engine.failure_of_read(failure)) {
+        failure @ Failure::NoLeader if is_read(command) => without_copy_error(&command.shard, &failure.to_string()),
         Failure::NoLeader => ApiError::NoQuorum(failure.to_string()),
         Failure::Late => ApiError::Busy(failure.to_string()),
         Failure::Unknown => ApiError::Timeout(if is_read(command) { Written::No } else { Written::Unknown }),
     }
 }
 
-async fn respond(QueuedCommand { caller, shard, keys, .. }: &QueuedCommand, reply: RedisReply) -> CommandResult {
+async fn respond(command: &QueuedCommand, reply: RedisReply) -> CommandResult {
+    let QueuedCommand { caller, shard, keys, .. } = command;
     let RedisReply {
         encoded,
         error,
@@ -168,6 +177,9 @@ async fn respond(QueuedCommand { caller, shard, keys, .. }: &QueuedCommand, repl
     if is_forbidden {
         caller.check(Permission::Write(shard))?;
         return Err(ApiError::Forbidden("this client may not publish; nothing was written".to_owned()));
+    }
+    if command.kind() == Some(CommandKind::FreshRead) {
+        caller.metrics().fresh_reads.by_majority.increment(keys.len() as u64);
     }
     caller.charge_forwarded_usage(shard, operations, growth);
     let mut published_after = None;

@@ -13,6 +13,7 @@ use super::{Engine, not_on_log};
 use crate::api::error::{ApiError, Written};
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::transaction::{Transaction, TransactionOutcome};
+use crate::store::update::{Outcome, Row, Update};
 use crate::store::{Error, Rejection, Subscriber};
 use crate::types::{Key, ShardId};
 
@@ -34,14 +35,31 @@ impl Engine {
         self.run(LeaderCommand::Collect(shard, keys)).await
     }
 
+    pub(super) async fn read_at_leader(
+        &self,
+        shard: ShardId,
+        key: Key,
+        timeout: Duration,
+    ) -> Result<Option<Row>, Error> {
+        Ok(self.run_within::<Outcome>(LeaderCommand::Update(shard, key, Update::read()), Some(timeout)).await?.after)
+    }
+
     /// Returns whether its conditions have held.
     pub(super) async fn write_if(&self, shard: ShardId, transaction: Transaction) -> Result<bool, Error> {
         Ok(self.run::<TransactionOutcome>(LeaderCommand::Transaction(shard, transaction)).await?.succeeded)
     }
 
     async fn run<T: DeserializeOwned>(&self, command: LeaderCommand) -> Result<T, Error> {
+        self.run_within(command, None).await
+    }
+
+    async fn run_within<T: DeserializeOwned>(
+        &self,
+        command: LeaderCommand,
+        timeout: Option<Duration>,
+    ) -> Result<T, Error> {
         let is_quorum_read = false;
-        match self.decide(command, is_quorum_read, None).await {
+        match self.decide(command, is_quorum_read, timeout).await {
             Decision::Accept(outcome) => Ok(outcome),
             Decision::Reject(why) => Err(why.into()),
             Decision::Timeout => Err(Error::Timeout),
@@ -54,9 +72,12 @@ impl Engine {
         is_quorum_read: bool,
         timeout: Option<Duration>,
     ) -> Decision<T> {
-        let command = Command { body: encode(&command), is_quorum_read, ..Command::default() };
-        let submitted = self.origin.submit(command, None, timeout.unwrap_or(self.timeout_default));
-        match submitted.reply(Duration::ZERO).await.map(|reply| decode_reply(&reply)) {
+        let packed = Command { body: encode(&command), is_quorum_read, ..Command::default() };
+        let is_read = { command }.is_read();
+        let reply =
+            self.origin.submit(packed, None, timeout.unwrap_or(self.timeout_default)).reply(Duration::ZERO).await;
+        let reply = reply.map_err(|failure| if is_read { self.failure_of_read(failure) } else { failure });
+        match reply.map(|reply| decode_reply(&reply)) {
             Ok(Ok(Ok(outcome))) => Decision::Accept(outcome),
             Ok(Ok(Err(rejection))) => Decision::Reject(rejection),
             Err(why @ Failure::NoLeader) => Decision::Reject(Rejection::NoQuorum(why.to_string())),

@@ -45,6 +45,16 @@ impl LeaderRows {
         !self.in_flight.has_any(&self.id)
     }
 
+    /// See [`InFlight::touch_all`].
+    pub(in crate::api) fn touch_all(&self) {
+        self.in_flight.touch_all();
+    }
+
+    /// See [`InFlight::note_deletion`].
+    pub(super) fn note_deletion(&self, key: Option<&Key>) {
+        self.in_flight.note_deletion(&self.id, key);
+    }
+
     /// See [`InFlight::keep`].
     pub(super) fn keep(&self, guard: impl Send + 'static) {
         self.in_flight.keep(guard);

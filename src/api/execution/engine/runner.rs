@@ -9,21 +9,21 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture};
-use outrigger_log::{Awaited, Cause, Command, InFlight, Queries, Ran, Runner, Turn};
+use outrigger_log::{Awaited, Cause, Command, InFlight, Queries, Ran, RowReader, Runner, Turn};
 use serde::Serialize;
 
 use super::causes::Causes;
 use super::collector::GarbageTask;
 use super::compute::{Computation, NotComputed};
-use super::messages::{KeyVersions, LeaderCommand, RedisReply, encode};
+use super::messages::{KeyVersions, LeaderCommand, RedisReply, decode_reply, encode};
 use super::rows::{LeaderRows, store_error};
-use super::{Engine, answers, garbage};
+use super::{Engine, answers, garbage, leases};
 use crate::api::access::authorizer::Authorizer;
 use crate::api::access::caller::{ByteLimits, Caller};
 use crate::api::admission::budget::{ITEM_STEPS, READ_STEPS, Stop, TimeSlice};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::executor::{
-    CommandResponse, DialectHooks, ForwardedCommand, ForwardedWork, QueuedCommand, UnpackError,
+    CommandResponse, DialectHooks, ForwardedCommand, ForwardedWork, QueuedCommand, UnpackError, missing_outcome_error,
 };
 use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::check_total_bytes;
@@ -89,7 +89,12 @@ impl Runner for CommandRunner {
                     packed.work = ForwardedWork::PopFromReady(Arc::clone(args));
                 }
                 let running = async {
-                    let unpacked = Arc::new(self.unpack(&dialect, &shard, packed, &command.attachments)?);
+                    let mut unpacked = self.unpack(&dialect, &shard, packed, &command.attachments)?;
+                    if let Turn::Undo(reply) = &turn {
+                        let reply: RedisReply = decode_reply(reply)?;
+                        unpacked = unpacked.undo(&reply.encoded).ok_or_else(missing_outcome_error)?;
+                    }
+                    let unpacked = Arc::new(unpacked);
                     let rows = rows.map_err(store_error)?;
                     Ok((
                         self.run_redis(&unpacked, rows, &causes, limits, RunTerms { turn, deadline, has_waited })
@@ -126,6 +131,10 @@ impl Runner for CommandRunner {
                     of_deletions = Cause::Evicted;
                 }
                 or_rejection(async { self.run_transaction(&shard, &rows?, &transaction, version).await }.await)
+            }
+            LeaderCommand::Barrier(_) => {
+                in_flight.touch_all();
+                return Ran::Read(Bytes::new());
             }
             LeaderCommand::Versions(_, keys) => {
                 or_rejection(async { self.read_versions(&rows?, &keys, &causes).await }.await)
@@ -165,6 +174,11 @@ impl Runner for CommandRunner {
     fn queries(&self) -> Queries {
         let service = Arc::clone(&self.service);
         Arc::new(move |query| answers::answer(Arc::clone(&service), query))
+    }
+
+    fn rows(&self) -> RowReader {
+        let store = Arc::clone(self.service.store());
+        Arc::new(move |shard, key| leases::row_to_lease(Arc::clone(&store), shard, key).boxed())
     }
 }
 
@@ -218,6 +232,7 @@ impl CommandRunner {
         let computation = Computation { command, rows: &rows, causes, time_slice: &mut self.time_slice };
         let (response, mut buffer) = computation.run(turn, deadline).await?;
         self.service.touch(&command.shard, buffer.used_keys());
+        buffer.deleted_keys().for_each(|key| rows.note_deletion(Some(key)));
         let (effect, messages) = (buffer.effect(), buffer.take_messages());
         if !command.may_write && (effect.writes || !messages.is_empty()) {
             return Ok((Some(RedisReply { is_forbidden: true, ..RedisReply::default() }), Vec::new()));
@@ -297,6 +312,9 @@ impl CommandRunner {
             WritePriority::of_update(update, false),
         )?;
         self.service.touch(shard, [&key]);
+        if update.change == Change::Del {
+            rows.note_deletion(Some(&key));
+        }
         let (before, last_write) = before(rows.last_write_async(&key).await?);
         let outcome = update.evaluate(before, last_write, version, self.service.config().value_bytes_max);
         let op = || outcome.after.as_ref().map_or(Op::Del, |row| Op::Put(row.value.clone()));
@@ -321,6 +339,8 @@ impl CommandRunner {
             self.time_slice.spend_and_yield(READ_STEPS).await;
         }
         let outcome = transaction.evaluate(&found, version, self.service.config().value_bytes_max);
+        let branch = if outcome.succeeded { &transaction.then } else { &transaction.otherwise };
+        branch.iter().filter(|(_, change)| *change == Change::Del).for_each(|(key, _)| rows.note_deletion(Some(key)));
         let changes = transaction.writes(&outcome).map(|(key, op)| (key.clone(), op)).collect();
         Ok((outcome, changes))
     }
@@ -328,6 +348,8 @@ impl CommandRunner {
 
 /// One row hides all keys, whatever their number. The collector deletes them later.
 fn flush(rows: &LeaderRows) -> Result<WithChanges<u64>, store::Error> {
+    rows.touch_all();
+    rows.note_deletion(None);
     let count = rows.stored.as_ref().map(|shard| shard.key_counts()).transpose()?.map_or(0, |counts| counts.keys);
     Ok((count, (count > 0).then(|| (flush_marker(), Op::Put(Value::default()))).into_iter().collect()))
 }

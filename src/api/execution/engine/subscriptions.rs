@@ -40,8 +40,7 @@ struct Subscribed {
 impl Engine {
     /// Once it has succeeded, the feed has the changes of all writes that were acknowledged before the call, if it is ever to have them.
     pub(in crate::api) fn barrier(&self, shard: &ShardId) -> Barrier {
-        let command =
-            Command { body: encode(&LeaderCommand::Versions(shard.clone(), Vec::new())), ..Command::default() };
+        let command = Command { body: encode(&LeaderCommand::Barrier(shard.clone())), ..Command::default() };
         let (reply, feed) = (self.origin.submit(command, None, self.timeout_default), Arc::clone(&self.feed));
         let barrier = async move { reply.reply(Duration::ZERO).await.ok().map(|_| feed.position().number) };
         self.subscriptions.last_barrier.lock().insert(barrier.boxed().shared()).clone()

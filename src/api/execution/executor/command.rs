@@ -249,7 +249,7 @@ impl QueuedCommand {
     }
 
     /// See [`DialectCommand::undo`].
-    pub(super) fn undo(&self, reply: &[u8]) -> Option<Self> {
+    pub(in crate::api::execution) fn undo(&self, reply: &[u8]) -> Option<Self> {
         if let CommandWork::Dialect(_, command) = &self.work { command.undo(self, reply) } else { None }
     }
 

@@ -104,6 +104,7 @@ impl Executor {
             Ok(Box::pin(read).await?.pop().flatten())
         };
         match get.consistency {
+            _ if self.service.engine.get().is_some() => self.service.get_for_client(get).await,
             // It first tries a round of its own, so that readers alone do not keep the key hot.
             ReadConsistency::Quorum if self.is_hot(at) && self.may_queue(&at.shard) => {
                 match Box::pin(self.service.read_quorum_unless_contended(at.clone(), *timeout)).await? {

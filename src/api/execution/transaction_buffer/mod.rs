@@ -74,6 +74,8 @@ struct BufferedKey {
     /// A search has found the key, so the transaction depends on its having a value.
     is_found: bool,
     is_written: bool,
+    /// A command was to delete the key, even if it had no value.
+    is_deleted: bool,
     /// Only the value's bytes were written, not its expiry.
     keeps_expiry: bool,
     /// No later command may write the key, because a response names that row's version, as that of an HTTP transaction does.
@@ -390,12 +392,29 @@ impl TransactionBuffer {
         self.undo.wrote_frozen_key |= is_frozen;
     }
 
+    /// Deletes the key, as `DEL` does. Returns whether it had a value.
+    pub(in crate::api) fn delete(&mut self, key: &Key) -> bool {
+        let entry = self.entry_to_read(key);
+        entry.is_deleted = true;
+        let had_value = entry.current.is_some();
+        if had_value {
+            self.put(key, None);
+        }
+        had_value
+    }
+
+    /// The keys that commands were to delete. A key that has only lost its last element is not among them.
+    pub(in crate::api) fn deleted_keys(&self) -> impl Iterator<Item = &Key> {
+        self.entries.iter().filter(|(_, entry)| entry.is_deleted).map(|(key, _)| key)
+    }
+
     /// Applies an update. The key does not count as read if the update is *blind*, which means independent of the current value, and the
     /// caller does not need its outcome.
     pub(in crate::api) fn update(&mut self, key: &Key, update: &Update, needs_outcome: bool) -> Outcome {
         let (time, max) = (self.time, self.value_bytes_max);
         let is_blind = !needs_outcome && update.blind().is_some();
         let entry = if is_blind { self.entry_to_use(key) } else { self.entry_to_read(key) };
+        entry.is_deleted |= update.change == Change::Del;
         let before = entry.current.clone();
         let outcome = update.evaluate(before, NO_TOMBSTONE_VERSION, Ballot(time), max);
         if is_blind || outcome.verdict == Verdict::Written {

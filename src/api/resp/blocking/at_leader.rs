@@ -75,7 +75,7 @@ impl Context {
             };
             let served = tokio::select! {
                 biased;
-                served = engine.wait(&command, leaves) => served?,
+                served = engine.wait(&command, pop.wait.give_back_command.is_some(), leaves) => served?,
                 // In an outage the outcome may take long, and nil could be wrong.
                 () = blocked_clients.all_waits_ended() => Some(CommandResponse::close_without_reply()),
             };

@@ -8,6 +8,7 @@
 mod blocks;
 mod crash;
 mod disk_model;
+mod log;
 mod recorder;
 
 use std::collections::BTreeSet;
