@@ -34,7 +34,7 @@ pub use origin::{Failure, OnCommit, Origin, OriginParts, Submitted};
 pub use raft::{Journal, OpenedJournal, Shards};
 pub use replica::{Replica, ReplicaParts};
 pub use request::{Blocking, Command};
-pub use stream::{MessageSender, Network, Stream};
+pub use stream::{MessageSender, Network, Stream, encode};
 pub use subscription::{Committed, Prefix};
 #[cfg(feature = "suite")]
 pub use suite::run_storage_suite;

@@ -149,10 +149,7 @@ async fn serve(stream: Stream, group: &Group, leadership: watch::Receiver<Option
     let (writer, mut reader) = stream.split();
     match reader.next().await? {
         Opening::Requests(origin) => leader::serve_origin(origin, (writer, reader), group, leadership).await,
-        Opening::Query(query) => {
-            let inbox = leadership.borrow().clone();
-            leader::serve_query(query, writer, inbox).await
-        }
+        Opening::Query(query) => leader::serve_query(query, writer, leadership).await,
         Opening::Leases => leader::serve_holder((writer, reader), leadership).await,
         Opening::Identify => group.identify(writer).await,
         Opening::Raft(disk_id, call) => group.answer(disk_id, call, (writer, reader)).await,

@@ -1,5 +1,6 @@
 //! The streams on which nodes talk. Each carries one conversation, which its first message names.
 
+use std::cell::Cell;
 use std::io;
 
 use async_trait::async_trait;
@@ -16,6 +17,8 @@ use crate::request::OriginId;
 
 /// How many messages wait in each direction of a stream within one process.
 const LOCAL_MESSAGES_MAX: usize = 4;
+/// A thread keeps its buffer for encoding after a message of at most this size.
+const REUSED_BYTES_MAX: usize = 64 * 1024;
 
 /// Opens streams to other nodes.
 #[async_trait]
@@ -117,8 +120,19 @@ impl Reader {
     }
 }
 
-pub(crate) fn encode(value: &impl Serialize) -> io::Result<Bytes> {
-    rmp_serde::to_vec(value).map(Bytes::from).map_err(io::Error::other)
+/// As MessagePack.
+pub fn encode(value: &impl Serialize) -> io::Result<Bytes> {
+    // One copy of the result costs less than a buffer that grows step by step.
+    thread_local!(static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) });
+    let mut buffer = BUFFER.take();
+    rmp_serde::encode::write(&mut buffer, value).map_err(io::Error::other)?;
+    if buffer.len() > REUSED_BYTES_MAX {
+        return Ok(buffer.into());
+    }
+    let encoded = Bytes::copy_from_slice(&buffer);
+    buffer.clear();
+    BUFFER.set(buffer);
+    Ok(encoded)
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {

@@ -491,6 +491,18 @@ def test_leased_reads_miss_no_write(install: Callable[..., Installation]) -> Non
             assert reading.result() == b"4"
 
 
+def test_a_job_goes_back_into_a_shard_that_is_at_its_quota(install: Callable[..., Installation]) -> None:
+    limits = PATIENT + '[limits]\nshards = [{ shard = "_/default", bytes_max = "1MiB" }]\n'
+    installation = install(limits, voters=limits).start()
+    (pod,), client = installation.pods, leader(installation).redis()
+    with pod.connect() as worker:
+        worker.sendall(b"BLPOP jobs 0\r\n")
+        blocked(pod, 1)
+        pod.stop()
+    client.pipeline(transaction=False).rpush("jobs", bytes(400_000)).set("filler", bytes(900_000)).execute(raise_on_error=False)
+    until(lambda: client.llen("jobs") == 1)
+
+
 def test_a_cache_keeps_the_keys_that_are_read_under_leases(install: Callable[..., Installation]) -> None:
     limits = PATIENT + '[limits]\nshards = [{ shard = "_/default", bytes_max = "1MiB", evict = true }]\n'
     (pod,) = install(limits, voters=limits).start().pods
@@ -501,7 +513,8 @@ def test_a_cache_keeps_the_keys_that_are_read_under_leases(install: Callable[...
         assert client.set(f"k{n}", value) and client.mget(hot) == [value] * len(hot)
 
 
-def test_the_jobs_for_a_pod_that_has_died_go_back_unless_they_were_deleted(install: Callable[..., Installation]) -> None:
+@pytest.mark.parametrize("deletion", [["DEL deleted"], ["MULTI", "FLUSHDB", "EXEC"]], ids=["del", "flush"])
+def test_the_jobs_for_a_pod_that_has_died_go_back_unless_they_were_deleted(install: Callable[..., Installation], deletion: list[str]) -> None:
     installation = install(PATIENT, voters=PATIENT).start()
     (pod,), client = installation.pods, leader(installation).redis()
     with contextlib.ExitStack() as workers:
@@ -509,7 +522,10 @@ def test_the_jobs_for_a_pod_that_has_died_go_back_unless_they_were_deleted(insta
             workers.enter_context(pod.connect()).sendall(f"BLPOP {queue} 0\r\n".encode())
         blocked(pod, 3)
         pod.stop()
-    client.pipeline(transaction=False).rpush("deleted", "a").delete("deleted").rpush("jobs", "a", "b", "c").execute()
+    pipeline = client.pipeline(transaction=False)
+    for command in ("RPUSH deleted a", *deletion, "RPUSH jobs a b c"):
+        pipeline.execute_command(*command.split())
+    pipeline.execute()
     until(lambda: client.llen("jobs") == 3)
     assert client.lrange("jobs", 0, -1) == [b"a", b"b", b"c"] and not client.exists("deleted")
 

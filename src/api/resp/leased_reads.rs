@@ -53,8 +53,7 @@ impl Connection {
     }
 
     fn leased_rows(&self, request: &Request) -> Option<(ShardId, FoundRows)> {
-        // Only a read at the leader shows that the changes of a tracked key will come.
-        let engine = self.caller.service().engine.get().filter(|_| !self.session.is_tracking)?;
+        let engine = self.caller.service().engine.get()?;
         let keys: &[Key] = request.keys_read().filter(|keys| (1..=KEYS_MAX).contains(&keys.len()))?;
         let keyspace = &self.session.keyspace;
         let shard = keyspace.shard_of(keys.first()?.as_str()).ok()?;

@@ -43,6 +43,11 @@ impl Deliveries {
         self.pending.insert((origin, request.number), Delivery { request, ping: self.last_ping, keys, withheld: None });
     }
 
+    /// The origin begins a round, and may have lost its last ping or the answer.
+    pub(crate) fn ping_again(&mut self, origin: OriginId) {
+        self.to_ping.extend(self.pending.range((origin, 0)..=(origin, u64::MAX)).next().map(|_| origin));
+    }
+
     pub(crate) fn take_pings(&mut self) -> impl Iterator<Item = (OriginId, PingNumber)> + use<> {
         std::mem::take(&mut self.to_ping).into_iter().zip(std::iter::repeat(self.last_ping))
     }

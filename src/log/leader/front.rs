@@ -74,14 +74,22 @@ impl AnswerSender {
     }
 }
 
-/// Ends the stream without a message unless a majority confirms that this voter leads.
-pub(crate) async fn serve_query(query: Bytes, mut writer: Writer, inbox: Option<Arc<Inbox>>) -> io::Result<()> {
-    let (inbox, needs_quorum) = (inbox.ok_or(io::ErrorKind::NotConnected)?, true);
+/// Ends the stream without a message unless a majority confirms that this voter leads, and early if it stops leading.
+pub(crate) async fn serve_query(
+    query: Bytes,
+    mut writer: Writer,
+    mut current: watch::Receiver<Option<Arc<Inbox>>>,
+) -> io::Result<()> {
+    let (inbox, needs_quorum) = (current.borrow_and_update().clone().ok_or(io::ErrorKind::NotConnected)?, true);
     inbox.term.confirm(needs_quorum).await.map_err(|deposed| io::Error::other(deposed.0))?;
     let (mut parts, leases) = ((inbox.queries)(query), Arc::clone(&inbox.leases));
     drop(inbox);
     while let Some(part) = parts.next().await {
         leases.wait_until_released(leases.last()).await;
+        // The part may show a write of the next leadership, whose recalls this one does not know.
+        if current.has_changed().unwrap_or(true) {
+            break;
+        }
         writer.send_bytes(part).await?;
     }
     Ok(())

@@ -43,7 +43,7 @@ use crate::change::{Change, Changes};
 use crate::entry::Effects;
 use crate::lease::{KeyHash, RecallNumber};
 use crate::raft::{Deposed, Group, Proposal, Term};
-use crate::request::{Answer, Command, LeadershipId, OriginId, Request};
+use crate::request::{Answer, Command, LeadershipId, OriginId, Request, StillAwaited};
 
 /// How many messages of origins wait for the leader. Beyond that, their streams are not read.
 const INPUTS_MAX: usize = 64;
@@ -268,6 +268,9 @@ impl Leadership<'_> {
                 self.sessions.waiters.remove_all_of(gone);
             }
         }
+        if let StillAwaited::Only(_) = progress.blocking {
+            self.deliveries.ping_again(origin);
+        }
         if let Some(ping) = progress.ping {
             let withheld = self.deliveries.on_ping_answered(origin, ping);
             self.send(origin, withheld);
@@ -291,9 +294,15 @@ impl Leadership<'_> {
             let undoing = may_be_undone.then(|| self.run_command(origin, &request, Turn::Undo(reply.clone())));
             match OptionFuture::from(undoing).await {
                 Some((Ran::Wrote(_, shard, changes), _, recall)) => {
-                    self.on_write(origin, &request, Answer::Late, (shard, changes), recall)
+                    self.on_write(origin, &request, Answer::Late, (shard, changes), recall);
+                    self.advance_if_full().await?;
                 }
-                _ => self.send(origin, vec![(number, Answer::Reply(reply))]),
+                refused => {
+                    if refused.is_some() {
+                        tracing::warn!("an element that was popped for a silent node could not be put back");
+                    }
+                    self.send(origin, vec![(number, Answer::Reply(reply))]);
+                }
             }
         }
         self.serve_waiters().await
@@ -393,6 +402,10 @@ impl Leadership<'_> {
                 self.background.spawn(async move { (origin, request, work.await) });
             }
         }
+        self.advance_if_full().await
+    }
+
+    async fn advance_if_full(&mut self) -> Result<(), Deposed> {
         if self.gathered.as_ref().is_some_and(|gathered| gathered.bytes >= ENTRY_BYTES_MAX) {
             self.advance().await?;
         }

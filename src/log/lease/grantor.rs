@@ -21,6 +21,9 @@ pub(crate) type HolderId = u64;
 /// What a command has written.
 pub(crate) type Written = Vec<RangeInclusive<KeyHash>>;
 
+/// A wanted key's position in its question, its hash and its row.
+pub(crate) type FoundRow = (usize, KeyHash, Option<Row>);
+
 #[derive(Default)]
 struct KnownHolder {
     /// Its term may be running.
@@ -108,7 +111,7 @@ impl Grantor {
 
     /// Answers the holder's question with a term, and with those of the reserved `rows` that may still be leased. The caller must know
     /// that no other voter can lead before it [ends](Self::end_term) that term.
-    pub(crate) fn grant(&mut self, id: HolderId, ends_at: i64, rows: Vec<(usize, KeyHash, Option<Row>)>) {
+    pub(crate) fn grant(&mut self, id: HolderId, ends_at: i64, rows: Vec<FoundRow>) {
         let is_free = |hash| self.leases.contains(&(hash, id)) && self.holds.of([hash]) <= self.holds.released();
         let rows = rows.into_iter().filter(|(_, hash, _)| is_free(*hash)).map(|(at, _, row)| (at, row)).collect();
         self.answer(id, Some(Grant { ends_at, rows })).has_term = true;

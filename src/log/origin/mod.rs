@@ -370,6 +370,8 @@ impl Shared {
 
     async fn converse(&self, voter: Voter) -> io::Result<Infallible> {
         let (writer, reader) = self.open(voter, &Opening::Requests(self.id)).await?;
+        // That wakes this voter, which must not find the leader at rest.
+        self.needed.notify_one();
         tokio::select! {
             biased;
             broken = self.read_notices(voter, reader) => broken,

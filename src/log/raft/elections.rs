@@ -14,6 +14,7 @@ use tokio::time::sleep;
 
 use super::machine::Machine;
 use super::rest::Rest;
+use super::storage::Storage;
 use super::types::Types;
 use crate::lease::GRANTOR_TERM;
 
@@ -22,6 +23,8 @@ pub(super) const HEARTBEAT: Duration = Duration::from_millis(40);
 pub(super) const LEASE: Duration = Duration::from_millis(230);
 /// A follower campaigns at a random moment within this time after that.
 const SPREAD_MILLIS: u64 = 25;
+/// It waits twice as long after each further term without a leader, so many times. Votes on slow disks take that long.
+const DOUBLINGS_MAX: u64 = 5;
 /// Clocks that come apart by more than this may show a machine that was suspended.
 const LEAP_MAX: Duration = Duration::from_millis(10);
 
@@ -114,19 +117,23 @@ impl Elections {
     }
 
     /// Ends when this voter stops.
-    pub(super) async fn campaign(&self, raft: &Raft<Types, Machine>) -> Result<(), Fatal<Types>> {
+    pub(super) async fn campaign(&self, raft: &Raft<Types, Machine>, storage: &Storage) -> Result<(), Fatal<Types>> {
         let (mut rest, mut pause) = (self.rest.subscribe(), HEARTBEAT);
         // The last heartbeat's time is waited for separately. So a voter that was paused hears its leader before it campaigns.
-        let mut is_overdue = false;
+        let (mut is_overdue, mut last_led) = (false, None);
         while self.promises.lock().generation.is_some() {
-            let heard = raft.with_raft_state(|state| state.vote_last_modified()).await?;
+            let (heard, vote) = raft.with_raft_state(|state| (state.vote_last_modified(), *state.vote_ref())).await?;
+            last_led.take_if(|_| vote.committed);
+            let leaderless_terms = vote.leader_id.term.saturating_sub(*last_led.get_or_insert(vote.leader_id.term));
+            let patience = LEASE * (1 << leaderless_terms.saturating_sub(1).min(DOUBLINGS_MAX));
             let silent_for = heard.map_or(Duration::MAX, |heard| Instant::elapsed(&heard));
             let missed_for = rest.borrow_and_update().missed_for(self.clock.monotonic(), silent_for);
             let Some(missed_for) = missed_for else {
                 let _ = rest.changed().await;
                 continue;
             };
-            let left = if raft.is_leader() { LEASE } else { (LEASE - HEARTBEAT).saturating_sub(missed_for) };
+            let left =
+                if raft.is_leader() { LEASE } else { (patience - HEARTBEAT).saturating_sub(missed_for).min(LEASE) };
             let wait = if !left.is_zero() {
                 (pause, is_overdue) = (HEARTBEAT, false);
                 left
@@ -137,6 +144,8 @@ impl Elections {
                 let doubled = LEASE.min(2 * pause);
                 std::mem::replace(&mut pause, doubled)
             } else {
+                // The leader sends no heartbeat before it has the answer to the last, which may wait for this voter's disk.
+                let _ = storage.flush().await;
                 HEARTBEAT + Duration::from_millis(1 + RandomState::new().hash_one(()) % SPREAD_MILLIS)
             };
             sleep(wait).await;

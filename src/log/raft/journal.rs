@@ -163,9 +163,10 @@ impl RecordWriter {
                 _ = self.phase.wait_for(|phase| *phase == Phase::Stopped) => return,
             }
             let (records, callbacks): (Vec<_>, Vec<_>) = submissions.drain(..).unzip();
+            let records: Vec<_> = records.into_iter().flatten().collect();
             // A failed sync is never retried: the system may have dropped the pages, and would report success.
-            if result.is_ok() {
-                result = self.write(&records.into_iter().flatten().collect::<Vec<_>>()).await;
+            if result.is_ok() && !records.is_empty() {
+                result = self.write(&records).await;
             }
             for on_durable in callbacks {
                 on_durable(result.as_ref().copied().map_err(|error| io::Error::new(error.kind(), error.to_string())));

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use openraft::{Config, Raft, ServerState, SnapshotPolicy};
+use openraft::{Config, Raft, ServerState, SnapshotPolicy, StepDownPolicy};
 use outrigger_protocol::clock::Clock;
 use outrigger_types::{Ballot, NodeId};
 
@@ -65,6 +65,8 @@ impl Group {
             enable_elect: false,
             // A former leader's campaign would end its followers' leases early.
             enable_leader_restore: Some(false),
+            // So would a transfer, unless `hand_over` makes it.
+            removed_leader_step_down: StepDownPolicy::Never,
             enable_local_lease_read: Some(true),
             backoff: Some("50ms ...400ms".to_owned()),
             // These count entries. `compact` goes by bytes.
@@ -87,7 +89,7 @@ impl Group {
 
     /// Sends heartbeats and campaigns, while the group is needed.
     pub(crate) async fn keep_leader(self) {
-        let _ = tokio::join!(biased; self.elections.send_heartbeats(&self.raft), self.elections.campaign(&self.raft));
+        let _ = tokio::join!(biased; self.elections.send_heartbeats(&self.raft), self.elections.campaign(&self.raft, &self.storage));
     }
 
     /// Waits until this voter is elected and has applied an entry of its own. `None` once Raft has ended.

@@ -124,6 +124,11 @@ impl Storage {
         self.write(|_| vec![Record::Snapshot(Box::new(snapshot))]).await
     }
 
+    /// Waits until all records so far are durable.
+    pub(super) async fn flush(&self) -> io::Result<()> {
+        self.write(|_| Vec::new()).await
+    }
+
     /// Waits until the log has grown enough for another snapshot.
     pub(super) async fn snapshot_due(&self) {
         self.0.snapshot_due.notified().await;

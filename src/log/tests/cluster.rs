@@ -290,7 +290,7 @@ async fn a_follower_that_no_commit_needs_syncs_less_often_and_takes_over_from_a_
     let leader = cluster.leader().await;
     for (fast, slow) in [(1, 2), (2, 1)] {
         let [fast, slow] = [fast, slow].map(|offset| &cluster.disks[(leader + offset) % 3].1);
-        (fast.lock().is_slow, slow.lock().is_slow) = (false, true);
+        (fast.lock().sync_millis, slow.lock().sync_millis) = (1, 2);
         let syncs = || [fast, slow].map(|disk| *disk.lock().batches.keys().next_back().unwrap());
         let (before, writes) = (syncs(), futures_util::stream::iter(0..200).then(|_| cluster.ask("+a")).count());
         // The slower disk would take 400 ms.
@@ -554,4 +554,18 @@ async fn the_journal_shrinks_when_its_disk_fills() {
         futures_util::stream::iter(0..50).then(|_| cluster.ask("+a")).count().await;
         assert_eq!(disk.lock().batches.len() >= 50, is_long);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_disk_of_the_leader_delays_nobody_and_slow_disks_of_all_still_elect() {
+    let mut cluster = Cluster::new().await;
+    cluster.ask("+a").await;
+    let leader = cluster.leader().await;
+    cluster.disks[leader].1.lock().sync_millis = 500;
+    let writes = futures_util::stream::iter(0..200).then(|_| cluster.ask("+a")).count();
+    tokio::time::timeout(Duration::from_millis(400), writes).await.unwrap();
+    cluster.disks.iter().for_each(|disk| disk.1.lock().sync_millis = 500);
+    assert_eq!((cluster.ask("+a").await, cluster.leader().await), (202, leader));
+    cluster.kill(leader).await;
+    assert_eq!(cluster.ask("+a").await, 203);
 }

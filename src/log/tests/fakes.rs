@@ -41,7 +41,7 @@ impl Clock for FakeClock {
 #[derive(Clone, Default)]
 pub(super) struct Disk {
     pub(super) is_fenced: bool,
-    pub(super) is_slow: bool,
+    pub(super) sync_millis: u64,
     pub(super) snapshot_bytes: usize,
     pub(super) batches: BTreeMap<u64, Bytes>,
     /// The next appends fail with these errors, from the last.
@@ -58,7 +58,7 @@ struct FakeJournal(Arc<Mutex<Disk>>, u64);
 
 impl FakeDisk {
     pub(super) fn new(id: u64) -> Self {
-        Self(id, Arc::new(Mutex::new(Disk { snapshot_bytes: 4_096, ..Disk::default() })))
+        Self(id, Arc::new(Mutex::new(Disk { sync_millis: 1, snapshot_bytes: 4_096, ..Disk::default() })))
     }
 
     /// As after a power loss.
@@ -78,7 +78,7 @@ impl FakeDisk {
 #[async_trait]
 impl Journal for FakeJournal {
     async fn append(&mut self, batch: &[u8]) -> io::Result<u64> {
-        let millis = if self.0.lock().is_slow { 2 } else { 1 };
+        let millis = self.0.lock().sync_millis;
         tokio::time::sleep(Duration::from_millis(millis)).await;
         let mut disk = self.0.lock();
         if let Some(failure) = disk.failures.pop().or((disk.starts != self.1).then_some(io::ErrorKind::Other)) {

@@ -13,7 +13,7 @@ use rand::{RngExt, SeedableRng};
 use super::fakes::{command, shard};
 use crate::kept::KeptReplies;
 use crate::leader::sessions::{Access, Sessions};
-use crate::lease::grantor::Grantor;
+use crate::lease::grantor::{FoundRow, Grantor};
 use crate::lease::holder::Holder;
 use crate::lease::holds::Touched;
 use crate::lease::{Ask, FromHolder, GRANTOR_TERM, Grant, HOLDER_TERM, KeyHash, ToHolder};
@@ -54,13 +54,15 @@ enum Fault {
     NextLeaderDoesNotWait,
 }
 
+/// The keys that the leader has yet to look at, and the rows that it has found.
+type Answering = (Vec<(usize, usize)>, Vec<FoundRow>);
+
 #[derive(Default)]
 struct Pod {
     holder: Holder,
     sent: VecDeque<FromHolder>,
     on_its_way: VecDeque<ToHolder>,
-    /// The keys that the leader has yet to look at, and the rows that it has found.
-    answering: Option<(Vec<(usize, usize)>, Vec<(usize, KeyHash, Option<Row>)>)>,
+    answering: Option<Answering>,
     term_ends: Option<Duration>,
     is_cut_off: bool,
     /// How long its machine has been suspended.

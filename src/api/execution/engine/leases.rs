@@ -18,7 +18,8 @@ use crate::types::{Ballot, Key, ShardId};
 impl Engine {
     /// See [`outrigger_log::Origin::read_leased`].
     pub(in crate::api) fn read_leased(&self, shard: &ShardId, keys: &[Key]) -> Option<Vec<Option<Row>>> {
-        self.origin.read_leased(shard, keys)
+        // A client that tracks its keys must hear of the next write. Until the subscription holds, only a read behind it ensures that.
+        if self.is_subscribing() { None } else { self.origin.read_leased(shard, keys) }
     }
 
     /// A read of one key that needs no quorum. Without a lease, it takes one round trip to the leader.

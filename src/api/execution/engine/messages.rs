@@ -12,9 +12,6 @@ use crate::store::transaction::Transaction;
 use crate::store::update::Update;
 use crate::types::{Ballot, Key, ShardId};
 
-/// Room for most commands and replies, so that their buffers need not grow.
-const USUAL_BYTES: usize = 128;
-
 #[derive(Serialize, Deserialize)]
 pub(super) enum LeaderCommand {
     /// Its reply is a [`RedisReply`].
@@ -89,9 +86,7 @@ pub(super) struct RedisReply {
 
 /// These types always encode.
 pub(super) fn encode(value: &impl Serialize) -> Bytes {
-    let mut bytes = Vec::with_capacity(USUAL_BYTES);
-    let _ = rmp_serde::encode::write(&mut bytes, value);
-    bytes.into()
+    outrigger_log::encode(value).unwrap_or_default()
 }
 
 pub(super) fn decode_reply<T: DeserializeOwned>(reply: &[u8]) -> Result<T, ApiError> {

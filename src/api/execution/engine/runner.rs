@@ -83,7 +83,7 @@ impl Runner for CommandRunner {
         let rows = LeaderRows::open(self.service.store(), shard.clone(), in_flight, &causes).await;
         let mut of_deletions = Cause::Client;
         let (reply, writes) = match decoded {
-            LeaderCommand::Redis(_, mut packed, limits) => {
+            LeaderCommand::Redis(_, mut packed, mut limits) => {
                 let has_waited = command.blocking.is_some_and(|blocking| blocking.has_waited);
                 if let (true, ForwardedWork::PopFromAny(args)) = (has_waited, &packed.work) {
                     packed.work = ForwardedWork::PopFromReady(Arc::clone(args));
@@ -91,6 +91,8 @@ impl Runner for CommandRunner {
                 let running = async {
                     let mut unpacked = self.unpack(&dialect, &shard, packed, &command.attachments)?;
                     if let Turn::Undo(reply) = &turn {
+                        // No quota keeps out what a pop has taken.
+                        limits = None;
                         let reply: RedisReply = decode_reply(reply)?;
                         unpacked = unpacked.undo(&reply.encoded).ok_or_else(missing_outcome_error)?;
                     }
@@ -232,7 +234,7 @@ impl CommandRunner {
         let computation = Computation { command, rows: &rows, causes, time_slice: &mut self.time_slice };
         let (response, mut buffer) = computation.run(turn, deadline).await?;
         self.service.touch(&command.shard, buffer.used_keys());
-        buffer.deleted_keys().for_each(|key| rows.note_deletion(Some(key)));
+        buffer.deletions().for_each(|key| rows.note_deletion(key));
         let (effect, messages) = (buffer.effect(), buffer.take_messages());
         if !command.may_write && (effect.writes || !messages.is_empty()) {
             return Ok((Some(RedisReply { is_forbidden: true, ..RedisReply::default() }), Vec::new()));

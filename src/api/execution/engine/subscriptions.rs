@@ -30,6 +30,8 @@ pub(super) struct SubscribedPrefixes {
     by_prefix: Mutex<BTreeMap<Prefix, Subscribed>>,
     last_barrier: Mutex<Option<Barrier>>,
     added: Notify,
+    /// Each barrier for new prefixes holds a clone until it has ended.
+    pending: Arc<()>,
 }
 
 struct Subscribed {
@@ -65,11 +67,17 @@ impl Engine {
             return is_pending.then(|| self.last_barrier())?;
         };
         // It tells the position at which it is polled.
-        tokio::spawn(barrier.clone());
+        let pending = Arc::clone(&self.subscriptions.pending);
+        tokio::spawn(barrier.clone().map(move |_| drop(pending)));
         by_prefix
             .extend(new.into_iter().map(|prefix| (prefix, Subscribed { barrier: barrier.clone(), idle_sweeps: 0 })));
         self.subscriptions.added.notify_one();
         Some(barrier)
+    }
+
+    /// Whether the leader may not know all prefixes yet.
+    pub(super) fn is_subscribing(&self) -> bool {
+        Arc::strong_count(&self.subscriptions.pending) > 1
     }
 
     /// Whether the feed has got all changes under these prefixes since then.

@@ -158,6 +158,7 @@ pub(in crate::api) struct TransactionBuffer {
     usage: CommandUsage,
     /// A command has renamed a key, even if it was undone.
     may_have_renamed: bool,
+    has_flushed: bool,
 }
 
 impl TransactionBuffer {
@@ -193,6 +194,7 @@ impl TransactionBuffer {
             undo: UndoLog::default(),
             usage: CommandUsage::default(),
             may_have_renamed: false,
+            has_flushed: false,
         }
     }
 
@@ -403,9 +405,15 @@ impl TransactionBuffer {
         had_value
     }
 
-    /// The keys that commands were to delete. A key that has only lost its last element is not among them.
-    pub(in crate::api) fn deleted_keys(&self) -> impl Iterator<Item = &Key> {
-        self.entries.iter().filter(|(_, entry)| entry.is_deleted).map(|(key, _)| key)
+    /// For a command that deletes all keys, one by one.
+    pub(in crate::api) fn note_flush(&mut self) {
+        self.has_flushed = true;
+    }
+
+    /// The keys that commands were to delete, with `None` for all. A key that has only lost its last element is not among them.
+    pub(in crate::api) fn deletions(&self) -> impl Iterator<Item = Option<&Key>> {
+        let keys = self.entries.iter().filter(|(_, entry)| entry.is_deleted).map(|(key, _)| Some(key));
+        keys.chain(self.has_flushed.then_some(None))
     }
 
     /// Applies an update. The key does not count as read if the update is *blind*, which means independent of the current value, and the

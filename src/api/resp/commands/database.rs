@@ -105,6 +105,7 @@ fn flush_in_transaction(copy: &LocalCopy, workspace: &mut Workspace<'_>, reply: 
         }
         workspace.buffer.put(key, None);
     }
+    workspace.buffer.note_flush();
     reply.ok();
     Ok(())
 }
