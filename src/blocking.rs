@@ -7,12 +7,12 @@ use std::any::Any;
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::io;
-use std::pin::Pin;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use tokio::runtime::{Handle, RuntimeFlavor};
+use outrigger_log::in_place::is_multi_threaded;
+pub(crate) use outrigger_log::in_place::{in_place, in_place_if_long, polled_in_place_if};
 use tokio::task::{JoinError, JoinHandle};
 
 thread_local! {
@@ -68,26 +68,6 @@ fn result_of<T: 'static>(
         let Ok(result) = ready!(task.poll_unpin(context))?.downcast() else { unreachable!("the work returns a T") };
         Poll::Ready(Ok(*result))
     })
-}
-
-fn is_multi_threaded() -> bool {
-    Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
-}
-
-/// Runs long work that borrows from its task. On a multi-threaded runtime, another thread serves the other tasks meanwhile.
-pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
-    if is_multi_threaded() { tokio::task::block_in_place(work) } else { work() }
-}
-
-/// [`in_place`] for work whose duration is proportional to the size of a command or message, if that has many `bytes`.
-pub(crate) fn in_place_if_long<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
-    const LONG_BYTES: usize = 256 * 1024;
-    if bytes >= LONG_BYTES { in_place(work) } else { work() }
-}
-
-/// Awaits a future that may compute for long between two of its waits, with each poll [`in_place`] if it `is_long`.
-pub(crate) fn polled_in_place_if<F: Future>(is_long: bool, mut work: Pin<&mut F>) -> impl Future<Output = F::Output> {
-    poll_fn(move |context| if is_long { in_place(|| work.as_mut().poll(context)) } else { work.as_mut().poll(context) })
 }
 
 /// A value whose drop may block, and so leaves the workers. The last close of an unlinked file frees its pages and blocks, which takes

@@ -12,6 +12,7 @@
 
 mod change;
 mod entry;
+pub mod in_place;
 mod kept;
 mod leader;
 mod lease;

@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
+use crate::in_place::in_place_if_long;
 use crate::request::OriginId;
 
 /// How many messages wait in each direction of a stream within one process.
@@ -136,5 +137,6 @@ pub fn encode(value: &impl Serialize) -> io::Result<Bytes> {
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    rmp_serde::from_slice(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    let decoded = in_place_if_long(bytes.len(), || rmp_serde::from_slice(bytes));
+    decoded.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }

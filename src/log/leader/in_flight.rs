@@ -12,6 +12,9 @@ use crate::change::{Cause, Change, Changes};
 use crate::lease::KeyHash;
 use crate::lease::holds::Touched;
 
+/// The work on a command of so many keys is long.
+const LONG_KEYS: usize = 2_048;
+
 /// The writes of the entries that are being replicated or gathered.
 #[derive(Default)]
 pub struct InFlight {
@@ -24,6 +27,8 @@ pub struct InFlight {
     deleted: Mutex<Vec<RangeInclusive<KeyHash>>>,
     /// The entry of the last flush, while that is in flight.
     flushed_in: AtomicU64,
+    /// The last entry that has a large command, until it is applied. Otherwise zero.
+    large_in: AtomicU64,
     /// How many entries were proposed.
     sealed: AtomicU64,
     guards: Mutex<Vec<(EntryNumber, Box<dyn Send>)>>,
@@ -39,7 +44,11 @@ impl InFlight {
     /// The key's last write and its version, if that is in flight. The running command is then answered only once that write is committed.
     pub fn get(&self, shard: &ShardId, key: &Key) -> Option<(Op, Ballot)> {
         if !key.is_internal() {
-            self.touched.lock().keys.push(KeyHash::of(shard, key));
+            let keys = &mut self.touched.lock().keys;
+            keys.push(KeyHash::of(shard, key));
+            if keys.len() == LONG_KEYS {
+                self.note_large();
+            }
         }
         let writes = self.writes.lock();
         let write = writes.get(shard)?.get(key)?;
@@ -70,6 +79,21 @@ impl InFlight {
 
     pub(super) fn take_seen(&self) -> (EntryNumber, Touched) {
         (self.seen.swap(0, Ordering::Relaxed), std::mem::take(&mut self.touched.lock()))
+    }
+
+    /// The running command has many keys or bytes.
+    pub(super) fn note_large(&self) {
+        self.large_in.store(self.sealed.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
+    }
+
+    /// Whether the leader's next steps may take long.
+    pub(super) fn has_large(&self) -> bool {
+        self.large_in.load(Ordering::Relaxed) > 0
+    }
+
+    /// No command runs, and none has anything left to do in the entries up to this one.
+    pub(super) fn end_large(&self, upto: EntryNumber) {
+        let _ = self.large_in.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |entry| (entry <= upto).then_some(0));
     }
 
     pub(super) fn take_deleted(&self) -> Vec<RangeInclusive<KeyHash>> {

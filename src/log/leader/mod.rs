@@ -15,6 +15,7 @@ mod waiters;
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,6 +42,7 @@ pub use self::waiters::Awaited;
 use crate::Time;
 use crate::change::{Change, Changes};
 use crate::entry::Effects;
+use crate::in_place::{LONG_BYTES, polled_in_place_if};
 use crate::lease::{KeyHash, RecallNumber};
 use crate::raft::{Deposed, Group, Proposal, Term};
 use crate::request::{Answer, Command, LeadershipId, OriginId, Request, StillAwaited};
@@ -168,10 +170,13 @@ pub(crate) async fn lead(
             last_applied,
             needs_quorum: false,
         };
+        let (in_flight, mut running) = (Arc::clone(&leadership.in_flight), pin!(leadership.run(inputs)));
+        let running =
+            poll_fn(|context| polled_in_place_if(in_flight.has_large(), running.as_mut()).poll_unpin(context));
         let Deposed(why) = tokio::select! {
             biased;
             deposed = term.ended() => deposed,
-            Err(deposed) = leadership.run(inputs) => deposed,
+            Err(deposed) = running => deposed,
         };
         current.send_replace(None);
         tracing::info!(why, "this voter has stopped leading");
@@ -256,6 +261,8 @@ impl Leadership<'_> {
             if expected == 0 {
                 self.propose().await?;
             }
+            let is_idle = self.gathered.is_none() && self.proposal.is_none();
+            self.in_flight.end_large(if is_idle { EntryNumber::MAX } else { self.sessions.applied() });
         }
     }
 
@@ -348,6 +355,12 @@ impl Leadership<'_> {
         Ok(())
     }
 
+    /// Leaves the thread to the node's other tasks, until the running command's entry is applied.
+    async fn go_on_in_place(&mut self) {
+        self.in_flight.note_large();
+        tokio::task::yield_now().await;
+    }
+
     /// Puts its writes in flight. Also returns the last entry that it has seen, and the recall that it waits for.
     async fn run_command(
         &mut self,
@@ -355,7 +368,13 @@ impl Leadership<'_> {
         request: &Request,
         turn: Turn,
     ) -> (Ran, EntryNumber, RecallNumber) {
+        if request.command.body.len() >= LONG_BYTES {
+            self.go_on_in_place().await;
+        }
         let ran = self.runner.run(&request.command, self.version, request.deadline, &self.in_flight, turn).await;
+        if matches!(&ran, Ran::Wrote(_, _, changes) if changes.iter().map(Change::bytes).sum::<usize>() >= LONG_BYTES) {
+            self.go_on_in_place().await;
+        }
         let (seen, touched) = self.in_flight.take_seen();
         self.in_flight.take_deleted().iter().for_each(|keys| self.deliveries.on_deleted(keys));
         self.needs_quorum |= request.command.is_quorum_read;

@@ -123,6 +123,10 @@ impl Sessions {
         self.next_entry
     }
 
+    pub(crate) fn applied(&self) -> EntryNumber {
+        self.applied
+    }
+
     /// Begins to take a message. Returns false if it is to be dropped, as a later round has overtaken it.
     pub(crate) fn receive(&mut self, origin: OriginId, progress: &Progress, time: i64) -> bool {
         if !self.by_origin.contains_key(&origin) {

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use super::leases::Leases;
 use crate::change::Changes;
 use crate::entry::Effects;
+use crate::in_place::in_place_if_long;
 use crate::raft::Group;
 use crate::request::LeadershipId;
 use crate::stream::decode;
@@ -60,7 +61,7 @@ impl Tail {
                 (_, Some(effects)) => Arc::new(decode::<Effects>(&effects.0)?.changes),
                 (_, None) => continue,
             };
-            committed.changes.extend(self.filter.select(&changes));
+            in_place_if_long(bytes, || committed.changes.extend(self.filter.select(&changes)));
         }
         let is_due = committed.has_gap || !committed.changes.is_empty() || self.untold_bytes > bytes_max;
         if is_due {

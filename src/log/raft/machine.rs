@@ -4,6 +4,7 @@
 //! snapshot. They are a prefix of the log again once the entries after that snapshot are applied, which a leader does before it serves.
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -17,7 +18,9 @@ use parking_lot::Mutex;
 use super::storage::Storage;
 use super::types::{Checkpoint, LogId, Remembered, Types};
 use crate::change::{Row, stored_rows};
-use crate::entry::Effects;
+use crate::entry::{Effects, EncodedEffects};
+use crate::in_place::{LONG_BYTES, polled_in_place_if};
+use crate::kept::KeptReplies;
 use crate::stream::decode;
 
 /// A voter's rows.
@@ -67,6 +70,18 @@ impl Machine {
         self.applied.lock().meta.last_log_id
     }
 
+    /// Passes an entry's rows to the shards, and returns the rest of it.
+    async fn store(&self, effects: &EncodedEffects) -> io::Result<(Ballot, KeptReplies)> {
+        let (Effects { version, changes, replies }, before) = (decode(&effects.0)?, self.version());
+        for (shard, changes) in changes {
+            let rows = stored_rows(changes);
+            debug_assert!(rows.iter().all(|row| row.version > before && row.version <= version));
+            self.shards.apply(&shard, rows).await;
+        }
+        self.shards.reach(version);
+        Ok((version, replies))
+    }
+
     async fn save(&self, snapshot: Checkpoint) -> io::Result<()> {
         self.shards.sync().await?;
         self.storage.save_snapshot(snapshot).await
@@ -91,14 +106,8 @@ impl RaftStateMachine<Types> for Machine {
             match entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(effects) => {
-                    let Effects { version, changes, replies } = decode(&effects.0)?;
-                    for (shard, changes) in changes {
-                        let rows = stored_rows(changes);
-                        debug_assert!(rows.iter().all(|row| row.version > self.version() && row.version <= version));
-                        self.shards.apply(&shard, rows).await;
-                    }
-                    self.shards.reach(version);
-                    written = Some((version, replies));
+                    written =
+                        Some(polled_in_place_if(effects.0.len() >= LONG_BYTES, pin!(self.store(&effects))).await?);
                 }
                 EntryPayload::Membership(membership) => members = Some(membership),
             }

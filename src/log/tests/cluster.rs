@@ -569,3 +569,11 @@ async fn a_slow_disk_of_the_leader_delays_nobody_and_slow_disks_of_all_still_ele
     cluster.kill(leader).await;
     assert_eq!(cluster.ask("+a").await, 203);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_command_of_many_keys_or_bytes_leaves_the_thread_to_the_heartbeats() {
+    let cluster = Cluster::new().await;
+    for command in ["%10000".to_owned(), format!("%0{}", " ".repeat(1 << 20))] {
+        assert_eq!(cluster.ask(&command).await, 1);
+    }
+}

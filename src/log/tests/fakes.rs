@@ -143,7 +143,8 @@ impl Shards for FakeShards {
 }
 
 /// `+key` counts, `?key` reads the count, `-key` waits for one and deletes it, and `*` counts the keys. `#key` counts
-/// once nothing is in flight. `!key` deletes a key that has no value.
+/// once nothing is in flight. `!key` deletes a key that has no value. `%n` looks at so many keys, and counts whether other tasks
+/// run while it blocks.
 pub(super) struct Counters(pub(super) Arc<FakeShards>);
 
 pub(super) fn command(text: &str) -> Command {
@@ -164,8 +165,18 @@ impl Runner for Counters {
         in_flight: &Arc<InFlight>,
         turn: crate::Turn,
     ) -> Ran {
-        let (verb, key) = str::from_utf8(&command.body).unwrap().split_at(1);
+        let (verb, key) = str::from_utf8(&command.body).unwrap().trim_end().split_at(1);
         match verb {
+            "%" => {
+                (0..number_in(key.as_bytes()))
+                    .for_each(|n| drop(in_flight.get(&shard(), &Key::parse(&n.to_string()).unwrap())));
+                tokio::task::yield_now().await;
+                let (done, other_task) = std::sync::mpsc::channel();
+                tokio::spawn(async move { done.send(()) });
+                return Ran::Read(
+                    u8::from(other_task.recv_timeout(Duration::from_secs(30)).is_ok()).to_string().into(),
+                );
+            }
             "*" | "#" if in_flight.has_any(&shard()) => return Ran::NeedsAppliedLog,
             "*" => return Ran::Read(self.0.rows.lock().len().to_string().into()),
             _ => {}
