@@ -1,5 +1,7 @@
 //! Three voters and a pod in one process, with Raft, on a paused clock.
 
+mod edges;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;

@@ -225,10 +225,14 @@ impl Runner for Counters {
         Arc::new(move |_, key| Box::pin(std::future::ready(shards.rows.lock().get(&key).cloned())))
     }
 
-    /// Each part is a key.
+    /// Each part is a key. A query that names a key has no end, and each part is that key's value at the time.
     fn queries(&self) -> Queries {
         let shards = self.0.clone();
-        Arc::new(move |_| {
+        Arc::new(move |query| {
+            if let (Ok(key), shards) = (Key::parse(str::from_utf8(&query).unwrap()), shards.clone()) {
+                let value = move || shards.rows.lock()[&key].op.value().unwrap().as_bytes().to_vec().into();
+                return Box::pin(futures_util::stream::repeat_with(value));
+            }
             let keys: Vec<_> = shards.rows.lock().keys().map(|key| key.to_string().into()).collect();
             Box::pin(futures_util::stream::iter(keys))
         })
