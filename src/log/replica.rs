@@ -38,6 +38,8 @@ pub struct ReplicaParts {
     pub clock: Arc<dyn Clock>,
     /// For the record of the leases that it grants.
     pub lease_bytes_max: usize,
+    /// For the entries in memory, beside the largest. It should be four times the journal's [`snapshot_bytes`](crate::Journal::snapshot_bytes).
+    pub log_bytes_max: usize,
 }
 
 /// One voter's replica of the log.
@@ -52,10 +54,21 @@ pub struct Replica {
 impl Replica {
     /// Replays the journal, and votes from then on.
     pub async fn start(parts: ReplicaParts) -> io::Result<Self> {
-        let ReplicaParts { name, voters, journal, shards, network, incoming, time, clock, lease_bytes_max } = parts;
+        let ReplicaParts {
+            name,
+            voters,
+            journal,
+            shards,
+            network,
+            incoming,
+            time,
+            clock,
+            lease_bytes_max,
+            log_bytes_max,
+        } = parts;
         let (local, own_streams) = mpsc::channel(LOCAL_STREAMS_MAX);
         let network: Arc<dyn Network> = Arc::new(WithLoopback { name: name.clone(), local, others: network });
-        let group = Group::start(journal, shards, Arc::clone(&network), Arc::clone(&clock)).await?;
+        let group = Group::start(journal, shards, Arc::clone(&network), Arc::clone(&clock), log_bytes_max).await?;
         let (leadership, mut tasks) = (watch::Sender::new(None), JoinSet::new());
         for streams in [incoming, own_streams] {
             tasks.spawn(accept(streams, group.clone(), leadership.subscribe()));
@@ -111,6 +124,12 @@ impl Replica {
     #[must_use]
     pub fn votes(&self) -> bool {
         self.group.has_settled_vote()
+    }
+
+    /// What its entries take in memory.
+    #[cfg(test)]
+    pub(crate) fn log_bytes(&self) -> usize {
+        self.group.log_bytes()
     }
 
     /// Waits until it can take no further part, as after a failed sync, and says why.

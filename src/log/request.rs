@@ -1,10 +1,12 @@
 //! What an origin and a voter send to each other. Pure.
 
 use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::pop::{IsUnwanted, Popped};
 use crate::subscription::{Committed, SubscriptionUpdate};
 
 /// Both ends of a stream forget its attachments once they have this many bytes.
@@ -19,7 +21,7 @@ pub(crate) type OriginId = u64;
 pub(crate) type LeadershipId = u64;
 
 /// What the leader's [`Runner`](crate::Runner) is to run.
-#[derive(Debug, Clone, Default)]
+#[derive(Clone, Default)]
 pub struct Command {
     /// Opaque to the log.
     pub body: Bytes,
@@ -29,6 +31,10 @@ pub struct Command {
     pub is_quorum_read: bool,
     /// Set by [`Origin::wait`](crate::Origin::wait), for a command that may block.
     pub blocking: Option<Blocking>,
+    /// For a pop. It stays at the origin.
+    pub is_unwanted: Option<IsUnwanted>,
+    /// Set by the leader, once it has given the command [more time](crate::Ran::NeedsTime).
+    pub is_extended: bool,
 }
 
 /// What the leader has to know of a command that may block.
@@ -38,11 +44,9 @@ pub struct Blocking {
     pub(crate) since: i64,
     /// It may have run before, and found nothing.
     pub has_waited: bool,
-    /// What it takes would be lost with its reply, and it can be [undone](crate::Turn::Undo).
-    pub(crate) can_be_undone: bool,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Request {
     /// Rises with each request of its origin.
     pub(crate) number: u64,
@@ -51,22 +55,43 @@ pub(crate) struct Request {
     /// No leader begins it after this time.
     pub(crate) deadline: i64,
     pub(crate) command: Command,
+    /// It is a pop that has run, and is to be undone.
+    pub(crate) is_returned: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Answer {
     Reply(Bytes),
-    /// Its deadline had passed, or it was withdrawn. It has not taken effect, and never will.
+    /// It has not taken effect, and never will: its deadline had passed, or it was withdrawn or undone.
     Late,
     /// It is so old that the log would no longer remember its reply.
     Forgotten,
     /// The leader holds too many of this origin's replies. It runs nothing more of this round, whose earlier answers it has all sent.
     SendAgain,
+    /// A reply, unless its request is returned.
+    Popped(Box<Popped>),
+    /// Its reply would be longer than its origin can take. It has not taken effect, and never will.
+    NoRoom,
+    /// It has begun, and its deadline is later by this much. Another answer follows.
+    Extended(Duration),
 }
 
 impl Answer {
     pub(crate) fn bytes(&self) -> usize {
-        if let Self::Reply(reply) = self { reply.len() } else { 0 }
+        match self {
+            Self::Reply(reply) => reply.len(),
+            Self::Popped(popped) => popped.reply.len(),
+            _ => 0,
+        }
+    }
+
+    pub(crate) fn popped(&self) -> Option<&Popped> {
+        if let Self::Popped(popped) = self { Some(popped) } else { None }
+    }
+
+    /// Whether the log says that it must not be sent.
+    pub(crate) fn is_withheld(&self) -> bool {
+        self.popped().is_some_and(|popped| popped.withheld.is_some())
     }
 }
 
@@ -93,6 +118,8 @@ pub(crate) struct Progress {
     pub(crate) subscription: Option<SubscriptionUpdate>,
     /// Answers the last [ping](Notice::Ping), unless an earlier message has.
     pub(crate) ping: Option<u64>,
+    /// Set while the origin is short of memory.
+    pub(crate) reply_bytes_max: Option<usize>,
 }
 
 /// The blocking requests that an origin may send again.
@@ -124,6 +151,7 @@ pub(crate) struct SentRequest {
     attachments: Vec<SentAttachment>,
     is_quorum_read: bool,
     blocking: Option<Blocking>,
+    is_returned: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -142,25 +170,26 @@ pub(crate) struct Attachments {
 }
 
 impl Attachments {
-    pub(crate) fn pack(&mut self, Request { number, follows, deadline, command }: Request) -> SentRequest {
-        let Command { body, attachments, is_quorum_read, blocking } = command;
+    pub(crate) fn pack(&mut self, Request { number, follows, deadline, command, is_returned }: Request) -> SentRequest {
+        let Command { body, attachments, is_quorum_read, blocking, .. } = command;
         let pack = |attachment: Bytes| match self.positions.get(&attachment) {
             Some(position) => SentAttachment::Known(*position),
             None => SentAttachment::New(self.add(attachment)),
         };
         let attachments = attachments.into_iter().map(pack).collect();
-        SentRequest { number, follows, deadline, body, attachments, is_quorum_read, blocking }
+        SentRequest { number, follows, deadline, body, attachments, is_quorum_read, blocking, is_returned }
     }
 
     /// `None` if the request names an attachment that was never sent.
     pub(crate) fn unpack(&mut self, sent: SentRequest) -> Option<Request> {
-        let SentRequest { number, follows, deadline, body, attachments, is_quorum_read, blocking } = sent;
+        let SentRequest { number, follows, deadline, body, attachments, is_quorum_read, blocking, is_returned } = sent;
         let unpack = |attachment| match attachment {
             SentAttachment::Known(position) => self.table.get(position).cloned(),
             SentAttachment::New(attachment) => Some(self.add(attachment)),
         };
         let attachments = attachments.into_iter().map(unpack).collect::<Option<_>>()?;
-        Some(Request { number, follows, deadline, command: Command { body, attachments, is_quorum_read, blocking } })
+        let command = Command { body, attachments, is_quorum_read, blocking, ..Command::default() };
+        Some(Request { number, follows, deadline, command, is_returned })
     }
 
     fn add(&mut self, attachment: Bytes) -> Bytes {
@@ -185,7 +214,7 @@ mod tests {
         let mut is_sent_whole = |byte: u8| {
             let attachments = vec![Bytes::from(vec![byte; ATTACHMENTS_BYTES_MAX / 2])];
             let command = Command { attachments: attachments.clone(), ..Command::default() };
-            let sent = sender.pack(Request { number: 0, follows: None, deadline: 0, command });
+            let sent = sender.pack(Request { command, ..Request::default() });
             let bytes = encode(&sent).unwrap().len();
             assert_eq!(receiver.unpack(sent).unwrap().command.attachments, attachments);
             bytes > 100

@@ -18,7 +18,8 @@ where
 {
     async fn build(&self) -> Result<(G, Storage, Machine), StorageError<Types>> {
         let (guard, journal, shards) = self.0();
-        let storage = Storage::open(journal).map_err(|error| StorageError::read(ErrorSource::from_error(&error)))?;
+        let storage =
+            Storage::open(journal, usize::MAX).map_err(|error| StorageError::read(ErrorSource::from_error(&error)))?;
         Ok((guard, storage.clone(), Machine::new(shards, storage)))
     }
 }

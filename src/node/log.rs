@@ -57,7 +57,7 @@ pub(super) async fn open_journal(
     if journal.durability != journal::Durability::Fsync {
         return Err(io::Error::other("it needs store.durability = \"fsync\""));
     }
-    // Memory holds the entries of two segments.
+    // Memory holds the entries of two segments, and of at least two more while a snapshot takes long.
     journal.segment_bytes = journal.segment_bytes.min(memory.journal as u64 / 2);
     free_space_to_start(&*journal.disk, &config.node.data_dir);
     blocking::run(move || journal::open_for_log(journal, rand::random())).await?
@@ -86,7 +86,19 @@ impl LogMember {
             transport.accept_streams(accepted);
             let shards = Arc::new(StoredShards::new(Arc::clone(&store)));
             let (voters, time, clock) = (voters.clone(), Arc::clone(&time), Arc::clone(&clock));
-            let parts = ReplicaParts { name, voters, journal, shards, network, incoming, time, clock, lease_bytes_max };
+            let log_bytes_max = memory.journal + memory.undecided;
+            let parts = ReplicaParts {
+                name,
+                voters,
+                journal,
+                shards,
+                network,
+                incoming,
+                time,
+                clock,
+                lease_bytes_max,
+                log_bytes_max,
+            };
             let started = replica.insert(Arc::new(Replica::start(parts).await?));
             network = Arc::clone(started.network());
         }

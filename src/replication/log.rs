@@ -11,7 +11,7 @@ use outrigger_log::{Network, Row, Shards, Stream};
 
 use crate::blocking;
 use crate::store::update::Op;
-use crate::store::{self, Frame, Store, Subscriber, flush_marker};
+use crate::store::{self, Frame, FreeSpace, Store, Subscriber, flush_marker};
 use crate::transport::Transport;
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
@@ -78,6 +78,10 @@ impl Shards for StoredShards {
                 synced => return synced.map_err(io::Error::other),
             }
         }
+    }
+
+    fn is_healthy(&self) -> bool {
+        self.store.problem().is_none() && self.store.free_space() != FreeSpace::Exhausted
     }
 
     async fn list(&self) -> io::Result<Vec<ShardId>> {

@@ -7,6 +7,7 @@ import shutil
 import signal
 import sqlite3
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection, HTTPResponse
@@ -212,6 +213,19 @@ def test_a_long_script_holds_up_only_its_client_and_loses_no_write(install: Call
         other.mset({f"go{step}": 1 for step in range(3_000)})
         assert long.result() == [True, b"0", 1] and other.get("shared") == b"2"
     assert other.eval("for _ = 1, 2e7 do end return redis.call('INCR', 'own')", 0) == 2 and other.get("own") == b"2"
+
+
+def test_a_script_gets_more_time_only_if_it_uses_many_keys(install: Callable[..., Installation]) -> None:
+    brief = '[timeouts]\npropose = "500ms"\n'
+    client = install(brief, voters=brief).start().pods[0].redis()
+    script = "for n = 1, ARGV[1] do redis.call('SET', 'k' .. n, 1) end for _ = 1, ARGV[2] do end return 1"
+    with pytest.raises(redis.ResponseError, match=r"too much time \(it may take 500ms"):
+        client.eval(script, 0, 10, 1e12)
+    loops, took = 1e7, 0.0
+    while took < 1:
+        began, loops = time.monotonic(), 2 * loops
+        assert client.eval(script, 0, 2_000, loops) == 1
+        took = time.monotonic() - began
 
 
 def test_the_commands_of_a_shard_with_workers_wait_out_an_outage(install: Callable[..., Installation]) -> None:
@@ -491,6 +505,20 @@ def test_leased_reads_miss_no_write(install: Callable[..., Installation]) -> Non
             assert reading.result() == b"4"
 
 
+def test_a_cache_that_reads_a_leased_key_hears_of_the_next_write(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, voters=PATIENT).start()
+    pod, writer = installation.pods[0], leader(installation).redis()
+    reader, cache = pod.redis(), Client(pod, "HELLO 3\r\nCLIENT TRACKING ON")
+    assert writer.set("k", "old")
+    read_until_leased(pod, lambda: reader.get("k"))
+    with installation.cut_off(pod):
+        cache.socket.sendall(b"GET k\r\n")
+        assert writer.set("k", "new")
+    cache.socket.sendall(b"GET other\r\n")
+    heard = cache.hears_all_up_to(b"_\r\n")
+    assert b"new" in heard or b"invalidate" in heard
+
+
 def test_a_job_goes_back_into_a_shard_that_is_at_its_quota(install: Callable[..., Installation]) -> None:
     limits = PATIENT + '[limits]\nshards = [{ shard = "_/default", bytes_max = "1MiB" }]\n'
     installation = install(limits, voters=limits).start()
@@ -511,23 +539,6 @@ def test_a_cache_keeps_the_keys_that_are_read_under_leases(install: Callable[...
     read_until_leased(pod, lambda: client.mget(hot))
     for n in range(300):
         assert client.set(f"k{n}", value) and client.mget(hot) == [value] * len(hot)
-
-
-@pytest.mark.parametrize("deletion", [["DEL deleted"], ["MULTI", "FLUSHDB", "EXEC"]], ids=["del", "flush"])
-def test_the_jobs_for_a_pod_that_has_died_go_back_unless_they_were_deleted(install: Callable[..., Installation], deletion: list[str]) -> None:
-    installation = install(PATIENT, voters=PATIENT).start()
-    (pod,), client = installation.pods, leader(installation).redis()
-    with contextlib.ExitStack() as workers:
-        for queue in ("deleted", "jobs", "jobs"):
-            workers.enter_context(pod.connect()).sendall(f"BLPOP {queue} 0\r\n".encode())
-        blocked(pod, 3)
-        pod.stop()
-    pipeline = client.pipeline(transaction=False)
-    for command in ("RPUSH deleted a", *deletion, "RPUSH jobs a b c"):
-        pipeline.execute_command(*command.split())
-    pipeline.execute()
-    until(lambda: client.llen("jobs") == 3)
-    assert client.lrange("jobs", 0, -1) == [b"a", b"b", b"c"] and not client.exists("deleted")
 
 
 @pytest.mark.parametrize(("stopped_seconds", "period_seconds"), [(0.08, 0.1), (0.25, 0.5)])

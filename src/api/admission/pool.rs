@@ -184,6 +184,15 @@ impl Reservation {
         Ok(())
     }
 
+    /// Like `resize`, for memory that is in use already. It may exceed the limits.
+    pub(in crate::api) fn force_resize(&mut self, bytes: usize) {
+        if self.resize(bytes).is_err() {
+            let more = bytes.saturating_sub(self.pool.spec.allowance + self.taken);
+            self.pool.force_take(more);
+            self.taken += more;
+        }
+    }
+
     /// Like `resize`, for memory that its holder can do without. That gets no allowance, and does not grow once a pool is half full.
     pub(in crate::api) fn resize_optional(&mut self, bytes: usize) -> bool {
         let has_room = bytes <= self.taken || !self.pool.is_half_full();

@@ -17,10 +17,12 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use outrigger_log::IsUnwanted;
 
 use super::Shared;
 use super::admission::MultiAndLogin;
 use super::args::Refusal;
+use super::blocking::is_plain_pop;
 use super::clients::{Activity, Client};
 use super::context::{CommandResponse, Context};
 use super::inline::OwnedArgs;
@@ -394,7 +396,20 @@ impl Connection {
             unfollowed_keys: None,
             own_writes: self.session.own_writes.clone(),
             takes: taking::takes(self.session.last_command),
+            is_unwanted: self.is_awaited_pop().then(|| self.is_late_and_gone()),
         }
+    }
+
+    /// Whether the last command is a non-blocking pop that may have to be undone. A client that wants no reply misses none by leaving.
+    pub(super) fn is_awaited_pop(&self) -> bool {
+        is_plain_pop(self.session.last_command) && !self.replies.is_muted()
+    }
+
+    /// Such a pop is undone if it outlasts both the usual timeout and its client. A quicker one stays in effect, since a client may send
+    /// a command and leave without waiting.
+    fn is_late_and_gone(&self) -> IsUnwanted {
+        let (in_time, probe) = (self.caller.deadline(self.caller.timeout(None)), self.caller.client_probe().clone());
+        Arc::new(move || in_time.left().is_zero() && probe.is_disconnected())
     }
 
     /// The size estimate of a command on one key whose reply may be the value.

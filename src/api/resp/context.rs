@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use outrigger_log::IsUnwanted;
 
 use super::Shared;
 use super::inline::OwnedArgs;
@@ -43,6 +44,8 @@ pub(super) struct Context {
     pub(super) own_writes: Option<Arc<OwnWrites>>,
     /// See `taking.rs`.
     pub(super) takes: bool,
+    /// Set for a pop that is undone if its client has gone.
+    pub(super) is_unwanted: Option<IsUnwanted>,
 }
 
 impl CommandResponse {
@@ -85,6 +88,7 @@ impl Context {
             unfollowed_keys: None,
             own_writes: None,
             takes: false,
+            is_unwanted: None,
         }
     }
 

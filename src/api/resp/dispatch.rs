@@ -7,7 +7,6 @@ use std::sync::Arc;
 use super::admission::MultiAndLogin;
 use super::args::Refusal;
 use super::atomic::{AtomicGroup, AtomicItem};
-use super::blocking::is_plain_pop;
 use super::connection::{Connection, StartResult};
 use super::context::{CommandResponse, Context};
 use super::keyspace::Keyspace;
@@ -219,7 +218,7 @@ impl Connection {
         self.start_queued(order, class, cost, job);
     }
 
-    /// Starts a command that may be a non-blocking pop. A client that wants no reply misses none by leaving.
+    /// Starts a command that may be a non-blocking pop.
     fn start_queued(
         &mut self,
         order: Order,
@@ -227,7 +226,7 @@ impl Connection {
         cost: CommandCost,
         job: impl Future<Output = Result<CommandResponse, ApiError>> + Send + 'static,
     ) {
-        if is_plain_pop(self.session.last_command) && !self.replies.is_muted() {
+        if self.is_awaited_pop() {
             self.start(order, class, cost, self.context().give_back_if_late(job));
         } else {
             self.start(order, class, cost, job);

@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use super::Shared;
 use super::args::Refusal;
 use super::atomic::{AtomicGroup, AtomicItem};
+use super::blocking::undo_of_pop;
 use super::context::{CommandResponse, Context};
 use super::inline::OwnedArgs;
 use super::keyspace::Keyspace;
@@ -89,6 +90,15 @@ impl DialectHooks for Shared {
         (command.may_write, command.wants_sole_writes) = (may_write, wants_sole_writes);
         command.is_beside_worker = is_beside_worker;
         Ok(command)
+    }
+
+    fn undoing(&self, pop: &ForwardedWork, reply: &[u8]) -> Option<ForwardedWork> {
+        let args = match pop {
+            ForwardedWork::Edit(args) | ForwardedWork::Pop(args) | ForwardedWork::PopFromAny(args) => args,
+            ForwardedWork::Atomic { items, .. } if let [ForwardedItem::Args(args)] = items.as_slice() => args,
+            _ => return None,
+        };
+        Some(ForwardedWork::Undo(Arc::new(undo_of_pop(args.args(), reply)?)))
     }
 
     fn read_for_peer(

@@ -56,11 +56,11 @@ pub(super) enum RedisWork {
 
 impl Context {
     pub(super) fn command(self, shard: ShardId, keys: Vec<Key>, kind: CommandKind, work: RedisWork) -> QueuedCommand {
-        let Self { caller, keyspace, version, span, raw_args, shared, takes, .. } = self;
+        let Self { caller, keyspace, version, span, raw_args, shared, takes, is_unwanted, .. } = self;
         let shared = Arc::downgrade(&shared);
         let work = CommandWork::Dialect(kind, Box::new(RedisCommand { shared, keyspace, version, raw_args, work }));
         let mut command = QueuedCommand::new(caller, shard, keys, work);
-        (command.span, command.takes) = (span, takes);
+        (command.span, command.takes, command.is_unwanted) = (span, takes, is_unwanted);
         command
     }
 

@@ -1,6 +1,5 @@
 //! The writes that the leader has run, and that its shards do not show yet. Later commands run on top of them. Pure.
 
-use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use outrigger_protocol::store::update::Op;
@@ -11,6 +10,7 @@ use super::sessions::EntryNumber;
 use crate::change::{Cause, Change, Changes};
 use crate::lease::KeyHash;
 use crate::lease::holds::Touched;
+use crate::pop::Source;
 
 /// The work on a command of so many keys is long.
 const LONG_KEYS: usize = 2_048;
@@ -23,8 +23,7 @@ pub struct InFlight {
     seen: AtomicU64,
     /// What it has looked at. The pages of a collection are read only with its key.
     touched: Mutex<Touched>,
-    /// What it has deleted.
-    deleted: Mutex<Vec<RangeInclusive<KeyHash>>>,
+    removals: Mutex<Removals>,
     /// The entry of the last flush, while that is in flight.
     flushed_in: AtomicU64,
     /// The last entry that has a large command, until it is applied. Otherwise zero.
@@ -32,6 +31,13 @@ pub struct InFlight {
     /// How many entries were proposed.
     sealed: AtomicU64,
     guards: Mutex<Vec<(EntryNumber, Box<dyn Send>)>>,
+}
+
+/// What the running command says of the elements that it has removed.
+#[derive(Default)]
+pub(super) struct Removals {
+    pub(super) deleted: Vec<(ShardId, Option<Key>)>,
+    pub(super) source: Option<Source>,
 }
 
 struct Write {
@@ -61,10 +67,14 @@ impl InFlight {
         self.touched.lock().is_all = true;
     }
 
-    /// The running command deletes this key, or all of the shard, if there is anything to delete. No earlier pop of it is undone.
+    /// The running command deletes or replaces this key, or all of the shard, if there is anything to delete. No earlier pop of it is undone.
     pub fn note_deletion(&self, shard: &ShardId, key: Option<&Key>) {
-        let hash = key.map(|key| KeyHash::of(shard, key));
-        self.deleted.lock().push(hash.map_or_else(|| KeyHash::all_of(shard), |hash| hash..=hash));
+        self.removals.lock().deleted.push((shard.clone(), key.cloned()));
+    }
+
+    /// The running command is a pop that can be [undone](crate::Turn::Undo).
+    pub fn note_pop(&self, source: Source) {
+        self.removals.lock().source = Some(source);
     }
 
     /// Whether the shard's own rows lack any write.
@@ -96,8 +106,8 @@ impl InFlight {
         let _ = self.large_in.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |entry| (entry <= upto).then_some(0));
     }
 
-    pub(super) fn take_deleted(&self) -> Vec<RangeInclusive<KeyHash>> {
-        std::mem::take(&mut self.deleted.lock())
+    pub(super) fn take_removals(&self) -> Removals {
+        std::mem::take(&mut self.removals.lock())
     }
 
     /// False if the shard's own row is the key's last write.

@@ -10,6 +10,7 @@ mod in_flight;
 mod leases;
 pub(crate) mod sessions;
 mod tail;
+mod undo;
 mod waiters;
 
 use std::any::Any;
@@ -25,7 +26,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::BoxStream;
-use outrigger_protocol::clock::Clock;
+use outrigger_protocol::clock::{Clock, nanos};
 use outrigger_types::{Ballot, ShardId, Slot};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -34,6 +35,7 @@ use self::deliveries::Deliveries;
 use self::front::{AnswerSender, Input};
 pub(crate) use self::front::{Inbox, serve_holder, serve_origin, serve_query};
 pub use self::in_flight::InFlight;
+use self::in_flight::Removals;
 pub use self::leases::RowReader;
 use self::leases::{Leases, Sources};
 use self::sessions::{Access, EntryNumber, Sessions};
@@ -43,7 +45,8 @@ use crate::Time;
 use crate::change::{Change, Changes};
 use crate::entry::Effects;
 use crate::in_place::{LONG_BYTES, polled_in_place_if};
-use crate::lease::{KeyHash, RecallNumber};
+use crate::lease::RecallNumber;
+use crate::pop::{Popped, Source};
 use crate::raft::{Deposed, Group, Proposal, Term};
 use crate::request::{Answer, Command, LeadershipId, OriginId, Request, StillAwaited};
 
@@ -99,8 +102,8 @@ pub enum Turn {
     Alone,
     /// The same, but it can use its work in the background if no write has outdated that.
     Resumed(Prepared),
-    /// It is a blocking command, whose run has had this reply. What it has taken is to be put back.
-    Undo(Bytes),
+    /// It is a [pop](InFlight::note_pop) that has run. What it has taken is to be put back. If that is refused, it writes nothing.
+    Undo(Box<Popped>),
 }
 
 /// How a run has ended.
@@ -114,6 +117,8 @@ pub enum Ran {
     Blocked(Awaited, Vec<Change>),
     /// The command is to run again once nothing is in flight, for example because it lists keys.
     NeedsAppliedLog,
+    /// It has turned out to be large. It runs again as [extended](Command::is_extended), with its deadline later by this much.
+    NeedsTime(Duration),
     /// Other clients' commands go on beside this work, which has no effect by itself. Then the command is [resumed](Turn::Resumed).
     InBackground(BoxFuture<'static, Prepared>),
 }
@@ -162,6 +167,7 @@ pub(crate) async fn lead(
             in_flight,
             leases,
             deliveries: Deliveries::default(),
+            deleted_in: 0,
             origins: BTreeMap::new(),
             background: JoinSet::new(),
             gathered: None,
@@ -195,6 +201,8 @@ struct Leadership<'a> {
     in_flight: Arc<InFlight>,
     leases: Arc<Leases>,
     deliveries: Deliveries,
+    /// The last entry in which a deletion has made a pop final.
+    deleted_in: EntryNumber,
     /// Where each origin's answers go.
     origins: BTreeMap<OriginId, AnswerSender>,
     background: JoinSet<(OriginId, Request, Prepared)>,
@@ -209,11 +217,24 @@ struct Leadership<'a> {
     needs_quorum: bool,
 }
 
+#[derive(Default)]
 struct Gathered {
     changes: BTreeMap<ShardId, Vec<Change>>,
     bytes: usize,
     /// The earliest of its writes.
-    deadline: i64,
+    deadline: Option<i64>,
+}
+
+/// A command that has run.
+struct Run {
+    /// `None` if its reply is too long for its origin. It has had no effect then.
+    ran: Option<Ran>,
+    /// The last entry that it has seen.
+    seen: EntryNumber,
+    /// What it waits for after that.
+    recall: RecallNumber,
+    /// Set if it can be undone.
+    source: Option<Source>,
 }
 
 /// Without a duration, it is ready at its first poll. A timer is not.
@@ -226,13 +247,13 @@ impl Leadership<'_> {
         let (mut inputs, mut released) = (Vec::new(), self.leases.released.subscribe());
         // How many more requests the gathered entry waits for, and until when.
         let (mut expected, mut lingered) = (0_usize, pin!(tokio::time::sleep(Duration::ZERO)));
+        self.resume_deliveries();
         loop {
-            let silent =
-                self.deliveries.next_silent().map(|(at, origin)| (at.saturating_sub(self.clock.monotonic()), origin));
+            let overdue = self.deliveries.next_overdue().map(|at| at.saturating_sub(self.clock.monotonic()));
             tokio::select! {
                 biased;
-                Some(origin) = OptionFuture::from(silent.map(|(left, origin)| sleep_if_any(left).map(move |()| origin))) => {
-                    self.undo_pops(origin).await?;
+                Some(()) = OptionFuture::from(overdue.map(sleep_if_any)) => {
+                    self.on_silence().await?;
                     self.confirm().await?;
                 }
                 Some(applied) = OptionFuture::from(self.proposal.as_mut()) => {
@@ -244,6 +265,7 @@ impl Leadership<'_> {
                     }
                 }
                 () = &mut lingered, if expected > 0 => expected = 0,
+                () = self.term.room(), if self.gathered.is_some() && self.proposal.is_none() && expected == 0 => {}
                 Ok(()) = released.changed() => {}
                 Some(ended) = self.background.join_next() => {
                     self.resume(ended?).await?;
@@ -279,8 +301,7 @@ impl Leadership<'_> {
             self.deliveries.ping_again(origin);
         }
         if let Some(ping) = progress.ping {
-            let withheld = self.deliveries.on_ping_answered(origin, ping);
-            self.send(origin, withheld);
+            self.on_ping_answered(origin, ping);
         }
         self.begin(origin, requests).await?;
         self.withdraw(origin, progress.withdrawn);
@@ -292,44 +313,30 @@ impl Leadership<'_> {
         numbers.into_iter().for_each(|number| self.sessions.withdraw(origin, number, last_entry, self.leases.last()));
     }
 
-    /// Puts back what was popped for an origin that has fallen silent. If it returns, it finds its blocking requests late, and sends them anew.
-    async fn undo_pops(&mut self, origin: OriginId) -> Result<(), Deposed> {
-        self.withdraw(origin, self.sessions.waiters.all_of(origin));
-        for (request, reply, may_be_undone) in self.deliveries.take_withheld(origin) {
-            let (number, deadline) = (request.number, self.next_version().saturating_add(PROPOSAL_GRACE_NANOS));
-            let request = Request { deadline, ..request };
-            let undoing = may_be_undone.then(|| self.run_command(origin, &request, Turn::Undo(reply.clone())));
-            match OptionFuture::from(undoing).await {
-                Some((Ran::Wrote(_, shard, changes), _, recall)) => {
-                    self.on_write(origin, &request, Answer::Late, (shard, changes), recall);
-                    self.advance_if_full().await?;
-                }
-                refused => {
-                    if refused.is_some() {
-                        tracing::warn!("an element that was popped for a silent node could not be put back");
-                    }
-                    self.send(origin, vec![(number, Answer::Reply(reply))]);
-                }
-            }
-        }
-        self.serve_waiters().await
-    }
-
     async fn begin(&mut self, origin: OriginId, requests: Vec<Request>) -> Result<(), Deposed> {
         for request in requests {
             let time = self.next_version();
-            if self.sessions.begin(origin, &request, time) {
-                let may_leave = request.command.blocking.is_none() && self.background.len() < BACKGROUND_MAX;
-                self.execute(origin, request, if may_leave { Turn::First } else { Turn::Alone }).await?;
+            if request.is_returned && self.sessions.popped(origin, request.number).is_some() {
+                self.undo(origin, request.number, request.command.body).await?;
+                self.serve_waiters().await?;
+            } else if self.sessions.begin(origin, &request, time) {
+                let turn = self.first_turn(&request);
+                self.execute(origin, request, turn).await?;
                 self.serve_waiters().await?;
             }
         }
         Ok(())
     }
 
+    fn first_turn(&self, request: &Request) -> Turn {
+        let may_leave = request.command.blocking.is_none() && self.background.len() < BACKGROUND_MAX;
+        if may_leave { Turn::First } else { Turn::Alone }
+    }
+
     async fn resume(&mut self, (origin, request, prepared): (OriginId, Request, Prepared)) -> Result<(), Deposed> {
         let (parked, time) = (self.sessions.leave_background(origin, request.number), self.next_version());
-        if self.sessions.is_in_time(origin, &request, time) {
+        // It has begun in time. If it has used all of that time, its reply has to say so.
+        if self.sessions.is_in_time(origin, &request, time - PROPOSAL_GRACE_NANOS / 2) {
             self.execute(origin, request, Turn::Resumed(prepared)).await?;
             self.serve_waiters().await?;
         }
@@ -361,13 +368,8 @@ impl Leadership<'_> {
         tokio::task::yield_now().await;
     }
 
-    /// Puts its writes in flight. Also returns the last entry that it has seen, and the recall that it waits for.
-    async fn run_command(
-        &mut self,
-        origin: OriginId,
-        request: &Request,
-        turn: Turn,
-    ) -> (Ran, EntryNumber, RecallNumber) {
+    /// Puts its writes in flight.
+    async fn run_command(&mut self, origin: OriginId, request: &Request, turn: Turn) -> Run {
         if request.command.body.len() >= LONG_BYTES {
             self.go_on_in_place().await;
         }
@@ -375,8 +377,14 @@ impl Leadership<'_> {
         if matches!(&ran, Ran::Wrote(_, _, changes) if changes.iter().map(Change::bytes).sum::<usize>() >= LONG_BYTES) {
             self.go_on_in_place().await;
         }
-        let (seen, touched) = self.in_flight.take_seen();
-        self.in_flight.take_deleted().iter().for_each(|keys| self.deliveries.on_deleted(keys));
+        let ((mut seen, touched), Removals { deleted, source }) =
+            (self.in_flight.take_seen(), self.in_flight.take_removals());
+        if let Ran::Read(reply) | Ran::Wrote(reply, ..) = &ran {
+            if !self.sessions.has_room(origin, reply.len()) {
+                return Run { ran: None, seen: 0, recall: 0, source: None };
+            }
+            seen = seen.max(self.on_deleted(deleted));
+        }
         self.needs_quorum |= request.command.is_quorum_read;
         let written = match &ran {
             Ran::Wrote(_, shard, changes) | Ran::Blocked(Awaited { shard, .. }, changes) if !changes.is_empty() => {
@@ -386,25 +394,33 @@ impl Leadership<'_> {
             _ => None,
         };
         let recall = self.leases.on_command(touched, written, self.sessions.awaited_before(origin, request).1);
-        (ran, seen, recall)
+        Run { ran: Some(ran), seen, recall, source }
     }
 
-    async fn execute(&mut self, origin: OriginId, request: Request, turn: Turn) -> Result<(), Deposed> {
-        let (ran, seen, recall) = self.run_command(origin, &request, turn).await;
+    async fn execute(&mut self, origin: OriginId, mut request: Request, turn: Turn) -> Result<(), Deposed> {
+        let Run { ran, seen, recall, source } = self.run_command(origin, &request, turn).await;
+        let Some(ran) = ran else {
+            self.sessions.finish(origin, &request, Answer::NoRoom, Access::Read(seen), recall);
+            return Ok(());
+        };
         match ran {
             Ran::Read(reply) => {
                 self.sessions.finish(origin, &request, Answer::Reply(reply), Access::Read(seen), recall);
             }
             Ran::Wrote(reply, shard, changes) => {
-                if request.command.blocking.is_some_and(|blocking| blocking.has_waited && blocking.can_be_undone) {
-                    let keys = changes.iter().map(|change| KeyHash::of(&shard, &change.row.key)).collect();
-                    self.deliveries.add(origin, request.clone(), keys);
+                if source.is_some() && request.command.blocking.is_some_and(|blocking| blocking.has_waited) {
+                    self.deliveries.add(origin, request.number, request.command.body.clone(), None);
                 }
-                self.on_write(origin, &request, Answer::Reply(reply), (shard, changes), recall);
+                let answer = match source {
+                    Some(source) => Answer::Popped(Box::new(Popped { reply, source, withheld: None })),
+                    None => Answer::Reply(reply),
+                };
+                let kept_bytes = self.sessions.finish(origin, &request, answer, Access::Write, recall);
+                self.on_write(shard, changes, kept_bytes, Some(request.deadline));
             }
             Ran::Blocked(awaited, changes) => {
                 if !changes.is_empty() {
-                    self.gather(awaited.shard.clone(), changes, 0, request.deadline);
+                    self.gather(awaited.shard.clone(), changes, 0, Some(request.deadline));
                 }
                 self.sessions.waiters.add(origin, request, awaited);
             }
@@ -415,6 +431,12 @@ impl Leadership<'_> {
                 // The entry that has just ended claims all versions so far.
                 self.next_version();
                 return Box::pin(self.execute(origin, request, Turn::Alone)).await;
+            }
+            Ran::NeedsTime(more) => {
+                (request.deadline, request.command.is_extended) = (request.deadline.saturating_add(nanos(more)), true);
+                self.send(origin, vec![(request.number, Answer::Extended(more))]);
+                let turn = self.first_turn(&request);
+                return Box::pin(self.execute(origin, request, turn)).await;
             }
             Ran::InBackground(work) => {
                 self.sessions.enter_background(origin, request.number);
@@ -431,23 +453,16 @@ impl Leadership<'_> {
         Ok(())
     }
 
-    fn on_write(
-        &mut self,
-        origin: OriginId,
-        request: &Request,
-        answer: Answer,
-        (shard, changes): (ShardId, Vec<Change>),
-        recall: RecallNumber,
-    ) {
+    /// Also wakes the commands that wait for these keys.
+    fn on_write(&mut self, shard: ShardId, changes: Vec<Change>, reply_bytes: usize, deadline: Option<i64>) {
         self.sessions.waiters.on_write(&shard, changes.iter().map(|change| &change.row.key));
-        let kept_bytes = self.sessions.finish(origin, request, answer, Access::Write, recall);
-        self.gather(shard, changes, kept_bytes, request.deadline);
+        self.gather(shard, changes, reply_bytes, deadline);
     }
 
-    fn gather(&mut self, shard: ShardId, changes: Vec<Change>, reply_bytes: usize, deadline: i64) {
-        let gathered = self.gathered.get_or_insert(Gathered { changes: BTreeMap::new(), bytes: 0, deadline });
+    fn gather(&mut self, shard: ShardId, changes: Vec<Change>, reply_bytes: usize, deadline: Option<i64>) {
+        let gathered = self.gathered.get_or_insert_default();
         gathered.bytes += reply_bytes + changes.iter().map(Change::bytes).sum::<usize>();
-        gathered.deadline = gathered.deadline.min(deadline);
+        gathered.deadline = gathered.deadline.into_iter().chain(deadline).min();
         gathered.changes.entry(shard).or_default().extend(changes);
     }
 
@@ -458,6 +473,9 @@ impl Leadership<'_> {
             self.on_applied(applied)?;
         }
         self.send_answers();
+        if self.gathered.is_some() {
+            self.term.room().await;
+        }
         self.propose().await
     }
 
@@ -489,12 +507,11 @@ impl Leadership<'_> {
         self.origins.get(&origin).inspect(|known| known.send(self.id, self.last_applied.borrow().0, answers));
     }
 
-    /// Proposes the gathered entry, unless another is still being replicated.
+    /// Proposes the gathered entry, unless another is still being replicated, or the log has no room.
     async fn propose(&mut self) -> Result<(), Deposed> {
-        let Some(Gathered { changes, deadline, .. }) = self.gathered.take_if(|_| self.proposal.is_none()) else {
-            return Ok(());
-        };
-        if deadline.saturating_add(PROPOSAL_GRACE_NANOS) < (self.time)() {
+        let gathered = self.gathered.take_if(|_| self.proposal.is_none() && self.term.has_room());
+        let Some(Gathered { changes, deadline, .. }) = gathered else { return Ok(()) };
+        if deadline.is_some_and(|deadline| deadline.saturating_add(PROPOSAL_GRACE_NANOS) < (self.time)()) {
             return Err(Deposed("writes have waited for the log until long after their timeouts".to_owned()));
         }
         // Raft refuses a write while the lease has run out.

@@ -8,13 +8,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+use outrigger_types::{Key, ShardId};
+
 use super::waiters::Waiters;
 use crate::kept::{KeptReplies, may_be_forgotten};
 use crate::lease::RecallNumber;
+use crate::pop::Popped;
 use crate::request::{Answer, OriginId, Progress, Request, StillAwaited};
 
 /// An origin's next request does not run while the leader holds this many bytes of its unconfirmed replies.
 pub(crate) const HELD_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// The index of pops is first built anew at this size.
+const INDEXED_POPS_MIN: usize = 64;
 
 /// Counts the entries of one leadership from 1. Zero stands for all before them.
 pub(crate) type EntryNumber = u64;
@@ -23,6 +30,7 @@ pub(crate) type EntryNumber = u64;
 pub(crate) type DueAnswers = BTreeMap<OriginId, Vec<(u64, Answer)>>;
 
 /// What one leadership knows of the origins' requests.
+#[derive(Default)]
 pub(crate) struct Sessions {
     by_origin: BTreeMap<OriginId, Session>,
     /// The entry that is being gathered.
@@ -36,6 +44,10 @@ pub(crate) struct Sessions {
     released: RecallNumber,
     due: DueAnswers,
     pub(crate) waiters: Waiters,
+    /// The requests whose answers are [`Answer::Popped`], by their keys. Some have been confirmed since.
+    pops: BTreeSet<(Key, OriginId, u64)>,
+    /// At this size it is built anew.
+    pops_max: usize,
 }
 
 #[derive(Default)]
@@ -45,6 +57,8 @@ struct Session {
     round: u64,
     /// No further request of this round runs.
     is_paused: bool,
+    /// See [`Progress::reply_bytes_max`].
+    reply_bytes_max: Option<usize>,
     /// The latest of its requests' deadlines.
     deadline: i64,
     /// The requests that have run, and are not confirmed, with the bytes of their replies.
@@ -59,6 +73,10 @@ struct Session {
 }
 
 impl Session {
+    fn run(&self, number: u64) -> Option<&Run> {
+        self.runs.get(&number).or_else(|| self.served.get(&number))
+    }
+
     fn is_pending(&self, number: u64) -> bool {
         self.in_background.contains(&number) || self.parked.contains_key(&number)
     }
@@ -105,18 +123,9 @@ impl Sessions {
             let served = kept.served.into_iter().filter_map(|(number, answer)| Some(run((number, answer?)))).collect();
             (origin, Session { confirmed, deadline, runs, held_bytes, served, ..Session::default() })
         });
-        let (to_keep, waiting, held, due, waiters) = Default::default();
-        Self {
-            by_origin: sessions.collect(),
-            next_entry: 1,
-            applied: 0,
-            to_keep,
-            waiting,
-            held,
-            released: 0,
-            due,
-            waiters,
-        }
+        let mut new = Self { by_origin: sessions.collect(), next_entry: 1, ..Self::default() };
+        new.index_pops();
+        new
     }
 
     pub(crate) fn next_entry(&self) -> EntryNumber {
@@ -136,6 +145,7 @@ impl Sessions {
         if progress.round < session.round {
             return false;
         }
+        session.reply_bytes_max = progress.reply_bytes_max;
         session.is_paused &= progress.round == session.round;
         (session.round, session.confirmed) = (progress.round, session.confirmed.max(progress.confirmed));
         while let Some(first) = session.runs.first_entry().filter(|first| *first.key() < session.confirmed) {
@@ -143,12 +153,12 @@ impl Sessions {
         }
         match &progress.blocking {
             StillAwaited::Only(numbers) => {
-                session.served.retain(|number, _| numbers.contains(number));
+                session.served.retain(|number, run| numbers.contains(number) || run.answer.is_withheld());
                 self.waiters.remove_all_of(origin);
             }
             StillAwaited::AllBut(ended) => {
                 for number in ended {
-                    session.served.remove(number);
+                    session.served.extract_if(number..=number, |_, run| !run.answer.is_withheld()).for_each(drop);
                     self.waiters.remove(origin, *number);
                 }
             }
@@ -164,9 +174,8 @@ impl Sessions {
         if session.is_paused || session.is_pending(number) {
             return false;
         }
-        if let Some(run) = session.runs.get(&number).or_else(|| session.served.get(&number)) {
-            let (answer, awaits) = (run.answer.clone(), run.awaits);
-            self.answer(origin, number, answer, awaits);
+        if session.run(number).is_some() {
+            self.answer_again(origin, number);
             return false;
         }
         if session.must_park(request) {
@@ -182,6 +191,11 @@ impl Sessions {
             return false;
         }
         self.is_in_time(origin, request, time)
+    }
+
+    /// Whether the origin can take a reply of this length.
+    pub(crate) fn has_room(&self, origin: OriginId, reply_bytes: usize) -> bool {
+        self.by_origin.get(&origin).and_then(|session| session.reply_bytes_max).is_none_or(|max| reply_bytes <= max)
     }
 
     /// Other clients' requests run meanwhile. A blocking request must not go there.
@@ -251,8 +265,70 @@ impl Sessions {
                 (run.is_kept, next, kept_bytes) = (true, run.follows, kept_bytes + run.answer.bytes());
             }
         }
+        if let Some(popped) = answer.popped() {
+            self.pops.insert((popped.source.key.clone(), origin, request.number));
+            if self.pops.len() > self.pops_max {
+                self.index_pops();
+            }
+        }
         self.answer(origin, request.number, answer, awaits);
         kept_bytes
+    }
+
+    /// For a request that has run, and is not confirmed.
+    pub(crate) fn answer_again(&mut self, origin: OriginId, number: u64) {
+        if let Some(run) = self.by_origin.get(&origin).and_then(|session| session.run(number)) {
+            self.answer(origin, number, run.answer.clone(), run.awaits);
+        }
+    }
+
+    /// Gives a pop another answer, which waits for the next entry and the `recall`.
+    pub(crate) fn revise(&mut self, origin: OriginId, number: u64, answer: Answer, recall: RecallNumber) {
+        let Some(session) = self.by_origin.get_mut(&origin) else { return };
+        let to_keep = self.to_keep.0.entry(origin).or_default();
+        let run = if let Some(run) = session.runs.get_mut(&number) {
+            session.held_bytes = session.held_bytes + answer.bytes() - run.answer.bytes();
+            to_keep.answers.insert(number, answer.clone());
+            run
+        } else {
+            let Some(run) = session.served.get_mut(&number) else { return };
+            to_keep.served.insert(number, Some(answer.clone()));
+            run
+        };
+        (run.answer, run.awaits) = (answer, later(run.awaits, (self.next_entry, recall)));
+        self.answer_again(origin, number);
+    }
+
+    /// The request's answer, if it is a pop that can be undone.
+    pub(crate) fn popped(&self, origin: OriginId, number: u64) -> Option<&Popped> {
+        self.by_origin.get(&origin)?.run(number)?.answer.popped()
+    }
+
+    pub(crate) fn all_popped(&self) -> impl Iterator<Item = (OriginId, u64, &Popped)> {
+        self.by_origin.iter().flat_map(|(origin, session)| {
+            let runs = session.runs.iter().chain(&session.served);
+            runs.filter_map(|(number, run)| Some((*origin, *number, run.answer.popped()?)))
+        })
+    }
+
+    /// Those of this key, or of the whole shard, with their replies.
+    pub(crate) fn popped_from(&self, shard: &ShardId, key: Option<&Key>) -> Vec<(OriginId, u64, Bytes)> {
+        let pops = match key {
+            Some(key) => self.pops.range((key.clone(), 0, 0)..=(key.clone(), OriginId::MAX, u64::MAX)),
+            None => self.pops.range(..),
+        };
+        let reply = |origin, number| {
+            Some(self.popped(origin, number).filter(|popped| popped.source.shard == *shard)?.reply.clone())
+        };
+        pops.filter_map(|&(_, origin, number)| Some((origin, number, reply(origin, number)?))).collect()
+    }
+
+    fn index_pops(&mut self) {
+        self.pops =
+            self.all_popped().map(|(origin, number, popped)| (popped.source.key.clone(), origin, number)).collect();
+        // The walk over all runs is then paid for by as many pops.
+        let runs: usize = self.by_origin.values().map(|session| 1 + session.runs.len() + session.served.len()).sum();
+        self.pops_max = self.pops.len() + runs.max(INDEXED_POPS_MIN);
     }
 
     fn answer(&mut self, origin: OriginId, number: u64, answer: Answer, (entry, recall): (EntryNumber, RecallNumber)) {

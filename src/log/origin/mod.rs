@@ -8,7 +8,7 @@ pub(crate) mod unanswered;
 use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -45,6 +45,9 @@ pub enum Failure {
     /// Nothing was written.
     #[error("the leader did not get to it in time; nothing was written, try again")]
     Late,
+    /// Nothing was written.
+    #[error("this node has no memory for so long a reply now ([node] memory_max); nothing was written, try again")]
+    NoRoom,
     /// It may have been written, or may yet be.
     #[error("the leader has not answered in time")]
     Unknown,
@@ -94,6 +97,7 @@ struct Shared {
     /// Changes when a leader announces itself.
     announcements: watch::Sender<()>,
     leases: HeldLeases,
+    reply_bytes_max: OnceLock<Box<dyn Fn() -> Option<usize> + Send + Sync>>,
 }
 
 impl Origin {
@@ -114,6 +118,7 @@ impl Origin {
             needs,
             announcements,
             leases,
+            reply_bytes_max: OnceLock::new(),
         });
         let mut streams = JoinSet::new();
         for voter in 0..shared.voters.len() {
@@ -122,6 +127,11 @@ impl Origin {
         streams.spawn(Arc::clone(&shared).keep_voters_awake());
         streams.spawn(Arc::clone(&shared).keep_leases());
         Self { shared, time, queries: Arc::new(Semaphore::new(QUERIES_MAX)), _streams: streams }
+    }
+
+    /// While `bytes_max` gives a limit, the leader refuses every command whose reply is longer, before it takes effect. Call this once.
+    pub fn limit_replies(&self, bytes_max: impl Fn() -> Option<usize> + Send + Sync + 'static) {
+        self.shared.reply_bytes_max.get_or_init(|| Box::new(bytes_max));
     }
 
     /// Whether a voter in reach says that it leads.
@@ -193,18 +203,15 @@ impl Origin {
     }
 
     /// Has a command wait at the leader until it finds something, or its wait is `over`. `None` means that it has taken nothing.
-    /// If it `can_be_undone`, the leader puts back what it has taken after this node's death.
     /// The two durations are those of [`Self::submit`] and [`Submitted::reply`], and count from the end of the wait.
     pub async fn wait(
         &self,
         command: Command,
-        can_be_undone: bool,
         over: impl Future<Output = ()>,
         timeout: Duration,
         overtime: Duration,
     ) -> Result<Option<Bytes>, Failure> {
-        let (mut over, mut blocking) =
-            (pin!(over), Blocking { since: (self.time)(), has_waited: false, can_be_undone });
+        let (mut over, mut blocking) = (pin!(over), Blocking { since: (self.time)(), has_waited: false });
         loop {
             let command = Command { blocking: Some(blocking), ..command.clone() };
             let mut submitted = self.submit(command, None, RENEW_EVERY + timeout);
@@ -215,8 +222,10 @@ impl Origin {
                 () = tokio::time::sleep(RENEW_EVERY) => (None, false),
             };
             let outcome = match answer {
-                // This node's time is far behind, or it has not answered the leader for a while.
-                Some(Some(Answer::Late)) => tokio::time::sleep(REOPEN_EVERY).map(|()| Err(Failure::Late)).await,
+                // This node's time is far behind, it has not answered the leader for a while, or it is short of memory.
+                Some(Some(Answer::Late | Answer::NoRoom)) => {
+                    tokio::time::sleep(REOPEN_EVERY).map(|()| Err(Failure::Late)).await
+                }
                 Some(answer) => submitted.outcome(answer),
                 None if !self.has_leader() && submitted.give_up_if_unsent() => Err(Failure::NoLeader),
                 None => {
@@ -257,7 +266,7 @@ impl Submitted {
         self.number
     }
 
-    /// Waits for the command's timeout. If a leader may have got it by then, it waits for the outcome for the `overtime` too.
+    /// Waits for the command's timeout, which the leader may extend. If a leader may have got it by then, it waits for the outcome for the `overtime` too.
     pub async fn reply(self, overtime: Duration) -> Result<Bytes, Failure> {
         self.reply_unless(std::future::pending(), overtime).await
     }
@@ -273,7 +282,10 @@ impl Submitted {
             tokio::select! {
                 biased;
                 answer = &mut self.answer => break Ok(answer),
-                () = &mut timed_out => break Err(()),
+                () = &mut timed_out => match self.take_extension() {
+                    Some(more) => timed_out.set(tokio::time::sleep(more)),
+                    None => break Err(()),
+                },
                 () = &mut unwanted => if self.give_up_if_unsent() { return Err(Failure::NoLeader) },
             }
         };
@@ -289,9 +301,15 @@ impl Submitted {
         self.shared = None;
         match answer {
             Some(Answer::Reply(reply)) => Ok(reply),
+            Some(Answer::Popped(popped)) => Ok(popped.reply),
             Some(Answer::Late) => Err(Failure::Late),
-            Some(Answer::Forgotten | Answer::SendAgain) | None => Err(Failure::Unknown),
+            Some(Answer::NoRoom) => Err(Failure::NoRoom),
+            Some(Answer::Forgotten | Answer::SendAgain | Answer::Extended(_)) | None => Err(Failure::Unknown),
         }
+    }
+
+    fn take_extension(&self) -> Option<Duration> {
+        self.shared.as_ref()?.unanswered.lock().take_extension(self.number)
     }
 
     fn give_up_if_unsent(&self) -> bool {
@@ -408,7 +426,7 @@ impl Shared {
             (Attachments::default(), self.writers.get(voter).ok_or(io::ErrorKind::NotFound)?);
         let mut needs = self.needs.subscribe();
         loop {
-            let Some((progress, requests)) = self.unanswered.lock().take_unsent(voter) else {
+            let Some((mut progress, requests)) = self.unanswered.lock().take_unsent(voter) else {
                 tokio::select! {
                     biased;
                     // All clients whose commands have arrived get their turn first, and so share one message.
@@ -417,6 +435,7 @@ impl Shared {
                 }
                 continue;
             };
+            progress.reply_bytes_max = self.reply_bytes_max.get().and_then(|bytes_max| bytes_max());
             let requests = requests.into_iter().map(|request| attachments.pack(request)).collect();
             writer.send(&FromOrigin::Requests(progress, requests)).await?;
         }

@@ -1,6 +1,9 @@
 //! An origin's unanswered requests, and the leadership to which it sends them. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use outrigger_protocol::clock::nanos;
 
 use crate::request::{Answer, Command, LeadershipId, Progress, Request, StillAwaited};
 use crate::subscription::{Committed, Subscription};
@@ -18,6 +21,8 @@ pub(crate) struct Unanswered<W> {
     requests: BTreeMap<u64, (Request, W)>,
     /// The blocking ones among them that are to wait no longer.
     withdrawn: BTreeSet<u64>,
+    /// For how much longer some are to be awaited.
+    extensions: BTreeMap<u64, Duration>,
     next_number: u64,
     /// All requests below this number have ended, or are blocking.
     confirmed: u64,
@@ -41,17 +46,20 @@ struct Round {
     /// Blocking requests that are answered or given up.
     ended: Vec<u64>,
     withdrawn: Vec<u64>,
+    /// Pops that were sent in this round, and are returned since.
+    returned: Vec<u64>,
     unconfirmed_bytes: usize,
     ping: Option<u64>,
 }
 
 impl<W> Default for Unanswered<W> {
     fn default() -> Self {
-        let (requests, withdrawn, round, subscription) = Default::default();
+        let (requests, withdrawn, extensions, round, subscription) = Default::default();
         let (next_number, confirmed, first_never_sent) = (0, 0, 0);
         Self {
             requests,
             withdrawn,
+            extensions,
             next_number,
             confirmed,
             first_never_sent,
@@ -77,8 +85,9 @@ impl<W> Unanswered<W> {
 
     /// The leader, if a message to it is due.
     pub(crate) fn recipient(&self) -> Option<Voter> {
-        let Round { has_begun, first_unsent, withdrawn, unconfirmed_bytes, .. } = &self.round;
-        let has_unsent = self.requests.last_key_value().is_some_and(|(last, _)| last >= first_unsent);
+        let Round { has_begun, first_unsent, withdrawn, returned, unconfirmed_bytes, .. } = &self.round;
+        let has_unsent =
+            !returned.is_empty() || self.requests.last_key_value().is_some_and(|(last, _)| last >= first_unsent);
         let is_due = has_unsent || !has_begun || !withdrawn.is_empty() || *unconfirmed_bytes >= UNCONFIRMED_BYTES_MAX;
         self.leader.filter(|_| is_due || self.round.ping.is_some() || self.subscription.has_unsent())
     }
@@ -87,7 +96,7 @@ impl<W> Unanswered<W> {
     pub(crate) fn add(&mut self, command: Command, follows: Option<u64>, deadline: i64, waiter: W) -> u64 {
         let (number, follows) = (self.next_number, follows.filter(|earlier| self.requests.contains_key(earlier)));
         self.next_number += 1;
-        self.requests.insert(number, (Request { number, follows, deadline, command }, waiter));
+        self.requests.insert(number, (Request { number, follows, deadline, command, is_returned: false }, waiter));
         number
     }
 
@@ -109,11 +118,17 @@ impl<W> Unanswered<W> {
 
     fn remove(&mut self, number: u64) -> Option<W> {
         let (request, waiter) = self.requests.remove(&number)?;
+        self.extensions.remove(&number);
         if request.command.blocking.is_some() {
             self.withdrawn.remove(&number);
             self.round.ended.extend((self.round.has_begun && self.leader.is_some()).then_some(number));
         }
         Some(waiter)
+    }
+
+    /// The further time that a leader has given the request since the last call.
+    pub(crate) fn take_extension(&mut self, number: u64) -> Option<Duration> {
+        self.extensions.remove(&number)
     }
 
     pub(crate) fn was_sent(&self, number: u64) -> bool {
@@ -146,7 +161,7 @@ impl<W> Unanswered<W> {
     }
 
     /// What waits for this answer. An earlier leadership's answers no longer count: mixed with those of the next, a client's reads could go
-    /// back in time.
+    /// back in time. A pop that is unwanted stays unanswered, and is returned.
     pub(crate) fn on_answer(&mut self, leadership: LeadershipId, number: u64, answer: &Answer) -> Option<W> {
         if leadership != self.leadership {
             return None;
@@ -155,14 +170,32 @@ impl<W> Unanswered<W> {
             self.begin_round();
             return None;
         }
+        if let Answer::Extended(more) = *answer {
+            let (request, _) = self.requests.get_mut(&number)?;
+            request.deadline = request.deadline.saturating_add(nanos(more));
+            *self.extensions.entry(number).or_default() += more;
+            return None;
+        }
         self.round.unconfirmed_bytes += answer.bytes();
+        if let (Answer::Popped(_), Some((request, _))) = (answer, self.requests.get_mut(&number)) {
+            if !request.is_returned && request.command.is_unwanted.as_ref().is_some_and(|is_unwanted| is_unwanted()) {
+                request.is_returned = true;
+                self.round.returned.extend((number < self.round.first_unsent).then_some(number));
+            }
+            if request.is_returned {
+                return None;
+            }
+        }
         self.remove(number)
     }
 
     /// The next message to this voter, if one is due.
     pub(crate) fn take_unsent(&mut self, voter: Voter) -> Option<(Progress, Vec<Request>)> {
         self.recipient().filter(|leader| *leader == voter)?;
-        let (round, mut requests, mut bytes) = (&mut self.round, Vec::new(), 0);
+        let (round, mut bytes) = (&mut self.round, 0);
+        // The last pop is undone first, which restores the order of a list.
+        let returned = round.returned.drain(..).rev().filter_map(|number| self.requests.get(&number));
+        let mut requests: Vec<_> = returned.map(|(request, _)| request.clone()).collect();
         for (number, (request, _)) in self.requests.range_mut(round.first_unsent..) {
             if bytes >= MESSAGE_BYTES_MAX {
                 break;
@@ -188,8 +221,9 @@ impl<W> Unanswered<W> {
         let (leadership, confirmed, withdrawn) =
             (self.leadership, self.confirmed, std::mem::take(&mut round.withdrawn));
         let (subscription, ping) = (self.subscription.take_unsent(), round.ping.take());
+        let (round, reply_bytes_max) = (round.number, None);
         Some((
-            Progress { leadership, round: round.number, confirmed, blocking, withdrawn, subscription, ping },
+            Progress { leadership, round, confirmed, blocking, withdrawn, subscription, ping, reply_bytes_max },
             requests,
         ))
     }

@@ -3,6 +3,8 @@
 //! A commit needs only a majority. A follower whose answer came after the commit is *late*, and gets its next entries together, a little
 //! later. It gets each entry at once again as soon as one of its answers has come in time.
 //!
+//! A follower whose log is full takes no entries. A leader whose log is nearly full ends the streams that keep it from dropping old ones.
+//!
 //! Each request names the last entry that the follower's disk has acknowledged. So a follower notices a disk that was rolled back.
 
 use std::collections::BTreeMap;
@@ -16,8 +18,10 @@ use futures_util::{FutureExt, Stream, StreamExt, stream};
 use openraft::Raft;
 use openraft::raft::{AppendEntriesRequest, AppendResult, StreamAppendResult};
 use parking_lot::Mutex;
-use tokio::time::{Sleep, sleep};
+use tokio::sync::watch;
+use tokio::time::{Sleep, sleep, timeout};
 
+use super::calls::CALL_TIMEOUT;
 use super::machine::Machine;
 use super::types::{LogId, Types};
 use crate::stream::{Reader, Writer};
@@ -50,25 +54,31 @@ struct AppendStream {
     reader: Reader,
     /// Nothing is sent before this has ended.
     delay: Option<Pin<Box<Sleep>>>,
+    purge_demands: watch::Receiver<u64>,
 }
 
 impl Follower {
+    fn last_acknowledged(&self) -> Option<LogId> {
+        self.acknowledged.lock().get(&self.disk_id).copied().flatten()
+    }
+
     /// Sends the requests while the next answer is awaited.
     pub(super) fn append(
         &self,
         requests: impl Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
         (mut writer, reader): (Writer, Reader),
     ) -> impl Stream<Item = io::Result<AppendResult<Types>>> + 'static {
-        let (disk_id, acknowledged) = (self.disk_id, Arc::clone(&self.acknowledged));
+        let (follower, purge_demands) = (self.clone(), self.machine.storage.purge_demands());
         // The reader notices a stream that has broken.
         let sending = async move {
-            let with_acknowledged = |request| (request, acknowledged.lock().get(&disk_id).copied().flatten());
+            let with_acknowledged = |request| (request, follower.last_acknowledged());
             let mut messages = pin!(merge_commit_notices(requests).map::<AppendMessage, _>(with_acknowledged));
             while let Some(message) = messages.next().await
                 && writer.send(&message).await.is_ok()
             {}
         };
-        let appends = AppendStream { follower: self.clone(), sending: sending.boxed().fuse(), reader, delay: None };
+        let (follower, sending) = (self.clone(), sending.boxed().fuse());
+        let appends = AppendStream { follower, sending, reader, delay: None, purge_demands };
         stream::try_unfold(appends, |mut appends| async move {
             Ok(appends.next_answer().await?.map(|answer| (answer.map_err(Into::into), appends)))
         })
@@ -84,6 +94,11 @@ impl AppendStream {
                 Some(()) = OptionFuture::from(self.delay.as_mut()) => self.delay = None,
                 () = &mut self.sending, if may_send => {}
                 answer = self.reader.next() => break answer?,
+                Ok(()) = self.purge_demands.changed() => {
+                    if self.follower.last_acknowledged().is_none_or(|last| last.index < *self.purge_demands.borrow()) {
+                        return Err(io::Error::other("this voter is too far behind, and will get a snapshot"));
+                    }
+                }
             }
         };
         if let Some(Ok(matched)) = answer {
@@ -127,6 +142,10 @@ pub(super) async fn answer(
                 let _ = storage.fence(ROLLED_BACK).await;
                 let _ = raft.shutdown().await;
                 return None;
+            }
+            if !request.entries.is_empty() {
+                // Unread messages would otherwise take the connection's window from the heartbeats.
+                timeout(CALL_TIMEOUT, storage.room()).await.ok()?;
             }
             Some((request, (reader, raft, storage)))
         });

@@ -14,7 +14,6 @@ use tokio::time::sleep;
 
 use super::machine::Machine;
 use super::rest::Rest;
-use super::storage::Storage;
 use super::types::Types;
 use crate::lease::GRANTOR_TERM;
 
@@ -41,13 +40,15 @@ struct Promises {
     until: Duration,
     /// Counts its leaderships. Only the last may promise, and none once the voter stops.
     generation: Option<u64>,
+    /// How many handovers are under way. No leadership may promise meanwhile.
+    handovers: usize,
 }
 
 impl Elections {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
         let now = clock.monotonic();
         // An earlier process may have granted terms.
-        let promises = Mutex::new(Promises { until: now + GRANTOR_TERM, generation: Some(0) });
+        let promises = Mutex::new(Promises { until: now + GRANTOR_TERM, generation: Some(0), handovers: 0 });
         Self { clock, rest: watch::Sender::new(Rest::new(now)), promises, wall_lead: Mutex::new(i64::MAX) }
     }
 
@@ -75,11 +76,19 @@ impl Elections {
     /// Promises one [`GRANTOR_TERM`] from now, if that leadership may.
     pub(super) fn promise(&self, generation: u64) -> bool {
         let mut promises = self.promises.lock();
-        let may_promise = promises.generation == Some(generation);
+        let may_promise = promises.generation == Some(generation) && promises.handovers == 0;
         if may_promise {
             promises.until = self.clock.monotonic() + GRANTOR_TERM;
         }
         may_promise
+    }
+
+    /// Runs a `handover` once no promise is left, because a successor does not wait for the end of this voter's lease.
+    pub(super) async fn without_promises(&self, handover: impl Future<Output = ()>) {
+        self.promises.lock().handovers += 1;
+        self.keep_promises().await;
+        handover.await;
+        self.promises.lock().handovers -= 1;
     }
 
     /// Waits for the end of the promises so far.
@@ -117,7 +126,7 @@ impl Elections {
     }
 
     /// Ends when this voter stops.
-    pub(super) async fn campaign(&self, raft: &Raft<Types, Machine>, storage: &Storage) -> Result<(), Fatal<Types>> {
+    pub(super) async fn campaign(&self, raft: &Raft<Types, Machine>, machine: &Machine) -> Result<(), Fatal<Types>> {
         let (mut rest, mut pause) = (self.rest.subscribe(), HEARTBEAT);
         // The last heartbeat's time is waited for separately. So a voter that was paused hears its leader before it campaigns.
         let (mut is_overdue, mut last_led) = (false, None);
@@ -125,7 +134,10 @@ impl Elections {
             let (heard, vote) = raft.with_raft_state(|state| (state.vote_last_modified(), *state.vote_ref())).await?;
             last_led.take_if(|_| vote.committed);
             let leaderless_terms = vote.leader_id.term.saturating_sub(*last_led.get_or_insert(vote.leader_id.term));
-            let patience = LEASE * (1 << leaderless_terms.saturating_sub(1).min(DOUBLINGS_MAX));
+            // A healthy voter goes first.
+            let doublings =
+                leaderless_terms.saturating_sub(1).min(DOUBLINGS_MAX) + u64::from(!machine.shards.is_healthy());
+            let patience = LEASE * (1 << doublings);
             let silent_for = heard.map_or(Duration::MAX, |heard| Instant::elapsed(&heard));
             let missed_for = rest.borrow_and_update().missed_for(self.clock.monotonic(), silent_for);
             let Some(missed_for) = missed_for else {
@@ -145,7 +157,7 @@ impl Elections {
                 std::mem::replace(&mut pause, doubled)
             } else {
                 // The leader sends no heartbeat before it has the answer to the last, which may wait for this voter's disk.
-                let _ = storage.flush().await;
+                let _ = machine.storage.flush().await;
                 HEARTBEAT + Duration::from_millis(1 + RandomState::new().hash_one(()) % SPREAD_MILLIS)
             };
             sleep(wait).await;

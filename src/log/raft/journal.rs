@@ -69,7 +69,7 @@ pub(super) enum Record {
 #[derive(Serialize, Deserialize)]
 enum Batch {
     /// A journal drops whole files, which may hold gigabytes of records. So a start skips the batches before the last `first_needed`.
-    Raft2 { first_needed: u64, begins_stream: bool, compressed: Bytes },
+    Raft3 { first_needed: u64, begins_stream: bool, compressed: Bytes },
 }
 
 /// Called once the records are durable.
@@ -124,7 +124,7 @@ pub(super) fn start(opened: OpenedJournal, mut replay: impl FnMut(Record)) -> io
     let unreadable = |_| io::Error::other("the journal is of another version; start the version that wrote it");
     let read = |bytes: &Bytes| decode::<Batch>(bytes).map_err(unreadable);
     let last = opened.batches.last().map(|(_, bytes)| read(bytes)).transpose()?;
-    let first_needed = last.map_or(0, |Batch::Raft2 { first_needed, .. }| first_needed);
+    let first_needed = last.map_or(0, |Batch::Raft3 { first_needed, .. }| first_needed);
     let ((records, submitted), phase) = (mpsc::unbounded_channel(), watch::Sender::new(Phase::Running));
     let snapshot_bytes = Arc::new(AtomicUsize::new(opened.journal.snapshot_bytes()));
     let mut writer = RecordWriter {
@@ -139,7 +139,7 @@ pub(super) fn start(opened: OpenedJournal, mut replay: impl FnMut(Record)) -> io
     };
     let mut stream = None;
     for (number, bytes) in opened.batches.into_iter().filter(|(number, _)| *number >= first_needed) {
-        let Batch::Raft2 { begins_stream, compressed, .. } = read(&bytes)?;
+        let Batch::Raft3 { begins_stream, compressed, .. } = read(&bytes)?;
         if begins_stream {
             stream = Some(Decompressor::new()?);
         }
@@ -186,7 +186,7 @@ impl RecordWriter {
         };
         let (encoded, begins_stream) = (encode(&records)?, bytes_before == 0);
         let compressed = stream.next(&encoded)?.into();
-        let batch = encode(&Batch::Raft2 { first_needed: self.first_needed, begins_stream, compressed })?;
+        let batch = encode(&Batch::Raft3 { first_needed: self.first_needed, begins_stream, compressed })?;
         self.stream = Some((stream, bytes_before + encoded.len()));
         let number = self.until_there_is_space(&batch, |journal, batch| journal.append(batch)).await?;
         self.note(number, begins_stream, records);

@@ -35,6 +35,9 @@ pub trait Shards: Send + Sync + 'static {
     /// Makes all rows durable that were applied before the call. An error stops this voter.
     async fn sync(&self) -> io::Result<()>;
 
+    /// False while a file takes no rows, or the disk is full. Another voter then leads, if there is a healthy one.
+    fn is_healthy(&self) -> bool;
+
     /// All shards that have rows, or have lost them.
     async fn list(&self) -> io::Result<Vec<ShardId>>;
 

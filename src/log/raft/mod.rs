@@ -4,6 +4,7 @@ mod appends;
 mod calls;
 mod compression;
 mod elections;
+mod handover;
 mod journal;
 mod machine;
 pub(crate) mod rest;
@@ -36,8 +37,8 @@ use crate::kept::KeptReplies;
 use crate::request::LeadershipId;
 use crate::stream::{Network, RaftCall, Reader, Writer};
 
-/// How long a stopping leader waits for its successor.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a full log is looked at.
+const FULL_CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// One voter's part in the log.
 #[derive(Clone)]
@@ -54,6 +55,7 @@ impl Group {
         shards: Arc<dyn Shards>,
         network: Arc<dyn Network>,
         clock: Arc<dyn Clock>,
+        bytes_max: usize,
     ) -> io::Result<Self> {
         let [heartbeat, lease] = [HEARTBEAT, LEASE].map(|timer| timer.subsec_millis().into());
         let config = Config {
@@ -75,7 +77,7 @@ impl Group {
             ..Config::default()
         };
         let config = Arc::new(config.validate().map_err(io::Error::other)?);
-        let (disk_id, storage) = (journal.disk_id, Storage::open(journal)?);
+        let (disk_id, storage) = (journal.disk_id, Storage::open(journal, bytes_max)?);
         let machine = Machine::new(shards, storage.clone());
         let callers = Callers { network, machine: machine.clone(), acknowledged: Arc::default() };
         let raft = Raft::new(disk_id, config, callers, storage.clone(), machine.clone()).await;
@@ -89,13 +91,13 @@ impl Group {
 
     /// Sends heartbeats and campaigns, while the group is needed.
     pub(crate) async fn keep_leader(self) {
-        let _ = tokio::join!(biased; self.elections.send_heartbeats(&self.raft), self.elections.campaign(&self.raft, &self.storage));
+        let _ = tokio::join!(biased; self.elections.send_heartbeats(&self.raft), self.elections.campaign(&self.raft, &self.machine));
     }
 
     /// Waits until this voter is elected and has applied an entry of its own. `None` once Raft has ended.
     pub(crate) async fn begin_leadership(&self) -> Option<(Term, LeadershipId)> {
         loop {
-            let term = Term::won(&self.raft, &self.elections).await?;
+            let term = Term::won(self).await?;
             let beginning = async {
                 // Raft refuses a write while the lease has run out.
                 term.confirm(false).await?;
@@ -128,6 +130,11 @@ impl Group {
         self.storage.effects_at(index)
     }
 
+    #[cfg(test)]
+    pub(crate) fn log_bytes(&self) -> usize {
+        self.storage.bytes()
+    }
+
     /// How far the log reaches back, unless a snapshot was installed since.
     pub(crate) fn log_bytes_min(&self) -> usize {
         self.storage.snapshot_bytes()
@@ -138,25 +145,34 @@ impl Group {
         self.storage.snapshot().map_or(Ballot::ZERO, |snapshot| snapshot.remembered.version)
     }
 
-    /// Founds the log if that falls to this voter, and then replaces lost disks.
+    /// Founds the log if that falls to this voter, and then looks after the voters' disks.
     pub(crate) async fn keep_voters(self, name: NodeId, voters: Vec<NodeId>, network: Arc<dyn Network>) {
         if voters.iter().min() == Some(&name)
             && let Err(error) = voters::found(&self.raft, &*network, &voters).await
         {
             tracing::warn!(%error, "this voter has not founded the log");
         }
-        voters::replace_lost_disks(&self.raft, &self.elections, &*network, &voters).await;
+        voters::check_disks(&self, &*network, &voters).await;
     }
 
     /// Takes snapshots. The log reaches back to the one before the last, so a voter that is a little behind needs none.
+    /// A full log reaches back only to the last.
     pub(crate) async fn compact(self) {
         loop {
-            self.storage.snapshot_due().await;
-            // These fail only once Raft has ended.
-            if let Some(last) = self.storage.snapshot().and_then(|snapshot| snapshot.meta.last_log_id) {
-                let _ = self.raft.trigger().purge_log(last.index).await;
+            if self.storage.has_room() {
+                self.storage.snapshot_due().await;
+            } else {
+                tokio::time::sleep(FULL_CHECK_EVERY).await;
             }
-            let _ = self.raft.trigger().snapshot().await;
+            let last = self.storage.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
+            // The triggers fail only once Raft has ended.
+            if let Some(last) = last {
+                let _ = self.raft.trigger().purge_log(last.index).await;
+                self.storage.demand_purge(last);
+            }
+            if last < self.machine.last_applied() {
+                let _ = self.raft.trigger().snapshot().await;
+            }
         }
     }
 
@@ -167,7 +183,8 @@ impl Group {
     }
 
     pub(crate) async fn identify(&self, mut writer: Writer) -> io::Result<()> {
-        writer.send(&Identity { disk_id: *self.raft.node_id(), has_entries: self.storage.has_entries() }).await
+        let (has_entries, is_healthy) = (self.storage.has_entries(), self.machine.shards.is_healthy());
+        writer.send(&Identity { disk_id: *self.raft.node_id(), has_entries, is_healthy }).await
     }
 
     pub(crate) async fn answer(&self, disk_id: u64, call: RaftCall, stream: (Writer, Reader)) -> io::Result<()> {
@@ -183,24 +200,6 @@ impl Group {
         let ended = self.raft.metrics().borrow_watched().running_state.clone();
         let why = self.storage.fenced().or_else(|| Some(ended.err()?.to_string()));
         why.map_or_else(|| "the log has stopped".to_owned(), |why| format!("the log has stopped: {why}"))
-    }
-
-    /// Campaigns no more. A leader makes the voter with the longest log its successor.
-    pub(crate) async fn hand_over(&self) {
-        self.elections.stop();
-        // A successor does not wait for the end of this voter's lease.
-        self.elections.keep_promises().await;
-        let (me, progress) = (*self.raft.node_id(), self.raft.metrics().borrow_watched().replication.clone());
-        let voters: Vec<_> = self.raft.voter_ids().filter(|id| *id != me).collect();
-        let successor =
-            progress.into_iter().flatten().filter(|(id, _)| voters.contains(id)).max_by_key(|(_, last)| *last);
-        if let Some((successor, _)) = successor
-            && self.raft.trigger().transfer_leader(successor).await.is_ok()
-        {
-            let mut changes = self.raft.server_metrics();
-            let handed_over = changes.wait_until(|now| now.current_leader.is_some_and(|leader| leader != me));
-            let _ = tokio::time::timeout(HANDOVER_TIMEOUT, handed_over).await;
-        }
     }
 
     pub(crate) async fn close(&self) {

@@ -1,4 +1,6 @@
 //! Raft's log storage. It answers from memory, and has the journal make each change durable.
+//!
+//! Entries leave memory only after a snapshot, which needs the disk. So the log may be *full*, and its users then wait for room.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -10,7 +12,7 @@ use std::sync::atomic::Ordering;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, RaftLogReader};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 
 use super::journal::{self, JournalQueue, OnDurable, OpenedJournal, Record};
 use super::types::{Checkpoint, Entry, LogId, Types, Vote};
@@ -28,6 +30,10 @@ struct StorageState {
     log: Mutex<Log>,
     journal: JournalQueue,
     snapshot_due: Notify,
+    bytes_max: usize,
+    has_room: watch::Sender<bool>,
+    /// Changes when the log is nearly full although a snapshot covers the entries up to this index.
+    purge_overdue: watch::Sender<u64>,
 }
 
 /// What the records so far add up to.
@@ -39,6 +45,9 @@ struct Log {
     snapshot: Option<Checkpoint>,
     /// Of the entries that were added since a snapshot was last due.
     added_bytes: usize,
+    /// Of all entries, and of the largest.
+    bytes: usize,
+    largest_bytes: usize,
     fenced: Option<String>,
 }
 
@@ -51,20 +60,36 @@ impl Log {
         self.entries.values().next_back().map(|entry| entry.log_id).or(self.purged)
     }
 
+    /// The largest entry does not count. It may be one that only a further entry can commit, and so free.
+    fn has_room(&self, bytes_max: usize) -> bool {
+        self.bytes - self.largest_bytes < bytes_max
+    }
+
+    fn count_bytes(&mut self) {
+        let sizes = self.entries.values().map(bytes_of);
+        (self.bytes, self.largest_bytes) = sizes.fold((0, 0), |(all, largest), one| (all + one, largest.max(one)));
+    }
+
     fn apply(&mut self, record: Record) {
         match record {
             Record::Vote(vote) => self.vote = Some(vote),
             Record::Entry(entry) => {
-                self.added_bytes += bytes_of(&entry);
+                let bytes = bytes_of(&entry);
+                self.added_bytes += bytes;
+                (self.bytes, self.largest_bytes) = (self.bytes + bytes, self.largest_bytes.max(bytes));
                 self.entries.insert(entry.log_id.index, entry);
             }
-            Record::Truncate(last) => drop(self.entries.split_off(&last.map_or(0, |id| id.index + 1))),
+            Record::Truncate(last) => {
+                self.entries.split_off(&last.map_or(0, |id| id.index + 1));
+                self.count_bytes();
+            }
             // One that was built may end after a later one was installed.
             Record::Snapshot(new)
                 if self.snapshot.as_ref().is_some_and(|old| old.meta.last_log_id > new.meta.last_log_id) => {}
             Record::Snapshot(new) => self.snapshot = Some(*new),
             Record::Purge(last) => {
                 (self.entries, self.purged) = (self.entries.split_off(&(last.index + 1)), Some(last));
+                self.count_bytes();
             }
             Record::Fence(why) => self.fenced = Some(why),
         }
@@ -72,13 +97,46 @@ impl Log {
 }
 
 impl Storage {
-    pub(crate) fn open(opened: OpenedJournal) -> io::Result<Self> {
+    pub(crate) fn open(opened: OpenedJournal, bytes_max: usize) -> io::Result<Self> {
         let mut log = Log::default();
         let journal = journal::start(opened, |record| log.apply(record))?;
         let covered = log.snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
         log.added_bytes =
             log.entries.range(covered.map_or(0, |id| id.index + 1)..).map(|(_, entry)| bytes_of(entry)).sum();
-        Ok(Self(Arc::new(StorageState { log: Mutex::new(log), journal, snapshot_due: Notify::new() })))
+        let (has_room, (snapshot_due, purge_overdue)) =
+            (watch::Sender::new(log.has_room(bytes_max)), Default::default());
+        let log = Mutex::new(log);
+        Ok(Self(Arc::new(StorageState { log, journal, snapshot_due, bytes_max, has_room, purge_overdue })))
+    }
+
+    #[cfg(test)]
+    pub(super) fn bytes(&self) -> usize {
+        self.0.log.lock().bytes
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        *self.0.has_room.borrow()
+    }
+
+    /// Waits until the log is not full.
+    pub(super) async fn room(&self) {
+        if !self.has_room() {
+            let _ = self.0.has_room.subscribe().wait_for(|has_room| *has_room).await;
+        }
+    }
+
+    /// Raft purges no entry that it still has to send. So once the log is three quarters full, this tells the streams to followers that
+    /// they are in the way.
+    pub(super) fn demand_purge(&self, last: LogId) {
+        let log = self.0.log.lock();
+        if log.purged < Some(last) && !log.has_room(self.0.bytes_max / 4 * 3) {
+            self.0.purge_overdue.send_replace(last.index);
+        }
+    }
+
+    /// See [`Self::demand_purge`].
+    pub(super) fn purge_demands(&self) -> watch::Receiver<u64> {
+        self.0.purge_overdue.subscribe()
     }
 
     pub(super) fn has_entries(&self) -> bool {
@@ -129,7 +187,7 @@ impl Storage {
         self.write(|_| Vec::new()).await
     }
 
-    /// Waits until the log has grown enough for another snapshot.
+    /// Waits until the log has grown enough for another snapshot, or has become full.
     pub(super) async fn snapshot_due(&self) {
         self.0.snapshot_due.notified().await;
     }
@@ -144,7 +202,9 @@ impl Storage {
         let mut log = self.0.log.lock();
         let records = records(&log);
         records.iter().cloned().for_each(|record| log.apply(record));
-        if log.added_bytes >= self.snapshot_bytes() {
+        let has_room = log.has_room(self.0.bytes_max);
+        let has_changed = self.0.has_room.send_if_modified(|before| std::mem::replace(before, has_room) != has_room);
+        if log.added_bytes >= self.snapshot_bytes() || (has_changed && !has_room) {
             log.added_bytes = 0;
             self.0.snapshot_due.notify_one();
         }

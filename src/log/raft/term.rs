@@ -10,8 +10,10 @@ use openraft::impls::ProgressResponder;
 use openraft::type_config::alias::CommittedLeaderIdOf;
 use openraft::{LinearizerOption, Raft, ServerState};
 
+use super::Group;
 use super::elections::{Elections, LEASE};
 use super::machine::Machine;
+use super::storage::Storage;
 use super::types::Types;
 use crate::entry::{Effects, EncodedEffects};
 use crate::lease::GRANTOR_TERM;
@@ -35,6 +37,7 @@ pub(crate) type Proposal = BoxFuture<'static, Result<u64, Deposed>>;
 #[derive(Clone)]
 pub(crate) struct Term {
     raft: Raft<Types, Machine>,
+    storage: Storage,
     leader: CommittedLeaderIdOf<Types>,
     elections: Arc<Elections>,
     generation: u64,
@@ -42,7 +45,7 @@ pub(crate) struct Term {
 
 impl Term {
     /// Waits until this voter's earlier promises have ended, and it is elected. `None` once Raft has ended.
-    pub(super) async fn won(raft: &Raft<Types, Machine>, elections: &Arc<Elections>) -> Option<Self> {
+    pub(super) async fn won(Group { raft, storage, elections, .. }: &Group) -> Option<Self> {
         let generation = elections.next_generation();
         elections.keep_promises().await;
         let mut changes = raft.server_metrics();
@@ -51,6 +54,7 @@ impl Term {
         });
         Some(Self {
             raft: raft.clone(),
+            storage: storage.clone(),
             leader: elected.await.ok()?.vote.leader_id,
             elections: Arc::clone(elections),
             generation,
@@ -86,6 +90,16 @@ impl Term {
         }
         leap.into_iter().for_each(|leap| self.elections.on_confirmed(leap));
         Ok(())
+    }
+
+    /// Whether memory can take another entry.
+    pub(crate) fn has_room(&self) -> bool {
+        self.storage.has_room()
+    }
+
+    /// Waits for that.
+    pub(crate) async fn room(&self) {
+        self.storage.room().await;
     }
 
     pub(crate) async fn propose(&self, effects: &Effects) -> Result<Proposal, Deposed> {

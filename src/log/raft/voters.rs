@@ -10,8 +10,8 @@ use openraft::{BasicNode, ChangeMembers, Raft};
 use outrigger_types::NodeId;
 use serde::{Deserialize, Serialize};
 
+use super::Group;
 use super::calls::CALL_TIMEOUT;
-use super::elections::Elections;
 use super::machine::Machine;
 use super::types::Types;
 use crate::stream::{Network, Opening};
@@ -26,6 +26,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 pub(super) struct Identity {
     pub(super) disk_id: u64,
     pub(super) has_entries: bool,
+    /// See [`Shards::is_healthy`](super::Shards::is_healthy).
+    pub(super) is_healthy: bool,
 }
 
 async fn identify(network: &dyn Network, voter: &NodeId) -> Option<Identity> {
@@ -49,30 +51,28 @@ pub(super) async fn found(raft: &Raft<Types, Machine>, network: &dyn Network, vo
 }
 
 /// Never ends.
-pub(super) async fn replace_lost_disks(
-    raft: &Raft<Types, Machine>,
-    elections: &Elections,
-    network: &dyn Network,
-    voters: &[NodeId],
-) {
+pub(super) async fn check_disks(group: &Group, network: &dyn Network, voters: &[NodeId]) {
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
-        if raft.is_leader()
-            && elections.is_awake()
-            && let Err(error) = replace(raft, elections, network, voters).await
+        if !group.raft.is_leader() || !group.elections.is_awake() {
+            continue;
+        }
+        let applied = group.machine.last_applied();
+        let identities = join_all(voters.iter().map(|voter| identify(network, voter))).await;
+        group.hand_over_if_unhealthy(&identities, applied).await;
+        if group.raft.is_leader()
+            && let Err(error) = replace_lost_disks(group, voters, identities).await
         {
             tracing::warn!(%error, "a voter's new disk has no vote yet");
         }
     }
 }
 
-async fn replace(
-    raft: &Raft<Types, Machine>,
-    elections: &Elections,
-    network: &dyn Network,
+async fn replace_lost_disks(
+    Group { raft, elections, .. }: &Group,
     voters: &[NodeId],
+    identities: Vec<Option<Identity>>,
 ) -> io::Result<()> {
-    let identities = join_all(voters.iter().map(|voter| identify(network, voter))).await;
     let stored = raft.server_metrics().borrow_watched().membership_config.clone();
     let (membership, configs) = (stored.membership(), stored.membership().get_joint_config());
     let progress = raft.metrics().borrow_watched().replication.clone().unwrap_or_default();

@@ -1,6 +1,8 @@
 //! Three voters and a pod in one process, with Raft, on a paused clock.
 
 mod edges;
+mod jobs;
+mod memory;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,12 +20,12 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use super::fakes::{Counters, FakeClock, FakeDisk, FakeShards, command, number_in, shard};
-use crate::leader::deliveries::WITHHELD_MAX;
 use crate::{
     Change, Committed, Failure, Network, OnCommit, Origin, OriginParts, Prefix, Replica, ReplicaParts, Shards, Stream,
     Time,
 };
 
+const LOG_BYTES_MAX: usize = 64 * 1024;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn name(node: usize) -> NodeId {
@@ -127,6 +129,7 @@ impl Cluster {
             time: self.wires.time(),
             clock: self.wires.clock.clone(),
             lease_bytes_max: 1 << 20,
+            log_bytes_max: LOG_BYTES_MAX,
         };
         let replica = Replica::start(parts).await.unwrap();
         replica.run_commands(Box::new(Counters(shards.clone())));
@@ -262,6 +265,19 @@ async fn a_list_of_keys_sees_the_writes_before_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_command_that_turns_out_large_outlasts_its_timeout_and_its_leader() {
+    let mut cluster = Cluster::new().await;
+    cluster.ask("+a").await;
+    let long = cluster.pod.submit(command("&a"), None, Duration::from_secs(1)).reply(Duration::ZERO);
+    let beside = async {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        cluster.kill(cluster.leader().await).await;
+        assert_eq!(cluster.ask("+a").await, 2);
+    };
+    assert_eq!(tokio::join!(biased; long, beside).0, Ok("3".into()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_power_loss_of_all_and_new_disks_one_by_one_lose_nothing() {
     let mut cluster = Cluster::new().await;
     for key in 0..100 {
@@ -340,7 +356,7 @@ async fn without_a_majority_a_write_is_refused_and_never_takes_effect() {
 async fn waiters_are_served_in_order_by_the_next_leader_unless_they_have_left() {
     let mut cluster = Cluster::new().await;
     let pod = cluster.pod.clone();
-    let wait = |over| Box::pin(pod.wait(command("-a"), true, tokio::time::sleep(over), PATIENCE, PATIENCE));
+    let wait = |over| Box::pin(pod.wait(command("-a"), tokio::time::sleep(over), PATIENCE, PATIENCE));
     let [mut left, mut first, mut second] = [PATIENCE; 3].map(wait);
     assert!([&mut left, &mut first, &mut second].into_iter().all(|waiter| waiter.now_or_never().is_none()));
     assert_eq!(wait(Duration::from_millis(10)).await, Ok(None));
@@ -500,29 +516,6 @@ async fn a_group_rests_in_silence_and_elects_only_if_its_leader_is_gone() {
         cluster.wires.cut_off.send_replace((count == 3).then(|| name(leader)));
         let within = Duration::from_millis(if count == 3 { 300 } else { 10 });
         assert_eq!(tokio::time::timeout(within, cluster.ask("+a")).await, Ok(count));
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_job_for_a_silent_node_goes_back_unless_its_key_was_deleted() {
-    for is_deleted in [false, true] {
-        let mut cluster = Cluster::new().await;
-        let silent = cluster.wires.origin(4, Some(name(3)), &[0, 1, 2], Box::new(drop));
-        let wait = || Box::pin(silent.wait(command("-a"), true, std::future::pending(), PATIENCE, PATIENCE));
-        let [mut first, mut second] = [wait(), wait()];
-        assert!([&mut first, &mut second].into_iter().all(|waiter| waiter.now_or_never().is_none()));
-        pipeline(&silent, &["?a"]).await;
-        cluster.wires.cut_off.send_replace(Some(name(3)));
-        assert_eq!(pipeline(&cluster.pod, &["+a", if is_deleted { "!a" } else { "?a" }]).await, [1, 0]);
-        tokio::time::sleep(2 * WITHHELD_MAX).await;
-        assert_eq!(cluster.ask("?a").await, u64::from(!is_deleted));
-
-        // The node was alive after all. It gets the job once, also if it has to ask the next leader.
-        cluster.kill(cluster.leader().await).await;
-        cluster.wires.cut_off.send_replace(None);
-        assert_eq!(first.await, Ok(Some("1".into())));
-        assert!(tokio::time::timeout(WITHHELD_MAX, second).await.is_err());
-        assert_eq!(cluster.ask("?a").await, 0);
     }
 }
 

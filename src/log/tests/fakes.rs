@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use crate::{
     Awaited, Cause, Change, Command, InFlight, Journal, OpenedJournal, Queries, Ran, Row, RowReader, Runner, Shards,
+    Source,
 };
 
 /// Follows tokio's. The number is by how much its wall clock was set ahead.
@@ -41,6 +42,8 @@ impl Clock for FakeClock {
 #[derive(Clone, Default)]
 pub(super) struct Disk {
     pub(super) is_fenced: bool,
+    /// The shards' files take no rows.
+    pub(super) is_stuck: bool,
     pub(super) sync_millis: u64,
     pub(super) snapshot_bytes: usize,
     pub(super) batches: BTreeMap<u64, Bytes>,
@@ -128,8 +131,15 @@ impl Shards for FakeShards {
     fn reach(&self, _: Ballot) {}
 
     async fn sync(&self) -> io::Result<()> {
+        while !self.is_healthy() {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
         self.disk.lock().synced_rows = self.rows.lock().clone();
         Ok(())
+    }
+
+    fn is_healthy(&self) -> bool {
+        !self.disk.lock().is_stuck
     }
 
     async fn list(&self) -> io::Result<Vec<ShardId>> {
@@ -144,7 +154,7 @@ impl Shards for FakeShards {
 
 /// `+key` counts, `?key` reads the count, `-key` waits for one and deletes it, and `*` counts the keys. `#key` counts
 /// once nothing is in flight. `!key` deletes a key that has no value. `%n` looks at so many keys, and counts whether other tasks
-/// run while it blocks.
+/// run while it blocks. `&key` asks for more time, and counts after 8 s.
 pub(super) struct Counters(pub(super) Arc<FakeShards>);
 
 pub(super) fn command(text: &str) -> Command {
@@ -177,6 +187,13 @@ impl Runner for Counters {
                     u8::from(other_task.recv_timeout(Duration::from_secs(30)).is_ok()).to_string().into(),
                 );
             }
+            "&" if !command.is_extended => return Ran::NeedsTime(Duration::from_secs(10)),
+            "&" if matches!(turn, crate::Turn::First) => {
+                return Ran::InBackground(Box::pin(async {
+                    tokio::time::sleep(Duration::from_secs(8)).await;
+                    Box::new(()) as crate::Prepared
+                }));
+            }
             "*" | "#" if in_flight.has_any(&shard()) => return Ran::NeedsAppliedLog,
             "*" => return Ran::Read(self.0.rows.lock().len().to_string().into()),
             _ => {}
@@ -185,10 +202,10 @@ impl Runner for Counters {
         let op =
             in_flight.get(&shard(), &key).map(|(op, _)| op).or_else(|| Some(self.0.rows.lock().get(&key)?.op.clone()));
         let count = op.as_ref().and_then(Op::value).map_or(0, |value| number_in(value.as_bytes()));
-        if let crate::Turn::Undo(reply) = turn {
-            let count = Bytes::from((count + number_in(&reply)).to_string());
+        if let crate::Turn::Undo(popped) = turn {
+            let count = Bytes::from((count + number_in(&popped.reply)).to_string());
             return Ran::Wrote(
-                reply,
+                Bytes::new(),
                 shard(),
                 vec![Change::new(key, Op::Put(Value::from(count)), version, Cause::Client)],
             );
@@ -202,6 +219,7 @@ impl Runner for Counters {
         match (verb, count) {
             ("-", 0) => return Ran::Blocked(Awaited { shard: shard(), keys: vec![(key, Bytes::new())] }, Vec::new()),
             ("-", _) => {
+                in_flight.note_pop(Source { shard: shard(), key: key.clone(), expiry: None, is_emptied: true });
                 return Ran::Wrote(
                     count.to_string().into(),
                     shard(),

@@ -10,7 +10,7 @@ use outrigger_types::{Ballot, Expiry, Key, Value};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::fakes::{command, shard};
+use super::fakes::shard;
 use crate::kept::KeptReplies;
 use crate::leader::sessions::{Access, Sessions};
 use crate::lease::grantor::{FoundRow, Grantor};
@@ -160,7 +160,7 @@ impl World {
         read.iter().for_each(|key| self.before_read[*key] = join(before, self.before_read[*key]));
         self.commands.push(before);
 
-        let request = Request { number, follows, deadline: 0, command: command("") };
+        let request = Request { number, follows, ..Request::default() };
         let named = named.iter().filter(|_| self.fault != Fault::KeysThatWereReadAreNotHeld || written.is_empty());
         let is_all = is_flush || (is_list && self.fault != Fault::ListsHoldNothing);
         let touched = Touched { keys: named.chain(&written).map(|key| hash(*key)).collect(), is_all };

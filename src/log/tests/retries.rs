@@ -2,10 +2,10 @@
 //! Raft is taken as given.
 //!
 //! Each client pipelines increments and reads of a counter of its own, so every reply is known in advance. Workers wait for the jobs of one
-//! queue, and withdraw at any moment.
+//! queue, and withdraw at any moment. Some have left when their job arrives, and return it.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use outrigger_types::Key;
@@ -17,17 +17,19 @@ use crate::kept::KeptReplies;
 use crate::leader::sessions::{Access, HELD_BYTES_MAX, Sessions};
 use crate::origin::unanswered::Unanswered;
 use crate::request::{Answer, Progress, Request};
-use crate::{Awaited, Blocking, Command};
+use crate::{Awaited, Blocking, Command, IsUnwanted, Popped, Source};
 
 /// The first one's increments push jobs.
 const CLIENTS: usize = 3;
 /// The counter of the jobs that are taken.
 const TAKEN: usize = CLIENTS;
+/// The counter of those that are put back.
+const RETURNED: usize = CLIENTS + 1;
 const ORIGIN: u64 = 7;
 /// A reply's length is its count, and sometimes this much more.
 const PADDING: usize = HELD_BYTES_MAX / 2;
 
-type Counts = [u64; CLIENTS + 1];
+type Counts = [u64; CLIENTS + 2];
 
 /// A fault that the check has to find.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -40,6 +42,8 @@ enum Fault {
     OvertakenMessagesAreTaken,
     WithdrawalsAreNotRemembered,
     BackgroundIsNotNoted,
+    UndoneJobsKeepTheirReplies,
+    ReturnsAreNotSent,
 }
 
 struct Leader {
@@ -79,6 +83,11 @@ impl Leader {
     fn begin(&mut self, requests: Vec<Request>) {
         for mut request in requests {
             request.follows = request.follows.filter(|_| self.fault != Fault::OrderIsNotSent);
+            request.is_returned &= self.fault != Fault::ReturnsAreNotSent;
+            if request.is_returned && self.sessions.popped(ORIGIN, request.number).is_some() {
+                self.undo(request.number);
+                continue;
+            }
             if !self.sessions.begin(ORIGIN, &request, 0) {
                 continue;
             }
@@ -102,8 +111,24 @@ impl Leader {
         self.begin(parked);
     }
 
+    fn undo(&mut self, number: u64) {
+        self.counts[RETURNED] += 1;
+        if self.fault == Fault::UndoneJobsKeepTheirReplies {
+            let popped = self.sessions.popped(ORIGIN, number).cloned().unwrap();
+            self.sessions.revise(ORIGIN, number, Answer::Reply(popped.reply), 0);
+        } else {
+            self.sessions.revise(ORIGIN, number, Answer::Late, 0);
+        }
+        self.sessions.waiters.on_write(&shard(), [&Key::parse("queue").unwrap()].into_iter());
+        self.serve();
+    }
+
     fn run_and_serve(&mut self, request: Request) {
         self.run(request);
+        self.serve();
+    }
+
+    fn serve(&mut self) {
         while let Some((_, request)) = self.sessions.waiters.take_ready() {
             self.run(request);
         }
@@ -112,7 +137,7 @@ impl Leader {
     fn run(&mut self, request: Request) {
         static ZEROS: LazyLock<Bytes> = LazyLock::new(|| vec![0; 2 * PADDING].into());
         let (counter, queue) = (number_in(&request.command.body[1..]) as usize, Key::parse("queue").unwrap());
-        if counter == TAKEN && self.counts[TAKEN] == self.counts[0] {
+        if counter == TAKEN && self.counts[TAKEN] == self.counts[0] + self.counts[RETURNED] {
             let awaited = Awaited { shard: shard(), keys: vec![(queue, Bytes::new())] };
             return self.sessions.waiters.add(ORIGIN, request, awaited);
         }
@@ -124,7 +149,13 @@ impl Leader {
             access = Access::Write;
         }
         let length = self.counts[counter] as usize + if request.number.is_multiple_of(5) { PADDING } else { 0 };
-        self.sessions.finish(ORIGIN, &request, Answer::Reply(ZEROS.slice(..length)), access, 0);
+        let (reply, source) =
+            (ZEROS.slice(..length), Source { shard: shard(), key: queue, expiry: None, is_emptied: false });
+        let answer = match counter {
+            TAKEN => Answer::Popped(Box::new(Popped { reply, source, withheld: None })),
+            _ => Answer::Reply(reply),
+        };
+        self.sessions.finish(ORIGIN, &request, answer, access, 0);
     }
 }
 
@@ -202,8 +233,10 @@ fn holds(seed: u64, fault: Fault) -> bool {
                 origin.on_leads(0, None);
             }
             12 if is_stormy => {
-                let blocking = Some(Blocking { since: step, has_waited: false, can_be_undone: false });
-                workers.push(origin.add(Command { blocking, ..command(&format!("+{TAKEN}")) }, None, 1, (TAKEN, None)));
+                let blocking = Some(Blocking { since: step, has_waited: false });
+                let is_unwanted = Some(Arc::new(move || client == 0) as IsUnwanted);
+                let pop = Command { blocking, is_unwanted, ..command(&format!("+{TAKEN}")) };
+                workers.push(origin.add(pop, None, 1, (TAKEN, None)));
                 open += 1;
             }
             13 if !workers.is_empty() => origin.withdraw(workers.swap_remove(random.random_range(0..workers.len())), 1),
@@ -212,7 +245,7 @@ fn holds(seed: u64, fault: Fault) -> bool {
         }
         answers.extend(leader.sessions.take_due().into_values().flatten().map(|answer| (leadership, answer)));
     }
-    sent[TAKEN] = jobs.len() as u64;
+    (sent[TAKEN], sent[RETURNED]) = (jobs.len() as u64 + log.0[RETURNED], log.0[RETURNED]);
     open == 0 && log.0 == sent
 }
 
@@ -232,6 +265,8 @@ fn planted_faults_are_found() {
         OvertakenMessagesAreTaken,
         WithdrawalsAreNotRemembered,
         BackgroundIsNotNoted,
+        UndoneJobsKeepTheirReplies,
+        ReturnsAreNotSent,
     ] {
         assert!((0..3_000).any(|seed| !holds(seed, fault)), "{fault:?}");
     }
@@ -239,7 +274,7 @@ fn planted_faults_are_found() {
 
 #[test]
 fn a_request_is_not_begun_after_its_deadline() {
-    let request = |number, deadline| Request { number, follows: None, deadline, command: command("+0") };
+    let request = |number, deadline| Request { number, deadline, command: command("+0"), ..Request::default() };
     let (mut sessions, hour) = (Sessions::new(KeptReplies::default()), 3_600_000_000_000);
     assert!(!sessions.begin(ORIGIN, &request(0, 0), hour));
     assert!(!sessions.begin(ORIGIN, &request(1, hour - 1), hour));
@@ -250,16 +285,10 @@ fn a_request_is_not_begun_after_its_deadline() {
 #[test]
 fn a_request_that_waits_for_long_makes_the_log_keep_no_other_reply() {
     let (mut origin, mut leader) = (Unanswered::default(), Leader::new(Default::default(), Fault::None, false));
-    let (mut kept, blocking) =
-        (KeptReplies::default(), Some(Blocking { since: 0, has_waited: false, can_be_undone: false }));
+    let (mut kept, blocking) = (KeptReplies::default(), Some(Blocking { since: 0, has_waited: false }));
     let pop = Command { blocking, ..command(&format!("+{TAKEN}")) };
     origin.on_leads(0, Some(1));
-    origin.add(
-        Command { blocking: Some(Blocking { since: 1, has_waited: false, can_be_undone: false }), ..pop.clone() },
-        None,
-        1,
-        (),
-    );
+    origin.add(Command { blocking: Some(Blocking { since: 1, has_waited: false }), ..pop.clone() }, None, 1, ());
     for _ in 0..100 {
         origin.add(pop.clone(), None, 1, ());
         origin.add(command("+0"), None, 1, ());

@@ -8,7 +8,7 @@ use super::fakes::FakeDisk;
 use crate::raft::{Storage, Types};
 
 fn open(disk: &FakeDisk) -> Storage {
-    Storage::open(disk.open().0).unwrap()
+    Storage::open(disk.open().0, usize::MAX).unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -55,7 +55,7 @@ async fn a_full_disk_is_waited_for_and_a_failed_sync_is_final() {
 async fn a_close_waits_for_no_full_disk_and_releases_the_journal() {
     let disk = FakeDisk::new(1);
     let (journal, _) = disk.open();
-    let storage = Storage::open(journal).unwrap();
+    let storage = Storage::open(journal, usize::MAX).unwrap();
     disk.1.lock().failures = vec![ErrorKind::StorageFull; 100];
     let holders = std::sync::Arc::strong_count(&disk.1);
     storage.close_after(storage.clone().save_vote(&Vote::new(1, 1))).await.unwrap_err();

@@ -33,6 +33,10 @@ impl Causes {
         self.stored.lock().insert(key.clone(), value);
     }
 
+    pub(super) fn stored_expiry(&self, key: &Key) -> Option<Expiry> {
+        if let Some(StoredValue::Expiring(expiry)) = self.stored.lock().get(key) { Some(*expiry) } else { None }
+    }
+
     /// `of_deletions` is the cause for a value that clients have seen until now.
     pub(super) fn changes(&self, writes: Vec<(Key, Op)>, mut of_deletions: Cause) -> Vec<Change> {
         let renames = |(_, op): &(Key, Op)| {

@@ -14,8 +14,10 @@ use crate::api::admission::budget::{Budget, READ_STEPS, Stop, TimeSlice};
 use crate::api::execution::executor::{CommandResponse, QueuedCommand};
 use crate::api::execution::local_copy::{Listable, LocalCopy};
 use crate::api::execution::pages::RequestResources;
+use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::TransactionBuffer;
 use crate::store::field_expiry::is_due;
+use crate::store::transaction::BASELINE_KEYS_MAX;
 use crate::store::update::Row;
 use crate::types::Ballot;
 
@@ -36,14 +38,21 @@ impl<T: Into<Stop>> From<T> for NotComputed {
     }
 }
 
-/// What has come of a run in the background, with the version at its start.
-struct BackgroundRun(Ballot, Result<Computed, Stop>);
+/// What has come of a run in the background, with the version at its start and the time that it had.
+struct BackgroundRun(Ballot, Duration, Result<Computed, Stop>);
+
+/// That of a command which turns out to use many keys, pages or elements.
+pub(super) fn long_timeout(service: &Service) -> Duration {
+    service.default_transaction_timeout(BASELINE_KEYS_MAX, 0)
+}
 
 pub(super) struct Computation<'a> {
     pub(super) command: &'a Arc<QueuedCommand>,
     pub(super) rows: &'a LeaderRows,
     pub(super) causes: &'a Causes,
     pub(super) time_slice: &'a mut TimeSlice,
+    /// It has the [`long_timeout`].
+    pub(super) has_long_timeout: bool,
 }
 
 impl Computation<'_> {
@@ -51,12 +60,13 @@ impl Computation<'_> {
         let may_leave = matches!(turn, Turn::First);
         if let Turn::Resumed(prepared) = turn {
             match prepared.downcast().map(|run| *run) {
-                Ok(BackgroundRun(began, Ok(computed))) if self.is_current(&computed.1, began).await? => {
+                Ok(BackgroundRun(began, _, Ok(computed))) if self.is_current(&computed.1, began).await? => {
                     return Ok(computed);
                 }
-                Ok(BackgroundRun(_, Err(stop @ (Stop::BudgetExhausted | Stop::WaitTimedOut)))) => {
-                    return Err(stop.into());
+                Ok(BackgroundRun(_, timeout, Err(stop @ (Stop::BudgetExhausted | Stop::WaitTimedOut)))) => {
+                    return Err(stop.error("the command", timeout).into());
                 }
+                Ok(BackgroundRun(.., Err(stop @ Stop::NeedsLongTimeout))) => return Err(stop.into()),
                 // Any other failure may come from the writes beside it.
                 _ => {}
             }
@@ -64,13 +74,10 @@ impl Computation<'_> {
         let mut buffer = self.load().await?;
         let (command, rows, service) = (self.command, self.rows, self.command.caller.service());
         let listable = if rows.is_applied() { Listable::CaughtUp(rows.stored.clone()) } else { Listable::NotYet };
-        let mut copy = LocalCopy {
-            shard: command.shard.clone(),
-            listable,
-            has_long_timeout: true,
-            leader_rows: Some(rows.clone()),
-        };
-        let resources = Arc::new(RequestResources::at_leader(Arc::clone(service), command.shard.clone(), rows.clone()));
+        let (shard, has_long_timeout) = (&command.shard, self.has_long_timeout);
+        let mut copy = LocalCopy { shard: shard.clone(), listable, has_long_timeout, leader_rows: Some(rows.clone()) };
+        let resources = RequestResources::at_leader(Arc::clone(service), shard.clone(), rows.clone(), has_long_timeout);
+        let resources = Arc::new(resources);
         let budget = Budget::of_steps(command.steps_max());
         let response = command.run(&mut buffer, &copy, &resources, &budget);
         self.time_slice.spend(command.steps_max() - budget.steps_left());
@@ -83,7 +90,10 @@ impl Computation<'_> {
             copy.listable = Listable::NotYet;
         }
         let time_left = Duration::from_nanos(deadline.saturating_sub(self.causes.time).try_into().unwrap_or(0));
-        let deadline = service.deadline(service.default_transaction_timeout(command.keys.len(), 0).min(time_left));
+        // All others wait for a command that stays in the foreground, so that never gets the long timeout.
+        let usual = service.default_transaction_timeout(command.keys.len(), 0);
+        let timeout = if may_leave && has_long_timeout { long_timeout(service).max(usual) } else { usual };
+        let deadline = service.deadline(timeout.min(time_left));
         let (service, org, command) = (Arc::clone(service), command.shard.org.clone(), Arc::clone(command));
         let work = move |budget: &Budget| Ok((command.run(&mut buffer, &copy, &resources, budget)?, buffer));
         let mut working = Box::pin(async move { service.compute(&org, &deadline, work).await });
@@ -92,7 +102,7 @@ impl Computation<'_> {
         }
         let Ok(computed) = tokio::time::timeout(FOREGROUND_MAX, &mut working).await else {
             let began = self.causes.version;
-            let prepared = move |computed| Box::new(BackgroundRun(began, computed)) as Prepared;
+            let prepared = move |computed| Box::new(BackgroundRun(began, timeout, computed)) as Prepared;
             return Err(NotComputed::InBackground(working.map(prepared).boxed()));
         };
         Ok(computed?)

@@ -15,7 +15,7 @@ use crate::types::{Ballot, Key, ShardId};
 #[derive(Serialize, Deserialize)]
 pub(super) enum LeaderCommand {
     /// Its reply is a [`RedisReply`].
-    Redis(ShardId, ForwardedCommand, Option<ByteLimits>),
+    Redis(ShardId, RedisCommand),
     /// Its reply is a `Result<Outcome, Rejection>`.
     Update(ShardId, Key, Update),
     /// Its reply is a `Result<TransactionOutcome, Rejection>`.
@@ -28,6 +28,14 @@ pub(super) enum LeaderCommand {
     Flush(ShardId),
     /// Deletes the garbage that these keys name. Its reply is a `Result<usize, Rejection>`, with the number of deleted rows.
     Collect(ShardId, Vec<Key>),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct RedisCommand {
+    pub(super) packed: ForwardedCommand,
+    pub(super) limits: Option<ByteLimits>,
+    /// It is a pop whose client may be gone before the reply.
+    pub(super) can_be_undone: bool,
 }
 
 impl LeaderCommand {

@@ -10,7 +10,7 @@ use outrigger_log::{Command, Failure, Submitted};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use super::messages::{LeaderCommand, RedisReply, decode_reply, encode};
+use super::messages::{LeaderCommand, RedisCommand, RedisReply, decode_reply, encode};
 use super::{Engine, not_on_log};
 use crate::api::access::Permission;
 use crate::api::access::caller::ByteLimits;
@@ -90,14 +90,9 @@ impl Engine {
     }
 
     /// Has a blocking pop wait at the leader until it is served, or its wait is `over`. The caller has admitted it.
-    pub(in crate::api) async fn wait(
-        &self,
-        pop: &QueuedCommand,
-        can_be_undone: bool,
-        over: impl Future<Output = ()>,
-    ) -> CommandResult {
+    pub(in crate::api) async fn wait(&self, pop: &QueuedCommand, over: impl Future<Output = ()>) -> CommandResult {
         let (packed, timeout) = pack(pop, pop.wait_for_room().await)?;
-        let reply = match self.origin.wait(packed, can_be_undone, over, timeout, overtime_of(pop)).await {
+        let reply = match self.origin.wait(packed, over, timeout, overtime_of(pop)).await {
             // A read has taken nothing, whatever its outcome.
             Err(Failure::Unknown) if is_read(pop) => None,
             reply => reply.map_err(|failure| error_of(failure, pop))?,
@@ -118,7 +113,9 @@ fn admit(command: &QueuedCommand) -> Result<(), ApiError> {
 /// Also returns its timeout.
 fn pack(command: &QueuedCommand, limits: Option<ByteLimits>) -> Result<(Command, Duration), ApiError> {
     let packed = command.pack().ok_or_else(|| ApiError::NotSupported(not_on_log("this command")))?;
-    let body = encode(&LeaderCommand::Redis(command.shard.clone(), packed, limits));
+    let is_unwanted = command.is_unwanted.clone();
+    let redis = RedisCommand { packed, limits, can_be_undone: is_unwanted.is_some() };
+    let body = encode(&LeaderCommand::Redis(command.shard.clone(), redis));
     let service = command.caller.service();
     let mut timeout = service.default_transaction_timeout(command.keys.len(), body.len());
     if command.is_beside_worker {
@@ -126,7 +123,7 @@ fn pack(command: &QueuedCommand, limits: Option<ByteLimits>) -> Result<(Command,
     }
     let attachments = command.scripts().into_iter().cloned().collect();
     let is_quorum_read = command.kind() == Some(CommandKind::Read);
-    Ok((Command { body, attachments, is_quorum_read, blocking: None }, timeout))
+    Ok((Command { body, attachments, is_quorum_read, is_unwanted, ..Command::default() }, timeout))
 }
 
 /// Workers exit on an error, so a command in their shard waits out an outage. But not if its client has left, or its node stops.
@@ -152,7 +149,7 @@ fn error_of(failure: Failure, command: &QueuedCommand) -> ApiError {
     match of_read.map_or(failure, |engine| engine.failure_of_read(failure)) {
         failure @ Failure::NoLeader if is_read(command) => without_copy_error(&command.shard, &failure.to_string()),
         Failure::NoLeader => ApiError::NoQuorum(failure.to_string()),
-        Failure::Late => ApiError::Busy(failure.to_string()),
+        Failure::Late | Failure::NoRoom => ApiError::Busy(failure.to_string()),
         Failure::Unknown => ApiError::Timeout(if is_read(command) { Written::No } else { Written::Unknown }),
     }
 }
@@ -186,9 +183,13 @@ async fn respond(command: &QueuedCommand, reply: RedisReply) -> CommandResult {
     if !messages.is_empty() {
         published_after = Some(Box::pin(caller.messages().publish_all(messages, caller.timeout(None))).await);
     }
-    // The command has taken effect, so its reply is not refused for lack of memory.
     let mut reservation = caller.reply_reservation(&shard.org);
-    let _ = reservation.resize(encoded.len());
+    if is_read(command) {
+        reservation.resize(encoded.len())?;
+    } else {
+        // It has taken effect. Once the pool is full, the leader refuses further long replies.
+        reservation.force_resize(encoded.len());
+    }
     // No other command has its version.
     let sole_write = |position| version.map(|_| SoleWrite { position, base: None });
     Ok(Some(CommandResponse {

@@ -81,7 +81,7 @@ impl Engine {
             Ok(Ok(Ok(outcome))) => Decision::Accept(outcome),
             Ok(Ok(Err(rejection))) => Decision::Reject(rejection),
             Err(why @ Failure::NoLeader) => Decision::Reject(Rejection::NoQuorum(why.to_string())),
-            Err(why @ Failure::Late) => Decision::Reject(Rejection::Busy(why.to_string())),
+            Err(why @ (Failure::Late | Failure::NoRoom)) => Decision::Reject(Rejection::Busy(why.to_string())),
             Err(Failure::Unknown) | Ok(Err(_)) => Decision::Timeout,
         }
     }

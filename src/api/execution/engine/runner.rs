@@ -9,24 +9,24 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture};
-use outrigger_log::{Awaited, Cause, Command, InFlight, Queries, Ran, RowReader, Runner, Turn};
+use outrigger_log::{Awaited, Cause, Command, InFlight, Popped, Queries, Ran, RowReader, Runner, Turn};
 use serde::Serialize;
 
 use super::causes::Causes;
 use super::collector::GarbageTask;
-use super::compute::{Computation, NotComputed};
-use super::messages::{KeyVersions, LeaderCommand, RedisReply, decode_reply, encode};
+use super::compute::{Computation, NotComputed, long_timeout};
+use super::messages::{KeyVersions, LeaderCommand, RedisCommand, RedisReply, decode_reply, encode};
 use super::rows::{LeaderRows, store_error};
-use super::{Engine, answers, garbage, leases};
+use super::{Engine, answers, garbage, leases, undo};
 use crate::api::access::authorizer::Authorizer;
 use crate::api::access::caller::{ByteLimits, Caller};
 use crate::api::admission::budget::{ITEM_STEPS, READ_STEPS, Stop, TimeSlice};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::executor::{
-    CommandResponse, DialectHooks, ForwardedCommand, ForwardedWork, QueuedCommand, UnpackError, missing_outcome_error,
+    CommandResponse, DialectHooks, ForwardedCommand, ForwardedWork, QueuedCommand, UnpackError,
 };
 use crate::api::execution::service::Service;
-use crate::api::execution::transaction_buffer::check_total_bytes;
+use crate::api::execution::transaction_buffer::{check_total_bytes, is_deletion};
 use crate::api::listening::presence::ClientProbe;
 use crate::store::feed::is_eviction_marker;
 use crate::store::field_expiry::expire_fields;
@@ -47,6 +47,7 @@ struct RunTerms {
     turn: Turn,
     deadline: i64,
     has_waited: bool,
+    has_long_timeout: bool,
 }
 
 struct CommandRunner {
@@ -81,28 +82,25 @@ impl Runner for CommandRunner {
         };
         let (shard, causes) = (decoded.shard().clone(), Arc::new(Causes::new(version, time)));
         let rows = LeaderRows::open(self.service.store(), shard.clone(), in_flight, &causes).await;
-        let mut of_deletions = Cause::Client;
+        let (mut of_deletions, mut can_be_undone) = (Cause::Client, false);
         let (reply, writes) = match decoded {
-            LeaderCommand::Redis(_, mut packed, mut limits) => {
+            LeaderCommand::Redis(_, redis) if let Turn::Undo(popped) = &turn => {
+                let undoing = self.undo(&dialect, redis.packed, popped, rows, &causes, deadline).await;
+                if undoing.is_none() {
+                    tracing::warn!("an element that was popped for a client that has left could not be put back");
+                }
+                (Bytes::new(), undoing.unwrap_or_default())
+            }
+            LeaderCommand::Redis(_, RedisCommand { mut packed, limits, can_be_undone: is_pop }) => {
                 let has_waited = command.blocking.is_some_and(|blocking| blocking.has_waited);
                 if let (true, ForwardedWork::PopFromAny(args)) = (has_waited, &packed.work) {
                     packed.work = ForwardedWork::PopFromReady(Arc::clone(args));
                 }
+                can_be_undone = is_pop;
                 let running = async {
-                    let mut unpacked = self.unpack(&dialect, &shard, packed, &command.attachments)?;
-                    if let Turn::Undo(reply) = &turn {
-                        // No quota keeps out what a pop has taken.
-                        limits = None;
-                        let reply: RedisReply = decode_reply(reply)?;
-                        unpacked = unpacked.undo(&reply.encoded).ok_or_else(missing_outcome_error)?;
-                    }
-                    let unpacked = Arc::new(unpacked);
-                    let rows = rows.map_err(store_error)?;
-                    Ok((
-                        self.run_redis(&unpacked, rows, &causes, limits, RunTerms { turn, deadline, has_waited })
-                            .await?,
-                        unpacked,
-                    ))
+                    let unpacked = Arc::new(self.unpack(&dialect, &shard, packed, &command.attachments)?);
+                    let terms = RunTerms { turn, deadline, has_waited, has_long_timeout: command.is_extended };
+                    Ok((self.run_redis(&unpacked, rows.map_err(store_error)?, &causes, limits, terms).await?, unpacked))
                 };
                 let (reply, writes) = match running.await {
                     Ok(((Some(reply), writes), _)) => (reply, writes),
@@ -115,6 +113,9 @@ impl Runner for CommandRunner {
                     Ok(((None, writes), _)) => (RedisReply { is_empty: true, ..RedisReply::default() }, writes),
                     Err(NotComputed::InBackground(work)) => return Ran::InBackground(work),
                     Err(NotComputed::Stopped(Stop::NeedsCatchUp)) => return Ran::NeedsAppliedLog,
+                    Err(NotComputed::Stopped(Stop::NeedsLongTimeout)) => {
+                        return Ran::NeedsTime(long_timeout(&self.service).saturating_sub(self.service.timeout(None)));
+                    }
                     Err(NotComputed::Stopped(Stop::NeedsPages(_))) => {
                         (reply_of(dialect.error_reply(&lost_page_error())), Vec::new())
                     }
@@ -157,7 +158,13 @@ impl Runner for CommandRunner {
             return Ran::Read(reply);
         }
         let changes = causes.changes(writes, of_deletions);
-        self.count_expired(changes.iter().filter(|change| change.cause == Cause::Expired).count() as u64);
+        let expired = changes.iter().filter(|change| change.cause == Cause::Expired);
+        self.count_expired(
+            expired.inspect(|change| in_flight.note_deletion(&shard, Some(&change.row.key))).count() as u64
+        );
+        if can_be_undone && let Some(source) = undo::source_of(&shard, &changes, &causes) {
+            in_flight.note_pop(source);
+        }
         Ran::Wrote(reply, shard, changes)
     }
 
@@ -186,7 +193,9 @@ impl Runner for CommandRunner {
 
 impl Engine {
     /// From now on, a voter runs all nodes' commands whenever it leads.
-    pub(in crate::api) fn run_commands(&self, service: &Arc<Service>, dialect: Weak<dyn DialectHooks>) {
+    pub(in crate::api) fn start(&self, service: &Arc<Service>, dialect: Weak<dyn DialectHooks>) {
+        let replies = Arc::clone(&service.pools.large_responses);
+        self.origin.limit_replies(move || replies.is_exhausted().then(|| replies.allowance()));
         if let Some(replica) = self.replica.upgrade() {
             replica.run_commands(Box::new(CommandRunner::new(Arc::clone(service), dialect)));
         }
@@ -229,12 +238,12 @@ impl CommandRunner {
         rows: LeaderRows,
         causes: &Causes,
         limits: Option<ByteLimits>,
-        RunTerms { turn, deadline, has_waited }: RunTerms,
+        RunTerms { turn, deadline, has_waited, has_long_timeout }: RunTerms,
     ) -> Result<WithChanges<Option<RedisReply>>, NotComputed> {
-        let computation = Computation { command, rows: &rows, causes, time_slice: &mut self.time_slice };
+        let computation =
+            Computation { command, rows: &rows, causes, time_slice: &mut self.time_slice, has_long_timeout };
         let (response, mut buffer) = computation.run(turn, deadline).await?;
         self.service.touch(&command.shard, buffer.used_keys());
-        buffer.deletions().for_each(|key| rows.note_deletion(key));
         let (effect, messages) = (buffer.effect(), buffer.take_messages());
         if !command.may_write && (effect.writes || !messages.is_empty()) {
             return Ok((Some(RedisReply { is_forbidden: true, ..RedisReply::default() }), Vec::new()));
@@ -254,6 +263,7 @@ impl CommandRunner {
                 }
             }
         }
+        buffer.deletions().for_each(|key| rows.note_deletion(key));
         let reply = response.map(|response| RedisReply {
             operations: effect.keys.saturating_sub(command.keys.len()) + messages.len(),
             messages,
@@ -264,6 +274,27 @@ impl CommandRunner {
         });
         let op = |(key, change)| (key, if let Change::Put(value) = change { Op::Put(value) } else { Op::Del });
         Ok((reply, written.then.into_iter().map(op).collect()))
+    }
+
+    /// The writes that put back what a pop has taken. `None` if that is refused, as for a key that has another type by now.
+    async fn undo(
+        &mut self,
+        dialect: &Arc<dyn DialectHooks>,
+        pop: ForwardedCommand,
+        Popped { reply, source, .. }: &Popped,
+        rows: Result<LeaderRows, store::Error>,
+        causes: &Causes,
+        deadline: i64,
+    ) -> Option<Vec<(Key, Op)>> {
+        let work = dialect.undoing(&pop.work, &decode_reply::<RedisReply>(reply).ok()?.encoded)?;
+        let undoing = Arc::new(self.unpack(dialect, &source.shard, ForwardedCommand { work, ..pop }, &[]).ok()?);
+        let (rows, terms) =
+            (rows.ok()?, RunTerms { turn: Turn::Alone, deadline, has_waited: false, has_long_timeout: true });
+        let stored = rows.last_write_async(&source.key).await.ok()?;
+        // No quota keeps out what a pop has taken.
+        let (reply, writes) = self.run_redis(&undoing, rows, causes, None, terms).await.ok()?;
+        let stored = stored.as_ref().and_then(|row| row.op.value());
+        reply?.error.is_none().then(|| undo::with_expiry(source, stored, causes.time, writes))
     }
 
     async fn read_versions(
@@ -314,11 +345,11 @@ impl CommandRunner {
             WritePriority::of_update(update, false),
         )?;
         self.service.touch(shard, [&key]);
-        if update.change == Change::Del {
-            rows.note_deletion(Some(&key));
-        }
         let (before, last_write) = before(rows.last_write_async(&key).await?);
         let outcome = update.evaluate(before, last_write, version, self.service.config().value_bytes_max);
+        if is_deletion(&update.change, &outcome) {
+            rows.note_deletion(Some(&key));
+        }
         let op = || outcome.after.as_ref().map_or(Op::Del, |row| Op::Put(row.value.clone()));
         let changes = (outcome.verdict == Verdict::Written).then(|| (key, op())).into_iter().collect();
         Ok((outcome, changes))
@@ -342,7 +373,9 @@ impl CommandRunner {
         }
         let outcome = transaction.evaluate(&found, version, self.service.config().value_bytes_max);
         let branch = if outcome.succeeded { &transaction.then } else { &transaction.otherwise };
-        branch.iter().filter(|(_, change)| *change == Change::Del).for_each(|(key, _)| rows.note_deletion(Some(key)));
+        let deletions =
+            branch.iter().zip(&outcome.outcomes).filter(|((_, change), outcome)| is_deletion(change, outcome));
+        deletions.for_each(|((key, _), _)| rows.note_deletion(Some(key)));
         let changes = transaction.writes(&outcome).map(|(key, op)| (key.clone(), op)).collect();
         Ok((outcome, changes))
     }

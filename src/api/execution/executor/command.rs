@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use outrigger_log::IsUnwanted;
 use tokio::sync::Notify;
 
 use super::batched_transaction::EvaluatedTransaction;
@@ -73,6 +74,8 @@ pub(in crate::api) struct QueuedCommand {
     /// It may take something that only its reply hands over, as a pop does, or it puts that back. So it waits for the outcome of
     /// its write (`overdue.rs`).
     pub(in crate::api) takes: bool,
+    /// On the log: see [`outrigger_log::Command::is_unwanted`].
+    pub(in crate::api) is_unwanted: Option<IsUnwanted>,
     /// The shard has a [worker](super::workers) on the node of its client.
     pub(in crate::api) is_beside_worker: bool,
 }
@@ -186,6 +189,7 @@ impl QueuedCommand {
             wants_versions: false,
             wants_sole_writes: false,
             takes: false,
+            is_unwanted: None,
             is_beside_worker: false,
         };
         // A blocked pop was charged for its first try, and a transaction before it was queued.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::command::{CommandResult, QueuedCommand};
-use super::forwarded_batch::{ForwardedCommand, UnpackError};
+use super::forwarded_batch::{ForwardedCommand, ForwardedWork, UnpackError};
 use super::response::CommandResponse;
 use crate::api::access::caller::Caller;
 use crate::api::error::ApiError;
@@ -22,6 +22,9 @@ pub(in crate::api) trait DialectHooks: Send + Sync {
         shard: &ShardId,
         caller: &Caller,
     ) -> Result<QueuedCommand, UnpackError>;
+
+    /// What puts back the elements in a pop's encoded `reply`. `None` if it is no pop, or has removed none.
+    fn undoing(&self, pop: &ForwardedWork, reply: &[u8]) -> Option<ForwardedWork>;
 
     /// Runs the reads of a node without a copy.
     fn read_for_peer(

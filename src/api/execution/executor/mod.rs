@@ -138,7 +138,7 @@ impl Executor {
     /// From now on the node also runs commands that other nodes forward to it.
     pub(in crate::api) fn start(service: &Arc<Service>, dialect: Weak<dyn DialectHooks>) -> Arc<Self> {
         if let Some(engine) = service.engine.get() {
-            engine.run_commands(service, Weak::clone(&dialect));
+            engine.start(service, Weak::clone(&dialect));
         }
         let executor = Arc::new(Self {
             service: Arc::clone(service),

@@ -93,8 +93,13 @@ impl RequestResources {
         }
     }
 
-    pub(in crate::api) fn at_leader(service: Arc<Service>, shard: ShardId, rows: LeaderRows) -> Self {
-        Self { leader_rows: Some(rows), has_long_timeout: true, ..Self::new(service, shard) }
+    pub(in crate::api) fn at_leader(
+        service: Arc<Service>,
+        shard: ShardId,
+        rows: LeaderRows,
+        has_long_timeout: bool,
+    ) -> Self {
+        Self { leader_rows: Some(rows), has_long_timeout, ..Self::new(service, shard) }
     }
 
     pub(in crate::api) fn check_added_size(&self, kind: ValueType, bytes: usize) -> Result<(), ApiError> {

@@ -55,6 +55,15 @@ pub(super) fn check_total_bytes(bytes: usize) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Whether a change with this outcome was to delete its key, or give it another collection.
+pub(super) fn is_deletion(change: &Change, outcome: &Outcome) -> bool {
+    match outcome.verdict {
+        Verdict::Written => outcome.after.is_none() || change.carries_collection(),
+        Verdict::Unchanged => *change == Change::Del,
+        Verdict::ConditionFailed | Verdict::Invalid(_) => false,
+    }
+}
+
 fn bytes_of(row: Option<&Row>) -> usize {
     row.map_or(0, |row| row.value.as_bytes().len())
 }
@@ -74,7 +83,7 @@ struct BufferedKey {
     /// A search has found the key, so the transaction depends on its having a value.
     is_found: bool,
     is_written: bool,
-    /// A command was to delete the key, even if it had no value.
+    /// A command was to delete the key or replace its collection, even if it had no value.
     is_deleted: bool,
     /// Only the value's bytes were written, not its expiry.
     keeps_expiry: bool,
@@ -380,6 +389,12 @@ impl TransactionBuffer {
 
     /// Puts a value, or deletes the key, regardless of its current value.
     pub(in crate::api) fn put(&mut self, key: &Key, value: Option<Value>) {
+        self.entry_to_use(key).is_deleted |= value.as_ref().is_none_or(Value::is_collection);
+        self.edit(key, value);
+    }
+
+    /// The same for what a change has left of the key's own value, which is nothing if a collection has lost its last element.
+    pub(in crate::api) fn edit(&mut self, key: &Key, value: Option<Value>) {
         let (time, upd) = (self.time, Ballot(self.time));
         self.usage.record_write(self.peek_kind(key), value.as_ref());
         let entry = self.entry_to_use(key);
@@ -410,7 +425,8 @@ impl TransactionBuffer {
         self.has_flushed = true;
     }
 
-    /// The keys that commands were to delete, with `None` for all. A key that has only lost its last element is not among them.
+    /// The keys that commands were to delete or give another collection, with `None` for all. A key that has only lost its last element
+    /// is not among them.
     pub(in crate::api) fn deletions(&self) -> impl Iterator<Item = Option<&Key>> {
         let keys = self.entries.iter().filter(|(_, entry)| entry.is_deleted).map(|(key, _)| Some(key));
         keys.chain(self.has_flushed.then_some(None))
@@ -422,8 +438,7 @@ impl TransactionBuffer {
         let (time, max) = (self.time, self.value_bytes_max);
         let is_blind = !needs_outcome && update.blind().is_some();
         let entry = if is_blind { self.entry_to_use(key) } else { self.entry_to_read(key) };
-        entry.is_deleted |= update.change == Change::Del;
-        let before = entry.current.clone();
+        let (before, was_deleted) = (entry.current.clone(), entry.is_deleted);
         let outcome = update.evaluate(before, NO_TOMBSTONE_VERSION, Ballot(time), max);
         if is_blind || outcome.verdict == Verdict::Written {
             let value = outcome.after.as_ref().map(|row| row.value.clone());
@@ -433,6 +448,7 @@ impl TransactionBuffer {
                 _ => self.put(key, value),
             }
         }
+        self.entry_to_use(key).is_deleted = was_deleted || is_deletion(&update.change, &outcome);
         outcome
     }
 

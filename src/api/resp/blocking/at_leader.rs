@@ -20,13 +20,17 @@ use crate::api::resp::wait::BlockingPop;
 impl Context {
     /// Like [`Self::pop`]. It runs on a task of its own, because the leader may serve the pop after its connection was killed.
     pub(super) async fn pop_at_leader(
-        self,
+        mut self,
         engine: Arc<Engine>,
         pop: Arc<BlockingPop>,
         client: i64,
     ) -> Result<CommandResponse, ApiError> {
         let killed = CancellationToken::new();
         let _kills_on_drop = killed.clone().drop_guard();
+        if let Some(has_left) = self.is_unwanted.take() {
+            let killed = killed.clone();
+            self.is_unwanted = Some(Arc::new(move || killed.is_cancelled() || has_left()));
+        }
         let popping = async move {
             let started_at = self.caller.monotonic();
             let registration = self.shared.blocked_clients.begin_pop(client, self.keyspace.shard.clone());
@@ -34,11 +38,7 @@ impl Context {
             let _counted = registration.count_as_blocked_at_home(&pop, &sources);
             let wait_over = killed.run_until_cancelled(self.end_of_wait(&pop, &registration, started_at));
             let wait_over = wait_over.map(|result| result.unwrap_or_else(|| Err(client_disconnected())));
-            let response = self.wait_at_leader(&engine, &pop, &sources, wait_over).await?;
-            if killed.is_cancelled() {
-                return self.give_back_elements(&pop, response).await;
-            }
-            self.reply_or_give_back(&pop, response).await
+            self.wait_at_leader(&engine, &pop, &sources, wait_over).await
         };
         tokio::spawn(Box::pin(popping)).await.unwrap_or_else(|_| Err(missing_outcome_error()))
     }
@@ -75,7 +75,7 @@ impl Context {
             };
             let served = tokio::select! {
                 biased;
-                served = engine.wait(&command, pop.wait.give_back_command.is_some(), leaves) => served?,
+                served = engine.wait(&command, leaves) => served?,
                 // In an outage the outcome may take long, and nil could be wrong.
                 () = blocked_clients.all_waits_ended() => Some(CommandResponse::close_without_reply()),
             };

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::undo::{undo_command, undo_of_non_blocking};
+use super::undo::{undo_command, undo_of_pop};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::executor::QueuedCommand;
 use crate::api::listening::presence::client_disconnected;
@@ -23,8 +23,14 @@ impl Context {
     pub(in crate::api::resp) fn undoing_command(&self, args: Arc<OwnedArgs>) -> Option<QueuedCommand> {
         let caller = self.caller.for_undoing();
         let Ok(Request::OnKey(key, single_key_op)) = parse_request(&args, &caller) else { return None };
-        let context = Context { caller, raw_args: Some(args), takes: true, ..self.clone() };
+        let context = Context { caller, raw_args: Some(args), takes: true, is_unwanted: None, ..self.clone() };
         Some(context.command_on_key(self.keyspace.address(key).ok()?, single_key_op))
+    }
+
+    /// Whether this node has to undo the pop. On the log, the leader has done so.
+    fn must_give_back(&self) -> bool {
+        self.caller.service().engine.get().is_none()
+            && self.is_unwanted.as_ref().is_some_and(|is_unwanted| is_unwanted())
     }
 
     /// Returns the pop's `response` if its client is still there.
@@ -33,19 +39,7 @@ impl Context {
         pop: &BlockingPop,
         response: CommandResponse,
     ) -> Result<CommandResponse, ApiError> {
-        if pop.wait.give_back_command.is_none() || !self.caller.client_probe().is_disconnected() {
-            return Ok(response);
-        }
-        self.give_back_elements(pop, response).await
-    }
-
-    /// For a client that has left.
-    pub(super) async fn give_back_elements(
-        &self,
-        pop: &BlockingPop,
-        response: CommandResponse,
-    ) -> Result<CommandResponse, ApiError> {
-        if response.error.is_some() {
+        if response.error.is_some() || !self.must_give_back() {
             return Ok(response);
         }
         let still_popped = match self.undo_of(pop, &response.encoded_reply) {
@@ -55,19 +49,17 @@ impl Context {
         Ok(still_popped.unwrap_or_else(CommandResponse::close_without_reply))
     }
 
-    /// Awaits a non-blocking pop, and undoes it if it has outlasted both the usual timeout and its client. A quicker one stays in
-    /// effect, since a client may send a command and leave without waiting.
+    /// Awaits a non-blocking pop, and undoes it if it is unwanted by then.
     pub(in crate::api::resp) fn give_back_if_late<F: Future<Output = Result<CommandResponse, ApiError>>>(
         self,
         pop: F,
     ) -> impl Future<Output = Result<CommandResponse, ApiError>> + use<F> {
-        let in_time = self.caller.deadline(self.caller.timeout(None));
         async move {
             let response = pop.await?;
-            let is_unwanted = in_time.left().is_zero() && self.caller.client_probe().is_disconnected();
-            let undo = self.raw_args.as_ref().filter(|_| is_unwanted).and_then(|args| {
-                self.undoing_command(Arc::new(undo_of_non_blocking(args.args(), &response.encoded_reply)?))
-            });
+            let undo =
+                self.raw_args.as_ref().filter(|_| self.must_give_back()).and_then(|args| {
+                    self.undoing_command(Arc::new(undo_of_pop(args.args(), &response.encoded_reply)?))
+                });
             let Some(undo) = undo else { return Ok(response) };
             Box::pin(self.give_back(undo, response)).await?.ok_or_else(client_disconnected)
         }

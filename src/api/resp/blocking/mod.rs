@@ -33,7 +33,7 @@ use tokio::sync::Notify;
 use self::at_home::HomeWait;
 use self::readiness::Readiness;
 pub(super) use self::readiness::is_ready;
-pub(super) use self::undo::is_plain_pop;
+pub(super) use self::undo::{is_plain_pop, undo_of_pop};
 pub(super) use self::waiters::BlockedClients;
 use self::waiters::{PopRegistration, Waiter, is_transient};
 use crate::api::access::Permission;
@@ -63,10 +63,14 @@ impl Context {
     /// Carries out a blocking pop of the connection numbered `client`. It tries the keys once. If all are empty, it waits until the client
     /// is served, times out, hangs up or is unblocked, or the node stops. A client that has left counts as blocked until its element is back.
     pub(in crate::api::resp) async fn pop(
-        self,
+        mut self,
         pop: Arc<BlockingPop>,
         client: i64,
     ) -> Result<CommandResponse, ApiError> {
+        if pop.wait.give_back_command.is_some() {
+            let probe = self.caller.client_probe().clone();
+            self.is_unwanted = Some(Arc::new(move || probe.is_disconnected()));
+        }
         if let Some(engine) = self.caller.service().engine.get().cloned()
             && self.keyspace.common_shard(&pop.wait.keys.iter().collect::<Vec<_>>()).is_ok()
         {

@@ -28,12 +28,19 @@ pub(super) fn undo_command(command: &str, reply: &[u8]) -> Option<OwnedArgs> {
     put_back_command(command, key, elements)
 }
 
-/// The same for the non-blocking command with these arguments. `None` if it is no pop, or has found nothing.
-pub(super) fn undo_of_non_blocking(args: Args<'_>, reply: &[u8]) -> Option<OwnedArgs> {
-    let (_, command) = UNDOING_COMMANDS.iter().find(|(pop, _)| args.is(0, pop))?;
-    if args.is(0, "lmpop") || args.is(0, "zmpop") {
-        let end = usize::try_from(parse_i64(args.at(1))?).ok()? + 2;
+/// The same for the command with these arguments. `None` if it is no pop, or has found nothing.
+pub(in crate::api::resp) fn undo_of_pop(args: Args<'_>, reply: &[u8]) -> Option<OwnedArgs> {
+    // A blocking pop has the name of a plain one after a `B`.
+    let blocking_name = args.at(0).split_first().filter(|(first, _)| first.eq_ignore_ascii_case(&b'b'));
+    let (name, is_blocking) = blocking_name.map_or((args.at(0), false), |(_, name)| (name, true));
+    let &(pop, command) = UNDOING_COMMANDS.iter().find(|(pop, _)| name.eq_ignore_ascii_case(pop.as_bytes()))?;
+    if pop.ends_with("mpop") {
+        let keys_start = 2 + usize::from(is_blocking);
+        let end = keys_start + usize::try_from(parse_i64(args.at(keys_start - 1))?).ok()?;
         return undo_command(if args.is(end, "RIGHT") { "RPUSH" } else { command }, reply);
+    }
+    if is_blocking {
+        return undo_command(command, reply);
     }
     put_back_command(command, args.at(1), &strings_of_reply(reply).filter(|elements| !elements.is_empty())?)
 }
@@ -90,19 +97,24 @@ mod tests {
     }
 
     #[test]
-    fn a_non_blocking_pop_is_undone_at_its_own_end() {
+    fn a_pop_is_undone_at_its_own_end() {
         let parse = |line: &str| OwnedArgs::parse_inline(line.as_bytes());
         for (pop, reply, line) in [
             ("rpop l", "$1 a ", Some("RPUSH l a")),
             ("LPOP l 2", "*2 $1 a $1 b ", Some("LPUSH l b a")),
             ("LMPOP 2 right l LEFT", "*2 $1 l *1 $1 a ", Some("LPUSH l a")),
             ("LMPOP 1 l right COUNT 1", "*2 $1 l *1 $1 a ", Some("RPUSH l a")),
+            ("BRPOP k l 0", "*2 $1 l $1 a ", Some("RPUSH l a")),
+            ("blmpop 1 2 k l RIGHT", "*2 $1 l *1 $1 a ", Some("RPUSH l a")),
+            ("BZMPOP 0 1 z MAX", "*2 $1 z *1 *2 $1 a ,2 ", Some("ZADD z NX 2 a")),
+            ("BZPOPMIN z 0", "*3 $1 z $1 a ,2 ", Some("ZADD z NX 2 a")),
+            ("BLMOVE k l LEFT LEFT 0", "$1 a ", None),
             ("ZPOPMAX z", "*2 $1 a ,2 ", Some("ZADD z NX 2 a")),
             ("SPOP s 1", "~1 $1 a ", Some("SADD s a")),
             ("SPOP s 1", "*0 ", None),
             ("LPOP l", "$-1 ", None),
         ] {
-            let undo = undo_of_non_blocking(parse(pop).unwrap().args(), reply.replace(' ', "\r\n").as_bytes());
+            let undo = undo_of_pop(parse(pop).unwrap().args(), reply.replace(' ', "\r\n").as_bytes());
             assert_eq!(undo, line.and_then(parse), "{pop}");
         }
     }

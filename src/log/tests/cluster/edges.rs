@@ -3,6 +3,7 @@
 use tokio::time::{sleep, timeout};
 
 use super::*;
+use crate::leader::deliveries::WITHHELD_MAX;
 
 /// The network of node 3. Naming a voter breaks the open streams to it, and loses what they have yet to deliver.
 struct Brittle(Port, watch::Sender<Option<NodeId>>);
@@ -54,7 +55,7 @@ async fn a_query_shows_no_write_that_the_next_leader_holds() {
 async fn a_job_whose_ping_was_lost_reaches_its_worker_on_the_next_stream() {
     let cluster = Cluster::new().await;
     let (worker, break_streams_to) = brittle_pod(&cluster);
-    let mut job = Box::pin(worker.wait(command("-a"), true, std::future::pending(), PATIENCE, PATIENCE));
+    let mut job = Box::pin(worker.wait(command("-a"), std::future::pending(), PATIENCE, PATIENCE));
     assert!(job.as_mut().now_or_never().is_none());
     pipeline(&worker, &["?a"]).await;
     cluster.wires.cut_off.send_replace(Some(name(3)));

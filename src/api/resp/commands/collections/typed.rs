@@ -162,7 +162,7 @@ impl Workspace<'_> {
     /// another, and would lose the job if only the second command failed.
     pub(super) fn save<C: Collection>(&mut self, key: &Key, collection: &C, event: &str) -> RunResult {
         if collection.is_empty() {
-            self.buffer.put(key, None);
+            self.buffer.edit(key, None);
         } else {
             // The commands of a batch share one write, and a paged collection counts that write only once.
             let is_first_change = !self.buffer.is_written(key);

@@ -1,0 +1,51 @@
+//! Lets another voter lead, when this one stops or has trouble with its disk.
+
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+
+use super::Group;
+use super::types::LogId;
+use super::voters::Identity;
+
+/// How long a leader waits for its successor.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Group {
+    /// Campaigns no more. A leader makes the voter with the longest log its successor.
+    pub(crate) async fn hand_over(&self) {
+        self.elections.stop();
+        self.hand_over_to(|_, _| true).await;
+    }
+
+    /// If this leader is not healthy, and one of the `others` is, and has all entries up to `applied`.
+    pub(super) async fn hand_over_if_unhealthy(&self, others: &[Option<Identity>], applied: Option<LogId>) {
+        let is_healthy = |id| others.iter().flatten().any(|other| other.disk_id == id && other.is_healthy);
+        let may_succeed = |id, last| is_healthy(id) && last >= applied;
+        if !self.machine.shards.is_healthy() && self.successor(may_succeed).is_some() {
+            tracing::warn!("this voter cannot write its files, and lets another lead");
+            self.hand_over_to(may_succeed).await;
+        }
+    }
+
+    /// Among the voters that `may_succeed`, by their ids and last entries.
+    fn successor(&self, may_succeed: impl Fn(u64, Option<LogId>) -> bool) -> Option<u64> {
+        let progress = self.raft.metrics().borrow_watched().replication.clone()?;
+        let voters: Vec<_> = self.raft.voter_ids().filter(|id| id != self.raft.node_id()).collect();
+        let candidates = progress.into_iter().filter(|(id, last)| voters.contains(id) && may_succeed(*id, *last));
+        candidates.max_by_key(|(_, last)| *last).map(|(id, _)| id)
+    }
+
+    async fn hand_over_to(&self, may_succeed: impl Fn(u64, Option<LogId>) -> bool) {
+        let handover = async {
+            if let Some(successor) = self.successor(may_succeed)
+                && self.raft.trigger().transfer_leader(successor).await.is_ok()
+            {
+                let mut changes = self.raft.server_metrics();
+                let handed_over = changes.wait_until(|now| now.current_leader.is_some_and(|leader| leader != now.id));
+                let _ = tokio::time::timeout(HANDOVER_TIMEOUT, handed_over).await;
+            }
+        };
+        self.elections.without_promises(handover).await;
+    }
+}

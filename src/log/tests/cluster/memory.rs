@@ -1,0 +1,110 @@
+//! Voters whose disks do not keep up, and origins that are short of memory.
+
+use std::sync::atomic::AtomicBool;
+
+use super::*;
+
+/// Their entries take many times what a log may hold.
+const WRITES: usize = 1_000;
+
+impl Cluster {
+    fn all_logs_are_bounded(&self) {
+        for (voter, (replica, _)) in &self.voters {
+            // A follower's last few messages may exceed the bound.
+            assert!(replica.log_bytes() < 2 * LOG_BYTES_MAX, "voter {voter} holds {} bytes", replica.log_bytes());
+        }
+    }
+
+    /// Returns the longest that a write has taken.
+    async fn write_many(&self) -> Duration {
+        let mut longest = Duration::ZERO;
+        for _ in 0..WRITES {
+            let began = self.now();
+            self.ask("+a").await;
+            longest = longest.max(self.now() - began);
+            self.all_logs_are_bounded();
+        }
+        longest
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_cannot_write_slows_nobody_takes_bounded_memory_and_catches_up() {
+    for fault in ["file", "journal", "network"] {
+        let cluster = Cluster::new().await;
+        cluster.ask("+a").await;
+        let leader = cluster.leader().await;
+        let follower = (leader + 1) % 3;
+        let set_fault = |is_on: bool| match fault {
+            "file" => cluster.disks[follower].1.lock().is_stuck = is_on,
+            "journal" => {
+                cluster.disks[follower].1.lock().failures =
+                    vec![io::ErrorKind::StorageFull; 1_000 * usize::from(is_on)];
+            }
+            _ => drop(cluster.wires.cut_off.send_replace(is_on.then(|| name(follower)))),
+        };
+        set_fault(true);
+        let longest = cluster.write_many().await;
+        assert!(longest < Duration::from_millis(20), "{fault}: {longest:?}");
+        assert_eq!(cluster.leader().await, leader);
+        set_fault(false);
+        cluster.all_have_the_same_rows().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_cannot_write_its_files_hands_over_and_is_not_elected() {
+    let mut cluster = Cluster::new().await;
+    cluster.ask("+a").await;
+    let stuck = cluster.leader().await;
+    cluster.disks[stuck].1.lock().is_stuck = true;
+    assert!(cluster.write_many().await < Duration::from_millis(1_100));
+    assert_ne!(cluster.leader().await, stuck);
+    cluster.disks[stuck].1.lock().is_stuck = false;
+    let last = cluster.voters[&cluster.leader().await].0.applied_version();
+    assert!(cluster.voters[&stuck].0.wait_until_applied(last).await);
+
+    cluster.disks[stuck].1.lock().is_stuck = true;
+    for _ in 0..10 {
+        let leader = cluster.leader().await;
+        cluster.kill(leader).await;
+        assert_ne!(cluster.leader().await, stuck);
+        cluster.start(leader).await;
+        cluster.ask("+a").await;
+        cluster.all_have_the_same_rows().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn while_no_voter_can_write_its_files_writes_stop_and_reads_go_on() {
+    let cluster = Cluster::new().await;
+    let mut count = cluster.ask("+a").await;
+    cluster.disks.iter().for_each(|disk| disk.1.lock().is_stuck = true);
+    let try_to =
+        async |text| cluster.pod.submit(command(text), None, Duration::from_secs(1)).reply(Duration::ZERO).await;
+    while try_to("+a").await.is_ok() {
+        count += 1;
+        cluster.all_logs_are_bounded();
+    }
+    assert_eq!(try_to("?b").await, Ok("0".into()));
+    tokio::time::sleep(PATIENCE).await;
+    cluster.disks.iter().for_each(|disk| disk.1.lock().is_stuck = false);
+    // The write that has timed out does not strike now.
+    assert_eq!(cluster.ask("+a").await, count + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_whose_reply_its_origin_cannot_take_has_no_effect() {
+    let (cluster, is_short) = (Cluster::new().await, Arc::new(AtomicBool::new(true)));
+    let limit = is_short.clone();
+    cluster.pod.limit_replies(move || limit.load(Ordering::Relaxed).then_some(1));
+    assert_eq!(pipeline(&cluster.pod, &["+a"; 9]).await[8], 9);
+    assert_eq!(cluster.pod.submit(command("+a"), None, PATIENCE).reply(PATIENCE).await, Err(Failure::NoRoom));
+    assert_eq!(pipeline(&cluster.other_pod(), &["+a"]).await, [10]);
+
+    // A worker waits for the room.
+    let mut job = Box::pin(cluster.pod.wait(command("-a"), std::future::pending(), PATIENCE, PATIENCE));
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut job).await.is_err());
+    is_short.store(false, Ordering::Relaxed);
+    assert_eq!(job.await, Ok(Some("10".into())));
+}
