@@ -23,7 +23,7 @@ pub struct InFlight {
     seen: AtomicU64,
     /// What it has looked at. The pages of a collection are read only with its key.
     touched: Mutex<Touched>,
-    removals: Mutex<Removals>,
+    notes: Mutex<Notes>,
     /// The entry of the last flush, while that is in flight.
     flushed_in: AtomicU64,
     /// The last entry that has a large command, until it is applied. Otherwise zero.
@@ -33,9 +33,10 @@ pub struct InFlight {
     guards: Mutex<Vec<(EntryNumber, Box<dyn Send>)>>,
 }
 
-/// What the running command says of the elements that it has removed.
+/// What the running command has said beside its reply and its changes. It counts only if those do.
 #[derive(Default)]
-pub(super) struct Removals {
+pub(super) struct Notes {
+    pub(super) guards: Vec<Box<dyn Send>>,
     pub(super) deleted: Vec<(ShardId, Option<Key>)>,
     pub(super) source: Option<Source>,
 }
@@ -69,12 +70,12 @@ impl InFlight {
 
     /// The running command deletes or replaces this key, or all of the shard, if there is anything to delete. No earlier pop of it is undone.
     pub fn note_deletion(&self, shard: &ShardId, key: Option<&Key>) {
-        self.removals.lock().deleted.push((shard.clone(), key.cloned()));
+        self.notes.lock().deleted.push((shard.clone(), key.cloned()));
     }
 
     /// The running command is a pop that can be [undone](crate::Turn::Undo).
     pub fn note_pop(&self, source: Source) {
-        self.removals.lock().source = Some(source);
+        self.notes.lock().source = Some(source);
     }
 
     /// Whether the shard's own rows lack any write.
@@ -84,7 +85,7 @@ impl InFlight {
 
     /// Drops the guard once the shards show what the running command writes, or the leadership has ended.
     pub fn keep(&self, guard: impl Send + 'static) {
-        self.guards.lock().push((self.sealed.load(Ordering::Relaxed) + 1, Box::new(guard)));
+        self.notes.lock().guards.push(Box::new(guard));
     }
 
     pub(super) fn take_seen(&self) -> (EntryNumber, Touched) {
@@ -106,8 +107,13 @@ impl InFlight {
         let _ = self.large_in.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |entry| (entry <= upto).then_some(0));
     }
 
-    pub(super) fn take_removals(&self) -> Removals {
-        std::mem::take(&mut self.removals.lock())
+    pub(super) fn take_notes(&self) -> Notes {
+        std::mem::take(&mut self.notes.lock())
+    }
+
+    /// Until this entry is applied.
+    pub(super) fn hold(&self, guards: Vec<Box<dyn Send>>, entry: EntryNumber) {
+        self.guards.lock().extend(guards.into_iter().map(|guard| (entry, guard)));
     }
 
     /// False if the shard's own row is the key's last write.

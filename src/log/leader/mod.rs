@@ -35,7 +35,7 @@ use self::deliveries::Deliveries;
 use self::front::{AnswerSender, Input};
 pub(crate) use self::front::{Inbox, serve_holder, serve_origin, serve_query};
 pub use self::in_flight::InFlight;
-use self::in_flight::Removals;
+use self::in_flight::Notes;
 pub use self::leases::RowReader;
 use self::leases::{Leases, Sources};
 use self::sessions::{Access, EntryNumber, Sessions};
@@ -377,8 +377,8 @@ impl Leadership<'_> {
         if matches!(&ran, Ran::Wrote(_, _, changes) if changes.iter().map(Change::bytes).sum::<usize>() >= LONG_BYTES) {
             self.go_on_in_place().await;
         }
-        let ((mut seen, touched), Removals { deleted, source }) =
-            (self.in_flight.take_seen(), self.in_flight.take_removals());
+        let ((mut seen, touched), Notes { guards, deleted, source }) =
+            (self.in_flight.take_seen(), self.in_flight.take_notes());
         if let Ran::Read(reply) | Ran::Wrote(reply, ..) = &ran {
             if !self.sessions.has_room(origin, reply.len()) {
                 return Run { ran: None, seen: 0, recall: 0, source: None };
@@ -389,6 +389,7 @@ impl Leadership<'_> {
         let written = match &ran {
             Ran::Wrote(_, shard, changes) | Ran::Blocked(Awaited { shard, .. }, changes) if !changes.is_empty() => {
                 self.in_flight.add(shard, changes, self.sessions.next_entry());
+                self.in_flight.hold(guards, self.sessions.next_entry());
                 Some((shard, changes.as_slice()))
             }
             _ => None,

@@ -148,8 +148,15 @@ impl Sessions {
         session.reply_bytes_max = progress.reply_bytes_max;
         session.is_paused &= progress.round == session.round;
         (session.round, session.confirmed) = (progress.round, session.confirmed.max(progress.confirmed));
+        let mut has_given_up = false;
         while let Some(first) = session.runs.first_entry().filter(|first| *first.key() < session.confirmed) {
+            has_given_up |= first.get().awaits.0 > self.applied;
             session.held_bytes -= first.remove().answer.bytes();
+        }
+        // An entry may wait for as long as the logs are full.
+        for answers in self.waiting.values_mut().filter(|_| has_given_up) {
+            let is_awaited = |number, answer: &Answer| answer.bytes() == 0 || session.run(number).is_some();
+            answers.retain(|(of, number, answer, _)| *of != origin || is_awaited(*number, answer));
         }
         match &progress.blocking {
             StillAwaited::Only(numbers) => {

@@ -46,7 +46,7 @@ struct Round {
     /// Blocking requests that are answered or given up.
     ended: Vec<u64>,
     withdrawn: Vec<u64>,
-    /// Pops that were sent in this round, and are returned since.
+    /// The returned pops that are yet to be sent. They go before all other requests.
     returned: Vec<u64>,
     unconfirmed_bytes: usize,
     ping: Option<u64>,
@@ -148,7 +148,8 @@ impl<W> Unanswered<W> {
     }
 
     fn begin_round(&mut self) {
-        self.round = Round { number: self.round.number + 1, ..Round::default() };
+        let returned = self.requests.values().filter_map(|(request, _)| request.is_returned.then_some(request.number));
+        self.round = Round { number: self.round.number + 1, returned: returned.collect(), ..Round::default() };
     }
 
     pub(crate) fn on_ping(&mut self, leadership: LeadershipId, ping: u64) {
@@ -180,7 +181,7 @@ impl<W> Unanswered<W> {
         if let (Answer::Popped(_), Some((request, _))) = (answer, self.requests.get_mut(&number)) {
             if !request.is_returned && request.command.is_unwanted.as_ref().is_some_and(|is_unwanted| is_unwanted()) {
                 request.is_returned = true;
-                self.round.returned.extend((number < self.round.first_unsent).then_some(number));
+                self.round.returned.push(number);
             }
             if request.is_returned {
                 return None;
@@ -203,7 +204,7 @@ impl<W> Unanswered<W> {
             bytes += request.command.body.len();
             round.first_unsent = number + 1;
             round.withdrawn.extend(self.withdrawn.get(number));
-            requests.push(request.clone());
+            requests.extend((!request.is_returned).then(|| request.clone()));
             request.command.blocking.iter_mut().for_each(|blocking| blocking.has_waited = true);
         }
         self.first_never_sent = self.first_never_sent.max(round.first_unsent);

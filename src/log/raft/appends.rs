@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Fuse, OptionFuture};
 use futures_util::{FutureExt, Stream, StreamExt, stream};
-use openraft::Raft;
 use openraft::raft::{AppendEntriesRequest, AppendResult, StreamAppendResult};
+use openraft::{LogIdOptionExt, Raft};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Sleep, sleep, timeout};
@@ -143,8 +143,7 @@ pub(super) async fn answer(
                 let _ = raft.shutdown().await;
                 return None;
             }
-            if !request.entries.is_empty() {
-                // Unread messages would otherwise take the connection's window from the heartbeats.
+            if !storage.has_room() && needs_room(&request, storage.last()) {
                 timeout(CALL_TIMEOUT, storage.room()).await.ok()?;
             }
             Some((request, (reader, raft, storage)))
@@ -155,4 +154,12 @@ pub(super) async fn answer(
         writer.send(&answer).await?;
     }
     writer.send(&AppendAnswer::None).await
+}
+
+/// For a log that ends with the entry `last`. Only committed entries can leave it, so it takes every request that is needed to commit them:
+/// those that find out how far it matches, and the first few entries of a new leader.
+fn needs_room(request: &AppendEntriesRequest<Types>, last: Option<LogId>) -> bool {
+    let first = request.prev_log_id.next_index();
+    (first..first + request.entries.len() as u64).contains(&last.next_index())
+        && request.leader_commit.is_some_and(|commit| commit.leader_id == request.vote.leader_id)
 }

@@ -103,7 +103,8 @@ impl RaftNetworkV2<Types> for Caller {
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
         Box::pin(async move {
-            let stream = self.open(RaftCall::Append).await.map_err(unreachable)?;
+            let opened = tokio::time::timeout(CALL_TIMEOUT, self.open(RaftCall::Append)).await;
+            let stream = opened.map_err(io::Error::from).flatten().map_err(unreachable)?;
             let answers = self.follower.append(requests, stream);
             Ok(answers.map_err(|error| unreachable(error).into()).boxed())
         })

@@ -135,7 +135,7 @@ impl Group {
         self.storage.bytes()
     }
 
-    /// How far the log reaches back, unless a snapshot was installed since.
+    /// How far the log reaches back, unless it was full, or a snapshot was installed since.
     pub(crate) fn log_bytes_min(&self) -> usize {
         self.storage.snapshot_bytes()
     }
@@ -183,7 +183,7 @@ impl Group {
     }
 
     pub(crate) async fn identify(&self, mut writer: Writer) -> io::Result<()> {
-        let (has_entries, is_healthy) = (self.storage.has_entries(), self.machine.shards.is_healthy());
+        let (has_entries, is_healthy) = (self.storage.last().is_some(), self.machine.shards.is_healthy());
         writer.send(&Identity { disk_id: *self.raft.node_id(), has_entries, is_healthy }).await
     }
 

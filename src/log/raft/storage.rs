@@ -139,8 +139,8 @@ impl Storage {
         self.0.purge_overdue.subscribe()
     }
 
-    pub(super) fn has_entries(&self) -> bool {
-        self.0.log.lock().last().is_some()
+    pub(super) fn last(&self) -> Option<LogId> {
+        self.0.log.lock().last()
     }
 
     /// Whether the log ends before an entry that it once had, although no later leader can have removed that.

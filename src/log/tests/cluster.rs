@@ -95,6 +95,8 @@ struct Cluster {
     pod: Arc<Origin>,
     /// What the pod's subscription has brought. `None` stands for a gap.
     changes: Arc<Mutex<Vec<Option<Change>>>>,
+    /// For the voters that start from now on.
+    log_bytes_max: usize,
 }
 
 impl Cluster {
@@ -109,7 +111,7 @@ impl Cluster {
         };
         let pod = Arc::new(wires.origin(1, None, &[0, 1, 2], Box::new(on_commit)));
         let disks = (10..13).map(FakeDisk::new).collect();
-        let mut cluster = Self { wires, disks, voters: BTreeMap::new(), pod, changes };
+        let mut cluster = Self { wires, disks, voters: BTreeMap::new(), pod, changes, log_bytes_max: LOG_BYTES_MAX };
         for voter in 0..3 {
             cluster.start(voter).await;
         }
@@ -129,7 +131,7 @@ impl Cluster {
             time: self.wires.time(),
             clock: self.wires.clock.clone(),
             lease_bytes_max: 1 << 20,
-            log_bytes_max: LOG_BYTES_MAX,
+            log_bytes_max: self.log_bytes_max,
         };
         let replica = Replica::start(parts).await.unwrap();
         replica.run_commands(Box::new(Counters(shards.clone())));

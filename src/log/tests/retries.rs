@@ -300,3 +300,34 @@ fn a_request_that_waits_for_long_makes_the_log_keep_no_other_reply() {
         assert_eq!((kept.0[&ORIGIN].answers.len(), kept.0[&ORIGIN].served.len()), (1, 1));
     }
 }
+
+#[test]
+fn the_leader_keeps_no_answer_that_its_origin_has_given_up() {
+    let (mut origin, mut leader) = (Unanswered::default(), Leader::new(Default::default(), Fault::None, false));
+    origin.on_leads(0, Some(1));
+    let mut last = origin.add(command("+0"), None, 1, ());
+    for _ in 0..10 {
+        leader.take(origin.take_unsent(0).unwrap());
+        origin.give_up(last);
+        last = origin.add(command("?0"), None, 1, ());
+    }
+    leader.sessions.seal();
+    leader.sessions.on_applied();
+    assert_eq!(leader.sessions.due_count(), 1);
+}
+
+#[test]
+fn returned_pops_are_sent_last_to_first_in_any_round() {
+    let (mut origin, key) = (Unanswered::default(), Key::parse("queue").unwrap());
+    let source = Source { shard: shard(), key, expiry: None, is_emptied: false };
+    let popped = Answer::Popped(Box::new(Popped { reply: Bytes::new(), source, withheld: None }));
+    origin.on_leads(0, Some(1));
+    let pops =
+        [(); 2].map(|()| origin.add(Command { is_unwanted: Some(Arc::new(|| true)), ..command("") }, None, 1, ()));
+    origin.take_unsent(0);
+    assert_eq!(pops.map(|number| origin.on_answer(1, number, &popped)), [None; 2]);
+    for leadership in [2, 3] {
+        assert!(origin.take_unsent(0).unwrap().1.iter().map(|request| request.number).eq([1, 0]));
+        origin.on_leads(0, Some(leadership));
+    }
+}

@@ -251,7 +251,8 @@ impl CommandRunner {
         // A pop that finds nothing may create its consumer. It need not do that each time that it is woken.
         let then = if response.is_none() && has_waited { Vec::new() } else { buffer.changes() };
         let written = Transaction { then, ..Transaction::default() };
-        if !written.then.is_empty() {
+        // No limit keeps out what a pop has taken.
+        if !written.then.is_empty() && !command.caller.is_undoing() {
             let shard = self.service.store().shard(&command.shard);
             shard.admit_transaction(&written, command.priority(effect)).map_err(store_error)?;
             if let Some(limits) = limits {
@@ -291,7 +292,6 @@ impl CommandRunner {
         let (rows, terms) =
             (rows.ok()?, RunTerms { turn: Turn::Alone, deadline, has_waited: false, has_long_timeout: true });
         let stored = rows.last_write_async(&source.key).await.ok()?;
-        // No quota keeps out what a pop has taken.
         let (reply, writes) = self.run_redis(&undoing, rows, causes, None, terms).await.ok()?;
         let stored = stored.as_ref().and_then(|row| row.op.value());
         reply?.error.is_none().then(|| undo::with_expiry(source, stored, causes.time, writes))
@@ -347,7 +347,7 @@ impl CommandRunner {
         self.service.touch(shard, [&key]);
         let (before, last_write) = before(rows.last_write_async(&key).await?);
         let outcome = update.evaluate(before, last_write, version, self.service.config().value_bytes_max);
-        if is_deletion(&update.change, &outcome) {
+        if is_deletion(&update.change, &outcome, version.nanos()) {
             rows.note_deletion(Some(&key));
         }
         let op = || outcome.after.as_ref().map_or(Op::Del, |row| Op::Put(row.value.clone()));
@@ -373,8 +373,10 @@ impl CommandRunner {
         }
         let outcome = transaction.evaluate(&found, version, self.service.config().value_bytes_max);
         let branch = if outcome.succeeded { &transaction.then } else { &transaction.otherwise };
-        let deletions =
-            branch.iter().zip(&outcome.outcomes).filter(|((_, change), outcome)| is_deletion(change, outcome));
+        let deletions = branch
+            .iter()
+            .zip(&outcome.outcomes)
+            .filter(|((_, change), outcome)| is_deletion(change, outcome, version.nanos()));
         deletions.for_each(|((key, _), _)| rows.note_deletion(Some(key)));
         let changes = transaction.writes(&outcome).map(|(key, op)| (key.clone(), op)).collect();
         Ok((outcome, changes))

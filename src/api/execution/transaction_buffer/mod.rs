@@ -55,10 +55,12 @@ pub(super) fn check_total_bytes(bytes: usize) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Whether a change with this outcome was to delete its key, or give it another collection.
-pub(super) fn is_deletion(change: &Change, outcome: &Outcome) -> bool {
+/// Whether a change with this outcome at this `time` was to delete its key, or give it another collection.
+pub(super) fn is_deletion(change: &Change, outcome: &Outcome, time: i64) -> bool {
     match outcome.verdict {
-        Verdict::Written => outcome.after.is_none() || change.carries_collection(),
+        Verdict::Written => {
+            outcome.after.as_ref().is_none_or(|row| row.value.has_expired(time)) || change.carries_collection()
+        }
         Verdict::Unchanged => *change == Change::Del,
         Verdict::ConditionFailed | Verdict::Invalid(_) => false,
     }
@@ -448,7 +450,7 @@ impl TransactionBuffer {
                 _ => self.put(key, value),
             }
         }
-        self.entry_to_use(key).is_deleted = was_deleted || is_deletion(&update.change, &outcome);
+        self.entry_to_use(key).is_deleted = was_deleted || is_deletion(&update.change, &outcome, time);
         outcome
     }
 

@@ -15,6 +15,21 @@ impl Cluster {
         }
     }
 
+    fn set_all_stuck(&self, is_stuck: bool) {
+        self.disks.iter().for_each(|disk| disk.1.lock().is_stuck = is_stuck);
+    }
+
+    /// Counts until a write times out, and returns the count.
+    async fn fill_logs(&self) -> u64 {
+        let mut count = self.ask("+a").await;
+        self.set_all_stuck(true);
+        while self.pod.submit(command("+a"), None, Duration::from_secs(1)).reply(Duration::ZERO).await.is_ok() {
+            count += 1;
+            self.all_logs_are_bounded();
+        }
+        count
+    }
+
     /// Returns the longest that a write has taken.
     async fn write_many(&self) -> Duration {
         let mut longest = Duration::ZERO;
@@ -76,21 +91,34 @@ async fn a_leader_that_cannot_write_its_files_hands_over_and_is_not_elected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_no_voter_can_write_its_files_writes_stop_and_reads_go_on() {
+async fn while_no_voter_can_write_its_files_writes_stop_and_none_strikes_later() {
     let cluster = Cluster::new().await;
-    let mut count = cluster.ask("+a").await;
-    cluster.disks.iter().for_each(|disk| disk.1.lock().is_stuck = true);
-    let try_to =
-        async |text| cluster.pod.submit(command(text), None, Duration::from_secs(1)).reply(Duration::ZERO).await;
-    while try_to("+a").await.is_ok() {
-        count += 1;
-        cluster.all_logs_are_bounded();
-    }
-    assert_eq!(try_to("?b").await, Ok("0".into()));
+    let count = cluster.fill_logs().await;
     tokio::time::sleep(PATIENCE).await;
-    cluster.disks.iter().for_each(|disk| disk.1.lock().is_stuck = false);
-    // The write that has timed out does not strike now.
+    cluster.set_all_stuck(false);
     assert_eq!(cluster.ask("+a").await, count + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn voters_that_start_with_full_logs_go_on() {
+    // All start with less memory than their entries take, or only the last, which finds the others at work.
+    for first_bytes_max in [LOG_BYTES_MAX / 8, LOG_BYTES_MAX] {
+        let mut cluster = Cluster::new().await;
+        cluster.disks.iter().for_each(|disk| disk.1.lock().snapshot_bytes = usize::MAX);
+        futures_util::stream::iter(0..100).then(|_| cluster.ask("+a")).count().await;
+        cluster.all_have_the_same_rows().await;
+        for voter in 0..3 {
+            cluster.kill(voter).await;
+        }
+        cluster.log_bytes_max = first_bytes_max;
+        for voter in 0..2 {
+            cluster.start(voter).await;
+        }
+        assert_eq!(cluster.ask("+a").await, 101);
+        cluster.log_bytes_max = LOG_BYTES_MAX / 8;
+        cluster.start(2).await;
+        cluster.all_have_the_same_rows().await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

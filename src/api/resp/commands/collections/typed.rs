@@ -182,7 +182,7 @@ impl Workspace<'_> {
         reply: &mut Reply<'_>,
     ) -> RunResult {
         // Delete first, so that the result does not keep the old value's expiry.
-        if !result.is_empty() || self.buffer.get(key).is_some() {
+        if !result.is_empty() || self.buffer.delete(key) {
             self.buffer.put(key, None);
             self.save(key, result, event)?;
         }
