@@ -2,7 +2,7 @@
 //!
 //! - `origin.rs` sends the commands of the Redis dialect.
 //! - `replicator.rs` sends updates and transactions, as which the HTTP dialect reads and writes.
-//! - `runner.rs` runs both at the leader, on the rows of `rows.rs`. `causes.rs` says why each key has changed.
+//! - `runner/` runs both at the leader, on the rows of `rows.rs`. `causes.rs` says why each key has changed.
 //! - `compute.rs` works out a Redis command for it, if need be in the background.
 //! - `undo.rs` puts back what a pop has taken for a client that is gone.
 //! - `leases.rs` answers reads without the leader.

@@ -50,19 +50,16 @@ impl Context {
     }
 
     /// Awaits a non-blocking pop, and undoes it if it is unwanted by then.
-    pub(in crate::api::resp) fn give_back_if_late<F: Future<Output = Result<CommandResponse, ApiError>>>(
+    pub(in crate::api::resp) async fn give_back_if_late(
         self,
-        pop: F,
-    ) -> impl Future<Output = Result<CommandResponse, ApiError>> + use<F> {
-        async move {
-            let response = pop.await?;
-            let undo =
-                self.raw_args.as_ref().filter(|_| self.must_give_back()).and_then(|args| {
-                    self.undoing_command(Arc::new(undo_of_pop(args.args(), &response.encoded_reply)?))
-                });
-            let Some(undo) = undo else { return Ok(response) };
-            Box::pin(self.give_back(undo, response)).await?.ok_or_else(client_disconnected)
-        }
+        pop: impl Future<Output = Result<CommandResponse, ApiError>>,
+    ) -> Result<CommandResponse, ApiError> {
+        let response = pop.await?;
+        let args = self.raw_args.as_ref().filter(|_| self.must_give_back());
+        let undo =
+            args.and_then(|args| self.undoing_command(Arc::new(undo_of_pop(args.args(), &response.encoded_reply)?)));
+        let Some(undo) = undo else { return Ok(response) };
+        Box::pin(self.give_back(undo, response)).await?.ok_or_else(client_disconnected)
     }
 
     /// Returns the pop's `response` if its elements are certainly not back: a TCP client that has only closed its sending side would

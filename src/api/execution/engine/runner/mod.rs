@@ -1,6 +1,9 @@
 //! Runs one command at the leader. Nothing else writes meanwhile, so it needs no lock and no condition.
 
+mod redis;
+
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -9,29 +12,25 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture};
-use outrigger_log::{Awaited, Cause, Command, InFlight, Popped, Queries, Ran, RowReader, Runner, Turn};
+use outrigger_log::{Cause, Command, InFlight, Queries, Ran, RowReader, Runner, Turn};
 use serde::Serialize;
 
 use super::causes::Causes;
 use super::collector::GarbageTask;
-use super::compute::{Computation, NotComputed, long_timeout};
-use super::messages::{KeyVersions, LeaderCommand, RedisCommand, RedisReply, decode_reply, encode};
-use super::rows::{LeaderRows, store_error};
+use super::messages::{KeyVersions, LeaderCommand, encode};
+use super::rows::LeaderRows;
 use super::{Engine, answers, garbage, leases, undo};
 use crate::api::access::authorizer::Authorizer;
-use crate::api::access::caller::{ByteLimits, Caller};
-use crate::api::admission::budget::{ITEM_STEPS, READ_STEPS, Stop, TimeSlice};
-use crate::api::error::{ApiError, Written};
-use crate::api::execution::executor::{
-    CommandResponse, DialectHooks, ForwardedCommand, ForwardedWork, QueuedCommand, UnpackError,
-};
+use crate::api::access::caller::Caller;
+use crate::api::admission::budget::{ITEM_STEPS, READ_STEPS, TimeSlice};
+use crate::api::execution::executor::DialectHooks;
 use crate::api::execution::service::Service;
 use crate::api::execution::transaction_buffer::{check_total_bytes, is_deletion};
 use crate::api::listening::presence::ClientProbe;
 use crate::store::feed::is_eviction_marker;
 use crate::store::field_expiry::expire_fields;
 use crate::store::transaction::{Transaction, TransactionOutcome};
-use crate::store::update::{Change, Op, Outcome, Row, Update, Verdict};
+use crate::store::update::{Op, Outcome, Row, Update, Verdict};
 use crate::store::{self, Rejection, StoredRow, WritePriority, flush_marker};
 use crate::types::{Ballot, Key, ShardId, Value};
 use crate::{blocking, telemetry};
@@ -41,14 +40,6 @@ const TIME_CHECK_EVERY: Duration = Duration::from_millis(5);
 
 /// A reply, and the changes that go with it.
 type WithChanges<T> = (T, Vec<(Key, Op)>);
-
-/// What the leader says about one run of a command.
-struct RunTerms {
-    turn: Turn,
-    deadline: i64,
-    has_waited: bool,
-    has_long_timeout: bool,
-}
 
 struct CommandRunner {
     service: Arc<Service>,
@@ -91,40 +82,12 @@ impl Runner for CommandRunner {
                 }
                 (Bytes::new(), undoing.unwrap_or_default())
             }
-            LeaderCommand::Redis(_, RedisCommand { mut packed, limits, can_be_undone: is_pop }) => {
-                let has_waited = command.blocking.is_some_and(|blocking| blocking.has_waited);
-                if let (true, ForwardedWork::PopFromAny(args)) = (has_waited, &packed.work) {
-                    packed.work = ForwardedWork::PopFromReady(Arc::clone(args));
+            LeaderCommand::Redis(_, redis) => {
+                can_be_undone = redis.can_be_undone;
+                match self.run_redis(&dialect, (&shard, redis, command), rows, &causes, (turn, deadline)).await {
+                    ControlFlow::Continue(ran) => ran,
+                    ControlFlow::Break(unfinished) => return unfinished,
                 }
-                can_be_undone = is_pop;
-                let running = async {
-                    let unpacked = Arc::new(self.unpack(&dialect, &shard, packed, &command.attachments)?);
-                    let terms = RunTerms { turn, deadline, has_waited, has_long_timeout: command.is_extended };
-                    Ok((self.run_redis(&unpacked, rows.map_err(store_error)?, &causes, limits, terms).await?, unpacked))
-                };
-                let (reply, writes) = match running.await {
-                    Ok(((Some(reply), writes), _)) => (reply, writes),
-                    Ok(((None, writes), pop)) if command.blocking.is_some() => {
-                        return Ran::Blocked(
-                            Awaited { shard, keys: pop.awaited() },
-                            causes.changes(writes, of_deletions),
-                        );
-                    }
-                    Ok(((None, writes), _)) => (RedisReply { is_empty: true, ..RedisReply::default() }, writes),
-                    Err(NotComputed::InBackground(work)) => return Ran::InBackground(work),
-                    Err(NotComputed::Stopped(Stop::NeedsCatchUp)) => return Ran::NeedsAppliedLog,
-                    Err(NotComputed::Stopped(Stop::NeedsLongTimeout)) => {
-                        return Ran::NeedsTime(long_timeout(&self.service).saturating_sub(self.service.timeout(None)));
-                    }
-                    Err(NotComputed::Stopped(Stop::NeedsPages(_))) => {
-                        (reply_of(dialect.error_reply(&lost_page_error())), Vec::new())
-                    }
-                    Err(NotComputed::Stopped(stop)) => (
-                        reply_of(dialect.error_reply(&stop.error("the command", self.service.timeout(None)))),
-                        Vec::new(),
-                    ),
-                };
-                (encode(&reply), writes)
             }
             LeaderCommand::Update(_, key, update) => {
                 or_rejection(async { self.run_update(&shard, &rows?, key, &update, version).await }.await)
@@ -158,10 +121,9 @@ impl Runner for CommandRunner {
             return Ran::Read(reply);
         }
         let changes = causes.changes(writes, of_deletions);
-        let expired = changes.iter().filter(|change| change.cause == Cause::Expired);
-        self.count_expired(
-            expired.inspect(|change| in_flight.note_deletion(&shard, Some(&change.row.key))).count() as u64
-        );
+        let expired = || changes.iter().filter(|change| change.cause == Cause::Expired);
+        expired().for_each(|change| in_flight.note_deletion(&shard, Some(&change.row.key)));
+        self.count_expired(expired().count() as u64);
         if can_be_undone && let Some(source) = undo::source_of(&shard, &changes, &causes) {
             in_flight.note_pop(source);
         }
@@ -206,95 +168,6 @@ impl CommandRunner {
     fn new(service: Arc<Service>, dialect: Weak<dyn DialectHooks>) -> Self {
         let caller = Caller::new(Arc::clone(&service), Authorizer::open(), None, ClientProbe::InMemory);
         Self { service, dialect, caller, time_slice: TimeSlice::default() }
-    }
-
-    /// The `scripts` are compiled only if the cache lacks one.
-    fn unpack(
-        &self,
-        dialect: &Arc<dyn DialectHooks>,
-        shard: &ShardId,
-        packed: ForwardedCommand,
-        scripts: &[Bytes],
-    ) -> Result<QueuedCommand, ApiError> {
-        let unpack = |packed| Arc::clone(dialect).unpack(packed, shard, &self.caller);
-        let again = (!scripts.is_empty()).then(|| packed.clone());
-        let unpacked = match (unpack(packed), again) {
-            (Err(UnpackError::UnknownScript), Some(packed))
-                if scripts.iter().all(|text| dialect.load_script(&shard.org, text.clone())) =>
-            {
-                unpack(packed)
-            }
-            (unpacked, _) => unpacked,
-        };
-        unpacked.map_err(|_| {
-            ApiError::Rejected("the leader refuses this command, as its limits differ from this node's".to_owned())
-        })
-    }
-
-    /// There is no reply if it is a pop that has found nothing.
-    async fn run_redis(
-        &mut self,
-        command: &Arc<QueuedCommand>,
-        rows: LeaderRows,
-        causes: &Causes,
-        limits: Option<ByteLimits>,
-        RunTerms { turn, deadline, has_waited, has_long_timeout }: RunTerms,
-    ) -> Result<WithChanges<Option<RedisReply>>, NotComputed> {
-        let computation =
-            Computation { command, rows: &rows, causes, time_slice: &mut self.time_slice, has_long_timeout };
-        let (response, mut buffer) = computation.run(turn, deadline).await?;
-        self.service.touch(&command.shard, buffer.used_keys());
-        let (effect, messages) = (buffer.effect(), buffer.take_messages());
-        if !command.may_write && (effect.writes || !messages.is_empty()) {
-            return Ok((Some(RedisReply { is_forbidden: true, ..RedisReply::default() }), Vec::new()));
-        }
-        // A pop that finds nothing may create its consumer. It need not do that each time that it is woken.
-        let then = if response.is_none() && has_waited { Vec::new() } else { buffer.changes() };
-        let written = Transaction { then, ..Transaction::default() };
-        // No limit keeps out what a pop has taken.
-        if !written.then.is_empty() && !command.caller.is_undoing() {
-            let shard = self.service.store().shard(&command.shard);
-            shard.admit_transaction(&written, command.priority(effect)).map_err(store_error)?;
-            if let Some(limits) = limits {
-                match Box::pin(command.hold_quotas(&limits, effect)).await {
-                    Ok(charge) => rows.keep(charge),
-                    // The writes in flight may free some room, or need less than they hold.
-                    Err(ApiError::QuotaExceeded(_)) if !rows.is_applied() => return Err(Stop::NeedsCatchUp.into()),
-                    Err(why) => return Err(why.into()),
-                }
-            }
-        }
-        buffer.deletions().for_each(|key| rows.note_deletion(key));
-        let reply = response.map(|response| RedisReply {
-            operations: effect.keys.saturating_sub(command.keys.len()) + messages.len(),
-            messages,
-            growth: command.actual_growth(effect),
-            version: command.wants_sole_writes.then_some(causes.version),
-            has_blocked: has_waited,
-            ..reply_of(response)
-        });
-        let op = |(key, change)| (key, if let Change::Put(value) = change { Op::Put(value) } else { Op::Del });
-        Ok((reply, written.then.into_iter().map(op).collect()))
-    }
-
-    /// The writes that put back what a pop has taken. `None` if that is refused, as for a key that has another type by now.
-    async fn undo(
-        &mut self,
-        dialect: &Arc<dyn DialectHooks>,
-        pop: ForwardedCommand,
-        Popped { reply, source, .. }: &Popped,
-        rows: Result<LeaderRows, store::Error>,
-        causes: &Causes,
-        deadline: i64,
-    ) -> Option<Vec<(Key, Op)>> {
-        let work = dialect.undoing(&pop.work, &decode_reply::<RedisReply>(reply).ok()?.encoded)?;
-        let undoing = Arc::new(self.unpack(dialect, &source.shard, ForwardedCommand { work, ..pop }, &[]).ok()?);
-        let (rows, terms) =
-            (rows.ok()?, RunTerms { turn: Turn::Alone, deadline, has_waited: false, has_long_timeout: true });
-        let stored = rows.last_write_async(&source.key).await.ok()?;
-        let (reply, writes) = self.run_redis(&undoing, rows, causes, None, terms).await.ok()?;
-        let stored = stored.as_ref().and_then(|row| row.op.value());
-        reply?.error.is_none().then(|| undo::with_expiry(source, stored, causes.time, writes))
     }
 
     async fn read_versions(
@@ -412,14 +285,4 @@ fn or_rejection<T: Serialize>(result: Result<WithChanges<T>, store::Error>) -> W
         Err(error) => (Err(Rejection::Refused(error.without_path())), Vec::new()),
     };
     (encode(&reply), changes)
-}
-
-fn reply_of(response: CommandResponse) -> RedisReply {
-    let error = response.error.map(|label| (label.to_owned(), response.is_own_error));
-    RedisReply { encoded: response.encoded_reply.freeze(), error, lookups: response.lookups, ..RedisReply::default() }
-}
-
-fn lost_page_error() -> ApiError {
-    let detail = "the leader cannot read a page of this collection; nothing was written".to_owned();
-    ApiError::Internal { detail, written: Written::No }
 }
