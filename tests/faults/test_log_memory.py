@@ -1,10 +1,11 @@
-"""With OUTRIGGER_REPLICATION=log: voters that cannot write their files, and clients that do not read."""
+"""With OUTRIGGER_REPLICATION=log: voters that cannot write their files, and clients that take much memory."""
 
 import contextlib
 import os
 import sqlite3
 from collections import Counter
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from failures import Installation, until
@@ -44,3 +45,11 @@ def test_replies_that_nobody_reads_are_refused_before_they_fill_the_memory(insta
         # The leader may have sent 16 MiB more before it hears that the memory is used up.
         assert replies.keys() == {b"$1000", b"-BUSY"} and replies[b"$1000"] < 50
         assert client.incrby("count", 0) == (replies[b"$1000"] if writes else 0)
+
+
+def test_scripts_that_need_much_memory_take_turns(install: Callable[..., Installation]) -> None:
+    node = leader(install(voters=PATIENT).start())
+    script = "local long = string.rep('x', 1e6) for _ = 1, 1e7 do end redis.call('INCR', KEYS[1]) return #long"
+    with ThreadPoolExecutor() as threads:
+        assert list(threads.map(lambda key: node.redis().eval(script, 1, key), "abc")) == [1_000_000] * 3
+    assert node.redis().mget(*"abc") == [b"1"] * 3

@@ -11,6 +11,8 @@ use outrigger_log::{Prepared, Turn};
 use super::causes::Causes;
 use super::rows::{LeaderRows, row_at, store_error};
 use crate::api::admission::budget::{Budget, READ_STEPS, Stop, TimeSlice};
+use crate::api::admission::work_memory::WorkMemory;
+use crate::api::error::ApiError;
 use crate::api::execution::executor::{CommandResponse, QueuedCommand};
 use crate::api::execution::local_copy::{Listable, LocalCopy};
 use crate::api::execution::pages::RequestResources;
@@ -38,8 +40,14 @@ impl<T: Into<Stop>> From<T> for NotComputed {
     }
 }
 
-/// What has come of a run in the background, with the version at its start and the time that it had.
-struct BackgroundRun(Ballot, Duration, Result<Computed, Stop>);
+/// What a command has done in the background, with the memory that it holds.
+struct Background(Progress, WorkMemory);
+
+enum Progress {
+    /// With the version at its start, and the time that it had.
+    Ran(Ballot, Duration, Box<Result<Computed, Stop>>),
+    WaitedForMemory(Result<(), ApiError>),
+}
 
 /// That of a command which turns out to use many keys, pages or elements.
 pub(super) fn long_timeout(service: &Service) -> Duration {
@@ -57,26 +65,84 @@ pub(super) struct Computation<'a> {
 
 impl Computation<'_> {
     pub(super) async fn run(mut self, turn: Turn, deadline: i64) -> Result<Computed, NotComputed> {
-        let may_leave = matches!(turn, Turn::First);
-        if let Turn::Resumed(prepared) = turn {
-            match prepared.downcast().map(|run| *run) {
-                Ok(BackgroundRun(began, _, Ok(computed))) if self.is_current(&computed.1, began).await? => {
-                    return Ok(computed);
-                }
-                Ok(BackgroundRun(_, timeout, Err(stop @ (Stop::BudgetExhausted | Stop::WaitTimedOut)))) => {
+        let time_left = Duration::from_nanos(deadline.saturating_sub(self.causes.time).try_into().unwrap_or(0));
+        let mut may_leave = matches!(turn, Turn::First);
+        let background = if let Turn::Resumed(prepared) = turn { prepared.downcast().ok() } else { None };
+        let Some(Background(progress, memory)) = background.map(|boxed| *boxed) else {
+            let memory = self.command.caller.service().pools.work.new_reservation();
+            return self.run_with(&memory, may_leave, time_left).await;
+        };
+        match progress {
+            Progress::WaitedForMemory(waited) => may_leave = waited.map(|()| true)?,
+            Progress::Ran(began, timeout, result) => match *result {
+                Ok(computed) if self.is_current(&computed.1, began).await? => return Ok(computed),
+                Err(stop @ (Stop::BudgetExhausted | Stop::WaitTimedOut)) => {
                     return Err(stop.error("the command", timeout).into());
                 }
-                Ok(BackgroundRun(.., Err(stop @ Stop::NeedsLongTimeout))) => return Err(stop.into()),
+                Err(stop @ (Stop::NeedsLongTimeout | Stop::Failed(ApiError::TooLarge(_)))) => return Err(stop.into()),
+                Err(Stop::NeedsMemory) => {
+                    may_leave = true;
+                    self.wait_for_memory(&memory, may_leave, time_left).await?;
+                }
                 // Any other failure may come from the writes beside it.
                 _ => {}
+            },
+        }
+        self.run_with(&memory, may_leave, time_left).await
+    }
+
+    /// Each wait at least doubles its memory, so it runs a few times at most.
+    async fn run_with(
+        &mut self,
+        memory: &WorkMemory,
+        may_leave: bool,
+        time_left: Duration,
+    ) -> Result<Computed, NotComputed> {
+        loop {
+            match self.attempt(memory, may_leave, time_left).await {
+                Err(NotComputed::Stopped(Stop::NeedsMemory)) => {
+                    self.wait_for_memory(memory, may_leave, time_left).await?
+                }
+                computed => return computed,
             }
         }
+    }
+
+    /// Commands in the background may hold the memory until they are resumed, so only there is it waited for.
+    async fn wait_for_memory(
+        &self,
+        memory: &WorkMemory,
+        may_leave: bool,
+        time_left: Duration,
+    ) -> Result<(), NotComputed> {
+        let (org, memory) = (self.command.shard.org.clone(), memory.clone());
+        let deadline = self.command.caller.service().deadline(time_left);
+        let mut waiting = Box::pin(async move { (memory.wait(&org, &deadline).await, memory) });
+        match tokio::time::timeout(Duration::ZERO, &mut waiting).await {
+            Ok((waited, _)) => Ok(waited?),
+            Err(_) if may_leave => {
+                let prepared =
+                    |(waited, memory)| Box::new(Background(Progress::WaitedForMemory(waited), memory)) as Prepared;
+                Err(NotComputed::InBackground(waiting.map(prepared).boxed()))
+            }
+            Err(_) => Err(Stop::NeedsMemory.into()),
+        }
+    }
+
+    async fn attempt(
+        &mut self,
+        memory: &WorkMemory,
+        may_leave: bool,
+        time_left: Duration,
+    ) -> Result<Computed, NotComputed> {
         let mut buffer = self.load().await?;
         let (command, rows, service) = (self.command, self.rows, self.command.caller.service());
         let listable = if rows.is_applied() { Listable::CaughtUp(rows.stored.clone()) } else { Listable::NotYet };
         let (shard, has_long_timeout) = (&command.shard, self.has_long_timeout);
         let mut copy = LocalCopy { shard: shard.clone(), listable, has_long_timeout, leader_rows: Some(rows.clone()) };
-        let resources = RequestResources::at_leader(Arc::clone(service), shard.clone(), rows.clone(), has_long_timeout);
+        let mut resources =
+            RequestResources::at_leader(Arc::clone(service), shard.clone(), rows.clone(), memory.clone());
+        resources.has_long_timeout = has_long_timeout;
         let resources = Arc::new(resources);
         let budget = Budget::of_steps(command.steps_max());
         let response = command.run(&mut buffer, &copy, &resources, &budget);
@@ -89,7 +155,6 @@ impl Computation<'_> {
         if may_leave {
             copy.listable = Listable::NotYet;
         }
-        let time_left = Duration::from_nanos(deadline.saturating_sub(self.causes.time).try_into().unwrap_or(0));
         // All others wait for a command that stays in the foreground, so that never gets the long timeout.
         let usual = service.default_transaction_timeout(command.keys.len(), 0);
         let timeout = if may_leave && has_long_timeout { long_timeout(service).max(usual) } else { usual };
@@ -101,8 +166,9 @@ impl Computation<'_> {
             return Ok(working.await?);
         }
         let Ok(computed) = tokio::time::timeout(FOREGROUND_MAX, &mut working).await else {
-            let began = self.causes.version;
-            let prepared = move |computed| Box::new(BackgroundRun(began, timeout, computed)) as Prepared;
+            let (began, memory) = (self.causes.version, memory.clone());
+            let prepared =
+                move |ran| Box::new(Background(Progress::Ran(began, timeout, Box::new(ran)), memory)) as Prepared;
             return Err(NotComputed::InBackground(working.map(prepared).boxed()));
         };
         Ok(computed?)

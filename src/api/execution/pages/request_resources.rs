@@ -97,9 +97,9 @@ impl RequestResources {
         service: Arc<Service>,
         shard: ShardId,
         rows: LeaderRows,
-        has_long_timeout: bool,
+        memory: WorkMemory,
     ) -> Self {
-        Self { leader_rows: Some(rows), has_long_timeout, ..Self::new(service, shard) }
+        Self { leader_rows: Some(rows), memory, ..Self::new(service, shard) }
     }
 
     pub(in crate::api) fn check_added_size(&self, kind: ValueType, bytes: usize) -> Result<(), ApiError> {

@@ -157,7 +157,8 @@ impl Engine {
     /// From now on, a voter runs all nodes' commands whenever it leads.
     pub(in crate::api) fn start(&self, service: &Arc<Service>, dialect: Weak<dyn DialectHooks>) {
         let replies = Arc::clone(&service.pools.large_responses);
-        self.origin.limit_replies(move || replies.is_exhausted().then(|| replies.allowance()));
+        // Some replies are on their way by then. If they filled the pool, connections would be closed, and their jobs lost.
+        self.origin.limit_replies(move || replies.is_short().then(|| replies.allowance()));
         if let Some(replica) = self.replica.upgrade() {
             replica.run_commands(Box::new(CommandRunner::new(Arc::clone(service), dialect)));
         }
