@@ -221,6 +221,9 @@ def test_a_script_gets_more_time_only_if_it_uses_many_keys(install: Callable[...
     script = "for n = 1, ARGV[1] do redis.call('SET', 'k' .. n, 1) end for _ = 1, ARGV[2] do end return 1"
     with pytest.raises(redis.ResponseError, match=r"too much time \(it may take 500ms"):
         client.eval(script, 0, 10, 1e12)
+    # A second run, while all others wait, would end at the short timeout.
+    with pytest.raises(redis.ResponseError, match="instructions"):
+        client.eval(script, 0, 2_000, 1e12)
     loops, took = 1e7, 0.0
     while took < 1:
         began, loops = time.monotonic(), 2 * loops
