@@ -101,7 +101,7 @@ impl Computation<'_> {
         loop {
             match self.attempt(memory, may_leave, time_left).await {
                 Err(NotComputed::Stopped(Stop::NeedsMemory)) => {
-                    self.wait_for_memory(memory, may_leave, time_left).await?
+                    self.wait_for_memory(memory, may_leave, time_left).await?;
                 }
                 computed => return computed,
             }
