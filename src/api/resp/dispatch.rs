@@ -218,7 +218,7 @@ impl Connection {
         self.start_queued(order, class, cost, job);
     }
 
-    /// Starts a command that may be a non-blocking pop.
+    /// Starts a command that may be a non-blocking pop. On the log, the leader undoes that.
     fn start_queued(
         &mut self,
         order: Order,
@@ -226,7 +226,7 @@ impl Connection {
         cost: CommandCost,
         job: impl Future<Output = Result<CommandResponse, ApiError>> + Send + 'static,
     ) {
-        if self.is_awaited_pop() {
+        if self.is_awaited_pop() && !self.is_on_log() {
             self.start(order, class, cost, self.context().give_back_if_late(job));
         } else {
             self.start(order, class, cost, job);

@@ -54,7 +54,7 @@ pub enum Turn {
     First,
     /// To its end, while all others wait.
     Alone,
-    /// The same, but it can use its work in the background if no write has outdated that.
+    /// It can use its work in the background if no write has outdated that. It may go there again, as it has just left its place.
     Resumed(Prepared),
     /// It is a [pop](InFlight::note_pop) that has run. What it has taken is to be put back. If that is refused, it writes nothing.
     Undo(Box<Popped>),

@@ -4,7 +4,7 @@
 //! - `replicator.rs` sends updates and transactions, as which the HTTP dialect reads and writes.
 //! - `runner/` runs both at the leader, on the rows of `rows.rs`. `causes.rs` says why each key has changed.
 //! - `compute.rs` works out a Redis command for it, if need be in the background.
-//! - `undo.rs` puts back what a pop has taken for a client that is gone.
+//! - `undo.rs` notes the key from which a pop has taken, and restores its expiry when the pop is undone.
 //! - `leases.rs` answers reads without the leader.
 //! - `subscriptions.rs` brings those changes to the node's watchers.
 //! - `queries.rs` has the leader list and count keys, which `answers.rs` does beside its commands.

@@ -77,8 +77,13 @@ impl fmt::Debug for RequestResources {
 
 impl RequestResources {
     pub(in crate::api) fn new(service: Arc<Service>, shard: ShardId) -> Self {
+        let memory = service.pools.work.new_reservation();
+        Self::with_memory(service, shard, memory)
+    }
+
+    fn with_memory(service: Arc<Service>, shard: ShardId, memory: WorkMemory) -> Self {
         Self {
-            memory: service.pools.work.new_reservation(),
+            memory,
             random_seed: service.store().time(),
             service,
             shard,
@@ -99,7 +104,7 @@ impl RequestResources {
         rows: LeaderRows,
         memory: WorkMemory,
     ) -> Self {
-        Self { leader_rows: Some(rows), memory, ..Self::new(service, shard) }
+        Self { leader_rows: Some(rows), ..Self::with_memory(service, shard, memory) }
     }
 
     pub(in crate::api) fn check_added_size(&self, kind: ValueType, bytes: usize) -> Result<(), ApiError> {

@@ -47,8 +47,12 @@ async fn a_job_for_a_silent_node_goes_back_under_any_leader_unless_its_key_was_d
         // The node was alive after all. It gets the job once, also if it has to ask the next leader.
         cluster.replace_leader().await;
         cluster.wires.cut_off.send_replace(None);
-        let ended = join_all([first, second].map(|waiter| tokio::time::timeout(WITHHELD_MAX, waiter))).await;
-        assert_eq!(ended.into_iter().flatten().collect::<Vec<_>>(), [Ok(Some("1".into()))]);
+        // The leader that undoes the pop withdraws the second waiter only if it knows it. Otherwise that one is first now.
+        if steps.contains(&failover) && !steps.contains(&deletion) {
+            std::mem::swap(&mut first, &mut second);
+        }
+        assert_eq!(tokio::time::timeout(WITHHELD_MAX, first).await, Ok(Ok(Some("1".into()))), "{steps:?}");
+        assert!(tokio::time::timeout(WITHHELD_MAX, second).await.is_err());
         assert_eq!(cluster.ask("?a").await, 0);
     }
 }
