@@ -15,14 +15,14 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Fuse, OptionFuture};
 use futures_util::{FutureExt, Stream, StreamExt, stream};
+use openraft::Raft;
 use openraft::raft::{AppendEntriesRequest, AppendResult, StreamAppendResult};
-use openraft::{LogIdOptionExt, Raft};
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::calls::CALL_TIMEOUT;
 use super::machine::Machine;
+use super::storage::Storage;
 use super::types::{LogId, Types};
 use crate::stream::{Reader, Writer};
 
@@ -54,7 +54,7 @@ struct AppendStream {
     reader: Reader,
     /// Nothing is sent before this has ended.
     delay: Option<Pin<Box<Sleep>>>,
-    purge_demands: watch::Receiver<u64>,
+    too_far_behind: BoxFuture<'static, io::Error>,
 }
 
 impl Follower {
@@ -62,13 +62,24 @@ impl Follower {
         self.acknowledged.lock().get(&self.disk_id).copied().flatten()
     }
 
+    /// Ends once this follower keeps a nearly full log from dropping its old entries.
+    pub(super) fn too_far_behind(&self) -> BoxFuture<'static, io::Error> {
+        let (follower, mut demands) = (self.clone(), self.machine.storage.purge_demands());
+        Box::pin(async move {
+            let has_entry = |index| follower.last_acknowledged().is_some_and(|last| last.index >= index);
+            while demands.changed().await.is_ok() && has_entry(*demands.borrow()) {}
+            io::Error::other("this voter is too far behind, and will get a snapshot")
+        })
+    }
+
     /// Sends the requests while the next answer is awaited.
     pub(super) fn append(
         &self,
         requests: impl Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
         (mut writer, reader): (Writer, Reader),
+        too_far_behind: BoxFuture<'static, io::Error>,
     ) -> impl Stream<Item = io::Result<AppendResult<Types>>> + 'static {
-        let (follower, purge_demands) = (self.clone(), self.machine.storage.purge_demands());
+        let follower = self.clone();
         // The reader notices a stream that has broken.
         let sending = async move {
             let with_acknowledged = |request| (request, follower.last_acknowledged());
@@ -78,7 +89,7 @@ impl Follower {
             {}
         };
         let (follower, sending) = (self.clone(), sending.boxed().fuse());
-        let appends = AppendStream { follower, sending, reader, delay: None, purge_demands };
+        let appends = AppendStream { follower, sending, reader, delay: None, too_far_behind };
         stream::try_unfold(appends, |mut appends| async move {
             Ok(appends.next_answer().await?.map(|answer| (answer.map_err(Into::into), appends)))
         })
@@ -94,11 +105,7 @@ impl AppendStream {
                 Some(()) = OptionFuture::from(self.delay.as_mut()) => self.delay = None,
                 () = &mut self.sending, if may_send => {}
                 answer = self.reader.next() => break answer?,
-                Ok(()) = self.purge_demands.changed() => {
-                    if self.follower.last_acknowledged().is_none_or(|last| last.index < *self.purge_demands.borrow()) {
-                        return Err(io::Error::other("this voter is too far behind, and will get a snapshot"));
-                    }
-                }
+                error = &mut self.too_far_behind => return Err(error),
             }
         };
         if let Some(Ok(matched)) = answer {
@@ -144,7 +151,7 @@ pub(super) async fn answer(
                 return None;
             }
             if !storage.has_room() && needs_room(&request, storage.last()) {
-                timeout(CALL_TIMEOUT, storage.room()).await.ok()?;
+                timeout(CALL_TIMEOUT, make_room(&request, &raft, &storage)).await.ok()?;
             }
             Some((request, (reader, raft, storage)))
         });
@@ -156,10 +163,19 @@ pub(super) async fn answer(
     writer.send(&AppendAnswer::None).await
 }
 
-/// For a log that ends with the entry `last`. Only committed entries can leave it, so it takes every request that is needed to commit them:
-/// those that find out how far it matches, and the first few entries of a new leader.
+/// For a log that ends with the entry `last`. Only committed entries can leave a log, and none is committed before a new leader's first.
+/// So a full log takes that entry and all before it, which that leader's own log bounds.
 fn needs_room(request: &AppendEntriesRequest<Types>, last: Option<LogId>) -> bool {
-    let first = request.prev_log_id.next_index();
-    (first..first + request.entries.len() as u64).contains(&last.next_index())
+    request.entries.last().is_some_and(|new| last.is_none_or(|last| last.index < new.log_id.index))
         && request.leader_commit.is_some_and(|commit| commit.leader_id == request.vote.leader_id)
+}
+
+/// First tells Raft what the request says is committed, which a voter that has just started does not know. A request that Raft is going
+/// to refuse needs no room.
+async fn make_room(request: &AppendEntriesRequest<Types>, raft: &Raft<Types, Machine>, storage: &Storage) {
+    let &AppendEntriesRequest { vote, prev_log_id, leader_commit, .. } = request;
+    let without_entries = AppendEntriesRequest { vote, prev_log_id, leader_commit, entries: Vec::new() };
+    if let Ok(Ok(_)) = raft.append_entries(without_entries).await {
+        storage.room().await;
+    }
 }

@@ -103,9 +103,13 @@ impl RaftNetworkV2<Types> for Caller {
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
         Box::pin(async move {
-            let opened = tokio::time::timeout(CALL_TIMEOUT, self.open(RaftCall::Append)).await;
-            let stream = opened.map_err(io::Error::from).flatten().map_err(unreachable)?;
-            let answers = self.follower.append(requests, stream);
+            let mut too_far_behind = self.follower.too_far_behind();
+            let opened = tokio::select! {
+                biased;
+                opened = self.open(RaftCall::Append) => opened,
+                error = &mut too_far_behind => Err(error),
+            };
+            let answers = self.follower.append(requests, opened.map_err(unreachable)?, too_far_behind);
             Ok(answers.map_err(|error| unreachable(error).into()).boxed())
         })
     }

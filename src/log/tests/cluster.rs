@@ -40,6 +40,8 @@ struct Wires {
     listeners: Mutex<BTreeMap<NodeId, mpsc::Sender<Stream>>>,
     /// Messages between this node and the voters are held up.
     cut_off: watch::Sender<Option<NodeId>>,
+    /// A stream to this node never opens.
+    frozen: Mutex<Option<NodeId>>,
     /// How many messages have arrived.
     messages: AtomicU64,
     clock: Arc<FakeClock>,
@@ -65,6 +67,9 @@ struct Port(Arc<Wires>, Option<NodeId>);
 #[async_trait]
 impl Network for Port {
     async fn open(&self, to: &NodeId) -> io::Result<Stream> {
+        if self.0.frozen.lock().as_ref() == Some(to) {
+            std::future::pending::<()>().await;
+        }
         let held_up = |stream: Stream| {
             let ends: Vec<_> = self.1.iter().flat_map(|from| [from.clone(), to.clone()]).collect();
             let (cut_off, wires) = (self.0.cut_off.subscribe(), self.0.clone());
@@ -101,8 +106,8 @@ struct Cluster {
 
 impl Cluster {
     async fn new() -> Self {
-        let (listeners, cut_off, messages) = Default::default();
-        let wires = Arc::new(Wires { listeners, cut_off, messages, clock: Arc::new(FakeClock::new()) });
+        let (listeners, cut_off, frozen, messages) = Default::default();
+        let wires = Arc::new(Wires { listeners, cut_off, frozen, messages, clock: Arc::new(FakeClock::new()) });
         let changes = Arc::<Mutex<Vec<_>>>::default();
         let heard = changes.clone();
         let on_commit = move |Committed { has_gap, changes, .. }| {

@@ -228,6 +228,8 @@ impl Runner for Counters {
             }
             _ => {}
         }
+        // As a command holds its part of a quota.
+        in_flight.keep(self.0.clone());
         let count = Bytes::from((count + 1).to_string());
         Ran::Wrote(count.clone(), shard(), vec![Change::new(key, Op::Put(Value::from(count)), version, Cause::Client)])
     }

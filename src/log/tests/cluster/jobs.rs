@@ -45,7 +45,7 @@ async fn a_job_for_a_silent_node_goes_back_under_any_leader_unless_its_key_was_d
         assert_eq!(cluster.ask("?a").await, u64::from(!steps.contains(&deletion)), "{steps:?}");
 
         // The node was alive after all. It gets the job once, also if it has to ask the next leader.
-        cluster.replace_leader().await;
+        cluster.kill(cluster.leader().await).await;
         cluster.wires.cut_off.send_replace(None);
         // The leader that undoes the pop withdraws the second waiter only if it knows it. Otherwise that one is first now.
         if steps.contains(&failover) && !steps.contains(&deletion) {

@@ -68,6 +68,20 @@ async fn a_follower_that_cannot_write_slows_nobody_takes_bounded_memory_and_catc
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stream_that_never_opens_does_not_keep_the_log_full() {
+    let mut cluster = Cluster::new().await;
+    cluster.ask("+a").await;
+    let follower = (cluster.leader().await + 1) % 3;
+    *cluster.wires.frozen.lock() = Some(name(follower));
+    cluster.kill(follower).await;
+    // The leader opens the next stream while it still has the entry that this follower lacks.
+    cluster.ask("+a").await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    // Raft may keep the entries during its pause before the next try.
+    assert!(cluster.write_many().await < Duration::from_millis(500));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_cannot_write_its_files_hands_over_and_is_not_elected() {
     let mut cluster = Cluster::new().await;
     cluster.ask("+a").await;
@@ -101,8 +115,9 @@ async fn while_no_voter_can_write_its_files_writes_stop_and_none_strikes_later()
 
 #[tokio::test(start_paused = true)]
 async fn voters_that_start_with_full_logs_go_on() {
-    // All start with less memory than their entries take, or only the last, which finds the others at work.
-    for first_bytes_max in [LOG_BYTES_MAX / 8, LOG_BYTES_MAX] {
+    // All start with less memory than their entries take, or only the last, which has missed some writes of the others.
+    // After 92, the leader's search for the end of that voter's log begins with a request that reaches beyond it.
+    for (first_bytes_max, missed) in [(LOG_BYTES_MAX / 8, 1), (4 * LOG_BYTES_MAX, 1), (4 * LOG_BYTES_MAX, 92)] {
         let mut cluster = Cluster::new().await;
         cluster.disks.iter().for_each(|disk| disk.1.lock().snapshot_bytes = usize::MAX);
         futures_util::stream::iter(0..100).then(|_| cluster.ask("+a")).count().await;
@@ -114,7 +129,14 @@ async fn voters_that_start_with_full_logs_go_on() {
         for voter in 0..2 {
             cluster.start(voter).await;
         }
-        assert_eq!(cluster.ask("+a").await, 101);
+        for count in 101..=100 + missed {
+            assert_eq!(cluster.ask("+a").await, count);
+        }
+        // The next leader knows nothing of the last voter's log.
+        let leader = cluster.leader().await;
+        cluster.kill(leader).await;
+        cluster.start(leader).await;
+        assert_eq!(cluster.ask("+a").await, 101 + missed);
         cluster.log_bytes_max = LOG_BYTES_MAX / 8;
         cluster.start(2).await;
         cluster.all_have_the_same_rows().await;
@@ -127,7 +149,10 @@ async fn a_command_whose_reply_its_origin_cannot_take_has_no_effect() {
     let limit = is_short.clone();
     cluster.pod.limit_replies(move || limit.load(Ordering::Relaxed).then_some(1));
     assert_eq!(pipeline(&cluster.pod, &["+a"; 9]).await[8], 9);
+    let shards = &cluster.voters[&cluster.leader().await].1;
+    let guards = Arc::strong_count(shards);
     assert_eq!(cluster.pod.submit(command("+a"), None, PATIENCE).reply(PATIENCE).await, Err(Failure::NoRoom));
+    assert_eq!(Arc::strong_count(shards), guards);
     assert_eq!(pipeline(&cluster.other_pod(), &["+a"]).await, [10]);
 
     // A worker waits for the room.
