@@ -81,11 +81,6 @@ impl Pool {
         self.taken() >= self.spec.max || self.parent.as_deref().is_some_and(Self::is_exhausted)
     }
 
-    /// Whether it is exhausted, or all orgs together have as much as one may.
-    pub(in crate::api) fn is_short(&self) -> bool {
-        self.taken() >= self.spec.org_max || self.is_exhausted()
-    }
-
     /// Whether this pool or one of its ancestors is at least half full.
     fn is_half_full(&self) -> bool {
         self.taken() >= self.spec.max / 2 || self.parent.as_deref().is_some_and(Self::is_half_full)

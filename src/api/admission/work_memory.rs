@@ -134,6 +134,9 @@ pub(in crate::api) struct ScriptLimit {
 }
 
 impl WorkMemory {
+    /// For work that must not be refused, and that something else bounds.
+    pub(in crate::api) const UNCOUNTED: Self = Self(None);
+
     /// Raises the reservation to cover `bytes` for this use. Fails with `Stop::NeedsMemory` if the command has to wait for memory, and
     /// with an error if its rows, elements or pages exceed what any command may hold.
     pub(in crate::api) fn reserve(&self, memory_use: MemoryUse, bytes: usize) -> Result<(), Stop> {

@@ -69,7 +69,10 @@ impl Computation<'_> {
         let mut may_leave = matches!(turn, Turn::First);
         let background = if let Turn::Resumed(prepared) = turn { prepared.downcast().ok() } else { None };
         let Some(Background(progress, memory)) = background.map(|boxed| *boxed) else {
-            let memory = self.command.caller.service().pools.work.new_reservation();
+            // Only one undo runs at a time, and it writes no more than its pop's reply has.
+            let caller = &self.command.caller;
+            let memory =
+                if caller.is_undoing() { WorkMemory::UNCOUNTED } else { caller.service().pools.work.new_reservation() };
             return self.run_with(&memory, may_leave, time_left).await;
         };
         match progress {
@@ -120,6 +123,8 @@ impl Computation<'_> {
         let mut waiting = Box::pin(async move { (memory.wait(&org, &deadline).await, memory) });
         match tokio::time::timeout(Duration::ZERO, &mut waiting).await {
             Ok((waited, _)) => Ok(waited?),
+            // The wait must not use up its time, nor outlast its origin's.
+            Err(_) if may_leave && !self.has_long_timeout => Err(Stop::NeedsLongTimeout.into()),
             Err(_) if may_leave => {
                 let prepared =
                     |(waited, memory)| Box::new(Background(Progress::WaitedForMemory(waited), memory)) as Prepared;

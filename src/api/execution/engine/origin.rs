@@ -187,7 +187,7 @@ async fn respond(command: &QueuedCommand, reply: RedisReply) -> CommandResult {
     if is_read(command) {
         reservation.resize(encoded.len())?;
     } else {
-        // It has taken effect. Once the pool is short, the leader refuses further long replies.
+        // It has taken effect. Once the pool is full, the leader refuses further long replies.
         reservation.force_resize(encoded.len());
     }
     // No other command has its version.

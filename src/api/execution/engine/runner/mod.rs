@@ -157,8 +157,7 @@ impl Engine {
     /// From now on, a voter runs all nodes' commands whenever it leads.
     pub(in crate::api) fn start(&self, service: &Arc<Service>, dialect: Weak<dyn DialectHooks>) {
         let replies = Arc::clone(&service.pools.large_responses);
-        // Some replies are on their way by then. If they filled the pool, connections would be closed, and their jobs lost.
-        self.origin.limit_replies(move || replies.is_short().then(|| replies.allowance()));
+        self.origin.limit_replies(move || replies.is_exhausted().then(|| replies.allowance()));
         if let Some(replica) = self.replica.upgrade() {
             replica.run_commands(Box::new(CommandRunner::new(Arc::clone(service), dialect)));
         }
