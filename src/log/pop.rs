@@ -6,7 +6,7 @@ use bytes::Bytes;
 use outrigger_types::{Expiry, Key, ShardId};
 use serde::{Deserialize, Serialize};
 
-/// Asked at the origin, when a pop's reply has arrived. If it returns true, the pop is undone. It must not wait, nor use the origin.
+/// Asked by the task that awaits a pop, just before it gets the reply. If it returns true, the pop is undone.
 pub type IsUnwanted = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// The key from which a pop has taken.

@@ -24,6 +24,7 @@ use tokio::task::JoinSet;
 use self::leases::HeldLeases;
 use self::unanswered::{Unanswered, Voter};
 use crate::Time;
+use crate::pop::IsUnwanted;
 use crate::raft::rest::NEED_EVERY;
 use crate::request::{Answer, Attachments, Blocking, Command, FromOrigin, Notice, OriginId};
 use crate::stream::{Network, Opening, Reader, Writer};
@@ -195,11 +196,11 @@ impl Origin {
 
     /// Queues a command, which no leader begins after the `timeout`. `follows` is the [number](Submitted::number) of the same client's
     /// last command, if the two have to keep their order.
-    pub fn submit(&self, command: Command, follows: Option<u64>, timeout: Duration) -> Submitted {
+    pub fn submit(&self, mut command: Command, follows: Option<u64>, timeout: Duration) -> Submitted {
         let (waiter, answer) = oneshot::channel();
-        let deadline = self.time_in(timeout);
+        let (deadline, is_unwanted) = (self.time_in(timeout), command.is_unwanted.take());
         let number = self.shared.change(|unanswered| unanswered.add(command, follows, deadline, waiter));
-        Submitted { shared: Some(Arc::clone(&self.shared)), number, timeout, answer }
+        Submitted { shared: Some(Arc::clone(&self.shared)), number, timeout, answer, is_unwanted }
     }
 
     /// Has a command wait at the leader until it finds something, or its wait is `over`. `None` means that it has taken nothing.
@@ -217,7 +218,7 @@ impl Origin {
             let mut submitted = self.submit(command, None, RENEW_EVERY + timeout);
             let (answer, is_over) = tokio::select! {
                 biased;
-                answer = &mut submitted.answer => (Some(answer.ok()), false),
+                answer = submitted.answer() => (Some(answer), false),
                 () = &mut over => (None, true),
                 () = tokio::time::sleep(RENEW_EVERY) => (None, false),
             };
@@ -257,6 +258,7 @@ pub struct Submitted {
     number: u64,
     timeout: Duration,
     answer: oneshot::Receiver<Answer>,
+    is_unwanted: Option<IsUnwanted>,
 }
 
 impl Submitted {
@@ -281,7 +283,7 @@ impl Submitted {
         let answer = loop {
             tokio::select! {
                 biased;
-                answer = &mut self.answer => break Ok(answer),
+                answer = self.answer() => break Ok(answer),
                 () = &mut timed_out => match self.take_extension() {
                     Some(more) => timed_out.set(tokio::time::sleep(more)),
                     None => break Err(()),
@@ -292,9 +294,28 @@ impl Submitted {
         let answer = match answer {
             Ok(answer) => answer,
             Err(()) if self.give_up_if_unsent() => return Err(Failure::NoLeader),
-            Err(()) => tokio::time::timeout(overtime, &mut self.answer).await.map_err(|_| Failure::Unknown)?,
+            Err(()) => tokio::time::timeout(overtime, self.answer()).await.map_err(|_| Failure::Unknown)?,
         };
-        self.outcome(answer.ok())
+        self.outcome(answer)
+    }
+
+    /// Whether a pop is wanted is asked as late as can be, since a client that leaves after that loses its job. Cancel-safe.
+    async fn answer(&mut self) -> Option<Answer> {
+        loop {
+            let (answer, shared) = ((&mut self.answer).await.ok()?, self.shared.as_ref()?);
+            if answer.popped().is_none() {
+                return Some(answer);
+            }
+            if !self.is_unwanted.as_ref().is_some_and(|is_unwanted| is_unwanted()) {
+                shared.change(|unanswered| unanswered.keep(self.number));
+                return Some(answer);
+            }
+            let (waiter, next) = oneshot::channel();
+            if !shared.change(|unanswered| unanswered.give_back(self.number, waiter)) {
+                return Some(answer);
+            }
+            self.answer = next;
+        }
     }
 
     fn outcome(mut self, answer: Option<Answer>) -> Result<Bytes, Failure> {

@@ -18,7 +18,8 @@ pub(crate) type Voter = usize;
 
 /// `W` is what waits for a request's answer.
 pub(crate) struct Unanswered<W> {
-    requests: BTreeMap<u64, (Request, W)>,
+    /// A pop whose waiter has got its answer stays, until it is kept or returned.
+    requests: BTreeMap<u64, (Request, Option<W>)>,
     /// The blocking ones among them that are to wait no longer.
     withdrawn: BTreeSet<u64>,
     /// For how much longer some are to be awaited.
@@ -96,7 +97,8 @@ impl<W> Unanswered<W> {
     pub(crate) fn add(&mut self, command: Command, follows: Option<u64>, deadline: i64, waiter: W) -> u64 {
         let (number, follows) = (self.next_number, follows.filter(|earlier| self.requests.contains_key(earlier)));
         self.next_number += 1;
-        self.requests.insert(number, (Request { number, follows, deadline, command, is_returned: false }, waiter));
+        self.requests
+            .insert(number, (Request { number, follows, deadline, command, is_returned: false }, Some(waiter)));
         number
     }
 
@@ -116,6 +118,19 @@ impl<W> Unanswered<W> {
         self.remove(number).is_some() && !self.was_sent(number)
     }
 
+    /// The pop's client gets its reply.
+    pub(crate) fn keep(&mut self, number: u64) {
+        self.remove(number);
+    }
+
+    /// Asks the leader to undo the pop. False if that has become final.
+    pub(crate) fn give_back(&mut self, number: u64, waiter: W) -> bool {
+        let Some((request, waiting)) = self.requests.get_mut(&number) else { return false };
+        (request.is_returned, *waiting) = (true, Some(waiter));
+        self.round.returned.push(number);
+        true
+    }
+
     fn remove(&mut self, number: u64) -> Option<W> {
         let (request, waiter) = self.requests.remove(&number)?;
         self.extensions.remove(&number);
@@ -123,7 +138,7 @@ impl<W> Unanswered<W> {
             self.withdrawn.remove(&number);
             self.round.ended.extend((self.round.has_begun && self.leader.is_some()).then_some(number));
         }
-        Some(waiter)
+        waiter
     }
 
     /// The further time that a leader has given the request since the last call.
@@ -162,7 +177,7 @@ impl<W> Unanswered<W> {
     }
 
     /// What waits for this answer. An earlier leadership's answers no longer count: mixed with those of the next, a client's reads could go
-    /// back in time. A pop that is unwanted stays unanswered, and is returned.
+    /// back in time. A pop that can be undone has to be [kept](Self::keep) or [returned](Self::give_back) then.
     pub(crate) fn on_answer(&mut self, leadership: LeadershipId, number: u64, answer: &Answer) -> Option<W> {
         if leadership != self.leadership {
             return None;
@@ -178,14 +193,9 @@ impl<W> Unanswered<W> {
             return None;
         }
         self.round.unconfirmed_bytes += answer.bytes();
-        if let (Answer::Popped(_), Some((request, _))) = (answer, self.requests.get_mut(&number)) {
-            if !request.is_returned && request.command.is_unwanted.as_ref().is_some_and(|is_unwanted| is_unwanted()) {
-                request.is_returned = true;
-                self.round.returned.push(number);
-            }
-            if request.is_returned {
-                return None;
-            }
+        if let Answer::Popped(_) = answer {
+            let (request, waiter) = self.requests.get_mut(&number)?;
+            return waiter.take_if(|_| !request.is_returned);
         }
         self.remove(number)
     }
@@ -195,6 +205,7 @@ impl<W> Unanswered<W> {
         self.recipient().filter(|leader| *leader == voter)?;
         let (round, mut bytes) = (&mut self.round, 0);
         // The last pop is undone first, which restores the order of a list.
+        round.returned.sort_unstable();
         let returned = round.returned.drain(..).rev().filter_map(|number| self.requests.get(&number));
         let mut requests: Vec<_> = returned.map(|(request, _)| request.clone()).collect();
         for (number, (request, _)) in self.requests.range_mut(round.first_unsent..) {

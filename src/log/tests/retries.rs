@@ -5,7 +5,7 @@
 //! queue, and withdraw at any moment. Some have left when their job arrives, and return it.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use outrigger_types::Key;
@@ -17,7 +17,7 @@ use crate::kept::KeptReplies;
 use crate::leader::sessions::{Access, HELD_BYTES_MAX, Sessions};
 use crate::origin::unanswered::Unanswered;
 use crate::request::{Answer, Progress, Request};
-use crate::{Awaited, Blocking, Command, IsUnwanted, Popped, Source};
+use crate::{Awaited, Blocking, Command, Popped, Source};
 
 /// The first one's increments push jobs.
 const CLIENTS: usize = 3;
@@ -206,6 +206,13 @@ fn holds(seed: u64, fault: Fault) -> bool {
             8 | 9 => {
                 for (from, (number, answer)) in answers.drain(..random.random_range(0..=answers.len())) {
                     let Some((counter, expected)) = origin.on_answer(from, number, &answer) else { continue };
+                    if answer.popped().is_some() {
+                        if number.is_multiple_of(3) {
+                            assert!(origin.give_back(number, (counter, expected)));
+                            continue;
+                        }
+                        origin.keep(number);
+                    }
                     open -= 1;
                     let count = (answer.bytes() % PADDING) as u64;
                     let is_second = counter == TAKEN && answer != Answer::Late && !jobs.insert(count);
@@ -234,9 +241,7 @@ fn holds(seed: u64, fault: Fault) -> bool {
             }
             12 if is_stormy => {
                 let blocking = Some(Blocking { since: step, has_waited: false });
-                let is_unwanted = Some(Arc::new(move || client == 0) as IsUnwanted);
-                let pop = Command { blocking, is_unwanted, ..command(&format!("+{TAKEN}")) };
-                workers.push(origin.add(pop, None, 1, (TAKEN, None)));
+                workers.push(origin.add(Command { blocking, ..command(&format!("+{TAKEN}")) }, None, 1, (TAKEN, None)));
                 open += 1;
             }
             13 if !workers.is_empty() => origin.withdraw(workers.swap_remove(random.random_range(0..workers.len())), 1),
@@ -297,6 +302,7 @@ fn a_request_that_waits_for_long_makes_the_log_keep_no_other_reply() {
         leader.sessions.on_applied();
         let answers = leader.sessions.take_due().remove(&ORIGIN).unwrap();
         assert_eq!(answers.iter().filter_map(|(number, answer)| origin.on_answer(1, *number, answer)).count(), 2);
+        answers.iter().for_each(|(number, _)| origin.keep(*number));
         assert_eq!((kept.0[&ORIGIN].answers.len(), kept.0[&ORIGIN].served.len()), (1, 1));
     }
 }
@@ -322,9 +328,11 @@ fn returned_pops_are_sent_last_to_first_in_any_round() {
     let source = Source { shard: shard(), key, expiry: None, is_emptied: false };
     let popped = Answer::Popped(Box::new(Popped { reply: Bytes::new(), source, withheld: None }));
     origin.on_leads(0, Some(1));
-    let pops =
-        [(); 2].map(|()| origin.add(Command { is_unwanted: Some(Arc::new(|| true)), ..command("") }, None, 1, ()));
+    let pops = [(); 2].map(|()| origin.add(command(""), None, 1, ()));
     origin.take_unsent(0);
+    assert!(
+        pops.into_iter().all(|number| origin.on_answer(1, number, &popped).is_some() && origin.give_back(number, ()))
+    );
     assert_eq!(pops.map(|number| origin.on_answer(1, number, &popped)), [None; 2]);
     for leadership in [2, 3] {
         assert!(origin.take_unsent(0).unwrap().1.iter().map(|request| request.number).eq([1, 0]));

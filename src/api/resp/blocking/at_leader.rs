@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, OptionFuture};
 use tokio_util::sync::CancellationToken;
 
 use super::waiters::is_transient;
@@ -12,13 +13,25 @@ use crate::api::access::Permission;
 use crate::api::error::ApiError;
 use crate::api::execution::command::Address;
 use crate::api::execution::engine::Engine;
-use crate::api::execution::executor::{CommandResult, missing_outcome_error};
+use crate::api::execution::executor::{CommandResult, missing_outcome_error, spawn_unless_stopped};
 use crate::api::listening::presence::client_disconnected;
 use crate::api::resp::context::{CommandResponse, Context};
 use crate::api::resp::wait::BlockingPop;
 
+/// A pop that has not ended.
+struct SpawnedOnDrop(Option<BoxFuture<'static, Result<CommandResponse, ApiError>>>);
+
+impl Drop for SpawnedOnDrop {
+    fn drop(&mut self) {
+        if let Some(popping) = self.0.take() {
+            spawn_unless_stopped(popping);
+        }
+    }
+}
+
 impl Context {
-    /// Like [`Self::pop`]. It runs on a task of its own, because the leader may serve the pop after its connection was killed.
+    /// Like [`Self::pop`]. It outlasts a connection that is killed, because the leader may still serve it. Until then it runs on
+    /// that connection's task, so that nothing comes between the last look at the client and the reply.
     pub(super) async fn pop_at_leader(
         mut self,
         engine: Arc<Engine>,
@@ -40,7 +53,10 @@ impl Context {
             let wait_over = wait_over.map(|result| result.unwrap_or_else(|| Err(client_disconnected())));
             self.wait_at_leader(&engine, &pop, &sources, wait_over).await
         };
-        tokio::spawn(Box::pin(popping)).await.unwrap_or_else(|_| Err(missing_outcome_error()))
+        let mut popping = SpawnedOnDrop(Some(popping.boxed()));
+        let response = OptionFuture::from(popping.0.as_mut()).await;
+        popping.0 = None;
+        response.unwrap_or_else(|| Err(missing_outcome_error()))
     }
 
     /// An element that the leader has taken meanwhile wins over the result of `wait_over`.

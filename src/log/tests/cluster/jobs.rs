@@ -97,6 +97,7 @@ async fn an_unwanted_pop_goes_back_once_under_any_leader_unless_its_key_was_dele
             !arrival.swap(true, Ordering::Relaxed)
         };
         let pop = pod.submit(Command { is_unwanted: Some(Arc::new(is_unwanted)), ..command("-a") }, None, PATIENCE);
+        let pop = tokio::spawn(pop.reply(PATIENCE));
         until(|| has_arrived.load(Ordering::Relaxed).then_some(())).await;
         for step in steps {
             match step {
@@ -106,6 +107,19 @@ async fn an_unwanted_pop_goes_back_once_under_any_leader_unless_its_key_was_dele
         }
         cluster.wires.cut_off.send_replace(None);
         let expected = if steps.contains(&deletion) { (Ok("1".into()), 0) } else { (Err(Failure::Late), 1) };
-        assert_eq!((pop.reply(PATIENCE).await, cluster.ask("?a").await), expected, "{steps:?}");
+        assert_eq!((pop.await.unwrap(), cluster.ask("?a").await), expected, "{steps:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_goes_back_if_its_client_leaves_after_the_reply_has_reached_its_node() {
+    let (cluster, has_left) = (Cluster::new().await, Arc::new(AtomicBool::new(false)));
+    cluster.ask("+a").await;
+    let left = has_left.clone();
+    let pop = Command { is_unwanted: Some(Arc::new(move || left.load(Ordering::Relaxed))), ..command("-a") };
+    let pop = cluster.pod.submit(pop, None, PATIENCE);
+    // This reply comes after that of the pop.
+    assert_eq!(cluster.ask("?a").await, 0);
+    has_left.store(true, Ordering::Relaxed);
+    assert_eq!((pop.reply(PATIENCE).await, cluster.ask("?a").await), (Err(Failure::Late), 1));
 }
