@@ -162,7 +162,7 @@ struct Gathered {
 }
 
 /// A command that has run.
-struct Run {
+struct Executed {
     /// `None` if its reply is too long for its origin. It has had no effect then.
     ran: Option<Ran>,
     /// The last entry that it has seen.
@@ -305,7 +305,7 @@ impl Leadership<'_> {
     }
 
     /// Puts its writes in flight.
-    async fn run_command(&mut self, origin: OriginId, request: &Request, turn: Turn) -> Run {
+    async fn run_command(&mut self, origin: OriginId, request: &Request, turn: Turn) -> Executed {
         if request.command.body.len() >= LONG_BYTES {
             self.go_on_in_place().await;
         }
@@ -317,7 +317,7 @@ impl Leadership<'_> {
             (self.in_flight.take_seen(), self.in_flight.take_notes());
         if let Ran::Read(reply) | Ran::Wrote(reply, ..) = &ran {
             if !self.sessions.has_room(origin, reply.len()) {
-                return Run { ran: None, seen: 0, recall: 0, source: None };
+                return Executed { ran: None, seen: 0, recall: 0, source: None };
             }
             seen = seen.max(self.on_deleted(deleted));
         }
@@ -331,11 +331,11 @@ impl Leadership<'_> {
             _ => None,
         };
         let recall = self.leases.on_command(touched, written, self.sessions.awaited_before(origin, request).1);
-        Run { ran: Some(ran), seen, recall, source }
+        Executed { ran: Some(ran), seen, recall, source }
     }
 
     async fn execute(&mut self, origin: OriginId, mut request: Request, turn: Turn) -> Result<(), Deposed> {
-        let Run { ran, seen, recall, source } = self.run_command(origin, &request, turn).await;
+        let Executed { ran, seen, recall, source } = self.run_command(origin, &request, turn).await;
         let Some(ran) = ran else {
             self.sessions.finish(origin, &request, Answer::NoRoom, Access::Read(seen), recall);
             return Ok(());

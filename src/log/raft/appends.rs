@@ -20,7 +20,6 @@ use openraft::raft::{AppendEntriesRequest, AppendResult, StreamAppendResult};
 use parking_lot::Mutex;
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::calls::CALL_TIMEOUT;
 use super::machine::Machine;
 use super::storage::Storage;
 use super::types::{LogId, Types};
@@ -28,6 +27,9 @@ use crate::stream::{Reader, Writer};
 
 /// How long a late follower's entries are held back. A commit may wait that long, once, when another follower fails.
 const LATE_DELAY: Duration = Duration::from_millis(8);
+
+/// A follower whose log stays full for this long ends the stream.
+const ROOM_WAIT_MAX: Duration = Duration::from_secs(2);
 
 const ROLLED_BACK: &str = "the disk was rolled back; at its next start, this voter catches up as a new disk";
 
@@ -151,7 +153,7 @@ pub(super) async fn answer(
                 return None;
             }
             if !storage.has_room() && needs_room(&request, storage.last()) {
-                timeout(CALL_TIMEOUT, make_room(&request, &raft, &storage)).await.ok()?;
+                timeout(ROOM_WAIT_MAX, make_room(&request, &raft, &storage)).await.ok()?;
             }
             Some((request, (reader, raft, storage)))
         });

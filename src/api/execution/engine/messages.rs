@@ -15,7 +15,7 @@ use crate::types::{Ballot, Key, ShardId};
 #[derive(Serialize, Deserialize)]
 pub(super) enum LeaderCommand {
     /// Its reply is a [`RedisReply`].
-    Redis(ShardId, RedisCommand),
+    Redis(ShardId, RedisRequest),
     /// Its reply is a `Result<Outcome, Rejection>`.
     Update(ShardId, Key, Update),
     /// Its reply is a `Result<TransactionOutcome, Rejection>`.
@@ -31,7 +31,7 @@ pub(super) enum LeaderCommand {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct RedisCommand {
+pub(super) struct RedisRequest {
     pub(super) packed: ForwardedCommand,
     pub(super) limits: Option<ByteLimits>,
     /// It is a pop whose client may be gone before the reply.

@@ -10,7 +10,7 @@ use outrigger_log::{Command, Failure, Submitted};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use super::messages::{LeaderCommand, RedisCommand, RedisReply, decode_reply, encode};
+use super::messages::{LeaderCommand, RedisReply, RedisRequest, decode_reply, encode};
 use super::{Engine, not_on_log};
 use crate::api::access::Permission;
 use crate::api::access::caller::ByteLimits;
@@ -114,7 +114,7 @@ fn admit(command: &QueuedCommand) -> Result<(), ApiError> {
 fn pack(command: &QueuedCommand, limits: Option<ByteLimits>) -> Result<(Command, Duration), ApiError> {
     let packed = command.pack().ok_or_else(|| ApiError::NotSupported(not_on_log("this command")))?;
     let is_unwanted = command.is_unwanted.clone();
-    let redis = RedisCommand { packed, limits, can_be_undone: is_unwanted.is_some() };
+    let redis = RedisRequest { packed, limits, can_be_undone: is_unwanted.is_some() };
     let body = encode(&LeaderCommand::Redis(command.shard.clone(), redis));
     let service = command.caller.service();
     let mut timeout = service.default_transaction_timeout(command.keys.len(), body.len());

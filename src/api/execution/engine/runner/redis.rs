@@ -12,7 +12,7 @@ use crate::api::admission::budget::Stop;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::engine::causes::Causes;
 use crate::api::execution::engine::compute::{Computation, NotComputed, long_timeout};
-use crate::api::execution::engine::messages::{RedisCommand, RedisReply, decode_reply, encode};
+use crate::api::execution::engine::messages::{RedisReply, RedisRequest, decode_reply, encode};
 use crate::api::execution::engine::rows::{LeaderRows, store_error};
 use crate::api::execution::engine::undo;
 use crate::api::execution::executor::{
@@ -36,7 +36,7 @@ impl CommandRunner {
     pub(super) async fn run_redis(
         &mut self,
         dialect: &Arc<dyn DialectHooks>,
-        (shard, RedisCommand { mut packed, limits, .. }, command): (&ShardId, RedisCommand, &Command),
+        (shard, RedisRequest { mut packed, limits, .. }, command): (&ShardId, RedisRequest, &Command),
         rows: Result<LeaderRows, store::Error>,
         causes: &Causes,
         (turn, deadline): (Turn, i64),
