@@ -307,7 +307,7 @@ impl Submitted {
                 return Some(answer);
             }
             if !self.is_unwanted.as_ref().is_some_and(|is_unwanted| is_unwanted()) {
-                shared.change(|unanswered| unanswered.keep(self.number));
+                shared.change(|unanswered| unanswered.keep(self.number, &answer));
                 return Some(answer);
             }
             let (waiter, next) = oneshot::channel();

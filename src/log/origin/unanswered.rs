@@ -119,7 +119,8 @@ impl<W> Unanswered<W> {
     }
 
     /// The pop's client gets its reply.
-    pub(crate) fn keep(&mut self, number: u64) {
+    pub(crate) fn keep(&mut self, number: u64, answer: &Answer) {
+        self.round.unconfirmed_bytes += answer.bytes();
         self.remove(number);
     }
 
@@ -183,6 +184,8 @@ impl<W> Unanswered<W> {
             return None;
         }
         if *answer == Answer::SendAgain {
+            // No later reply can be confirmed before that of a pop which is neither kept nor returned, so this one becomes final.
+            self.requests.retain(|_, (request, waiter)| waiter.is_some() || request.command.blocking.is_some());
             self.begin_round();
             return None;
         }
@@ -192,11 +195,11 @@ impl<W> Unanswered<W> {
             *self.extensions.entry(number).or_default() += more;
             return None;
         }
-        self.round.unconfirmed_bytes += answer.bytes();
         if let Answer::Popped(_) = answer {
             let (request, waiter) = self.requests.get_mut(&number)?;
             return waiter.take_if(|_| !request.is_returned);
         }
+        self.round.unconfirmed_bytes += answer.bytes();
         self.remove(number)
     }
 

@@ -211,7 +211,7 @@ fn holds(seed: u64, fault: Fault) -> bool {
                             assert!(origin.give_back(number, (counter, expected)));
                             continue;
                         }
-                        origin.keep(number);
+                        origin.keep(number, &answer);
                     }
                     open -= 1;
                     let count = (answer.bytes() % PADDING) as u64;
@@ -302,7 +302,7 @@ fn a_request_that_waits_for_long_makes_the_log_keep_no_other_reply() {
         leader.sessions.on_applied();
         let answers = leader.sessions.take_due().remove(&ORIGIN).unwrap();
         assert_eq!(answers.iter().filter_map(|(number, answer)| origin.on_answer(1, *number, answer)).count(), 2);
-        answers.iter().for_each(|(number, _)| origin.keep(*number));
+        answers.iter().for_each(|(number, answer)| origin.keep(*number, answer));
         assert_eq!((kept.0[&ORIGIN].answers.len(), kept.0[&ORIGIN].served.len()), (1, 1));
     }
 }
@@ -338,4 +338,40 @@ fn returned_pops_are_sent_last_to_first_in_any_round() {
         assert!(origin.take_unsent(0).unwrap().1.iter().map(|request| request.number).eq([1, 0]));
         origin.on_leads(0, Some(leadership));
     }
+}
+
+#[test]
+fn a_pop_whose_client_is_busy_holds_up_no_other_reply() {
+    let (mut origin, mut leader) = (Unanswered::default(), Leader::new(Default::default(), Fault::None, false));
+    origin.on_leads(0, Some(1));
+    origin.add(command("+0"), None, 1, ());
+    // It is neither kept nor returned.
+    origin.add(command(&format!("+{TAKEN}")), None, 1, ());
+    let (reads, mut answered) = (20, 0);
+    for _ in 0..reads {
+        origin.add(command("?1"), None, 1, ());
+    }
+    for _ in 0..reads {
+        let Some(message) = origin.take_unsent(0) else { break };
+        leader.take(message);
+        leader.sessions.seal();
+        leader.sessions.on_applied();
+        let answers = leader.sessions.take_due().into_values().flatten();
+        answered += answers.filter_map(|(number, answer)| origin.on_answer(1, number, &answer)).count();
+    }
+    assert_eq!(answered, 2 + reads);
+}
+
+#[test]
+fn a_long_reply_of_a_pop_is_confirmed_as_soon_as_it_is_kept() {
+    let (mut origin, key) = (Unanswered::default(), Key::parse("queue").unwrap());
+    let source = Source { shard: shard(), key, expiry: None, is_emptied: false };
+    let popped = Answer::Popped(Box::new(Popped { reply: vec![0; PADDING].into(), source, withheld: None }));
+    origin.on_leads(0, Some(1));
+    let number = origin.add(command(""), None, 1, ());
+    origin.take_unsent(0);
+    origin.on_answer(1, number, &popped);
+    origin.take_unsent(0);
+    origin.keep(number, &popped);
+    assert_eq!(origin.take_unsent(0).map(|(progress, _)| progress.confirmed), Some(number + 1));
 }

@@ -23,7 +23,7 @@ struct SpawnedOnDrop(Option<BoxFuture<'static, Result<CommandResponse, ApiError>
 
 impl Drop for SpawnedOnDrop {
     fn drop(&mut self) {
-        if let Some(popping) = self.0.take() {
+        if let Some(popping) = self.0.take().filter(|_| !std::thread::panicking()) {
             spawn_unless_stopped(popping);
         }
     }
@@ -39,7 +39,7 @@ impl Context {
         client: i64,
     ) -> Result<CommandResponse, ApiError> {
         let killed = CancellationToken::new();
-        let _kills_on_drop = killed.clone().drop_guard();
+        let kills_on_drop = killed.clone().drop_guard();
         if let Some(has_left) = self.is_unwanted.take() {
             let killed = killed.clone();
             self.is_unwanted = Some(Arc::new(move || killed.is_cancelled() || has_left()));
@@ -54,6 +54,8 @@ impl Context {
             self.wait_at_leader(&engine, &pop, &sources, wait_over).await
         };
         let mut popping = SpawnedOnDrop(Some(popping.boxed()));
+        // It is dropped first, so the pop is unwanted before another task polls it.
+        let _kills_on_drop = kills_on_drop;
         let response = OptionFuture::from(popping.0.as_mut()).await;
         popping.0 = None;
         response.unwrap_or_else(|| Err(missing_outcome_error()))
