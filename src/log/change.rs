@@ -15,6 +15,12 @@ pub struct Row {
     pub version: Ballot,
 }
 
+impl Row {
+    pub(crate) fn bytes(&self) -> usize {
+        self.key.as_str().len() + self.op.value_bytes()
+    }
+}
+
 /// What one command has done to one key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
@@ -66,7 +72,7 @@ impl Change {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.row.key.as_str().len() + self.row.op.value_bytes()
+        self.row.bytes()
     }
 }
 

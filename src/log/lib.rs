@@ -7,20 +7,25 @@
 //! ```
 //!
 //! Every node has an [`Origin`], which numbers its clients' commands and sends them to the leader. A voter also has a [`Replica`] of the
-//! log. Raft itself is openraft's. This crate knows nothing of files, sockets or what a command means: its user supplies a [`Journal`], the
+//! log, which is its [copy](VoterCopy) of the shards. An observer may keep [copies](ObserverCopies) of some.
+//! Raft itself is openraft's. This crate knows nothing of files, sockets or what a command means: its user supplies a [`Journal`], the
 //! [`Shards`], a [`Network`] and a [`Runner`].
 
 mod change;
+mod copy;
 mod entry;
 pub mod in_place;
+mod journal;
 mod kept;
 mod leader;
 mod lease;
+mod missing;
 mod origin;
 mod pop;
 mod raft;
 mod replica;
 mod request;
+mod shards;
 mod stream;
 mod subscription;
 #[cfg(feature = "suite")]
@@ -31,14 +36,17 @@ mod tests;
 use std::sync::Arc;
 
 pub use change::{Cause, Change, Row};
+pub use copy::ObserverCopies;
+pub use journal::{Journal, OpenedJournal};
 pub use leader::{Awaited, InFlight, Prepared, Queries, Ran, RowReader, Runner, Turn};
 pub use origin::{Failure, OnCommit, Origin, OriginParts, Submitted};
 pub use pop::{IsUnwanted, Popped, Source};
-pub use raft::{Journal, OpenedJournal, Shards};
+pub use raft::VoterCopy;
 pub use replica::{Replica, ReplicaParts};
 pub use request::{Blocking, Command};
+pub use shards::Shards;
 pub use stream::{MessageSender, Network, Stream, encode};
-pub use subscription::{Committed, Prefix};
+pub use subscription::{Committed, Copies, Position, Prefix};
 #[cfg(feature = "suite")]
 pub use suite::run_storage_suite;
 

@@ -10,10 +10,12 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use crate::Time;
+use crate::journal::OpenedJournal;
 use crate::leader::{self, Inbox, Runner, Settings};
-use crate::raft::{Group, OpenedJournal, Shards};
+use crate::raft::{Group, VoterCopy};
+use crate::shards::Shards;
 use crate::stream::{Network, Opening, Stream};
+use crate::{Time, copy};
 
 /// How many of this node's own streams wait to be accepted.
 const LOCAL_STREAMS_MAX: usize = 4;
@@ -45,6 +47,7 @@ pub struct ReplicaParts {
 /// One voter's replica of the log.
 pub struct Replica {
     group: Group,
+    copy: Arc<VoterCopy>,
     network: Arc<dyn Network>,
     settings: Settings,
     leadership: watch::Sender<Option<Arc<Inbox>>>,
@@ -76,8 +79,11 @@ impl Replica {
         tasks.spawn(group.clone().keep_voters(name, voters, Arc::clone(&network)));
         tasks.spawn(group.clone().compact());
         tasks.spawn(group.clone().keep_leader());
+        let (copy, completing) = group.copy()?;
+        tasks.spawn(completing);
         Ok(Self {
             group,
+            copy: Arc::new(copy),
             network,
             settings: Settings { time, clock, lease_bytes_max },
             leadership,
@@ -89,6 +95,12 @@ impl Replica {
     #[must_use]
     pub fn network(&self) -> &Arc<dyn Network> {
         &self.network
+    }
+
+    /// Its shards, as its own clients may read them.
+    #[must_use]
+    pub fn copy(&self) -> &Arc<VoterCopy> {
+        &self.copy
     }
 
     /// From now on, this voter runs commands whenever it is elected. Call it once.
@@ -112,12 +124,6 @@ impl Replica {
     /// Waits until the shards show every write up to this version. False if the log stops first.
     pub async fn wait_until_applied(&self, version: Ballot) -> bool {
         self.group.wait_until_applied(version).await
-    }
-
-    /// The shards may drop their tombstones up to this version, because no entry up to it is applied again.
-    #[must_use]
-    pub fn snapshot_version(&self) -> Ballot {
-        self.group.snapshot_version()
     }
 
     /// False for a new disk until it has caught up, and has wholly taken the place of the one before.
@@ -167,8 +173,14 @@ async fn accept(mut streams: mpsc::Receiver<Stream>, group: Group, leadership: w
 async fn serve(stream: Stream, group: &Group, leadership: watch::Receiver<Option<Arc<Inbox>>>) -> io::Result<()> {
     let (writer, mut reader) = stream.split();
     match reader.next().await? {
-        Opening::Requests(origin) => leader::serve_origin(origin, (writer, reader), group, leadership).await,
-        Opening::Query(query) => leader::serve_query(query, writer, leadership).await,
+        Opening::Requests(origin, disk_id) => {
+            leader::serve_origin((origin, disk_id), (writer, reader), group, leadership).await
+        }
+        Opening::Query(query) => leader::serve_query(|queries| queries(query), writer, leadership).await,
+        Opening::Rows(shard) => {
+            let parts = |_: &_| copy::send_rows(Arc::clone(group.shards()), shard, group.applied_version());
+            leader::serve_query(parts, writer, leadership).await
+        }
         Opening::Leases => leader::serve_holder((writer, reader), leadership).await,
         Opening::Identify => group.identify(writer).await,
         Opening::Raft(disk_id, call) => group.answer(disk_id, call, (writer, reader)).await,

@@ -23,12 +23,14 @@ pub(crate) type LeadershipId = u64;
 /// What the leader's [`Runner`](crate::Runner) is to run.
 #[derive(Clone, Default)]
 pub struct Command {
-    /// Opaque to the log.
+    /// Opaque to the log. One that is empty does nothing.
     pub body: Bytes,
     /// Long parts that many commands share, such as the texts of scripts. A stream carries each only once.
     pub attachments: Vec<Bytes>,
     /// A majority has to confirm the leader for this command, so that its answer depends on no clock.
     pub is_quorum_read: bool,
+    /// Its reply need not wait until the node's [copies](crate::Copies) have what it shows. It stays at the origin.
+    pub is_fresh_read: bool,
     /// Set by [`Origin::wait`](crate::Origin::wait), for a command that may block.
     pub blocking: Option<Blocking>,
     /// For a pop. It stays at the origin.
@@ -138,8 +140,18 @@ pub(crate) enum Notice {
     Leads(Option<LeadershipId>),
     /// Asks for a sign of life.
     Ping(LeadershipId, u64),
-    /// The changes for a subscription, and then the answers. Each has the number of its request.
-    Answers(LeadershipId, Option<Committed>, Vec<(u64, Answer)>),
+    Answers(Answers),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Answers {
+    pub(crate) leadership: LeadershipId,
+    /// The index of the last entry that this message can show.
+    pub(crate) applied: u64,
+    /// The changes for a subscription. They come before the answers.
+    pub(crate) committed: Option<Committed>,
+    /// Each has the number of its request.
+    pub(crate) answers: Vec<(u64, Answer)>,
 }
 
 #[derive(Serialize, Deserialize)]

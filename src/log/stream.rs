@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use outrigger_types::NodeId;
+use outrigger_types::{NodeId, ShardId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -76,10 +76,12 @@ impl MessageSender for mpsc::Sender<Bytes> {
 /// The first message of a stream.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Opening {
-    /// This origin's requests follow.
-    Requests(OriginId),
+    /// This origin's requests follow. A voter names its disk.
+    Requests(OriginId, Option<u64>),
     /// The parts of this query's answer come back.
     Query(Bytes),
+    /// All rows of this shard come back.
+    Rows(ShardId),
     /// The messages of a holder of leases follow.
     Leases,
     /// Asks a voter which disk it has.

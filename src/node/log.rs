@@ -6,14 +6,14 @@
 use std::io;
 use std::sync::Arc;
 
-use outrigger_log::{Network, OpenedJournal, Origin, OriginParts, Replica, ReplicaParts, Time};
+use outrigger_log::{Copies, Network, ObserverCopies, OpenedJournal, Origin, OriginParts, Replica, ReplicaParts, Time};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::api::Engine;
+use crate::api::{CopySettings, Engine, NodeCopies};
 use crate::blocking;
 use crate::clock::Clock;
-use crate::config::{Config, Setup};
+use crate::config::Setup;
 use crate::memory::MemoryBounds;
 use crate::replication::journal::{self, JournalConfig};
 use crate::replication::log::{PeerStreams, StoredShards};
@@ -29,11 +29,12 @@ const INCOMING_STREAMS_MAX: usize = 64;
 pub(super) const DRIVER_SEGMENT_BYTES: u64 = 256 * 1024;
 
 pub(super) struct LogMember {
-    /// The clients' shards. Only a voter has any.
+    /// The clients' shards.
     pub(super) store: Arc<Store>,
     pub(super) engine: Arc<Engine>,
     /// `None` on an observer.
     pub(super) replica: Option<Arc<Replica>>,
+    observer_copies: Option<Arc<ObserverCopies>>,
     _tasks: JoinSet<()>,
 }
 
@@ -44,8 +45,7 @@ pub(super) fn setup_of_driver(setup: &Setup) -> Setup {
     setup
 }
 
-/// The first step of a start, before anything else takes the space that it releases. An observer has a journal too, since that locks the
-/// directory and refuses one that the driver has written.
+/// The first step of a start, before anything else takes the space that it releases. An observer's journal holds the changes of its copies.
 pub(super) async fn open_journal(
     Setup { config, backup, .. }: &Setup,
     mut journal: JournalConfig,
@@ -63,9 +63,15 @@ pub(super) async fn open_journal(
     blocking::run(move || journal::open_for_log(journal, rand::random())).await?
 }
 
+fn copy_settings(Setup { config, copy_size_max, copy_shards, .. }: &Setup) -> CopySettings {
+    let named = copy_shards.clone();
+    let is_named = Box::new(move |shard: &_| named.iter().any(|pattern| pattern.matches(shard)));
+    CopySettings { bytes_max: *copy_size_max, is_named, unused_drop_after: config.store.unused_drop_after }
+}
+
 impl LogMember {
     pub(super) async fn start(
-        config: &Config,
+        setup @ Setup { config, .. }: &Setup,
         (journal, segment_bytes): (OpenedJournal, u64),
         store: Arc<Store>,
         transport: &Arc<dyn Transport>,
@@ -75,18 +81,19 @@ impl LogMember {
     ) -> io::Result<Self> {
         let (name, voters) = (config.node.name.clone(), config.cluster.voters.to_vec());
         let mut network: Arc<dyn Network> = Arc::new(PeerStreams(Arc::clone(transport)));
-        let (mut replica, mut tasks) = (None, JoinSet::new());
-        let lease_bytes_max = memory.lease_table(voters.contains(&name));
-        if voters.contains(&name) {
-            store.track_expected_files().await.map_err(io::Error::other)?;
-            free_space::reserve_margin(Arc::clone(&store), segment_bytes).await;
-            tasks.spawn(free_space::monitor(Arc::clone(&store), idle.clone()));
-            tasks.spawn(free_space::shrink(Arc::clone(&store), idle.clone()));
+        let (lease_bytes_max, mut tasks) = (memory.lease_table(voters.contains(&name)), JoinSet::new());
+        store.set_journalled(true);
+        store.track_expected_files().await.map_err(io::Error::other)?;
+        free_space::reserve_margin(Arc::clone(&store), segment_bytes).await;
+        tasks.spawn(free_space::monitor(Arc::clone(&store), idle.clone()));
+        tasks.spawn(free_space::shrink(Arc::clone(&store), idle.clone()));
+        let (shards, settings) = (Arc::new(StoredShards::new(Arc::clone(&store))), copy_settings(setup));
+        let (mut replica, mut observer_copies) = (None, None);
+        let (copies, node_copies): (Arc<dyn Copies>, _) = if voters.contains(&name) {
             let (accepted, incoming) = mpsc::channel(INCOMING_STREAMS_MAX);
             transport.accept_streams(accepted);
-            let shards = Arc::new(StoredShards::new(Arc::clone(&store)));
             let (voters, time, clock) = (voters.clone(), Arc::clone(&time), Arc::clone(&clock));
-            let log_bytes_max = memory.journal + memory.undecided;
+            let (shards, log_bytes_max) = (shards.clone(), memory.journal + memory.undecided);
             let parts = ReplicaParts {
                 name,
                 voters,
@@ -101,16 +108,29 @@ impl LogMember {
             };
             let started = replica.insert(Arc::new(Replica::start(parts).await?));
             network = Arc::clone(started.network());
-        }
+            (started.copy().clone(), NodeCopies::of_voter(started.copy().clone(), Arc::clone(&store), settings))
+        } else {
+            let copies = observer_copies.insert(Arc::new(ObserverCopies::open(journal, shards.clone()).await?));
+            (copies.clone(), NodeCopies::of_observer(copies.clone(), Arc::clone(&store), settings))
+        };
         let feed = Feed::new(store.clock(), memory.feed);
         let fed = Arc::clone(&feed);
         let on_commit = Box::new(move |committed| fed.push_committed(committed));
-        let origin =
-            Origin::start(OriginParts { id: rand::random(), voters, network, time, clock, lease_bytes_max, on_commit });
+        let origin = Origin::start(OriginParts {
+            id: rand::random(),
+            voters,
+            network,
+            time,
+            clock,
+            lease_bytes_max,
+            on_commit,
+            copies,
+        });
         let of_engine = replica.as_ref().map(Arc::downgrade).unwrap_or_default();
-        let engine = Arc::new(Engine::new(origin, of_engine, feed, config.timeouts.propose));
-        store.with_replicator(engine.clone());
-        Ok(Self { store, engine, replica, _tasks: tasks })
+        let engine = Arc::new(Engine::new(origin, of_engine, (shards, node_copies), feed, config.timeouts.propose));
+        store.attach(engine.clone());
+        tasks.spawn(engine.clone().keep_copies());
+        Ok(Self { store, engine, replica, observer_copies, _tasks: tasks })
     }
 
     pub(super) fn health(&self) -> Result<(), String> {
@@ -123,6 +143,9 @@ impl LogMember {
     pub(super) async fn close(&self) {
         if let Some(replica) = &self.replica {
             replica.close().await;
+        }
+        if let Some(copies) = &self.observer_copies {
+            copies.close().await;
         }
         if let Err(error) = self.store.close().await {
             tracing::warn!(%error, "closing the shards; the next start replays the log");

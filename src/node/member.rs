@@ -210,8 +210,7 @@ impl Member {
             let of_driver = view.store.clone();
             let clocks = (Arc::new(move || of_driver.time()) as _, clock);
             let log =
-                LogMember::start(whole_config, journal, store, &view.transport, clocks, &view.replicator.idle, &memory)
-                    .await;
+                LogMember::start(setup, journal, store, &view.transport, clocks, &view.replicator.idle, &memory).await;
             let log = log.map_err(Error::Log)?;
             view.log.get_or_init(|| log);
         }

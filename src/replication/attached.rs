@@ -37,6 +37,11 @@ impl Store {
     pub fn with_replicator(&self, replicator: Arc<dyn Replicator>) {
         // The store receives every write that the replicator commits.
         replicator.subscribe(self.subscription());
+        self.attach(replicator);
+    }
+
+    /// The same for a replicator that passes its frames to this store already.
+    pub(crate) fn attach(&self, replicator: Arc<dyn Replicator>) {
         // If the replicator has a journal, shard files may be written later. If not, the store must sync them at once.
         self.set_journalled(replicator.is_durable());
         let replaced = self.attachment().get::<Attached>().replicator.write().replace(replicator);

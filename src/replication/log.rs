@@ -7,11 +7,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outrigger_log::{Network, Row, Shards, Stream};
+use outrigger_log::{Cause, Change, Network, Row, Shards, Stream};
+use parking_lot::RwLock;
 
 use crate::blocking;
 use crate::store::update::Op;
-use crate::store::{self, Frame, FreeSpace, Store, Subscriber, flush_marker};
+use crate::store::{self, Frame, FreeSpace, Shard, Store, Subscriber, flush_marker};
 use crate::transport::Transport;
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
@@ -27,12 +28,18 @@ pub(crate) struct StoredShards {
     store: Arc<Store>,
     /// The number of the last frame.
     seq: AtomicU64,
+    /// Beside the store.
+    subscribers: RwLock<Vec<Arc<dyn Subscriber>>>,
 }
 
 impl StoredShards {
     pub(crate) fn new(store: Arc<Store>) -> Self {
         // From the time on, so that the numbers keep rising after a restart.
-        Self { seq: u64::try_from(store.time()).unwrap_or(0).into(), store }
+        Self { seq: u64::try_from(store.time()).unwrap_or(0).into(), store, subscribers: RwLock::default() }
+    }
+
+    pub(crate) fn subscribe(&self, subscriber: Arc<dyn Subscriber>) {
+        self.subscribers.write().push(subscriber);
     }
 
     async fn off_thread<T: Send + 'static>(
@@ -50,9 +57,10 @@ impl Shards for StoredShards {
         while self.store.is_overloaded() {
             tokio::time::sleep(OVERLOAD_CHECK_EVERY).await;
         }
-        let marker = flush_marker();
+        let (marker, others) = (flush_marker(), self.subscribers.read());
+        let subscribers = || [&*self.store as &dyn Subscriber].into_iter().chain(others.iter().map(Arc::as_ref));
         if let Some(flush) = rows.iter().find(|row| row.key == marker && row.op != Op::Del) {
-            self.store.set_flush_version(shard, flush.version);
+            subscribers().for_each(|subscriber| subscriber.on_flush(shard, flush.version));
         }
         let first = self.seq.fetch_add(rows.len() as u64, Ordering::Relaxed) + 1;
         let frame = |(seq, Row { key, op, version })| Frame {
@@ -63,7 +71,8 @@ impl Shards for StoredShards {
             upd: version,
             ballot: version,
         };
-        self.store.on_commit_together(&(first..).zip(rows).map(frame).collect::<Vec<_>>());
+        let frames: Vec<_> = (first..).zip(rows).map(frame).collect();
+        subscribers().for_each(|subscriber| subscriber.on_commit_together(&frames));
     }
 
     fn reach(&self, version: Ballot) {
@@ -80,6 +89,20 @@ impl Shards for StoredShards {
         }
     }
 
+    async fn sync_shard(&self, id: &ShardId) -> io::Result<()> {
+        let Some(shard) = self.store.find(id).await.map_err(io::Error::other)? else { return Ok(()) };
+        self.off_thread(move |_| shard.sync_snapshot(true)).await
+    }
+
+    fn hide(&self, id: &ShardId, changes: &[Change]) -> Box<dyn Send> {
+        if changes.iter().any(|change| change.cause == Cause::Flush) {
+            return Box::new(self.store.bar_reads(id));
+        }
+        let (shard, keys) = (self.store.shard(id), changes.iter().map(|change| change.row.key.clone()));
+        shard.mark_unsettled(keys.clone());
+        Box::new(HiddenKeys(shard, keys.collect()))
+    }
+
     fn is_healthy(&self) -> bool {
         self.store.problem().is_none() && self.store.free_space() != FreeSpace::Exhausted
     }
@@ -89,10 +112,11 @@ impl Shards for StoredShards {
     }
 
     async fn rows_after(&self, id: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>> {
-        let shard = self.store.get(id).await.map_err(io::Error::other)?;
+        let shard = self.store.find(id).await.map_err(io::Error::other)?;
         if self.store.is_missing_rows(id) {
-            return Err(io::Error::other(format!("this voter has lost its file of {id}")));
+            return Err(io::Error::other(format!("its file of {id} is lost")));
         }
+        let Some(shard) = shard else { return Ok(Vec::new()) };
         let read = move |_: &Store| {
             // This fails if the file is stuck, and so lacks rows.
             if after.is_none() {
@@ -102,6 +126,14 @@ impl Shards for StoredShards {
         };
         let rows = self.off_thread(read).await?;
         Ok(rows.into_iter().map(|(key, row)| Row { key, op: row.op, version: row.upd }).collect())
+    }
+}
+
+struct HiddenKeys(Shard, Vec<Key>);
+
+impl Drop for HiddenKeys {
+    fn drop(&mut self) {
+        self.1.iter().for_each(|key| self.0.mark_settled(key));
     }
 }
 

@@ -9,7 +9,6 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::command::Consistency;
-use super::engine::not_on_log;
 use super::service::{COPIES_MAX, Service};
 use crate::api::error::ApiError;
 use crate::cluster::status::{NodeStatus, Role};
@@ -35,9 +34,6 @@ impl Service {
     /// The shards to back up, sorted: those of `org`, or of all orgs. With [`Consistency::Quorum`], every shard to which any node
     /// acknowledged a write before the call. With [`Consistency::Local`], those stored here.
     pub async fn shards_to_copy(&self, org: Option<Org>, consistency: Consistency) -> Result<Vec<ShardId>, ApiError> {
-        if self.engine.get().is_some() {
-            return Err(ApiError::NotSupported(not_on_log("a backup")));
-        }
         let mut shards = if consistency == Consistency::Quorum { self.replicator.shards().await? } else { Vec::new() };
         // Add the shards whose file has failed here and is not yet restored. They look empty, and a backup must not skip them silently.
         shards.extend(self.store().shards_missing_rows());

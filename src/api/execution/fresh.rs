@@ -122,8 +122,12 @@ impl Service {
     /// outage.
     pub(in crate::api) async fn begin_first_copy(&self, shard: &ShardId) {
         if !self.replicator.is_remote(shard) && !self.replicator.has_or_is_fetching_copy(shard) {
-            let _ = Box::pin(tokio::time::timeout(FIRST_COPY_WAIT, self.fetch_copy(shard))).await;
+            self.wait_for_first_copy(shard).await;
         }
+    }
+
+    pub(super) async fn wait_for_first_copy(&self, shard: &ShardId) {
+        let _ = Box::pin(tokio::time::timeout(FIRST_COPY_WAIT, self.fetch_copy(shard))).await;
     }
 
     /// [`Self::read_snapshot`] for a fresh read. `None` if the caller has to read this node's copy instead.
@@ -218,7 +222,7 @@ impl Service {
         let lost = async {
             fresh_reads.majority_lost(shard).await;
             while !self.may_fall_back(shard, fallback, fresh_reads)
-                && self.peers.get().is_some_and(|peers| peers.reaches_majority(shard))
+                && self.nodes.get().is_some_and(|peers| peers.reaches_majority(shard))
             {
                 tokio::time::sleep(MAJORITY_RETRY).await;
                 fresh_reads.majority_lost(shard).await;

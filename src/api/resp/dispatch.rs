@@ -54,7 +54,12 @@ impl Connection {
         if remote_read.is_some() && self.gather_input() {
             return StartResult::Deferred(request);
         }
-        let way = if remote_read.is_some() { Some(Way::Alone) } else { self.way_of(&request, bytes) };
+        let is_read_here = self.is_read_here(&request);
+        let way = match remote_read {
+            Some(_) => Some(Way::Alone),
+            None if is_read_here => self.way_to_copy(&request),
+            None => self.way_of(&request, bytes),
+        };
         let Some(way) = way else { return StartResult::Deferred(request) };
         let needs_data = matches!(request, Request::OnKey(..) | Request::Exclusive(_));
         let lacks_voters = matches!(request, Request::Publish(_)) && self.caller.messages().is_cut_off();
@@ -80,7 +85,8 @@ impl Connection {
             return StartResult::Deferred(request);
         };
         self.track_keys(&request);
-        let Some(request) = self.begin_if_leased(request, bytes) else { return StartResult::Started };
+        let unleased = if is_read_here { Some(request) } else { self.begin_if_leased(request, bytes) };
+        let Some(request) = unleased else { return StartResult::Started };
         match request {
             Request::OnKey(key, single_key_op) => match self.session.keyspace.address(key) {
                 Ok(address) => self.begin_on_key(address, single_key_op, bytes, way),
@@ -117,7 +123,7 @@ impl Connection {
         let command = self.session.command_count;
         if self.change_waits.is_empty()
             && self.session.is_tracking
-            && !self.caller.service().replicator.holds_every_shard()
+            && (self.is_on_log() || !self.caller.service().replicator.holds_every_shard())
             && std::mem::replace(&mut self.followed_command, command) != command
             && let Some(tracking) = &mut *self.client.tracking.lock()
         {
@@ -355,7 +361,7 @@ impl Connection {
                 Ok(call) => self.begin_script(context, call, bytes, way, order),
                 Err(refusal) => self.refuse(&refusal),
             },
-            Exclusive::Job(Job { in_transaction: Some(search), may_write: false, .. }) if self.is_on_log() => {
+            Exclusive::Job(Job { in_transaction: Some(search), may_write: false, .. }) if self.searches_at_leader() => {
                 self.begin_search(context, search, bytes);
             }
             Exclusive::Job(job) if job.may_write => {

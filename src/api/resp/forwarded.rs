@@ -39,6 +39,7 @@ use crate::types::{Ballot, Key, Org, ShardId, ValueType};
 /// not known yet on a connection to a whole org.
 pub(super) fn may_forward_bytes(service: &Service, keyspace: &Keyspace, bytes: usize) -> bool {
     bytes <= FORWARDED_BYTES_MAX
+        || service.engine.get().is_some()
         || (!service.replicator.holds_every_shard()
             && keyspace.single_shard().is_none_or(|shard| service.needs_follower(shard)))
 }

@@ -58,14 +58,15 @@ impl Connection {
         let keyspace = &self.session.keyspace;
         let shard = keyspace.shard_of(keys.first()?.as_str()).ok()?;
         let is_in_shard = |key: &Key| keyspace.shard_of(key.as_str()).is_ok_and(|other| other == shard);
-        if self.caller.read_consistency(&shard, self.session.read_consistency) == ReadConsistency::Quorum
+        let consistency = self.caller.read_consistency(&shard, self.session.read_consistency);
+        if consistency == ReadConsistency::Quorum
             || !self.caller.may(Permission::Read(&shard))
             || !keys.iter().skip(1).all(is_in_shard)
         {
             return None;
         }
         // A read behind other commands goes to the leader with them. It still counts toward a lease.
-        let rows = engine.read_leased(&shard, keys).filter(|_| self.order.is_idle())?;
+        let rows = engine.read_leased(&shard, keys, consistency).filter(|_| self.order.is_idle())?;
         Some((shard.into_owned(), rows))
     }
 }

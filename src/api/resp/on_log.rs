@@ -1,11 +1,14 @@
-//! What a connection does differently on the Raft log. All its commands on keys join its sequence, which the origin's stream keeps in order.
+//! What a connection does differently on the Raft log. Its commands on keys join its sequence, which the origin's stream keeps in order.
+//! Only the reads that its own node answers do not.
 
 use super::atomic::{AtomicGroup, AtomicItem};
 use super::connection::Connection;
 use super::context::Context;
 use super::order::Order;
-use super::request::KeySearch;
+use super::request::{KeySearch, Request};
 use super::watched::Watched;
+use super::way::Way;
+use crate::api::execution::command::ReadConsistency;
 use crate::api::metrics::Class;
 
 impl Connection {
@@ -13,7 +16,39 @@ impl Connection {
         self.caller.service().engine.get().is_some()
     }
 
-    /// The leader runs `KEYS`, `SCAN` and the like, as it does in a transaction.
+    /// Whether it is a read for which the leader is not asked, or not for all keys: a local read of a current copy, or one of a local write.
+    pub(super) fn is_read_here(&self, request: &Request) -> bool {
+        let (service, keyspace) = (self.caller.service(), &self.session.keyspace);
+        let Some((engine, keys)) = service.engine.get().zip(request.keys_read()) else { return false };
+        let Some(Ok(shard)) = keys.first().map(|key| keyspace.shard_of(key.as_str())) else { return false };
+        let has_local_writes = || service.store().loaded_shard(&shard).filter(|loaded| loaded.has_local_writes());
+        match self.caller.read_consistency(&shard, self.session.read_consistency) {
+            ReadConsistency::Quorum => false,
+            // Behind other commands it goes to the leader with them, so that the pipeline takes one round trip.
+            ReadConsistency::Local if !self.order.has_sequence() && engine.reads_copy(&shard) => true,
+            _ => has_local_writes().is_some_and(|loaded| keys.iter().any(|key| loaded.has_local_write(key))),
+        }
+    }
+
+    /// For such a read. `None` if it has to wait for earlier commands.
+    pub(super) fn way_to_copy(&self, request: &Request) -> Option<Way> {
+        let is_free = match request {
+            _ if self.order.is_idle() => true,
+            Request::OnKey(key, _) if !self.order.has_sequence() && !self.order.is_exclusive() => {
+                self.session.keyspace.address(key.clone()).is_ok_and(|address| !self.order.is_busy(&address))
+            }
+            _ => false,
+        };
+        is_free.then_some(Way::Alone)
+    }
+
+    /// A node with a copy runs `KEYS`, `SCAN` and the like by itself, where they hold up nobody.
+    pub(super) fn searches_at_leader(&self) -> bool {
+        let (replicator, shard) = (&self.caller.service().replicator, self.session.keyspace.single_shard());
+        self.is_on_log() && !shard.map_or_else(|| replicator.holds_every_shard(), |shard| replicator.has_copy(shard))
+    }
+
+    /// The leader runs them as it does in a transaction.
     pub(super) fn begin_search(&mut self, context: Context, search: KeySearch, bytes: usize) {
         let kind = context.read_kind(&context.keyspace.shard);
         let job = context.queue_group(kind, AtomicGroup::of(AtomicItem::Search(search)), Watched::default(), None);

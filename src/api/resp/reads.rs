@@ -49,11 +49,12 @@ impl Connection {
         bytes: usize,
     ) {
         let consistency = self.caller.read_consistency(&shard, self.session.read_consistency);
-        if consistency != ReadConsistency::Local {
+        let is_local = consistency == ReadConsistency::Local;
+        if !is_local && !self.is_on_log() {
             return self.begin_checked_reads(Address { shard, key }, read_command, bytes, consistency);
         }
         let mut unanswered = Some(PendingRead { key, read_command, bytes });
-        if let Err(error) = self.answer_run_locally(&shard, &mut unanswered) {
+        if is_local && let Err(error) = self.answer_run_locally(&shard, &mut unanswered) {
             return self.fail(&error);
         }
         // This read has to wait for a quorum or a file. It may be a later read of the run, with another key.

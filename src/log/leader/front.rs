@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
+use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, watch};
 
@@ -14,7 +15,7 @@ use super::deliveries::PingNumber;
 use super::leases::Leases;
 use super::tail::{LastApplied, Tail};
 use crate::raft::{Group, Term};
-use crate::request::{Answer, Attachments, FromOrigin, LeadershipId, Notice, OriginId, Progress, Request};
+use crate::request::{Answer, Answers, Attachments, FromOrigin, LeadershipId, Notice, OriginId, Progress, Request};
 use crate::stream::{Reader, Writer};
 use crate::subscription::SubscriptionUpdate;
 
@@ -76,13 +77,13 @@ impl AnswerSender {
 
 /// Ends the stream without a message unless a majority confirms that this voter leads, and early if it stops leading.
 pub(crate) async fn serve_query(
-    query: Bytes,
+    answer: impl FnOnce(&Queries) -> BoxStream<'static, Bytes>,
     mut writer: Writer,
     mut current: watch::Receiver<Option<Arc<Inbox>>>,
 ) -> io::Result<()> {
     let (inbox, needs_quorum) = (current.borrow_and_update().clone().ok_or(io::ErrorKind::NotConnected)?, true);
     inbox.term.confirm(needs_quorum).await.map_err(|deposed| io::Error::other(deposed.0))?;
-    let (mut parts, leases) = ((inbox.queries)(query), Arc::clone(&inbox.leases));
+    let (mut parts, leases) = (answer(&inbox.queries), Arc::clone(&inbox.leases));
     drop(inbox);
     while let Some(part) = parts.next().await {
         leases.wait_until_released(leases.last()).await;
@@ -105,25 +106,25 @@ pub(crate) async fn serve_holder(
     Ok(())
 }
 
-/// Ends when the stream does.
+/// Ends when the stream does. An origin on a voter has a disk.
 pub(crate) async fn serve_origin(
-    origin: OriginId,
+    (origin, disk_id): (OriginId, Option<u64>),
     (writer, reader): (Writer, Reader),
     group: &Group,
     current: watch::Receiver<Option<Arc<Inbox>>>,
 ) -> io::Result<()> {
     // Both run on one task, so the writer takes a subscription's update before any entry that is applied after it.
     let (sender, outputs) = mpsc::unbounded_channel();
-    let notices = NoticeWriter { writer, group, tail: None };
+    let notices = NoticeWriter { writer, group, disk_id, tail: None };
     tokio::select! {
         biased;
         Err(error) = notices.run(outputs, current.clone()) => Err(error),
-        Err(error) = read_requests(origin, reader, AnswerSender(sender), group, current) => Err(error),
+        Err(error) = read_requests((origin, disk_id), reader, AnswerSender(sender), group, current) => Err(error),
     }
 }
 
 async fn read_requests(
-    origin: OriginId,
+    (origin, disk_id): (OriginId, Option<u64>),
     mut reader: Reader,
     answers: AnswerSender,
     group: &Group,
@@ -138,9 +139,10 @@ async fn read_requests(
         let requests = requests.ok_or(io::ErrorKind::InvalidData)?;
         let inbox = current.borrow().clone().filter(|inbox| inbox.leadership == progress.leadership);
         let Some(inbox) = inbox else { continue };
+        disk_id.into_iter().for_each(|disk_id| group.hurry(disk_id));
         if let Some(update) = progress.subscription.take() {
-            let after = update.after.unwrap_or_else(|| inbox.applied.borrow().0);
-            let tail = Tail::new(inbox.leadership, inbox.applied.clone(), Arc::clone(&inbox.leases), after);
+            let tail =
+                Tail::new(inbox.leadership, inbox.applied.clone(), Arc::clone(&inbox.leases), (group, update.after));
             let _ = answers.0.send(Output::Subscribe(update, Box::new(tail)));
         }
         // If that leadership ends first, the origin hears of the next.
@@ -151,6 +153,7 @@ async fn read_requests(
 struct NoticeWriter<'a> {
     writer: Writer,
     group: &'a Group,
+    disk_id: Option<u64>,
     /// While the origin has a subscription.
     tail: Option<Box<Tail>>,
 }
@@ -190,19 +193,24 @@ impl NoticeWriter<'_> {
 
     /// Sends the changes up to the index `applied`, and the answers with the last of them.
     async fn send(&mut self, leadership: LeadershipId, applied: u64, answers: Vec<(u64, Answer)>) -> io::Result<()> {
-        let Some(tail) = self.tail.as_mut().filter(|tail| tail.leadership == leadership) else {
-            return self.writer.send(&Notice::Answers(leadership, None, answers)).await;
-        };
-        loop {
-            let (committed, is_due) = tail.read(self.group, applied)?;
+        while let Some(tail) = self.tail.as_mut().filter(|tail| tail.leadership == leadership) {
+            let committed = tail.read(self.group, applied)?;
             tail.leases.wait_until_released(tail.leases.awaited_by(&committed.changes)).await;
-            if committed.upto < applied {
-                self.writer.send(&Notice::Answers(leadership, Some(committed), Vec::new())).await?;
-            } else if is_due || !answers.is_empty() {
-                return self.writer.send(&Notice::Answers(leadership, Some(committed), answers)).await;
+            let upto = committed.upto.index;
+            if upto < applied {
+                self.write(Answers { leadership, applied: upto, committed: Some(committed), answers: Vec::new() })
+                    .await?;
+            } else if committed.is_due || !answers.is_empty() {
+                return self.write(Answers { leadership, applied: upto, committed: Some(committed), answers }).await;
             } else {
                 return Ok(());
             }
         }
+        self.write(Answers { leadership, applied, committed: None, answers }).await
+    }
+
+    async fn write(&mut self, answers: Answers) -> io::Result<()> {
+        self.disk_id.into_iter().for_each(|disk_id| self.group.hurry(disk_id));
+        self.writer.send(&Notice::Answers(answers)).await
     }
 }

@@ -21,6 +21,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
 use outrigger_protocol::clock::{Clock, nanos};
@@ -309,7 +310,11 @@ impl Leadership<'_> {
         if request.command.body.len() >= LONG_BYTES {
             self.go_on_in_place().await;
         }
-        let ran = self.runner.run(&request.command, self.version, request.deadline, &self.in_flight, turn).await;
+        let ran = if request.command.body.is_empty() {
+            Ran::Read(Bytes::new())
+        } else {
+            self.runner.run(&request.command, self.version, request.deadline, &self.in_flight, turn).await
+        };
         if matches!(&ran, Ran::Wrote(_, _, changes) if changes.iter().map(Change::bytes).sum::<usize>() >= LONG_BYTES) {
             self.go_on_in_place().await;
         }

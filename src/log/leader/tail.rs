@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use outrigger_types::Ballot;
 use tokio::sync::watch;
 
 use super::leases::Leases;
@@ -12,7 +13,7 @@ use crate::in_place::in_place_if_long;
 use crate::raft::Group;
 use crate::request::LeadershipId;
 use crate::stream::decode;
-use crate::subscription::{Committed, Filter};
+use crate::subscription::{Committed, Filter, Position};
 
 /// A message covers no further entry after this many bytes of entries.
 const READ_BYTES_MAX: usize = 1024 * 1024;
@@ -31,6 +32,10 @@ pub(super) struct Tail {
     upto: u64,
     /// Of the entries that were read since the last message.
     untold_bytes: usize,
+    /// That of the last write that was read.
+    version: Ballot,
+    /// The origin wanted to go on from an entry that this log does not know.
+    has_gap: bool,
 }
 
 impl Tail {
@@ -38,16 +43,29 @@ impl Tail {
         leadership: LeadershipId,
         mut applied: watch::Receiver<LastApplied>,
         leases: Arc<Leases>,
-        after: u64,
+        (group, after): (&Group, Option<Position>),
     ) -> Self {
         applied.mark_changed();
-        Self { leadership, applied, leases, filter: Filter::default(), upto: after, untold_bytes: 0 }
+        let known = after.filter(|after| group.position(after.index) == Some(*after));
+        let upto = known.map_or_else(|| applied.borrow().0, |known| known.index);
+        Self {
+            leadership,
+            applied,
+            leases,
+            filter: Filter::default(),
+            upto,
+            untold_bytes: 0,
+            version: Ballot::ZERO,
+            has_gap: known != after,
+        }
     }
 
-    /// Reads some entries, at most up to the index `until`. Also returns whether they are worth a message of their own. If not, all are read.
-    pub(super) fn read(&mut self, group: &Group, until: u64) -> io::Result<(Committed, bool)> {
-        let (mut committed, bytes_max) =
-            (Committed::default(), READ_BYTES_MAX.min(group.log_bytes_min() / LOG_DIVISOR));
+    /// Reads some entries, at most up to the index `until`. Unless the result [is due](Committed::is_due), all are read.
+    pub(super) fn read(&mut self, group: &Group, until: u64) -> io::Result<Committed> {
+        let (mut committed, bytes_max) = (
+            Committed { has_gap: std::mem::take(&mut self.has_gap), ..Committed::default() },
+            READ_BYTES_MAX.min(group.log_bytes_min() / LOG_DIVISOR),
+        );
         while self.upto < until && self.untold_bytes <= bytes_max {
             self.upto += 1;
             let Some((effects, bytes)) = group.effects_at(self.upto) else {
@@ -61,12 +79,16 @@ impl Tail {
                 (_, Some(effects)) => Arc::new(decode::<Effects>(&effects.0)?.changes),
                 (_, None) => continue,
             };
+            let last_writes = changes.iter().filter_map(|(_, changes)| changes.last());
+            self.version = last_writes.map(|change| change.row.version).fold(self.version, Ballot::max);
             in_place_if_long(bytes, || committed.changes.extend(self.filter.select(&changes)));
         }
         let is_due = committed.has_gap || !committed.changes.is_empty() || self.untold_bytes > bytes_max;
         if is_due {
             self.untold_bytes = 0;
         }
-        Ok((Committed { upto: self.upto, ..committed }, is_due))
+        // An entry that has just been purged gives a position from which no leader goes on.
+        let upto = group.position(self.upto).unwrap_or(Position { index: self.upto, leader: 0 });
+        Ok(Committed { upto, version: self.version, is_due, ..committed })
     }
 }

@@ -26,9 +26,9 @@ use self::unanswered::{Unanswered, Voter};
 use crate::Time;
 use crate::pop::IsUnwanted;
 use crate::raft::rest::NEED_EVERY;
-use crate::request::{Answer, Attachments, Blocking, Command, FromOrigin, Notice, OriginId};
-use crate::stream::{Network, Opening, Reader, Writer};
-use crate::subscription::{Committed, Prefix};
+use crate::request::{Answer, Answers, Attachments, Blocking, Command, FromOrigin, LeadershipId, Notice, OriginId};
+use crate::stream::{Network, Opening, Reader, Writer, decode};
+use crate::subscription::{Committed, Copies, Interest, Prefix, Subscription};
 
 /// How often a stream to a voter that is out of reach is tried again.
 const REOPEN_EVERY: Duration = Duration::from_millis(50);
@@ -36,6 +36,12 @@ const REOPEN_EVERY: Duration = Duration::from_millis(50);
 const RENEW_EVERY: Duration = Duration::from_secs(60);
 /// Each takes one of a connection's streams, and Raft needs some too.
 const QUERIES_MAX: usize = 24;
+/// The messages that have arrived share one sync of the copies, up to this many bytes.
+const NOTICES_BYTES_MAX: usize = 1024 * 1024;
+/// A node is cut off once it has had no leader for longer than an election takes.
+const ELECTION_TIME_MAX: Duration = Duration::from_millis(500);
+/// The same after its start, when it has to find the voters first.
+const START_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Why a command has no reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -73,6 +79,8 @@ pub struct OriginParts {
     pub lease_bytes_max: usize,
     /// For its subscription.
     pub on_commit: OnCommit,
+    /// The node's own.
+    pub copies: Arc<dyn Copies>,
 }
 
 /// Sends commands to the leader, and again to the next one, until they are answered. Each takes effect at most once.
@@ -88,6 +96,10 @@ struct Shared {
     voters: Vec<NodeId>,
     network: Arc<dyn Network>,
     on_commit: OnCommit,
+    copies: Arc<dyn Copies>,
+    clock: Arc<dyn Clock>,
+    /// While there is no leader: when this node is cut off, on the monotonic clock.
+    cut_off_at: watch::Sender<Option<Duration>>,
     unanswered: Mutex<Unanswered<oneshot::Sender<Answer>>>,
     /// For each voter: wakes the writer of its stream.
     writers: Vec<Notify>,
@@ -104,16 +116,24 @@ struct Shared {
 impl Origin {
     /// Its streams end when it is dropped.
     #[must_use]
-    pub fn start(OriginParts { id, voters, network, time, clock, lease_bytes_max, on_commit }: OriginParts) -> Self {
+    pub fn start(
+        OriginParts { id, voters, network, time, clock, lease_bytes_max, on_commit, copies }: OriginParts,
+    ) -> Self {
         let (writers, leases) =
-            (voters.iter().map(|_| Notify::new()).collect(), HeldLeases::new(clock, lease_bytes_max));
-        let (unanswered, needed, needs, announcements) = Default::default();
+            (voters.iter().map(|_| Notify::new()).collect(), HeldLeases::new(Arc::clone(&clock), lease_bytes_max));
+        let (mut unanswered, (needed, needs, announcements)) = (Unanswered::default(), Default::default());
+        if let Some((shards, after)) = copies.followed() {
+            unanswered.subscription = Subscription::resumed(shards, after);
+        }
         let shared = Arc::new(Shared {
             id,
             voters,
             network,
             on_commit,
-            unanswered,
+            copies,
+            cut_off_at: watch::Sender::new(Some(clock.monotonic() + START_TIME_MAX)),
+            clock,
+            unanswered: Mutex::new(unanswered),
             writers,
             needed,
             needs,
@@ -140,6 +160,42 @@ impl Origin {
         self.shared.leader().is_some()
     }
 
+    /// Whether no leader has been in reach for longer than an election takes.
+    pub fn is_cut_off(&self) -> bool {
+        self.shared.cut_off_at.borrow().is_some_and(|at| at <= self.shared.clock.monotonic())
+    }
+
+    /// Waits for that.
+    pub async fn cut_off(&self) {
+        let mut changes = self.shared.cut_off_at.subscribe();
+        while !self.is_cut_off() {
+            let at = changes.wait_for(Option::is_some).await.ok().and_then(|at| *at).unwrap_or_default();
+            tokio::time::sleep(at.saturating_sub(self.shared.clock.monotonic())).await;
+        }
+    }
+
+    /// Waits until it [has a leader](Self::has_leader).
+    pub async fn leader_found(&self) {
+        let _ = self.shared.cut_off_at.subscribe().wait_for(Option::is_none).await;
+    }
+
+    /// Whether the node's copies lag by no more than what is on its way. After a start or a change of leader, that takes a command
+    /// which is no [fresh read](Command::is_fresh_read).
+    pub fn is_current(&self) -> bool {
+        self.shared.unanswered.lock().is_current()
+    }
+
+    /// Waits until the node's [copies](Copies::keep) have kept every write that was acknowledged before the call.
+    pub async fn catch_up(&self, timeout: Duration) -> Result<(), Failure> {
+        let nothing = Command { is_quorum_read: true, ..Command::default() };
+        self.submit(nothing, None, timeout).reply(Duration::ZERO).await.map(drop)
+    }
+
+    /// Whether the command of this [number](Submitted::number) may have reached a leader.
+    pub fn was_sent(&self, number: u64) -> bool {
+        self.shared.unanswered.lock().was_sent(number)
+    }
+
     /// What the keys hold at this moment, if this node has leases on all of them. It asks for those of keys that are read again.
     /// Commands that are still unanswered may not have taken effect yet.
     pub fn read_leased(&self, shard: &ShardId, keys: &[Key]) -> Option<Vec<Option<Row>>> {
@@ -149,19 +205,27 @@ impl Origin {
     /// Brings the changes under the prefix, at the latest from the moment at which this origin's next command runs. A reply comes after
     /// the changes of every write that was acknowledged before its command ran.
     pub fn subscribe(&self, prefix: Prefix) {
-        self.shared.change(|unanswered| unanswered.subscription.set(prefix, true));
+        self.set_interest(Interest::Prefix(prefix), true);
     }
 
     /// Some more of its changes may still come.
     pub fn unsubscribe(&self, prefix: Prefix) {
-        self.shared.change(|unanswered| unanswered.subscription.set(prefix, false));
+        self.set_interest(Interest::Prefix(prefix), false);
+    }
+
+    pub(crate) fn set_interest(&self, interest: Interest, is_wanted: bool) {
+        self.shared.change(|unanswered| unanswered.subscription.set(interest, is_wanted));
     }
 
     /// Has the leader [answer](crate::Queries) a read that may be long, on a stream of its own. The parts end early if that breaks,
     /// or falls silent under another leader. Until the first has come, other leaders are tried.
     /// The `timeout` bounds all but the time that a leader takes to read.
     pub async fn query(&self, query: Bytes, timeout: Duration) -> Result<BoxStream<'static, Bytes>, Failure> {
-        let (opening, mut timed_out) = (Opening::Query(query), pin!(tokio::time::sleep(timeout)));
+        self.ask(Opening::Query(query), timeout).await
+    }
+
+    pub(crate) async fn ask(&self, opening: Opening, timeout: Duration) -> Result<BoxStream<'static, Bytes>, Failure> {
+        let mut timed_out = pin!(tokio::time::sleep(timeout));
         let permit = tokio::select! {
             biased;
             Ok(permit) = Arc::clone(&self.queries).acquire_owned() => permit,
@@ -402,13 +466,13 @@ impl Shared {
         loop {
             let Err(error) = self.converse(voter).await;
             tracing::trace!(voter, %error, "no stream for commands");
-            self.change(|unanswered| unanswered.on_leads(voter, None));
+            self.on_leads(voter, None);
             tokio::time::sleep(REOPEN_EVERY).await;
         }
     }
 
     async fn converse(&self, voter: Voter) -> io::Result<Infallible> {
-        let (writer, reader) = self.open(voter, &Opening::Requests(self.id)).await?;
+        let (writer, reader) = self.open(voter, &Opening::Requests(self.id, self.copies.disk_id())).await?;
         // That wakes this voter, which must not find the leader at rest.
         self.needed.notify_one();
         tokio::select! {
@@ -418,27 +482,53 @@ impl Shared {
         }
     }
 
-    async fn read_notices(&self, voter: Voter, mut reader: Reader) -> io::Result<Infallible> {
-        loop {
-            match reader.next().await? {
-                Notice::Leads(leadership) => {
-                    self.change(|unanswered| unanswered.on_leads(voter, leadership));
-                    self.announcements.send_if_modified(|()| leadership.is_some());
-                }
-                Notice::Ping(leadership, ping) => self.change(|unanswered| unanswered.on_ping(leadership, ping)),
-                Notice::Answers(leadership, committed, answers) => self.change(|unanswered| {
-                    if let Some(committed) =
-                        committed.and_then(|committed| unanswered.on_committed(leadership, committed))
-                    {
-                        (self.on_commit)(committed);
-                    }
-                    for (number, answer) in answers {
-                        if let Some(waiter) = unanswered.on_answer(leadership, number, &answer) {
-                            let _ = waiter.send(answer);
-                        }
-                    }
-                }),
+    fn on_leads(&self, voter: Voter, leadership: Option<LeadershipId>) {
+        self.change(|unanswered| {
+            unanswered.on_leads(voter, leadership);
+            let cut_off_at = unanswered.leader().is_none().then(|| self.clock.monotonic() + ELECTION_TIME_MAX);
+            if cut_off_at.is_some() != self.cut_off_at.borrow().is_some() {
+                self.cut_off_at.send_replace(cut_off_at);
             }
+        });
+        self.announcements.send_if_modified(|()| leadership.is_some());
+    }
+
+    async fn read_notices(&self, voter: Voter, Reader(messages): Reader) -> io::Result<Infallible> {
+        let (mut messages, mut gathered) = (messages.fuse(), Vec::new());
+        loop {
+            let (mut next, mut bytes) = (Some(messages.next().await.ok_or(io::ErrorKind::UnexpectedEof)?), 0);
+            while let Some(message) = next {
+                bytes += message.len();
+                match decode(&message)? {
+                    Notice::Leads(leadership) => {
+                        self.deliver(&mut gathered).await;
+                        self.on_leads(voter, leadership);
+                    }
+                    Notice::Ping(leadership, ping) => self.change(|unanswered| unanswered.on_ping(leadership, ping)),
+                    Notice::Answers(answers) => gathered.push(answers),
+                }
+                next = (bytes < NOTICES_BYTES_MAX).then(|| messages.next().now_or_never()).flatten().flatten();
+            }
+            self.deliver(&mut gathered).await;
+        }
+    }
+
+    /// The node's copies get the changes first, then its watchers, and then its clients get the answers.
+    async fn deliver(&self, messages: &mut Vec<Answers>) {
+        let is_kept = self.unanswered.lock().screen(messages);
+        if let Some(last) = messages.last().filter(|_| is_kept) {
+            let committed: Vec<_> = messages.iter().filter_map(|message| message.committed.as_ref()).collect();
+            self.copies.keep(last.applied, &committed).await;
+        }
+        for mut message in messages.drain(..) {
+            self.change(|unanswered| {
+                unanswered.on_committed(&mut message, is_kept).into_iter().for_each(&self.on_commit);
+                for (number, answer) in message.answers {
+                    if let Some(waiter) = unanswered.on_answer(message.leadership, number, &answer) {
+                        let _ = waiter.send(answer);
+                    }
+                }
+            });
         }
     }
 

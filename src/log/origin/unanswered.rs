@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use outrigger_protocol::clock::nanos;
 
-use crate::request::{Answer, Command, LeadershipId, Progress, Request, StillAwaited};
+use crate::request::{Answer, Answers, Command, LeadershipId, Progress, Request, StillAwaited};
 use crate::subscription::{Committed, Subscription};
 
 /// A message takes no further request once it has this many bytes.
@@ -34,6 +34,8 @@ pub(crate) struct Unanswered<W> {
     /// Its voter, unless it has ended or is out of reach.
     leader: Option<Voter>,
     round: Round,
+    /// The node's copies have had all entries of this leader, at some time since it has announced itself.
+    has_caught_up: bool,
     pub(crate) subscription: Subscription,
 }
 
@@ -67,6 +69,7 @@ impl<W> Default for Unanswered<W> {
             leadership: 0,
             leader: None,
             round,
+            has_caught_up: false,
             subscription,
         }
     }
@@ -155,7 +158,7 @@ impl<W> Unanswered<W> {
     pub(crate) fn on_leads(&mut self, voter: Voter, leadership: Option<LeadershipId>) {
         match leadership {
             Some(id) if id >= self.leadership => {
-                (self.leadership, self.leader) = (id, Some(voter));
+                (self.leadership, self.leader, self.has_caught_up) = (id, Some(voter), false);
                 self.subscription.send_again();
                 self.begin_round();
             }
@@ -172,9 +175,34 @@ impl<W> Unanswered<W> {
         self.round.ping = self.round.ping.max((leadership == self.leadership).then_some(ping));
     }
 
-    /// Returns the changes if they count. An earlier leadership may lack some prefixes, and the next sends the same changes again.
-    pub(crate) fn on_committed(&mut self, leadership: LeadershipId, committed: Committed) -> Option<Committed> {
-        (leadership == self.leadership).then(|| self.subscription.on_committed(committed))?
+    /// Whether the node's copies lag by no more than what is on its way.
+    pub(crate) fn is_current(&self) -> bool {
+        self.has_caught_up && self.leader.is_some()
+    }
+
+    /// Drops the messages that do not count: an earlier leadership may lack some interests, and the next sends the same changes again.
+    /// Returns whether the node's copies have to keep what the others show, before any client sees it.
+    pub(crate) fn screen(&self, messages: &mut Vec<Answers>) -> bool {
+        messages.retain(|message| message.leadership == self.leadership);
+        if let Some(first) = messages.iter_mut().find_map(|message| message.committed.as_mut()) {
+            first.has_gap |= self.subscription.has_gap();
+        }
+        let is_kept = |(number, _): &(u64, Answer)| {
+            self.requests.get(number).is_some_and(|(request, _)| !request.command.is_fresh_read)
+        };
+        messages.iter().any(|Answers { committed, answers, .. }| {
+            committed.as_ref().is_some_and(|committed| committed.is_due || committed.has_gap)
+                || answers.iter().any(is_kept)
+        })
+    }
+
+    /// Returns the changes for watchers, if the message still counts.
+    pub(crate) fn on_committed(&mut self, message: &mut Answers, is_kept: bool) -> Option<Committed> {
+        if message.leadership != self.leadership {
+            return None;
+        }
+        self.has_caught_up |= is_kept && !message.answers.is_empty();
+        self.subscription.on_committed(message.committed.take()?)
     }
 
     /// What waits for this answer. An earlier leadership's answers no longer count: mixed with those of the next, a client's reads could go

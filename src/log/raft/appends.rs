@@ -1,7 +1,8 @@
 //! Both ends of a stream of entries from a leader to one follower.
 //!
 //! A commit needs only a majority. A follower whose answer came after the commit is *late*, and gets its next entries together, a little
-//! later. It gets each entry at once again as soon as one of its answers has come in time.
+//! later. It gets each entry at once again as soon as one of its answers has come in time. A follower that has clients of its own is
+//! *hurried*: their replies wait for its copy, so it gets each entry and each commit at once.
 //!
 //! A follower whose log is full takes no entries. A leader whose log is nearly full ends the streams that keep it from dropping old ones.
 //!
@@ -9,7 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,8 +18,10 @@ use futures_util::future::{BoxFuture, Fuse, OptionFuture};
 use futures_util::{FutureExt, Stream, StreamExt, stream};
 use openraft::Raft;
 use openraft::raft::{AppendEntriesRequest, AppendResult, StreamAppendResult};
+use outrigger_protocol::clock::Clock;
 use parking_lot::Mutex;
-use tokio::time::{Sleep, sleep, timeout};
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::machine::Machine;
 use super::storage::Storage;
@@ -27,6 +30,9 @@ use crate::stream::{Reader, Writer};
 
 /// How long a late follower's entries are held back. A commit may wait that long, once, when another follower fails.
 const LATE_DELAY: Duration = Duration::from_millis(8);
+
+/// How long a follower is hurried after its node's last command or answer.
+const HURRY_FOR: Duration = Duration::from_secs(1);
 
 /// A follower whose log stays full for this long ends the stream.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -41,11 +47,38 @@ type AppendAnswer = Option<StreamAppendResult<Types>>;
 /// The last entry that each disk has acknowledged to this process.
 pub(super) type Acknowledged = Arc<Mutex<BTreeMap<u64, Option<LogId>>>>;
 
+/// Until when each follower's disk is hurried.
+pub(super) struct Hurry {
+    until: watch::Sender<BTreeMap<u64, Duration>>,
+    clock: Arc<dyn Clock>,
+}
+
+impl Hurry {
+    pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self { until: watch::Sender::default(), clock }
+    }
+
+    pub(super) fn extend(&self, disk_id: u64) {
+        let now = self.clock.monotonic();
+        self.until.send_if_modified(|until| {
+            until.retain(|_, until| *until > now);
+            until.insert(disk_id, now + HURRY_FOR).is_none()
+        });
+    }
+
+    async fn begun(&self, disk_id: u64) {
+        let is_hurried =
+            |until: &BTreeMap<_, _>| until.get(&disk_id).is_some_and(|until| *until > self.clock.monotonic());
+        let _ = self.until.subscribe().wait_for(is_hurried).await;
+    }
+}
+
 /// The leader's end.
 #[derive(Clone)]
 pub(super) struct Follower {
     pub(super) disk_id: u64,
     pub(super) acknowledged: Acknowledged,
+    pub(super) hurry: Arc<Hurry>,
     /// The leader's own.
     pub(super) machine: Machine,
 }
@@ -55,13 +88,17 @@ struct AppendStream {
     sending: Fuse<BoxFuture<'static, ()>>,
     reader: Reader,
     /// Nothing is sent before this has ended.
-    delay: Option<Pin<Box<Sleep>>>,
+    delay: Option<BoxFuture<'static, ()>>,
     too_far_behind: BoxFuture<'static, io::Error>,
 }
 
 impl Follower {
     fn last_acknowledged(&self) -> Option<LogId> {
         self.acknowledged.lock().get(&self.disk_id).copied().flatten()
+    }
+
+    async fn hurried(self) {
+        self.hurry.begun(self.disk_id).await;
     }
 
     /// Ends once this follower keeps a nearly full log from dropping its old entries.
@@ -85,7 +122,8 @@ impl Follower {
         // The reader notices a stream that has broken.
         let sending = async move {
             let with_acknowledged = |request| (request, follower.last_acknowledged());
-            let mut messages = pin!(merge_commit_notices(requests).map::<AppendMessage, _>(with_acknowledged));
+            let mut messages =
+                pin!(merge_commit_notices(requests, &follower).map::<AppendMessage, _>(with_acknowledged));
             while let Some(message) = messages.next().await
                 && writer.send(&message).await.is_ok()
             {}
@@ -111,26 +149,32 @@ impl AppendStream {
             }
         };
         if let Some(Ok(matched)) = answer {
-            let Follower { disk_id, acknowledged, machine } = &self.follower;
+            let Follower { disk_id, acknowledged, machine, .. } = &self.follower;
             acknowledged.lock().entry(*disk_id).and_modify(|last| *last = matched.max(*last)).or_insert(matched);
             let (is_late, delay) = (machine.last_applied() >= matched, self.delay.take());
-            self.delay = is_late.then(|| delay.unwrap_or_else(|| Box::pin(sleep(LATE_DELAY))));
+            self.delay = is_late.then(|| {
+                delay.unwrap_or_else(|| timeout(LATE_DELAY, self.follower.clone().hurried()).map(drop).boxed())
+            });
         }
         Ok(answer)
     }
 }
 
 /// Raft follows each commit with a request that has no entries. The next request or heartbeat says the same, so one is sent only at either
-/// end of the stream. That halves the messages.
+/// end of the stream, or to a follower that is hurried. That halves the messages.
 fn merge_commit_notices(
     requests: impl Stream<Item = AppendEntriesRequest<Types>> + Unpin,
+    follower: &Follower,
 ) -> impl Stream<Item = AppendEntriesRequest<Types>> {
-    stream::unfold((requests.fuse(), true), |(mut requests, is_first)| async move {
+    stream::unfold((requests.fuse(), true), move |(mut requests, is_first)| async move {
         let mut request = requests.next().await?;
-        while !is_first
-            && request.entries.is_empty()
-            && let Some(next) = requests.next().await
-        {
+        while !is_first && request.entries.is_empty() {
+            let next = tokio::select! {
+                biased;
+                next = requests.next() => next,
+                () = follower.hurry.begun(follower.disk_id) => None,
+            };
+            let Some(next) = next else { break };
             request = next;
         }
         Some((request, (requests, false)))

@@ -19,7 +19,7 @@ use outrigger_types::NodeId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::appends::{self, Acknowledged, Follower};
+use super::appends::{self, Acknowledged, Follower, Hurry};
 use super::elections::Elections;
 use super::machine::Machine;
 use super::snapshot;
@@ -33,14 +33,19 @@ pub(super) struct Callers {
     pub(super) network: Arc<dyn Network>,
     pub(super) machine: Machine,
     pub(super) acknowledged: Acknowledged,
+    pub(super) hurry: Arc<Hurry>,
 }
 
 impl RaftNetworkFactory<Types> for Callers {
     type Network = Caller;
 
     async fn new_client(&mut self, disk_id: u64, node: &BasicNode) -> Caller {
-        let follower =
-            Follower { disk_id, acknowledged: Arc::clone(&self.acknowledged), machine: self.machine.clone() };
+        let follower = Follower {
+            disk_id,
+            acknowledged: Arc::clone(&self.acknowledged),
+            machine: self.machine.clone(),
+            hurry: Arc::clone(&self.hurry),
+        };
         Caller { network: Arc::clone(&self.network), follower, name: node.addr.clone() }
     }
 }

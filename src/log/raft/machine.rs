@@ -7,57 +7,38 @@ use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use openraft::{EntryPayload, RaftSnapshotBuilder, Snapshot};
-use outrigger_types::{Ballot, Key, ShardId};
+use outrigger_protocol::clock::Clock;
+use outrigger_types::Ballot;
 use parking_lot::Mutex;
 
+use super::shown::Shown;
 use super::storage::Storage;
-use super::types::{Checkpoint, LogId, Remembered, Types};
-use crate::change::{Row, stored_rows};
+use super::types::{Checkpoint, LogId, Payload, Remembered, Types};
+use crate::change::stored_rows;
 use crate::entry::{Effects, EncodedEffects};
 use crate::in_place::{LONG_BYTES, polled_in_place_if};
 use crate::kept::KeptReplies;
+use crate::shards::Shards;
 use crate::stream::decode;
-
-/// A voter's rows.
-#[async_trait]
-pub trait Shards: Send + Sync + 'static {
-    /// Shows these rows at one moment, except those of which it has a later version. Waits while its files are too far behind.
-    async fn apply(&self, shard: &ShardId, rows: Vec<Row>);
-
-    /// The log has got to this version. The cluster's [time](crate::Time) must not stay behind it, or every request would be late.
-    fn reach(&self, version: Ballot);
-
-    /// Makes all rows durable that were applied before the call. An error stops this voter.
-    async fn sync(&self) -> io::Result<()>;
-
-    /// False while a file takes no rows, or the disk is full. Another voter then leads, if there is a healthy one.
-    fn is_healthy(&self) -> bool;
-
-    /// All shards that have rows, or have lost them.
-    async fn list(&self) -> io::Result<Vec<ShardId>>;
-
-    /// Some of the next rows in the order of their keys, deleted ones included. There are none at the end. It fails rather than
-    /// leave a row out, which would count as deleted.
-    async fn rows_after(&self, shard: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>>;
-}
 
 #[derive(Clone)]
 pub(crate) struct Machine {
     pub(super) shards: Arc<dyn Shards>,
     pub(super) storage: Storage,
+    pub(super) shown: Arc<Shown>,
     applied: Arc<Mutex<Checkpoint>>,
 }
 
 impl Machine {
-    pub(crate) fn new(shards: Arc<dyn Shards>, storage: Storage) -> Self {
+    pub(crate) fn new(shards: Arc<dyn Shards>, storage: Storage, clock: Arc<dyn Clock>) -> Self {
         let applied = storage.snapshot().unwrap_or_default();
         shards.reach(applied.remembered.version);
-        Self { shards, applied: Arc::new(Mutex::new(applied)), storage }
+        let shown = Arc::new(Shown::new(storage.clone(), clock, &applied));
+        Self { shards, shown, applied: Arc::new(Mutex::new(applied)), storage }
     }
 
     pub(super) fn checkpoint(&self) -> Checkpoint {
@@ -73,13 +54,24 @@ impl Machine {
         self.applied.lock().meta.last_log_id
     }
 
-    /// Passes an entry's rows to the shards, and returns the rest of it.
-    async fn store(&self, effects: &EncodedEffects) -> io::Result<(Ballot, KeptReplies)> {
-        let (Effects { version, changes, replies }, before) = (decode(&effects.0)?, self.version());
-        for (shard, changes) in changes {
-            let rows = stored_rows(changes);
-            debug_assert!(rows.iter().all(|row| row.version > before && row.version <= version));
-            self.shards.apply(&shard, rows).await;
+    /// Passes a committed entry's rows to the shards, unless they have them. Returns its version and its replies.
+    pub(super) async fn show(&self, entry: LogId, payload: &Payload) -> io::Result<Option<(Ballot, KeptReplies)>> {
+        let mut written = None;
+        if let EntryPayload::Normal(effects) = payload {
+            written = Some(polled_in_place_if(effects.0.len() >= LONG_BYTES, pin!(self.store(entry, effects))).await?);
+        }
+        self.shown.end(Some(entry), written.as_ref().map_or(Ballot::ZERO, |(version, _)| *version));
+        Ok(written)
+    }
+
+    async fn store(&self, entry: LogId, effects: &EncodedEffects) -> io::Result<(Ballot, KeptReplies)> {
+        let (Effects { version, changes, replies }, before) = (decode(&effects.0)?, self.shown.version());
+        if self.shown.begin(entry).await {
+            for (shard, changes) in changes {
+                let rows = stored_rows(changes);
+                debug_assert!(rows.iter().all(|row| row.version > before && row.version <= version));
+                self.shards.apply(&shard, rows).await;
+            }
         }
         self.shards.reach(version);
         Ok((version, replies))
@@ -105,15 +97,8 @@ impl RaftStateMachine<Types> for Machine {
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
-            let (mut written, mut members) = (None, None);
-            match entry.payload {
-                EntryPayload::Blank => {}
-                EntryPayload::Normal(effects) => {
-                    written =
-                        Some(polled_in_place_if(effects.0.len() >= LONG_BYTES, pin!(self.store(&effects))).await?);
-                }
-                EntryPayload::Membership(membership) => members = Some(membership),
-            }
+            let written = self.show(entry.log_id, &entry.payload).await?;
+            let members = if let EntryPayload::Membership(members) = entry.payload { Some(members) } else { None };
             self.applied.lock().advance(entry.log_id, written, members);
             if let Some(responder) = responder {
                 responder.send(());
@@ -134,6 +119,7 @@ impl RaftStateMachine<Types> for Machine {
         let snapshot = Checkpoint { meta: meta.clone(), remembered };
         self.save(snapshot.clone()).await?;
         self.shards.reach(snapshot.remembered.version);
+        self.shown.end(meta.last_log_id, snapshot.remembered.version);
         *self.applied.lock() = snapshot;
         Ok(())
     }

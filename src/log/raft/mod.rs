@@ -2,12 +2,13 @@
 
 mod appends;
 mod calls;
-mod compression;
+mod copy;
 mod elections;
 mod handover;
-mod journal;
 mod machine;
+mod record;
 pub(crate) mod rest;
+mod shown;
 mod snapshot;
 mod storage;
 mod term;
@@ -23,19 +24,22 @@ use openraft::{Config, Raft, ServerState, SnapshotPolicy, StepDownPolicy};
 use outrigger_protocol::clock::Clock;
 use outrigger_types::{Ballot, NodeId};
 
+use self::appends::Hurry;
 use self::calls::Callers;
+pub use self::copy::VoterCopy;
 use self::elections::{Elections, HEARTBEAT, LEASE};
-pub use self::journal::{Journal, OpenedJournal};
 pub(crate) use self::machine::Machine;
-pub use self::machine::Shards;
 pub(crate) use self::storage::Storage;
 pub(crate) use self::term::{Deposed, Proposal, Term};
 pub(crate) use self::types::Types;
 use self::voters::Identity;
 use crate::entry::{Effects, EncodedEffects};
+use crate::journal::OpenedJournal;
 use crate::kept::KeptReplies;
 use crate::request::LeadershipId;
+use crate::shards::Shards;
 use crate::stream::{Network, RaftCall, Reader, Writer};
+use crate::subscription::Position;
 
 /// How often a full log is looked at.
 const FULL_CHECK_EVERY: Duration = Duration::from_millis(20);
@@ -47,6 +51,7 @@ pub(crate) struct Group {
     storage: Storage,
     machine: Machine,
     elections: Arc<Elections>,
+    hurry: Arc<Hurry>,
 }
 
 impl Group {
@@ -78,10 +83,37 @@ impl Group {
         };
         let config = Arc::new(config.validate().map_err(io::Error::other)?);
         let (disk_id, storage) = (journal.disk_id, Storage::open(journal, bytes_max)?);
-        let machine = Machine::new(shards, storage.clone());
-        let callers = Callers { network, machine: machine.clone(), acknowledged: Arc::default() };
+        let machine = Machine::new(shards, storage.clone(), Arc::clone(&clock));
+        let hurry = Arc::new(Hurry::new(Arc::clone(&clock)));
+        let callers =
+            Callers { network, machine: machine.clone(), acknowledged: Arc::default(), hurry: Arc::clone(&hurry) };
         let raft = Raft::new(disk_id, config, callers, storage.clone(), machine.clone()).await;
-        Ok(Self { raft: raft.map_err(io::Error::other)?, storage, machine, elections: Arc::new(Elections::new(clock)) })
+        Ok(Self {
+            raft: raft.map_err(io::Error::other)?,
+            storage,
+            machine,
+            elections: Arc::new(Elections::new(clock)),
+            hurry,
+        })
+    }
+
+    /// The future completes it after a start. Until then, it is not read.
+    pub(crate) fn copy(&self) -> io::Result<(VoterCopy, impl Future<Output = ()> + use<>)> {
+        VoterCopy::open(*self.raft.node_id(), self.machine.clone())
+    }
+
+    /// The clients of the follower on this disk wait for its entries.
+    pub(crate) fn hurry(&self, disk_id: u64) {
+        self.hurry.extend(disk_id);
+    }
+
+    /// `None` if the log does not know that entry.
+    pub(crate) fn position(&self, index: u64) -> Option<Position> {
+        self.storage.position(index)
+    }
+
+    pub(crate) fn shards(&self) -> &Arc<dyn Shards> {
+        &self.machine.shards
     }
 
     /// Ends a rest, or puts it off.
@@ -138,11 +170,6 @@ impl Group {
     /// How far the log reaches back, unless it was full, or a snapshot was installed since.
     pub(crate) fn log_bytes_min(&self) -> usize {
         self.storage.snapshot_bytes()
-    }
-
-    /// That of the last snapshot's last write.
-    pub(crate) fn snapshot_version(&self) -> Ballot {
-        self.storage.snapshot().map_or(Ballot::ZERO, |snapshot| snapshot.remembered.version)
     }
 
     /// Founds the log if that falls to this voter, and then looks after the voters' disks.
@@ -203,6 +230,7 @@ impl Group {
     }
 
     pub(crate) async fn close(&self) {
+        self.storage.save_marks();
         if let Err(error) = self.storage.close_after(self.raft.shutdown()).await {
             tracing::warn!(%error, "the log did not stop in order");
         }

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::io;
 
 use openraft::LogIdOptionExt;
-use outrigger_protocol::store::update::Op;
-use outrigger_types::{Ballot, Key, ShardId};
+use outrigger_types::{Ballot, ShardId};
 use serde::{Deserialize, Serialize};
 
-use super::machine::{Machine, Shards};
+use super::machine::Machine;
 use super::types::{Checkpoint, Vote};
 use crate::change::{Row, stored_rows};
 use crate::entry::{Effects, EncodedEffects};
+use crate::missing::delete_missing;
 use crate::stream::{Reader, Writer, decode};
 
 /// The receiver speaks first. It names the index of the first entry that it has not applied.
@@ -73,7 +73,10 @@ async fn send_entries(machine: &Machine, next: &mut u64, end: u64, writer: &mut 
 
 /// Returns the state whose rows the shards have got.
 pub(super) async fn receive(machine: &Machine, writer: &mut Writer, reader: &mut Reader) -> io::Result<Checkpoint> {
-    writer.send(&machine.last_applied().next_index()).await?;
+    let next = machine.last_applied().next_index();
+    // Until the end, the rows are of no single moment, and not durable.
+    machine.storage.require(next).await;
+    writer.send(&next).await?;
     let shards = &*machine.shards;
     // This voter has applied the older rows, and may have dropped the tombstones that followed them.
     let apply = async |shard: &ShardId, mut rows: Vec<Row>| {
@@ -106,30 +109,6 @@ pub(super) async fn receive(machine: &Machine, writer: &mut Writer, reader: &mut
                 }
                 return Ok(*state);
             }
-        }
-    }
-}
-
-/// Deletes the old values that are not among the `sent` rows, from `after` up to the last of those. If there are none, it goes to the end.
-async fn delete_missing(
-    shards: &dyn Shards,
-    shard: &ShardId,
-    mut after: Option<Key>,
-    sent: &[Row],
-    version: Ballot,
-) -> io::Result<()> {
-    let is_in_range = |key: &Key| sent.last().is_none_or(|last| *key < last.key);
-    let is_missing =
-        |row: &Row| is_in_range(&row.key) && sent.binary_search_by_key(&&row.key, |sent| &sent.key).is_err();
-    loop {
-        let own = shards.rows_after(shard, after).await?;
-        after = own.last().map(|last| last.key.clone()).filter(is_in_range);
-        let deleted = own.into_iter().filter(|row| row.op != Op::Del && row.version <= version && is_missing(row));
-        // No write has an odd version.
-        let tombstone = |row| Row { op: Op::Del, version: Ballot(version.0 + 1), ..row };
-        shards.apply(shard, deleted.map(tombstone).collect()).await;
-        if after.is_none() {
-            return Ok(());
         }
     }
 }

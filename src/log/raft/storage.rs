@@ -7,16 +7,17 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, RaftLogReader};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
-use super::journal::{self, JournalQueue, OnDurable, OpenedJournal, Record};
+use super::record::{Marks, Record};
 use super::types::{Checkpoint, Entry, LogId, Types, Vote};
 use crate::entry::EncodedEffects;
+use crate::journal::{self, JournalQueue, OnDurable, OpenedJournal};
+use crate::subscription::Position;
 
 /// A message to a follower takes no further entry once it has this many bytes.
 const APPEND_BYTES_MAX: usize = 1024 * 1024;
@@ -28,7 +29,9 @@ pub(crate) struct Storage(Arc<StorageState>);
 
 struct StorageState {
     log: Mutex<Log>,
-    journal: JournalQueue,
+    journal: JournalQueue<Record>,
+    /// The last entry that this disk has.
+    durable: watch::Sender<Option<LogId>>,
     snapshot_due: Notify,
     bytes_max: usize,
     has_room: watch::Sender<bool>,
@@ -49,6 +52,9 @@ struct Log {
     bytes: usize,
     largest_bytes: usize,
     fenced: Option<String>,
+    marks: Marks,
+    /// Those that the journal has got. It gets newer ones with its next batch.
+    saved_marks: Marks,
 }
 
 fn bytes_of(entry: &Entry) -> usize {
@@ -63,6 +69,14 @@ impl Log {
     /// The largest entry does not count. It may be one that only a further entry can commit, and so free.
     fn has_room(&self, bytes_max: usize) -> bool {
         self.bytes - self.largest_bytes < bytes_max
+    }
+
+    fn has_unsaved_marks(&self) -> bool {
+        self.marks != self.saved_marks
+    }
+
+    fn take_unsaved_marks(&mut self) -> Option<Record> {
+        (std::mem::replace(&mut self.saved_marks, self.marks) != self.marks).then_some(Record::Marks(self.marks))
     }
 
     fn count_bytes(&mut self) {
@@ -87,6 +101,7 @@ impl Log {
             Record::Snapshot(new)
                 if self.snapshot.as_ref().is_some_and(|old| old.meta.last_log_id > new.meta.last_log_id) => {}
             Record::Snapshot(new) => self.snapshot = Some(*new),
+            Record::Marks(marks) => (self.marks, self.saved_marks) = (marks, marks),
             Record::Purge(last) => {
                 (self.entries, self.purged) = (self.entries.split_off(&(last.index + 1)), Some(last));
                 self.count_bytes();
@@ -105,8 +120,8 @@ impl Storage {
             log.entries.range(covered.map_or(0, |id| id.index + 1)..).map(|(_, entry)| bytes_of(entry)).sum();
         let (has_room, (snapshot_due, purge_overdue)) =
             (watch::Sender::new(log.has_room(bytes_max)), Default::default());
-        let log = Mutex::new(log);
-        Ok(Self(Arc::new(StorageState { log, journal, snapshot_due, bytes_max, has_room, purge_overdue })))
+        let (durable, log) = (watch::Sender::new(log.last().max(covered)), Mutex::new(log));
+        Ok(Self(Arc::new(StorageState { log, journal, durable, snapshot_due, bytes_max, has_room, purge_overdue })))
     }
 
     #[cfg(test)]
@@ -155,7 +170,7 @@ impl Storage {
         self.0.log.lock().fenced.clone()
     }
 
-    /// See [`Journal::fence`](super::Journal::fence). All later writes fail.
+    /// See [`Journal::fence`](crate::Journal::fence). All later writes fail.
     pub(super) async fn fence(&self, why: &str) -> io::Result<()> {
         self.write(|_| vec![Record::Fence(why.to_owned())]).await
     }
@@ -170,8 +185,61 @@ impl Storage {
         ))
     }
 
+    /// `None` if the log does not know that entry.
+    pub(super) fn position(&self, index: u64) -> Option<Position> {
+        let log = self.0.log.lock();
+        let id = log.entries.get(&index).map(|entry| entry.log_id).or(log.purged.filter(|id| id.index == index))?;
+        Some(Position { index, leader: id.leader_id.node_id })
+    }
+
+    /// Those after this one.
+    pub(super) fn entries_after(&self, last: Option<LogId>) -> Vec<Entry> {
+        self.0.log.lock().entries.range(last.map_or(0, |id| id.index + 1)..).map(|(_, entry)| entry.clone()).collect()
+    }
+
+    pub(super) fn marks(&self) -> Marks {
+        self.0.log.lock().marks
+    }
+
+    pub(super) fn note_committed(&self, entry: Option<LogId>) {
+        let marks = &mut self.0.log.lock().marks;
+        marks.committed = marks.committed.max(entry);
+    }
+
+    /// See [`Marks::required`]. Waits until that is durable, unless the journal stalls.
+    pub(super) async fn require(&self, index: u64) {
+        let saving = {
+            let mut log = self.0.log.lock();
+            log.marks.required = log.marks.required.max(Some(index));
+            self.0.journal.write_unless_stalled(log.take_unsaved_marks().into_iter().collect())
+        };
+        saving.await;
+    }
+
+    /// Writes the marks without waiting for another record.
+    pub(super) fn save_marks(&self) {
+        if { self.0.log.lock() }.has_unsaved_marks() {
+            let _ = self.submit(|_| Vec::new(), Box::new(drop));
+        }
+    }
+
+    /// For a committed entry: whether this disk has it.
+    pub(super) fn is_durable(&self, entry: Option<LogId>) -> bool {
+        *self.0.durable.borrow() >= entry
+    }
+
+    /// Waits for that, unless the journal stalls.
+    pub(super) async fn wait_until_durable(&self, entry: Option<LogId>) {
+        let mut durable = self.0.durable.subscribe();
+        tokio::select! {
+            biased;
+            _ = durable.wait_for(|durable| *durable >= entry) => {}
+            () = self.0.journal.stalled() => {}
+        }
+    }
+
     pub(super) fn snapshot_bytes(&self) -> usize {
-        self.0.journal.snapshot_bytes.load(Ordering::Relaxed)
+        self.0.journal.snapshot_bytes()
     }
 
     pub(super) fn snapshot(&self) -> Option<Checkpoint> {
@@ -179,7 +247,10 @@ impl Storage {
     }
 
     pub(super) async fn save_snapshot(&self, snapshot: Checkpoint) -> io::Result<()> {
-        self.write(|_| vec![Record::Snapshot(Box::new(snapshot))]).await
+        let last = snapshot.meta.last_log_id;
+        self.write(|_| vec![Record::Snapshot(Box::new(snapshot))]).await?;
+        self.0.durable.send_modify(|durable| *durable = last.max(*durable));
+        Ok(())
     }
 
     /// Waits until all records so far are durable.
@@ -200,19 +271,16 @@ impl Storage {
     /// The journal gets the records in the order in which memory does.
     fn submit(&self, records: impl FnOnce(&Log) -> Vec<Record>, on_durable: OnDurable) -> io::Result<()> {
         let mut log = self.0.log.lock();
-        let records = records(&log);
+        let mut records = records(&log);
         records.iter().cloned().for_each(|record| log.apply(record));
+        records.extend(log.take_unsaved_marks());
         let has_room = log.has_room(self.0.bytes_max);
         let has_changed = self.0.has_room.send_if_modified(|before| std::mem::replace(before, has_room) != has_room);
         if log.added_bytes >= self.snapshot_bytes() || (has_changed && !has_room) {
             log.added_bytes = 0;
             self.0.snapshot_due.notify_one();
         }
-        self.0
-            .journal
-            .records
-            .send((records, on_durable))
-            .map_err(|_| io::Error::other("the journal's writer has ended"))
+        self.0.journal.submit(records, on_durable)
     }
 
     async fn write(&self, records: impl FnOnce(&Log) -> Vec<Record>) -> io::Result<()> {
@@ -266,10 +334,13 @@ impl RaftLogStorage<Types> for Storage {
         entries: I,
         flushed: IOFlushed<Types>,
     ) -> io::Result<()> {
-        self.submit(
-            |_| entries.into_iter().map(Record::Entry).collect(),
-            Box::new(|result| flushed.io_completed(result)),
-        )
+        let (entries, durable): (Vec<_>, _) = (entries.into_iter().collect(), self.0.durable.clone());
+        let last = entries.last().map(|entry| entry.log_id);
+        let on_durable = move |result: io::Result<()>| {
+            durable.send_modify(|durable| *durable = last.filter(|_| result.is_ok()).max(*durable));
+            flushed.io_completed(result);
+        };
+        self.submit(|_| entries.into_iter().map(Record::Entry).collect(), Box::new(on_durable))
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
@@ -280,7 +351,12 @@ impl RaftLogStorage<Types> for Storage {
     async fn purge(&mut self, last: LogId) -> io::Result<()> {
         let records = |log: &Log| {
             let snapshot = log.snapshot.clone().map(Box::new).map(Record::Snapshot);
-            log.vote.map(Record::Vote).into_iter().chain(snapshot).chain([Record::Purge(last)]).collect()
+            log.vote
+                .map(Record::Vote)
+                .into_iter()
+                .chain(snapshot)
+                .chain([Record::Marks(log.marks), Record::Purge(last)])
+                .collect()
         };
         self.submit(records, Box::new(drop))
     }

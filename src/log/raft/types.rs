@@ -14,6 +14,7 @@ openraft::declare_raft_types!(
 );
 
 pub(super) type Entry = EntryOf<Types>;
+pub(super) type Payload = openraft::type_config::alias::EntryPayloadOf<Types>;
 pub(super) type LogId = LogIdOf<Types>;
 pub(super) type Vote = VoteOf<Types>;
 

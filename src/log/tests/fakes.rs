@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -69,7 +69,8 @@ impl FakeDisk {
         let mut disk = self.1.lock();
         disk.starts += 1;
         let (batches, journal) = (disk.batches.clone().into_iter().collect(), FakeJournal(self.1.clone(), disk.starts));
-        let shards = FakeShards { rows: Mutex::new(disk.synced_rows.clone()), disk: self.1.clone() };
+        let shards =
+            FakeShards { rows: Mutex::new(disk.synced_rows.clone()), hidden: Mutex::default(), disk: self.1.clone() };
         let spawn = |writer| {
             tokio::spawn(writer);
             Ok(())
@@ -110,7 +111,18 @@ impl Journal for FakeJournal {
 /// Has one shard.
 pub(super) struct FakeShards {
     pub(super) rows: Mutex<BTreeMap<Key, Row>>,
+    hidden: Mutex<Vec<Weak<[Key]>>>,
     disk: Arc<Mutex<Disk>>,
+}
+
+impl FakeShards {
+    /// `None` if the key is hidden.
+    pub(super) fn count(&self, key: &str) -> Option<u64> {
+        let key = Key::parse(key).unwrap();
+        let is_hidden = self.hidden.lock().iter().filter_map(Weak::upgrade).any(|keys| keys.contains(&key));
+        let count = self.rows.lock().get(&key).and_then(|row| Some(number_in(row.op.value()?.as_bytes())));
+        (!is_hidden).then(|| count.unwrap_or(0))
+    }
 }
 
 pub(crate) fn shard() -> ShardId {
@@ -136,6 +148,16 @@ impl Shards for FakeShards {
         }
         self.disk.lock().synced_rows = self.rows.lock().clone();
         Ok(())
+    }
+
+    async fn sync_shard(&self, _: &ShardId) -> io::Result<()> {
+        self.sync().await
+    }
+
+    fn hide(&self, _: &ShardId, changes: &[Change]) -> Box<dyn Send> {
+        let keys: Arc<[Key]> = changes.iter().map(|change| change.row.key.clone()).collect();
+        self.hidden.lock().push(Arc::downgrade(&keys));
+        Box::new(keys)
     }
 
     fn is_healthy(&self) -> bool {

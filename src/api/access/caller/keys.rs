@@ -21,7 +21,7 @@ use crate::types::{Key, Org, ShardId};
 impl Caller {
     /// The consistency of a Redis connection's reads of `shard`. The settings may change its default, or require more than it asked for.
     pub(crate) fn read_consistency(&self, shard: &ShardId, requested: ReadConsistency) -> ReadConsistency {
-        let is_alone = || self.service.engine.get().is_none() && self.service.replicator.fresh_reads().is_none();
+        let is_alone = || self.service.replicator.fresh_reads().is_none();
         let is_local = requested == ReadConsistency::Fresh && (self.authorizer.has_local_reads(shard) || is_alone());
         self.authorizer.read_consistency(shard, if is_local { ReadConsistency::Local } else { requested })
     }

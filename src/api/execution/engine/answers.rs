@@ -60,6 +60,10 @@ impl Service {
                 None => KeyCounts::default(),
             }),
             LeaderQuery::Usage { shard, is_of_org } => part(&self.usage_here(&shard, is_of_org).await?),
+            LeaderQuery::CopyBytes(shard) => {
+                let (store, org) = (Arc::clone(self.store()), shard.org.clone());
+                part(&self.blocking(Some(&org), move |_| store.copy_bytes(&shard)).await?)
+            }
             LeaderQuery::Shards => {
                 part(&[self.non_empty_shards(None).await?, self.store().shards_missing_rows()].concat())
             }

@@ -5,7 +5,8 @@
 //! - `runner/` runs both at the leader, on the rows of `rows.rs`. `causes.rs` says why each key has changed.
 //! - `compute.rs` works out a Redis command for it, if need be in the background.
 //! - `undo.rs` notes the key from which a pop has taken, and restores its expiry when the pop is undone.
-//! - `leases.rs` answers reads without the leader.
+//! - `reads.rs` answers reads without the leader: under the leases of `leases.rs`, or from the node's copy.
+//! - `copies.rs` says which copies may be read. `used_shards.rs` decides which an observer keeps.
 //! - `subscriptions.rs` brings those changes to the node's watchers.
 //! - `queries.rs` has the leader list and count keys, which `answers.rs` does beside its commands.
 //! - `collector.rs` looks for garbage beside the leader, and sends it commands too. `garbage.rs` runs those.
@@ -14,24 +15,30 @@ mod answers;
 mod causes;
 mod collector;
 mod compute;
+mod copies;
 mod garbage;
 mod leases;
 mod messages;
 pub(super) mod origin;
 pub(super) mod queries;
+mod reads;
 mod replicator;
 pub(super) mod rows;
 mod runner;
 mod subscriptions;
 mod tombstones;
 mod undo;
+mod used_shards;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use outrigger_log::{Failure, Origin, Replica};
 
+pub(crate) use self::copies::NodeCopies;
 use self::subscriptions::SubscribedPrefixes;
+pub(crate) use self::used_shards::CopySettings;
+use crate::replication::log::StoredShards;
 use crate::store::feed::Feed;
 
 /// A node's way to the log.
@@ -39,6 +46,8 @@ pub(crate) struct Engine {
     origin: Origin,
     /// An observer has none. Weak, because it holds the service, which holds this.
     replica: Weak<Replica>,
+    shards: Arc<StoredShards>,
+    copies: NodeCopies,
     /// Has the changes that the origin brings. The store's own feed has no watchers.
     pub(in crate::api) feed: Arc<Feed>,
     subscriptions: SubscribedPrefixes,
@@ -46,8 +55,14 @@ pub(crate) struct Engine {
 }
 
 impl Engine {
-    pub(crate) fn new(origin: Origin, replica: Weak<Replica>, feed: Arc<Feed>, timeout_default: Duration) -> Self {
-        Self { origin, replica, feed, subscriptions: SubscribedPrefixes::default(), timeout_default }
+    pub(crate) fn new(
+        origin: Origin,
+        replica: Weak<Replica>,
+        (shards, copies): (Arc<StoredShards>, NodeCopies),
+        feed: Arc<Feed>,
+        timeout_default: Duration,
+    ) -> Self {
+        Self { origin, replica, shards, copies, feed, subscriptions: SubscribedPrefixes::default(), timeout_default }
     }
 
     pub(crate) fn has_leader(&self) -> bool {

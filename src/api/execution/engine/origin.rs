@@ -1,11 +1,12 @@
 //! Sends a Redis client's command to the leader, and turns the leader's reply into its response.
 
-use std::sync::Arc;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::FutureExt;
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, OptionFuture, select};
 use outrigger_log::{Command, Failure, Submitted};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -28,7 +29,12 @@ pub(in crate::api) struct LastCommand {
     number: Option<u64>,
     /// Gives that number, if the command was held back.
     held: Option<oneshot::Receiver<Option<u64>>>,
+    /// Set while reads that may fall back have no write after them.
+    next_write: Option<NextWrite>,
 }
+
+/// Gets the number of a connection's next command that may write. An earlier read must not show its effects.
+type NextWrite = Arc<OnceLock<u64>>;
 
 impl Engine {
     /// The command has its place after its connection's `last` on return, before the future is polled.
@@ -37,18 +43,33 @@ impl Engine {
         command: Arc<QueuedCommand>,
         last: &mut LastCommand,
     ) -> impl Future<Output = CommandResult> + use<> {
-        let sending = admit(&command).map(|()| self.send_in_order(&command, last));
-        let in_flight = command.caller.service().track_request();
+        let fallback = self.may_fall_back(&command).then(|| Arc::clone(last.next_write.get_or_insert_default()));
+        let sending =
+            admit(&command).map(|()| (self.copies.note_use(&command.shard), self.send_in_order(&command, last)));
+        let (in_flight, engine) = (command.caller.service().track_request(), Arc::clone(self));
         async move {
             let _in_flight = in_flight;
-            let submitted = match sending? {
+            let (has_begun_copy, sending) = sending?;
+            let submitted = match sending {
                 Either::Left(sent) => sent?,
                 Either::Right(held) => held.await.map_err(|_| missing_outcome_error())??,
             };
-            let reply = submitted.reply_unless(end_of_outage_wait(&command), overtime_of(&command)).await;
-            let reply = reply.map_err(|failure| error_of(failure, &command))?;
+            let replying = pin!(submitted.reply_unless(end_of_outage_wait(&command), overtime_of(&command)));
+            let falling_back = fallback.map(|next_write| engine.fall_back_before(next_write, &command).boxed());
+            let reply = tokio::select! {
+                biased;
+                reply = replying => reply.map_err(|failure| error_of(failure, &command))?,
+                Some(Some(result)) = OptionFuture::from(falling_back) => return result,
+            };
+            if has_begun_copy && is_read(&command) {
+                command.caller.service().wait_for_first_copy(&command.shard).await;
+            }
             respond(&command, decode_reply(&reply)?).await
         }
+    }
+
+    async fn fall_back_before(&self, next_write: NextWrite, read: &Arc<QueuedCommand>) -> Option<CommandResult> {
+        self.fall_back(read).await.filter(|_| next_write.get().is_none_or(|write| !self.origin.was_sent(*write)))
     }
 
     /// A write to a cache is held back while eviction makes room. It waits here, since at the leader it would hold up everybody.
@@ -58,20 +79,21 @@ impl Engine {
         last: &mut LastCommand,
     ) -> Either<Result<Submitted, ApiError>, JoinHandle<Result<Submitted, ApiError>>> {
         if let Some(Ok(number)) = last.held.as_mut().map(oneshot::Receiver::try_recv) {
-            *last = LastCommand { number, held: None };
+            (last.number, last.held) = (number, None);
         }
+        let next_write = last.next_write.take_if(|_| !is_read(command));
         if last.held.is_none()
             && let Some(limits) = command.wait_for_room().now_or_never()
         {
-            return Either::Left(self.send(command, limits, &mut last.number));
+            return Either::Left(self.send(command, limits, &mut last.number, next_write));
         }
         let (engine, command, (on_sent, held)) = (Arc::clone(self), Arc::clone(command), oneshot::channel());
-        let LastCommand { mut number, held } = std::mem::replace(last, LastCommand { number: None, held: Some(held) });
+        let (mut number, held) = (last.number.take(), last.held.replace(held));
         Either::Right(tokio::spawn(async move {
             if let Some(held) = held {
                 number = held.await.ok().flatten();
             }
-            let sent = engine.send(&command, command.wait_for_room().await, &mut number);
+            let sent = engine.send(&command, command.wait_for_room().await, &mut number, next_write);
             let _ = on_sent.send(number);
             sent
         }))
@@ -82,15 +104,18 @@ impl Engine {
         command: &QueuedCommand,
         limits: Option<ByteLimits>,
         last: &mut Option<u64>,
+        next_write: Option<NextWrite>,
     ) -> Result<Submitted, ApiError> {
         let (packed, timeout) = pack(command, limits)?;
         let submitted = self.origin.submit(packed, *last, timeout);
         *last = Some(submitted.number());
+        next_write.into_iter().for_each(|next_write| _ = next_write.set(submitted.number()));
         Ok(submitted)
     }
 
     /// Has a blocking pop wait at the leader until it is served, or its wait is `over`. The caller has admitted it.
     pub(in crate::api) async fn wait(&self, pop: &QueuedCommand, over: impl Future<Output = ()>) -> CommandResult {
+        self.copies.note_use(&pop.shard);
         let (packed, timeout) = pack(pop, pop.wait_for_room().await)?;
         let reply = match self.origin.wait(packed, over, timeout, overtime_of(pop)).await {
             // A read has taken nothing, whatever its outcome.
@@ -123,7 +148,8 @@ fn pack(command: &QueuedCommand, limits: Option<ByteLimits>) -> Result<(Command,
     }
     let attachments = command.scripts().into_iter().cloned().collect();
     let is_quorum_read = command.kind() == Some(CommandKind::Read);
-    Ok((Command { body, attachments, is_quorum_read, is_unwanted, ..Command::default() }, timeout))
+    let is_fresh_read = is_quorum_read || command.kind() == Some(CommandKind::FreshRead);
+    Ok((Command { body, attachments, is_quorum_read, is_fresh_read, is_unwanted, ..Command::default() }, timeout))
 }
 
 /// Workers exit on an error, so a command in their shard waits out an outage. But not if its client has left, or its node stops.

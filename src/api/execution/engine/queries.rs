@@ -2,9 +2,12 @@
 //!
 //! Each part of an answer is a `Result<T, Rejection>`. The asking node has checked its client's rights and limits.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use outrigger_log::Origin;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -25,6 +28,8 @@ pub(in crate::api::execution) enum LeaderQuery {
     KeyCounts(ShardId),
     /// `StoredUsage`, of the shard or of its org.
     Usage { shard: ShardId, is_of_org: bool },
+    /// About the bytes that a copy of the shard takes.
+    CopyBytes(ShardId),
     /// The shards that have a key.
     Shards,
     /// The version up to which the shards have the writes.
@@ -41,15 +46,24 @@ impl LeaderAnswer {
     }
 }
 
+/// Returns the first part of the answer.
+pub(super) async fn ask<T: DeserializeOwned>(
+    origin: &Origin,
+    query: &LeaderQuery,
+    timeout: Duration,
+) -> Result<(T, LeaderAnswer), Rejection> {
+    let parts = origin.query(encode(query), timeout).await;
+    let mut parts = LeaderAnswer(Mutex::new(parts.map_err(|why| Rejection::NoQuorum(why.to_string()))?));
+    Ok((parts.next().await?, parts))
+}
+
 impl Engine {
-    /// Returns the first part of the answer.
+    /// See [`ask`].
     pub(in crate::api::execution) async fn ask<T: DeserializeOwned>(
         &self,
         query: &LeaderQuery,
     ) -> Result<(T, LeaderAnswer), Rejection> {
-        let parts = self.origin.query(encode(query), self.timeout_default).await;
-        let mut parts = LeaderAnswer(Mutex::new(parts.map_err(|why| Rejection::NoQuorum(why.to_string()))?));
-        Ok((parts.next().await?, parts))
+        ask(&self.origin, query, self.timeout_default).await
     }
 
     /// Waits until this voter has every write that was acknowledged before the call. `None` if it cannot tell.

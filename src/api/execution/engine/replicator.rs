@@ -1,4 +1,4 @@
-//! The log as the store's replicator. Every shard counts as remote, since only the leader knows that its rows are current.
+//! The log as the store's replicator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,10 +7,12 @@ use async_trait::async_trait;
 use outrigger_log::{Command, Failure};
 use serde::de::DeserializeOwned;
 
+use super::Engine;
 use super::messages::{KeyVersions, LeaderCommand, decode_reply, encode};
 use super::queries::LeaderQuery;
-use super::{Engine, not_on_log};
 use crate::api::error::{ApiError, Written};
+use crate::api::execution::command::Address;
+use crate::replication::register::FreshReads;
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::transaction::{Transaction, TransactionOutcome};
 use crate::store::update::{Outcome, Row, Update};
@@ -37,11 +39,13 @@ impl Engine {
 
     pub(super) async fn read_at_leader(
         &self,
-        shard: ShardId,
-        key: Key,
+        Address { shard, key }: Address,
+        is_fresh_read: bool,
         timeout: Duration,
     ) -> Result<Option<Row>, Error> {
-        Ok(self.run_within::<Outcome>(LeaderCommand::Update(shard, key, Update::read()), Some(timeout)).await?.after)
+        let (command, options) =
+            (LeaderCommand::Update(shard, key, Update::read()), Command { is_fresh_read, ..Command::default() });
+        Ok(self.run_within::<Outcome>(command, options, Some(timeout)).await?.after)
     }
 
     /// Returns whether its conditions have held.
@@ -50,16 +54,16 @@ impl Engine {
     }
 
     async fn run<T: DeserializeOwned>(&self, command: LeaderCommand) -> Result<T, Error> {
-        self.run_within(command, None).await
+        self.run_within(command, Command::default(), None).await
     }
 
     async fn run_within<T: DeserializeOwned>(
         &self,
         command: LeaderCommand,
+        options: Command,
         timeout: Option<Duration>,
     ) -> Result<T, Error> {
-        let is_quorum_read = false;
-        match self.decide(command, is_quorum_read, timeout).await {
+        match self.decide(command, options, timeout).await {
             Decision::Accept(outcome) => Ok(outcome),
             Decision::Reject(why) => Err(why.into()),
             Decision::Timeout => Err(Error::Timeout),
@@ -69,10 +73,10 @@ impl Engine {
     async fn decide<T: DeserializeOwned>(
         &self,
         command: LeaderCommand,
-        is_quorum_read: bool,
+        options: Command,
         timeout: Option<Duration>,
     ) -> Decision<T> {
-        let packed = Command { body: encode(&command), is_quorum_read, ..Command::default() };
+        let packed = Command { body: encode(&command), ..options };
         let is_read = { command }.is_read();
         let reply =
             self.origin.submit(packed, None, timeout.unwrap_or(self.timeout_default)).reply(Duration::ZERO).await;
@@ -87,15 +91,12 @@ impl Engine {
     }
 }
 
-fn no_copy() -> Rejection {
-    Rejection::Refused(not_on_log("a copy of a shard"))
-}
-
 #[async_trait]
 impl Replicator for Engine {
     async fn propose(&self, Proposal { shard, key, update, timeout }: Proposal) -> Decision {
-        let is_read = update.is_read();
-        self.decide(LeaderCommand::Update(shard, key, update), is_read, timeout).await
+        self.copies.note_use(&shard);
+        let options = Command { is_quorum_read: update.is_read(), ..Command::default() };
+        self.decide(LeaderCommand::Update(shard, key, update), options, timeout).await
     }
 
     async fn transact(
@@ -104,12 +105,19 @@ impl Replicator for Engine {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Decision<TransactionOutcome> {
-        let is_read = transaction.is_read();
-        self.decide(LeaderCommand::Transaction(shard.clone(), transaction), is_read, timeout).await
+        self.copies.note_use(shard);
+        let options = Command { is_quorum_read: transaction.is_read(), ..Command::default() };
+        self.decide(LeaderCommand::Transaction(shard.clone(), transaction), options, timeout).await
     }
 
-    /// The store gets its frames from the log's state machine.
-    fn subscribe(&self, _: Arc<dyn Subscriber>) {}
+    fn fresh_reads(&self) -> Option<&dyn FreshReads> {
+        Some(self)
+    }
+
+    /// It gets the frames of this node's copies.
+    fn subscribe(&self, subscriber: Arc<dyn Subscriber>) {
+        self.shards.subscribe(subscriber);
+    }
 
     fn is_durable(&self) -> bool {
         true
@@ -120,28 +128,49 @@ impl Replicator for Engine {
         true
     }
 
-    fn has_copy(&self, _: &ShardId) -> bool {
-        false
+    fn has_copy(&self, shard: &ShardId) -> bool {
+        self.copies.has_copy(shard)
     }
 
-    fn is_remote(&self, _: &ShardId) -> bool {
-        true
+    fn has_or_is_fetching_copy(&self, shard: &ShardId) -> bool {
+        self.copies.is_held(shard)
+    }
+
+    fn is_remote(&self, shard: &ShardId) -> bool {
+        self.copies.is_remote(shard)
+    }
+
+    fn remote_shards(&self) -> Vec<ShardId> {
+        self.copies.remote_shards()
     }
 
     fn is_behind(&self) -> bool {
-        true
+        self.is_copy_behind()
+    }
+
+    /// Its callers ask the leader meanwhile, which is what brings the copies up to date.
+    async fn caught_up(&self) {
+        if self.is_copy_behind() {
+            self.origin.cut_off().await;
+        }
     }
 
     fn holds_every_shard(&self) -> bool {
-        false
+        self.copies.has_every_shard()
     }
 
-    async fn fetch_copy(&self, _: &ShardId) -> Result<(), Rejection> {
-        Err(no_copy())
+    async fn fetch_copy(&self, shard: &ShardId) -> Result<(), Rejection> {
+        self.wait_for_copy(shard).await
     }
 
-    async fn catch_up(&self, _: &ShardId) -> Result<(), Rejection> {
-        Err(no_copy())
+    fn want_copy(&self, shard: &ShardId) {
+        self.copies.note_use(shard);
+    }
+
+    async fn catch_up(&self, shard: &ShardId) -> Result<(), Rejection> {
+        self.wait_for_copy(shard).await?;
+        self.catch_up_copies().await?;
+        self.wait_for_copy(shard).await
     }
 
     async fn shards(&self) -> Result<Vec<ShardId>, Rejection> {

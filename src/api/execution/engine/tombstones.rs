@@ -1,4 +1,4 @@
-//! Each voter drops its own tombstones. Their grace bounds how long a `WATCH` notices a deletion.
+//! Each node drops its own tombstones. Their grace bounds how long a `WATCH` notices a deletion.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +11,16 @@ use crate::clock::nanos;
 use crate::types::{Ballot, Slot};
 
 impl Engine {
-    /// Never ends on a voter that runs.
+    /// Never ends.
     pub(crate) async fn drop_tombstones(self: Arc<Self>, service: Arc<Service>, grace: Duration) {
         let grace_if = |is_cache: bool| if is_cache { grace.min(CACHE_TOMBSTONE_GRACE) } else { grace };
-        while let Some(snapshot_version) = self.replica.upgrade().map(|replica| replica.snapshot_version()) {
+        loop {
             for (id, summary) in service.store().summaries_with_tombstones() {
                 let before = service.store().time() - nanos(grace_if(service.quotas.cache_limit(&id).is_some()));
-                let (floor, store) =
-                    (snapshot_version.min(Ballot::at(before, Slot::default())), Arc::clone(service.store()));
+                let (floor, store) = (
+                    self.copies.snapshot_version(&id).min(Ballot::at(before, Slot::default())),
+                    Arc::clone(service.store()),
+                );
                 if summary.floor < floor
                     && let Ok(Err(error)) = blocking::run(move || store.open(&id)?.raise_floor(floor, &[])).await
                 {

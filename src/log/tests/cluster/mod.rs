@@ -1,5 +1,6 @@
 //! Three voters and a pod in one process, with Raft, on a paused clock.
 
+mod copies;
 mod edges;
 mod jobs;
 mod memory;
@@ -21,8 +22,8 @@ use tokio::sync::{mpsc, watch};
 
 use super::fakes::{Counters, FakeClock, FakeDisk, FakeShards, command, number_in, shard};
 use crate::{
-    Change, Committed, Failure, Network, OnCommit, Origin, OriginParts, Prefix, Replica, ReplicaParts, Shards, Stream,
-    Time,
+    Change, Committed, Copies, Failure, Network, OnCommit, Origin, OriginParts, Prefix, Replica, ReplicaParts, Shards,
+    Stream, Time,
 };
 
 const LOG_BYTES_MAX: usize = 64 * 1024;
@@ -55,10 +56,28 @@ impl Wires {
 
     /// One that has a name can be cut off.
     fn origin(self: &Arc<Self>, id: u64, own_name: Option<NodeId>, voters: &[usize], on_commit: OnCommit) -> Origin {
+        self.origin_with(Arc::new(NoCopies), id, own_name, voters, on_commit)
+    }
+
+    fn origin_with(
+        self: &Arc<Self>,
+        copies: Arc<dyn Copies>,
+        id: u64,
+        own_name: Option<NodeId>,
+        voters: &[usize],
+        on_commit: OnCommit,
+    ) -> Origin {
         let (voters, network) = (voters.iter().copied().map(name).collect(), Arc::new(Port(self.clone(), own_name)));
         let (time, clock) = (self.time(), self.clock.clone());
-        Origin::start(OriginParts { id, voters, network, time, clock, lease_bytes_max: 1 << 20, on_commit })
+        Origin::start(OriginParts { id, voters, network, time, clock, lease_bytes_max: 1 << 20, on_commit, copies })
     }
+}
+
+struct NoCopies;
+
+#[async_trait]
+impl Copies for NoCopies {
+    async fn keep(&self, _: u64, _: &[&Committed]) {}
 }
 
 /// The second field is the node that uses it.

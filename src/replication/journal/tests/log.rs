@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{config, open_for_log};
+use crate::clock::OsClock;
 use crate::replication::log::StoredShards;
 use crate::store::Store;
 
@@ -14,5 +15,5 @@ async fn they_pass_the_storage_suite_of_openraft() {
         let shards = Arc::new(StoredShards::new(Store::new(dir.path()).unwrap()));
         (dir, journal, shards as _)
     };
-    outrigger_log::run_storage_suite(new_disk).await.unwrap();
+    outrigger_log::run_storage_suite(new_disk, OsClock::shared()).await.unwrap();
 }

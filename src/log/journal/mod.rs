@@ -1,4 +1,6 @@
-//! The log on disk: its records, and their writer. While one sync runs, records gather for the next.
+//! A node's records on disk, and their writer. While one sync runs, records gather for the next.
+
+mod compression;
 
 use std::collections::VecDeque;
 use std::io;
@@ -9,12 +11,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
-use super::compression::{Compressor, Decompressor};
-use super::types::{Checkpoint, Entry, LogId, Vote};
+use self::compression::{Compressor, Decompressor};
 use crate::stream::{decode, encode};
 
 /// How often a full disk is tried again.
@@ -51,37 +53,40 @@ pub struct OpenedJournal {
     pub spawn: fn(BoxFuture<'static, ()>) -> io::Result<()>,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
-pub(super) enum Record {
-    Vote(Vote),
-    Entry(Entry),
-    /// The entries after this one are void.
-    Truncate(Option<LogId>),
-    Snapshot(Box<Checkpoint>),
-    /// The entries up to this one are dropped. Its batch repeats the vote and the snapshot.
-    Purge(LogId),
+/// What a journal holds.
+pub(crate) trait Record: Serialize + DeserializeOwned + Send + Sync + 'static {
+    fn role(&self) -> Role<'_>;
+}
+
+/// What a [`Record`] means to the writer.
+pub(crate) enum Role<'a> {
+    /// It is kept until its number is purged.
+    Numbered(u64),
+    /// The records up to this number are dropped. Its batch repeats all that is still needed of those without a number.
+    Purge(u64),
     /// Ends the journal for this reason, in place of being written.
-    #[serde(skip)]
-    Fence(String),
+    Fence(&'a str),
+    Other,
 }
 
 /// The variant is the format, so a build refuses a batch that it would misread.
 #[derive(Serialize, Deserialize)]
 enum Batch {
     /// A journal drops whole files, which may hold gigabytes of records. So a start skips the batches before the last `first_needed`.
-    Raft3 { first_needed: u64, begins_stream: bool, compressed: Bytes },
+    Raft4 { first_needed: u64, begins_stream: bool, compressed: Bytes },
 }
 
 /// Called once the records are durable.
-pub(super) type OnDurable = Box<dyn FnOnce(io::Result<()>) + Send>;
+pub(crate) type OnDurable = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// The way to the writer, which ends once this is dropped.
-pub(super) struct JournalQueue {
-    /// Raft bounds what waits here.
-    pub(super) records: UnboundedSender<(Vec<Record>, OnDurable)>,
+pub(crate) struct JournalQueue<R> {
+    /// Its users bound what waits here.
+    records: UnboundedSender<(Vec<R>, OnDurable)>,
     phase: watch::Sender<Phase>,
     /// See [`Journal::snapshot_bytes`].
-    pub(super) snapshot_bytes: Arc<AtomicUsize>,
+    snapshot_bytes: Arc<AtomicUsize>,
+    is_stalled: watch::Receiver<bool>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -92,9 +97,35 @@ enum Phase {
     Stopped,
 }
 
-impl JournalQueue {
+impl<R> JournalQueue<R> {
+    pub(crate) fn submit(&self, records: Vec<R>, on_durable: OnDurable) -> io::Result<()> {
+        self.records.send((records, on_durable)).map_err(|_| io::Error::other("the journal's writer has ended"))
+    }
+
+    /// The records have their place on return. The future tells whether they are durable, or the journal has [stalled](Self::stalled).
+    pub(crate) fn write_unless_stalled(&self, records: Vec<R>) -> impl Future<Output = bool> {
+        let (on_durable, durable) = oneshot::channel();
+        let _ = self.submit(records, Box::new(|result| drop(on_durable.send(result))));
+        async {
+            tokio::select! {
+                biased;
+                result = durable => matches!(result, Ok(Ok(()))),
+                () = self.stalled() => false,
+            }
+        }
+    }
+
+    /// Waits until the disk is full, or the journal has failed or ended.
+    pub(crate) async fn stalled(&self) {
+        let _ = self.is_stalled.clone().wait_for(|is_stalled| *is_stalled).await;
+    }
+
+    pub(crate) fn snapshot_bytes(&self) -> usize {
+        self.snapshot_bytes.load(Ordering::Relaxed)
+    }
+
     /// Waits for the `last_writes`, and then until the writer has dropped its journal.
-    pub(super) async fn close_after<T>(&self, last_writes: impl Future<Output = T>) -> T {
+    pub(crate) async fn close_after<T>(&self, last_writes: impl Future<Output = T>) -> T {
         self.phase.send_replace(Phase::Stopping);
         let result = last_writes.await;
         self.phase.send_replace(Phase::Stopped);
@@ -103,12 +134,12 @@ impl JournalQueue {
     }
 }
 
-struct RecordWriter {
+struct RecordWriter<R> {
     journal: Box<dyn Journal>,
-    submitted: UnboundedReceiver<(Vec<Record>, OnDurable)>,
+    submitted: UnboundedReceiver<(Vec<R>, OnDurable)>,
     /// Dropped after the journal.
     phase: watch::Receiver<Phase>,
-    /// For each batch that has entries: the number of the batch that has begun its stream, and their highest index.
+    /// For each batch that has numbered records: the number of the batch that has begun its stream, and their highest number.
     batches: VecDeque<(u64, u64)>,
     /// The same number for the last batch.
     stream_start: u64,
@@ -117,14 +148,15 @@ struct RecordWriter {
     /// Its stream, with the bytes of records so far. A start begins a new one.
     stream: Option<(Compressor, usize)>,
     snapshot_bytes: Arc<AtomicUsize>,
+    is_stalled: watch::Sender<bool>,
 }
 
 /// Passes the stored records to `replay`, and starts the writer.
-pub(super) fn start(opened: OpenedJournal, mut replay: impl FnMut(Record)) -> io::Result<JournalQueue> {
+pub(crate) fn start<R: Record>(opened: OpenedJournal, mut replay: impl FnMut(R)) -> io::Result<JournalQueue<R>> {
     let unreadable = |_| io::Error::other("the journal is of another version; start the version that wrote it");
     let read = |bytes: &Bytes| decode::<Batch>(bytes).map_err(unreadable);
     let last = opened.batches.last().map(|(_, bytes)| read(bytes)).transpose()?;
-    let first_needed = last.map_or(0, |Batch::Raft3 { first_needed, .. }| first_needed);
+    let first_needed = last.map_or(0, |Batch::Raft4 { first_needed, .. }| first_needed);
     let ((records, submitted), phase) = (mpsc::unbounded_channel(), watch::Sender::new(Phase::Running));
     let snapshot_bytes = Arc::new(AtomicUsize::new(opened.journal.snapshot_bytes()));
     let mut writer = RecordWriter {
@@ -136,24 +168,29 @@ pub(super) fn start(opened: OpenedJournal, mut replay: impl FnMut(Record)) -> io
         first_needed,
         stream: None,
         snapshot_bytes: Arc::clone(&snapshot_bytes),
+        is_stalled: watch::Sender::new(false),
     };
     let mut stream = None;
     for (number, bytes) in opened.batches.into_iter().filter(|(number, _)| *number >= first_needed) {
-        let Batch::Raft3 { begins_stream, compressed, .. } = read(&bytes)?;
+        let Batch::Raft4 { begins_stream, compressed, .. } = read(&bytes)?;
         if begins_stream {
             stream = Some(Decompressor::new()?);
         }
         // The last batch has been followed by a `forget_before`, which has kept the end of a stream.
         let Some(stream) = &mut stream else { continue };
-        let records: Vec<_> = decode(&stream.next(&compressed)?)?;
+        let of_other_role = |_| {
+            io::Error::other("a voter cannot use an observer's data directory, nor the reverse; give it an empty one")
+        };
+        let records: Vec<_> = decode(&stream.next(&compressed)?).map_err(of_other_role)?;
         writer.note(number, begins_stream, &records);
         records.into_iter().for_each(&mut replay);
     }
+    let is_stalled = writer.is_stalled.subscribe();
     (opened.spawn)(Box::pin(writer.run()))?;
-    Ok(JournalQueue { records, phase, snapshot_bytes })
+    Ok(JournalQueue { records, phase, snapshot_bytes, is_stalled })
 }
 
-impl RecordWriter {
+impl<R: Record> RecordWriter<R> {
     async fn run(mut self) {
         let (mut result, mut submissions) = (Ok(()), Vec::new());
         loop {
@@ -167,6 +204,7 @@ impl RecordWriter {
             // A failed sync is never retried: the system may have dropped the pages, and would report success.
             if result.is_ok() && !records.is_empty() {
                 result = self.write(&records).await;
+                self.set_stalled(result.is_err());
             }
             for on_durable in callbacks {
                 on_durable(result.as_ref().copied().map_err(|error| io::Error::new(error.kind(), error.to_string())));
@@ -174,10 +212,10 @@ impl RecordWriter {
         }
     }
 
-    async fn write(&mut self, records: &[Record]) -> io::Result<()> {
-        if let Some(Record::Fence(why)) = records.iter().find(|record| matches!(record, Record::Fence(_))) {
+    async fn write(&mut self, records: &[R]) -> io::Result<()> {
+        if let Some(Role::Fence(why)) = records.iter().map(R::role).find(|role| matches!(role, Role::Fence(_))) {
             self.journal.fence(why).await?;
-            return Err(io::Error::other(why.clone()));
+            return Err(io::Error::other(why));
         }
         let stream_bytes_max = STREAM_BYTES_MAX.min(self.journal.snapshot_bytes());
         let (mut stream, bytes_before) = match self.stream.take().filter(|(_, bytes)| *bytes < stream_bytes_max) {
@@ -186,13 +224,13 @@ impl RecordWriter {
         };
         let (encoded, begins_stream) = (encode(&records)?, bytes_before == 0);
         let compressed = stream.next(&encoded)?.into();
-        let batch = encode(&Batch::Raft3 { first_needed: self.first_needed, begins_stream, compressed })?;
+        let batch = encode(&Batch::Raft4 { first_needed: self.first_needed, begins_stream, compressed })?;
         self.stream = Some((stream, bytes_before + encoded.len()));
         let number = self.until_there_is_space(&batch, |journal, batch| journal.append(batch)).await?;
         self.note(number, begins_stream, records);
         self.snapshot_bytes.store(self.journal.snapshot_bytes(), Ordering::Relaxed);
         let purged =
-            records.iter().filter_map(|record| if let Record::Purge(id) = record { Some(id.index) } else { None });
+            records.iter().filter_map(|record| if let Role::Purge(last) = record.role() { Some(last) } else { None });
         let Some(purged) = purged.max() else { return Ok(()) };
         while self.batches.pop_front_if(|(_, highest)| *highest <= purged).is_some() {}
         self.first_needed = self.batches.front().map_or(self.stream_start, |(first, _)| *first);
@@ -205,13 +243,12 @@ impl RecordWriter {
         argument: &A,
         write: impl for<'a> Fn(&'a mut dyn Journal, &'a A) -> BoxFuture<'a, io::Result<T>>,
     ) -> io::Result<T> {
-        let mut was_full = false;
         loop {
             let error = match write(&mut *self.journal, argument).await {
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => error,
                 written => return written,
             };
-            if !std::mem::replace(&mut was_full, true) {
+            if self.set_stalled(true) {
                 tracing::error!(%error, "the log waits for space on the disk");
             }
             if tokio::time::timeout(FULL_RETRY, self.phase.wait_for(|phase| *phase != Phase::Running)).await.is_ok() {
@@ -220,11 +257,16 @@ impl RecordWriter {
         }
     }
 
-    fn note(&mut self, number: u64, begins_stream: bool, records: &[Record]) {
+    /// Returns whether that is a change.
+    fn set_stalled(&self, is_stalled: bool) -> bool {
+        self.is_stalled.send_if_modified(|before| std::mem::replace(before, is_stalled) != is_stalled)
+    }
+
+    fn note(&mut self, number: u64, begins_stream: bool, records: &[R]) {
         if begins_stream {
             self.stream_start = number;
         }
-        let index = |record: &Record| if let Record::Entry(entry) = record { Some(entry.log_id.index) } else { None };
+        let index = |record: &R| if let Role::Numbered(index) = record.role() { Some(index) } else { None };
         self.batches.extend(records.iter().filter_map(index).max().map(|highest| (self.stream_start, highest)));
     }
 }

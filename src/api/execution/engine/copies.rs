@@ -1,0 +1,160 @@
+//! A node's copies of shards, and when they may be read. A voter has one of every shard, and an observer of some that it uses.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use outrigger_log::{Failure, ObserverCopies, VoterCopy};
+
+use super::Engine;
+use super::used_shards::{CopySettings, Surroundings, UsedShards};
+use crate::replication::register::{FreshReads, ReadVersion};
+use crate::store::{Rejection, Store};
+use crate::types::{Ballot, ShardId};
+
+/// How soon a voter that has just started asks again whether it has caught up.
+const CATCH_UP_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+pub(crate) struct NodeCopies {
+    role: CopyRole,
+    store: Arc<Store>,
+    settings: Arc<CopySettings>,
+}
+
+enum CopyRole {
+    Voter(Arc<VoterCopy>),
+    Observer(Box<UsedShards>),
+}
+
+impl NodeCopies {
+    pub(crate) fn of_voter(copy: Arc<VoterCopy>, store: Arc<Store>, settings: CopySettings) -> Self {
+        Self { role: CopyRole::Voter(copy), store, settings: Arc::new(settings) }
+    }
+
+    pub(crate) fn of_observer(copies: Arc<ObserverCopies>, store: Arc<Store>, settings: CopySettings) -> Self {
+        let settings = Arc::new(settings);
+        let used = UsedShards::new(copies, Arc::clone(&store), Arc::clone(&settings));
+        Self { role: CopyRole::Observer(Box::new(used)), store, settings }
+    }
+
+    /// Returns whether this use has begun a copy.
+    pub(super) fn note_use(&self, shard: &ShardId) -> bool {
+        matches!(&self.role, CopyRole::Observer(used) if used.note_use(shard))
+    }
+
+    pub(super) fn has_copy(&self, shard: &ShardId) -> bool {
+        match &self.role {
+            CopyRole::Voter(copy) => copy.is_complete() && !self.store.is_missing_rows(shard),
+            CopyRole::Observer(used) => used.has_copy(shard),
+        }
+    }
+
+    /// Whether this node has a copy, or may soon have one.
+    pub(super) fn is_held(&self, shard: &ShardId) -> bool {
+        match &self.role {
+            CopyRole::Voter(_) => true,
+            CopyRole::Observer(used) => used.is_held(shard),
+        }
+    }
+
+    /// A voter that lags uses its shards like a node without copies, so that its clients do not wait for it.
+    pub(super) fn is_remote(&self, shard: &ShardId) -> bool {
+        match &self.role {
+            CopyRole::Voter(copy) => !self.has_copy(shard) && !copy.is_replaying(),
+            CopyRole::Observer(used) => used.is_remote(shard),
+        }
+    }
+
+    pub(super) fn remote_shards(&self) -> Vec<ShardId> {
+        if let CopyRole::Observer(used) = &self.role { used.remote_shards() } else { Vec::new() }
+    }
+
+    pub(super) fn has_every_shard(&self) -> bool {
+        matches!(&self.role, CopyRole::Voter(copy) if copy.is_complete())
+    }
+
+    /// Up to which version the shard's tombstones may go, beside their grace.
+    pub(super) fn snapshot_version(&self, shard: &ShardId) -> Ballot {
+        match &self.role {
+            CopyRole::Voter(copy) => copy.snapshot_version(),
+            CopyRole::Observer(used) if used.copies.is_complete(shard) => used.copies.snapshot_version(),
+            CopyRole::Observer(_) => Ballot::ZERO,
+        }
+    }
+}
+
+impl Engine {
+    /// This node's store has every write of the shard up to this version. `None` unless it has a copy that may be read.
+    pub(in crate::api) fn copy_version(&self, shard: &ShardId) -> Option<Ballot> {
+        let version = match &self.copies.role {
+            CopyRole::Voter(copy) => copy.version(),
+            CopyRole::Observer(used) => used.copies.version(),
+        };
+        self.copies.has_copy(shard).then_some(version)
+    }
+
+    /// Whether a local read that begins now has to go to the leader. Its answer brings the copies up to date.
+    pub(super) fn is_copy_behind(&self) -> bool {
+        let is_durable = !matches!(&self.copies.role, CopyRole::Voter(copy) if !copy.begin_read());
+        // A client that tracks its keys must hear of the next write. Until the subscription holds, only a read behind it ensures that.
+        !(is_durable && self.origin.is_current() && !self.is_subscribing() || self.origin.is_cut_off())
+    }
+
+    /// Waits until it is decided whether the shard has a copy. An error says why it has none.
+    pub(super) async fn wait_for_copy(&self, shard: &ShardId) -> Result<(), Rejection> {
+        match &self.copies.role {
+            CopyRole::Voter(copy) => copy.replayed().await,
+            CopyRole::Observer(used) => tokio::select! {
+                biased;
+                () = used.decide(shard) => {}
+                () = self.origin.cut_off() => {
+                    return Err(Rejection::NoQuorum(format!("this node has no copy of {shard} yet, and {}", Failure::NoLeader)));
+                }
+            },
+        }
+        self.copies.has_copy(shard).then_some(()).ok_or_else(|| Rejection::needs_copy(shard))
+    }
+
+    /// Waits until the copies have every write that was acknowledged before the call, or are not read until they have.
+    pub(super) async fn catch_up_copies(&self) -> Result<(), Rejection> {
+        self.origin.catch_up(self.timeout_default).await.map_err(|failure| match self.failure_of_read(failure) {
+            why @ Failure::NoLeader => Rejection::NoQuorum(why.to_string()),
+            why => Rejection::Busy(why.to_string()),
+        })
+    }
+
+    /// Never ends on an observer.
+    pub(crate) async fn keep_copies(self: Arc<Self>) {
+        match &self.copies.role {
+            // A new disk is not read before it has caught up once. That must not wait for the first read, which may come in an outage.
+            CopyRole::Voter(_) => {
+                while self.catch_up_copies().await.is_err() {
+                    tokio::time::sleep(CATCH_UP_AGAIN_AFTER).await;
+                }
+            }
+            CopyRole::Observer(used) => {
+                used.run(Surroundings { origin: &self.origin, feed: &self.feed, timeout: self.timeout_default }).await;
+            }
+        }
+    }
+}
+
+/// The leader's leases are looked up before a read gets here, and no read is refused while there is a leader.
+#[async_trait]
+impl FreshReads for Engine {
+    fn remove_leased(&self, _: &ShardId, _: &mut Vec<(usize, ReadVersion)>) {}
+
+    async fn majority_lost(&self, _: &ShardId) {
+        self.origin.cut_off().await;
+    }
+
+    fn on_refused(&self, _: &ShardId) -> bool {
+        false
+    }
+
+    fn on_answered(&self, _: &ShardId) {}
+
+    fn is_named_copy(&self, shard: &ShardId) -> bool {
+        (self.copies.settings.is_named)(shard)
+    }
+}

@@ -1,0 +1,319 @@
+//! Decides which of the shards that its clients use an observer copies. Each used shard has a task, which fetches its copy and gives it up.
+//!
+//! A shard is copied if it fits the disk, and is within `store.copy_size_max` or named in `store.copy_shards`. Otherwise it is *remote*.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use outrigger_log::{ObserverCopies, Origin};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore, mpsc};
+
+use super::queries::{LeaderQuery, ask};
+use crate::blocking;
+use crate::store::feed::Feed;
+use crate::store::{self, Store};
+use crate::types::{KeyMap, ShardId};
+
+/// Further shards are used without a copy.
+const USED_MAX: usize = 1 << 18;
+const FETCHES_MAX: usize = 8;
+/// A shard that was too large is copied once this many times its size is allowed, so that one near the bound does not flap.
+const RETURN_FACTOR: u64 = 2;
+/// How often a copy that is written is measured, and how soon a fetch that has failed is tried again.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// Each further failure doubles that wait, up to this. A shard that was too large waits as long.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
+
+/// The settings of a node's copies.
+pub(crate) struct CopySettings {
+    /// `store.copy_size_max`.
+    pub(crate) bytes_max: Option<u64>,
+    /// By `store.copy_shards`.
+    pub(crate) is_named: Box<dyn Fn(&ShardId) -> bool + Send + Sync>,
+    pub(crate) unused_drop_after: Duration,
+}
+
+pub(super) struct UsedShards {
+    pub(super) copies: Arc<ObserverCopies>,
+    store: Arc<Store>,
+    settings: Arc<CopySettings>,
+    used: Mutex<KeyMap<ShardId, ShardUse>>,
+    /// The shards that need a task. [`USED_MAX`] bounds them.
+    new: (mpsc::UnboundedSender<ShardId>, Mutex<Option<mpsc::UnboundedReceiver<ShardId>>>),
+    /// A shard has got its copy, or has become remote.
+    decided: Notify,
+    fetches: Semaphore,
+}
+
+struct ShardUse {
+    is_remote: bool,
+    /// It was used since its task has last looked.
+    is_recent: bool,
+    /// The disk is filling up, and this is the largest copy.
+    needs_room: bool,
+    /// Has its task look at the copy.
+    check: Arc<Notify>,
+}
+
+/// What the tasks need beside their shards.
+#[derive(Clone, Copy)]
+pub(super) struct Surroundings<'a> {
+    pub(super) origin: &'a Origin,
+    pub(super) feed: &'a Feed,
+    pub(super) timeout: Duration,
+}
+
+/// Why a shard has no copy.
+enum NoCopy {
+    TooLarge,
+    Failed(String),
+}
+
+impl UsedShards {
+    pub(super) fn new(copies: Arc<ObserverCopies>, store: Arc<Store>, settings: Arc<CopySettings>) -> Self {
+        let ((sender, receiver), (used, decided)) = (mpsc::unbounded_channel(), Default::default());
+        let (new, fetches) = ((sender, Mutex::new(Some(receiver))), Semaphore::new(FETCHES_MAX));
+        Self { copies, store, settings, used, new, decided, fetches }
+    }
+
+    /// Returns whether this use has begun a copy.
+    pub(super) fn note_use(&self, shard: &ShardId) -> bool {
+        let mut used = self.used.lock();
+        if let Some(known) = used.get_mut(shard) {
+            known.is_recent = true;
+            return false;
+        }
+        if used.len() >= USED_MAX {
+            return false;
+        }
+        let is_remote = self.bytes_max(shard) == 0;
+        used.insert(shard.clone(), ShardUse { is_remote, is_recent: true, needs_room: false, check: Arc::default() });
+        self.new.0.send(shard.clone()).is_ok() && !is_remote
+    }
+
+    /// Counts as a use, if the shard is used already.
+    pub(super) fn has_copy(&self, shard: &ShardId) -> bool {
+        let is_lost = self.store.is_missing_rows(shard);
+        self.with_use(shard, |known| {
+            known.is_recent = true;
+            if is_lost {
+                known.check.notify_one();
+            }
+        });
+        !is_lost && self.copies.is_complete(shard)
+    }
+
+    pub(super) fn is_held(&self, shard: &ShardId) -> bool {
+        self.with_use(shard, |known| !known.is_remote).unwrap_or_else(|| self.copies.is_complete(shard))
+    }
+
+    pub(super) fn is_remote(&self, shard: &ShardId) -> bool {
+        let used = self.used.lock();
+        used.get(shard).map_or_else(|| used.len() >= USED_MAX || self.bytes_max(shard) == 0, |known| known.is_remote)
+    }
+
+    /// Sorted.
+    pub(super) fn remote_shards(&self) -> Vec<ShardId> {
+        let used = self.used.lock();
+        let mut shards: Vec<_> =
+            used.iter().filter(|(_, known)| known.is_remote).map(|(shard, _)| shard.clone()).collect();
+        shards.sort_unstable();
+        shards
+    }
+
+    /// Uses the shard, and waits until it has its copy or is remote.
+    pub(super) async fn decide(&self, shard: &ShardId) {
+        loop {
+            let decided = self.decided.notified();
+            self.note_use(shard);
+            if self.is_remote(shard) || self.has_copy(shard) {
+                return;
+            }
+            decided.await;
+        }
+    }
+
+    /// Never ends. Call it once.
+    pub(super) async fn run(&self, around: Surroundings<'_>) {
+        let Some(mut new) = self.new.1.lock().take() else { return };
+        // The files of the last run are kept, completed or removed like any others.
+        let files = self.off_thread(Store::all_shards_with_lost).await.unwrap_or_default();
+        files.iter().chain(&self.copies.complete()).for_each(|shard| _ = self.note_use(shard));
+        let tasks = async {
+            let mut running = FuturesUnordered::new();
+            loop {
+                tokio::select! {
+                    biased;
+                    Some(shard) = new.recv() => running.push(self.keep_while_used(shard, around)),
+                    Some(()) = running.next() => {}
+                }
+            }
+        };
+        tokio::join!(biased; tasks, self.copies.compact(), self.report_changes());
+    }
+
+    async fn report_changes(&self) {
+        loop {
+            for shard in self.copies.changed().await {
+                self.with_use(&shard, |known| known.check.notify_one());
+            }
+            if self.store.is_short_of_room_for_copies() {
+                let shards = self.copies.complete();
+                if let Ok(Some(largest)) =
+                    self.off_thread(move |store| Ok(store.largest_worth_discarding(&shards))).await
+                {
+                    self.with_use(&largest, |known| (known.needs_room = true, known.check.notify_one()));
+                }
+            }
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+    }
+
+    async fn keep_while_used(&self, shard: ShardId, around: Surroundings<'_>) {
+        loop {
+            tokio::select! {
+                biased;
+                () = self.keep(&shard, around).boxed() => {}
+                () = self.until_unused(&shard, around.feed) => {}
+            }
+            let (is_gone, mut used) = (self.give_up(&shard, around).await, self.used.lock());
+            if is_gone && used.get(&shard).is_some_and(|known| !known.is_recent) {
+                return drop(used.remove(&shard));
+            }
+        }
+    }
+
+    /// A copy that `store.copy_shards` names stays: it is there for an outage, in which it could not be fetched again.
+    async fn until_unused(&self, shard: &ShardId, feed: &Feed) {
+        loop {
+            tokio::time::sleep(self.settings.unused_drop_after / 2).await;
+            let was_used = self.with_use(shard, |known| std::mem::take(&mut known.is_recent)).unwrap_or(false);
+            if !was_used && !(self.settings.is_named)(shard) && !feed.is_watched(shard) {
+                return;
+            }
+        }
+    }
+
+    /// Never ends.
+    async fn keep(&self, shard: &ShardId, around: Surroundings<'_>) {
+        let (mut factor, mut retry_after) = (1, CHECK_EVERY);
+        loop {
+            let why = match self.fetch_if_it_fits(shard, factor, around).await {
+                Ok(()) => {
+                    (factor, retry_after) = (1, CHECK_EVERY);
+                    self.set_remote(shard, false);
+                    let Some(why) = self.until_lost(shard).await else { continue };
+                    why
+                }
+                Err(why) => why,
+            };
+            self.set_remote(shard, true);
+            match why {
+                NoCopy::TooLarge => {
+                    (factor, retry_after) = (RETURN_FACTOR, RETRY_AFTER_MAX);
+                    if self.give_up(shard, around).await && self.bytes_max(shard) == 0 {
+                        return std::future::pending().await;
+                    }
+                }
+                // What has been fetched stays, and is compared with the next rows.
+                NoCopy::Failed(why) => {
+                    self.copies.give_up(around.origin, shard).await;
+                    tracing::info!(%shard, why, "this node has no copy of the shard for now");
+                    if !around.origin.has_leader() {
+                        around.origin.leader_found().await;
+                        continue;
+                    }
+                }
+            }
+            tokio::time::sleep(retry_after).await;
+            retry_after = RETRY_AFTER_MAX.min(2 * retry_after);
+        }
+    }
+
+    async fn fetch_if_it_fits(&self, shard: &ShardId, factor: u64, around: Surroundings<'_>) -> Result<(), NoCopy> {
+        let (bytes_max, id) = (self.bytes_max(shard), shard.clone());
+        if bytes_max == 0 {
+            return Err(NoCopy::TooLarge);
+        }
+        if self.store.is_missing_rows(shard) {
+            self.copies.give_up(around.origin, shard).await;
+            self.off_thread(move |store| store.replace_failed_file(&id)).await.map_err(failed)?;
+        } else if self.copies.is_complete(shard) {
+            return Ok(());
+        }
+        let _permit = self.fetches.acquire().await;
+        let (bytes, _): (u64, _) =
+            ask(around.origin, &LeaderQuery::CopyBytes(shard.clone()), around.timeout).await.map_err(failed)?;
+        if bytes.saturating_mul(factor) > bytes_max || !self.store.has_room_for_copy(bytes.saturating_mul(factor)) {
+            return Err(NoCopy::TooLarge);
+        }
+        self.set_remote(shard, false);
+        self.copies.fetch(around.origin, shard, around.timeout).await.map_err(failed)
+    }
+
+    /// `None` if the copy has to be fetched again.
+    async fn until_lost(&self, shard: &ShardId) -> Option<NoCopy> {
+        let (check, bytes_max) = (self.with_use(shard, |known| Arc::clone(&known.check))?, self.bytes_max(shard));
+        while self.copies.is_complete(shard) && !self.store.is_missing_rows(shard) {
+            let id = shard.clone();
+            let is_too_large = async {
+                bytes_max < u64::MAX
+                    && self.off_thread(move |store| store.copy_bytes(&id)).await.is_ok_and(|bytes| bytes > bytes_max)
+            };
+            let cause = match self.with_use(shard, |known| std::mem::take(&mut known.needs_room))? {
+                true => "the disk is filling up",
+                false if is_too_large.await => "it is larger than store.copy_size_max",
+                false => {
+                    check.notified().await;
+                    continue;
+                }
+            };
+            tracing::info!(%shard, "this node goes on without a copy of the shard: {cause}");
+            return Some(NoCopy::TooLarge);
+        }
+        None
+    }
+
+    /// Returns whether the shard's file is gone. One that is being read stays for now.
+    async fn give_up(&self, shard: &ShardId, around: Surroundings<'_>) -> bool {
+        self.set_remote(shard, true);
+        let id = shard.clone();
+        let discard = move |store: &Store| {
+            if !store.exists(&id) {
+                return Ok(true);
+            }
+            // A file that waits for space is discarded with its waiting rows.
+            let _ = store.shard(&id).flush();
+            store.discard_file(&id, || true, |_| false)
+        };
+        self.copies.give_up(around.origin, shard).await && self.off_thread(discard).await.unwrap_or(false)
+    }
+
+    fn set_remote(&self, shard: &ShardId, is_remote: bool) {
+        self.with_use(shard, |known| known.is_remote = is_remote);
+        self.decided.notify_waiters();
+    }
+
+    fn bytes_max(&self, shard: &ShardId) -> u64 {
+        self.settings.bytes_max.filter(|_| !(self.settings.is_named)(shard)).unwrap_or(u64::MAX)
+    }
+
+    fn with_use<T>(&self, shard: &ShardId, change: impl FnOnce(&mut ShardUse) -> T) -> Option<T> {
+        self.used.lock().get_mut(shard).map(change)
+    }
+
+    async fn off_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Store) -> Result<T, store::Error> + Send + 'static,
+    ) -> Result<T, store::Error> {
+        let store = Arc::clone(&self.store);
+        blocking::run(move || work(&store)).await.unwrap_or(Err(store::Error::Closed))
+    }
+}
+
+fn failed(why: impl ToString) -> NoCopy {
+    NoCopy::Failed({ why }.to_string())
+}
