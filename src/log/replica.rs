@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use outrigger_protocol::clock::Clock;
@@ -203,5 +204,9 @@ impl Network for WithLoopback {
         let (near, far) = Stream::pair();
         self.local.send(far).await.map_err(|_| io::ErrorKind::NotConnected)?;
         Ok(near)
+    }
+
+    fn round_trip(&self, to: &NodeId) -> Duration {
+        self.others.round_trip(to)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::io;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -26,6 +27,11 @@ const REUSED_BYTES_MAX: usize = 64 * 1024;
 pub trait Network: Send + Sync + 'static {
     /// Fails at once if there is no connection to that node.
     async fn open(&self, to: &NodeId) -> io::Result<Stream>;
+
+    /// How long a message to that node and its answer usually take.
+    fn round_trip(&self, _to: &NodeId) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// The sending half of a [`Stream`]. Dropping it ends the other side's messages.

@@ -21,6 +21,7 @@ use crate::replication::quorum::{IdleTimer, free_space};
 use crate::store::feed::Feed;
 use crate::store::{Store, free_space_to_start};
 use crate::transport::Transport;
+use crate::types::ShardId;
 
 /// How many streams of peers wait to be accepted.
 const INCOMING_STREAMS_MAX: usize = 64;
@@ -47,12 +48,12 @@ pub(super) fn setup_of_driver(setup: &Setup) -> Setup {
 
 /// The first step of a start, before anything else takes the space that it releases. An observer's journal holds the changes of its copies.
 pub(super) async fn open_journal(
-    Setup { config, backup, .. }: &Setup,
+    Setup { config, .. }: &Setup,
     mut journal: JournalConfig,
     memory: &MemoryBounds,
 ) -> io::Result<OpenedJournal> {
-    if backup.is_some() || config.cluster.voters.is_empty() {
-        return Err(io::Error::other("it needs [cluster] voters, and makes no backups"));
+    if config.cluster.voters.is_empty() {
+        return Err(io::Error::other("it needs [cluster] voters"));
     }
     if journal.durability != journal::Durability::Fsync {
         return Err(io::Error::other("it needs store.durability = \"fsync\""));
@@ -65,7 +66,8 @@ pub(super) async fn open_journal(
 
 fn copy_settings(Setup { config, copy_size_max, copy_shards, .. }: &Setup) -> CopySettings {
     let named = copy_shards.clone();
-    let is_named = Box::new(move |shard: &_| named.iter().any(|pattern| pattern.matches(shard)));
+    let is_named =
+        Box::new(move |shard: &ShardId| shard.is_system() || named.iter().any(|pattern| pattern.matches(shard)));
     CopySettings { bytes_max: *copy_size_max, is_named, unused_drop_after: config.store.unused_drop_after }
 }
 
@@ -137,7 +139,10 @@ impl LogMember {
         if self.replica.as_ref().is_some_and(|replica| !replica.votes()) {
             return Err("this voter's disk has no vote in the log yet".to_owned());
         }
-        if self.engine.has_leader() { Ok(()) } else { Err("no leader of the log is in reach".to_owned()) }
+        if !self.engine.has_leader() {
+            return Err("no leader of the log is in reach".to_owned());
+        }
+        if self.engine.has_caught_up_once() { Ok(()) } else { Err("this voter is catching up with the log".to_owned()) }
     }
 
     pub(super) async fn close(&self) {

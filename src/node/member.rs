@@ -41,6 +41,7 @@ use crate::replication::quorum::{CopyLimit, DriverParts, InstalledMembership, No
 use crate::replication::{QuorumReplicator, Replicator};
 use crate::store::{Store, free_space_to_start};
 use crate::transport::{Inbox, Transport, alone, memory, quic};
+use crate::types::ShardId;
 
 /// How long requests in flight may take to end when the node drains.
 const DRAIN_REQUESTS: Duration = Duration::from_secs(10);
@@ -245,10 +246,16 @@ impl Member {
     /// Starts this node's backup scheduler.
     pub(super) async fn start_backups(&self, config: BackupConfig) -> BackupScheduler {
         self.view.replicator.keep_copies_for_backups();
+        let replicator = self.view.clients_replicator();
+        if self.view.log.get().is_some() {
+            // It has the lease of the backups, which every node reads.
+            replicator.want_copy(&ShardId::system());
+        }
         BackupScheduler::start(SchedulerContext {
             config,
-            store: self.view.store.clone(),
-            replicator: self.view.replicator.clone(),
+            store: self.store().clone(),
+            replicator,
+            quorum: self.view.replicator.watch(),
             service: self.service(),
             status_source: self.view(),
             health: self.view.backups.clone(),

@@ -37,6 +37,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::OptionFuture;
 use tokio::task::JoinSet;
 
 pub use builder::NodeBuilder;
@@ -289,7 +290,10 @@ impl Node {
         // A node that was started without the setting `restore_if_new` cancels any restore from backups that this setting began earlier.
         // That is how an operator stops such a restore.
         if !may_restore_from_backups {
-            tasks.spawn(give_up_initial_restore(view.store.clone(), view.replicator.clone()).boxed());
+            let giving_up =
+                give_up_initial_restore(member.store().clone(), view.clients_replicator(), view.replicator.watch());
+            let caught_up = OptionFuture::from(view.log.get().map(|log| log.engine.clone().caught_up_once()));
+            tasks.spawn(caught_up.then(|_| giving_up).boxed());
         }
         // Maintenance of cache shards, and measurements for quotas and metrics.
         tasks.spawn(api::quota::watch_caches(member.service()).boxed());

@@ -35,8 +35,8 @@ use crate::cluster::status::{
     Vitals,
 };
 use crate::config::Setup;
-use crate::replication::QuorumReplicator;
 use crate::replication::quorum::{NodeHandshake, PeerStatus, QuorumStatus};
+use crate::replication::{QuorumReplicator, Replicator};
 use crate::store::Store;
 use crate::transport::{self, Transport};
 use crate::types::{NodeId, ShardId, Slot};
@@ -121,6 +121,10 @@ impl NodeView {
 
     pub(super) fn clients_store(&self) -> &Arc<Store> {
         self.log.get().map_or(&self.store, |log| &log.store)
+    }
+
+    pub(super) fn clients_replicator(&self) -> Arc<dyn Replicator> {
+        self.log.get().map_or_else(|| self.replicator.clone() as Arc<dyn Replicator>, |log| log.engine.clone())
     }
 
     /// Waits until the changes from before the restart no longer cause writes to be refused.

@@ -144,4 +144,8 @@ impl Network for PeerStreams {
     async fn open(&self, to: &NodeId) -> io::Result<Stream> {
         self.0.open_stream(to).await.map_err(io::Error::other)
     }
+
+    fn round_trip(&self, to: &NodeId) -> Duration {
+        self.0.links().into_iter().find(|link| link.node == *to).map(|link| link.round_trip).unwrap_or_default()
+    }
 }

@@ -221,9 +221,7 @@ impl Service {
         // A read that would be refused waits as a write does, for as long as the silent replicas are connected. They may only have stalled.
         let lost = async {
             fresh_reads.majority_lost(shard).await;
-            while !self.may_fall_back(shard, fallback, fresh_reads)
-                && self.nodes.get().is_some_and(|peers| peers.reaches_majority(shard))
-            {
+            while !self.may_fall_back(shard, fallback, fresh_reads) && self.reaches_majority(shard) {
                 tokio::time::sleep(MAJORITY_RETRY).await;
                 fresh_reads.majority_lost(shard).await;
             }
@@ -241,6 +239,10 @@ impl Service {
             fallback.mark_stale();
         }
         Ok(answer)
+    }
+
+    pub(super) fn reaches_majority(&self, shard: &ShardId) -> bool {
+        self.nodes.get().is_some_and(|peers| peers.reaches_majority(shard))
     }
 
     fn may_fall_back(&self, shard: &ShardId, fallback: &Fallback, fresh_reads: &dyn FreshReads) -> bool {

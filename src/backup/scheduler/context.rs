@@ -12,7 +12,8 @@ use crate::backup::error::{BackupError, run_blocking};
 use crate::backup::location::BackupConfig;
 use crate::backup::repository::Repository;
 use crate::cluster::status::{BackupStatus, StatusSource};
-use crate::replication::QuorumReplicator;
+use crate::replication::Replicator;
+use crate::replication::quorum::QuorumStatus;
 use crate::store::{OWN_DIRECTORY, Store};
 
 /// How long the lease holder keeps retrying a failure before it lets another node try.
@@ -40,7 +41,9 @@ impl BackupHealth {
 pub(crate) struct SchedulerContext {
     pub(crate) config: BackupConfig,
     pub(crate) store: Arc<Store>,
-    pub(crate) replicator: Arc<QuorumReplicator>,
+    pub(crate) replicator: Arc<dyn Replicator>,
+    /// Whether the node has a majority.
+    pub(crate) quorum: tokio::sync::watch::Receiver<QuorumStatus>,
     pub(crate) service: Arc<Service>,
     /// Reads the cluster's status.
     pub(crate) status_source: Arc<dyn StatusSource>,
@@ -75,7 +78,7 @@ impl SchedulerContext {
 
     /// Runs `work`. Returns `None` if this node has no majority, or loses it before `work` ends.
     pub(super) async fn while_majority_lasts<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        let mut status = self.replicator.watch();
+        let mut status = self.quorum.clone();
         let lost =
             async { drop(status.wait_for(|status| status.no_quorum.is_some() || status.barred.is_some()).await) };
         tokio::select! {

@@ -30,7 +30,8 @@ use crate::backup::repository::Repository;
 use crate::backup::staging::StagedRows;
 use crate::backup::tree::SavedTree;
 use crate::collections;
-use crate::replication::QuorumReplicator;
+use crate::replication::Replicator;
+use crate::replication::quorum::QuorumStatus;
 use crate::store::Store;
 use crate::store::field_expiry::{key_expiry, with_cluster_times, with_key_expiry};
 use crate::store::update::{Change, Condition, Update};
@@ -52,8 +53,12 @@ pub(super) async fn has_shards(context: &SchedulerContext) -> Result<bool, Backu
 }
 
 /// For a node that starts without `restore_if_new`: once the node has caught up, permanently ends any initial restore in progress.
-pub(crate) async fn give_up_initial_restore(store: Arc<Store>, replicator: Arc<QuorumReplicator>) {
-    while replicator.watch().wait_for(|status| status.ready().is_ok()).await.is_ok() {
+pub(crate) async fn give_up_initial_restore(
+    store: Arc<Store>,
+    replicator: Arc<dyn Replicator>,
+    mut quorum: tokio::sync::watch::Receiver<QuorumStatus>,
+) {
+    while quorum.wait_for(|status| status.ready().is_ok()).await.is_ok() {
         match LeaseRecord::read(&store).await {
             Ok((record @ LeaseRecord { initial_restore: InitialRestore::InProgress { .. }, .. }, Some(version))) => {
                 // The lease holder then finds that it has lost the lease, and stops.

@@ -42,7 +42,6 @@ use super::error::BackupError;
 use super::format::BackupId;
 use super::repository::Repository;
 use crate::cluster::status::{BackupStatus, Role};
-use crate::replication::Replicator as _;
 use crate::telemetry;
 
 /// How often each node reads the lease record.
@@ -109,7 +108,7 @@ impl BackupScheduler {
         }
         // A holder that could not confirm that other nodes' writes are shipped may still have shipped its own.
         let is_idle =
-            self.state.context.service.in_flight() == 0 && self.state.context.replicator.status().outbox.entries == 0;
+            self.state.context.service.in_flight() == 0 && self.state.context.quorum.borrow().outbox.entries == 0;
         if is_idle && self.state.has_shipped_all.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -129,7 +128,7 @@ impl BackupScheduler {
         }
         // A node that has just started gets a moment to find a majority.
         if !state.has_had_majority() {
-            let mut status = context.replicator.watch();
+            let mut status = context.quorum.clone();
             drop(tokio::time::timeout(JOIN_TIMEOUT, status.wait_for(|status| status.no_quorum.is_none())).await);
         }
         context.while_majority_lasts(context.service.drained()).await;
@@ -149,7 +148,7 @@ impl BackupScheduler {
             let own_copy = *state.own_copy.lock();
             Box::pin(stop::make_final_backup(context, change_feed, &record, own_copy)).await?;
         }
-        match context.replicator.status().outbox.entries {
+        match context.quorum.borrow().outbox.entries {
             0 => Ok(()),
             keys => Err(BackupError::Failed(format!("local writes to {keys} keys have reached no majority"))),
         }
@@ -163,7 +162,7 @@ impl SchedulerState {
 
     /// Whether a change was committed here since the start, or a local write is waiting in the outbox.
     fn has_seen_writes(&self) -> bool {
-        self.change_feed.flush_requests().last_change.is_some() || self.context.replicator.status().outbox.entries != 0
+        self.change_feed.flush_requests().last_change.is_some() || self.context.quorum.borrow().outbox.entries != 0
     }
 
     /// Whether this node can tell that the cluster has nothing to back up.
@@ -201,7 +200,7 @@ async fn keep_publishing_status(state: &SchedulerState, may_be_new: bool) {
     let context = &state.context;
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
-        let status = context.replicator.status();
+        let status = context.quorum.borrow().clone();
         if status.no_quorum.is_none() {
             let has_all_rows = status.ready().is_ok() && context.replicator.holds_every_shard();
             *state.own_copy.lock() =
@@ -290,7 +289,7 @@ async fn take_lease(context: &SchedulerContext, stopping: &CancellationToken) ->
         tokio::time::sleep(CHECK_EVERY).await;
         let Ok((record, version)) = LeaseRecord::read(&context.store).await else { continue };
         // Without a quorum, seeing no renewal does not mean that the holder is dead.
-        let is_ready = context.replicator.status().ready().is_ok();
+        let is_ready = context.quorum.borrow().ready().is_ok();
         if version != seen_version || !is_ready {
             (seen_version, seen_since) = (version, context.monotonic());
         }

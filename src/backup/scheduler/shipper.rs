@@ -19,7 +19,6 @@ use super::lease::{BackupLease, RENEW_EVERY};
 use crate::backup::error::BackupError;
 use crate::backup::format::{BackupId, ChangeSlice, FORMAT, SegmentId, SegmentName};
 use crate::backup::repository::Repository;
-use crate::replication::Replicator as _;
 use crate::types::ShardId;
 
 /// The length of a slice, and so the precision of a point-in-time restore.

@@ -24,7 +24,6 @@ use crate::backup::packer::ChunkPacker;
 use crate::backup::repository::Repository;
 use crate::backup::run::BackupRun;
 use crate::clock::ClockOffset;
-use crate::replication::Replicator as _;
 use crate::store::Shard;
 use crate::store::digest::{Sum, Summary};
 use crate::types::{Ballot, ShardId};

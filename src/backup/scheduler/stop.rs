@@ -44,7 +44,7 @@ pub(super) async fn await_shipping(context: &SchedulerContext, change_feed: &Bac
     // Wait until no request is under way, and then until all local writes have been agreed on (the outbox is empty).
     context.service.drained().await;
     // An error means that the driver has ended, and with it the majority.
-    drop(context.replicator.watch().wait_for(|status| status.outbox.entries == 0).await);
+    drop(context.quorum.clone().wait_for(|status| status.outbox.entries == 0).await);
     let drained_date = context.date();
     wait_until_changes_stop(context, change_feed).await;
     let mut request = None;

@@ -31,7 +31,6 @@ use crate::backup::format::{BackupId, BackupName, SegmentId};
 use crate::backup::objects::StoreRetries;
 use crate::backup::repository::Repository;
 use crate::backup::run::{BackupRun, BackupStats};
-use crate::replication::Replicator as _;
 use crate::telemetry;
 use crate::types::ShardId;
 

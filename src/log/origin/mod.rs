@@ -3,6 +3,7 @@
 //! It keeps a stream to each voter, on which a new leader announces itself. All clients share the stream to the leader.
 
 mod leases;
+mod reach;
 pub(crate) mod unanswered;
 
 use std::convert::Infallible;
@@ -22,6 +23,7 @@ use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
 
 use self::leases::HeldLeases;
+use self::reach::{ELECTION_TIME_MAX, Reach, SILENCE_MAX};
 use self::unanswered::{Unanswered, Voter};
 use crate::Time;
 use crate::pop::IsUnwanted;
@@ -38,10 +40,6 @@ const RENEW_EVERY: Duration = Duration::from_secs(60);
 const QUERIES_MAX: usize = 24;
 /// The messages that have arrived share one sync of the copies, up to this many bytes.
 const NOTICES_BYTES_MAX: usize = 1024 * 1024;
-/// A node is cut off once it has had no leader for longer than an election takes.
-const ELECTION_TIME_MAX: Duration = Duration::from_millis(500);
-/// The same after its start, when it has to find the voters first.
-const START_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Why a command has no reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -97,9 +95,9 @@ struct Shared {
     network: Arc<dyn Network>,
     on_commit: OnCommit,
     copies: Arc<dyn Copies>,
-    clock: Arc<dyn Clock>,
-    /// While there is no leader: when this node is cut off, on the monotonic clock.
-    cut_off_at: watch::Sender<Option<Duration>>,
+    reach: Reach,
+    /// A request has gone to the leader.
+    asked: Notify,
     unanswered: Mutex<Unanswered<oneshot::Sender<Answer>>>,
     /// For each voter: wakes the writer of its stream.
     writers: Vec<Notify>,
@@ -131,8 +129,8 @@ impl Origin {
             network,
             on_commit,
             copies,
-            cut_off_at: watch::Sender::new(Some(clock.monotonic() + START_TIME_MAX)),
-            clock,
+            reach: Reach::new(clock),
+            asked: Notify::new(),
             unanswered: Mutex::new(unanswered),
             writers,
             needed,
@@ -147,6 +145,7 @@ impl Origin {
         }
         streams.spawn(Arc::clone(&shared).keep_voters_awake());
         streams.spawn(Arc::clone(&shared).keep_leases());
+        streams.spawn(Arc::clone(&shared).probe_silent_leader());
         Self { shared, time, queries: Arc::new(Semaphore::new(QUERIES_MAX)), _streams: streams }
     }
 
@@ -162,21 +161,17 @@ impl Origin {
 
     /// Whether no leader has been in reach for longer than an election takes.
     pub fn is_cut_off(&self) -> bool {
-        self.shared.cut_off_at.borrow().is_some_and(|at| at <= self.shared.clock.monotonic())
+        self.shared.reach.is_cut_off()
     }
 
     /// Waits for that.
     pub async fn cut_off(&self) {
-        let mut changes = self.shared.cut_off_at.subscribe();
-        while !self.is_cut_off() {
-            let at = changes.wait_for(Option::is_some).await.ok().and_then(|at| *at).unwrap_or_default();
-            tokio::time::sleep(at.saturating_sub(self.shared.clock.monotonic())).await;
-        }
+        self.shared.reach.cut_off().await;
     }
 
-    /// Waits until it [has a leader](Self::has_leader).
+    /// Waits until a leader is in reach.
     pub async fn leader_found(&self) {
-        let _ = self.shared.cut_off_at.subscribe().wait_for(Option::is_none).await;
+        self.shared.reach.leader_found().await;
     }
 
     /// Whether the node's copies lag by no more than what is on its way. After a start or a change of leader, that takes a command
@@ -482,12 +477,35 @@ impl Shared {
         }
     }
 
+    async fn probe_silent_leader(self: Arc<Self>) -> Infallible {
+        loop {
+            let is_awaited = || self.unanswered.lock().needs_leader() || self.reach.is_cut_off();
+            if self.leader().is_none() || !is_awaited() {
+                self.asked.notified().await;
+            }
+            let signs = self.reach.signs();
+            tokio::time::sleep(SILENCE_MAX).await;
+            let Some(leader) = self.leader().filter(|_| self.reach.signs() == signs && is_awaited()) else { continue };
+            let round_trip = self.voters.get(leader).map(|name| self.network.round_trip(name)).unwrap_or_default();
+            let asking = async { self.open(leader, &Opening::Identify).await.ok()?.1.0.next().await };
+            let has_answered =
+                matches!(tokio::time::timeout(ELECTION_TIME_MAX + 2 * round_trip, asking).await, Ok(Some(_)));
+            let unanswered = self.unanswered.lock();
+            match unanswered.leader() == Some(leader) && self.reach.signs() == signs {
+                true if has_answered => self.reach.on_sign_of_leader(),
+                true => self.reach.cut_off_in(Duration::ZERO),
+                false => {}
+            }
+        }
+    }
+
     fn on_leads(&self, voter: Voter, leadership: Option<LeadershipId>) {
         self.change(|unanswered| {
             unanswered.on_leads(voter, leadership);
-            let cut_off_at = unanswered.leader().is_none().then(|| self.clock.monotonic() + ELECTION_TIME_MAX);
-            if cut_off_at.is_some() != self.cut_off_at.borrow().is_some() {
-                self.cut_off_at.send_replace(cut_off_at);
+            match unanswered.leader() {
+                None => self.reach.cut_off_in(ELECTION_TIME_MAX),
+                Some(leader) if leader == voter => self.reach.on_sign_of_leader(),
+                Some(_) => {}
             }
         });
         self.announcements.send_if_modified(|()| leadership.is_some());
@@ -515,7 +533,14 @@ impl Shared {
 
     /// The node's copies get the changes first, then its watchers, and then its clients get the answers.
     async fn deliver(&self, messages: &mut Vec<Answers>) {
-        let is_kept = self.unanswered.lock().screen(messages);
+        let is_kept = {
+            let unanswered = self.unanswered.lock();
+            let is_kept = unanswered.screen(messages);
+            if !messages.is_empty() && unanswered.leader().is_some() {
+                self.reach.on_sign_of_leader();
+            }
+            is_kept
+        };
         if let Some(last) = messages.last().filter(|_| is_kept) {
             let committed: Vec<_> = messages.iter().filter_map(|message| message.committed.as_ref()).collect();
             self.copies.keep(last.applied, &committed).await;
@@ -546,6 +571,7 @@ impl Shared {
                 }
                 continue;
             };
+            self.asked.notify_one();
             progress.reply_bytes_max = self.reply_bytes_max.get().and_then(|bytes_max| bytes_max());
             let requests = requests.into_iter().map(|request| attachments.pack(request)).collect();
             writer.send(&FromOrigin::Requests(progress, requests)).await?;

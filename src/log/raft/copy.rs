@@ -62,6 +62,12 @@ impl VoterCopy {
         shown >= self.committed && required.is_some_and(|required| has(shown, required))
     }
 
+    /// Waits for that.
+    pub async fn completed(&self) {
+        let mut shown = self.machine.shown.upto.subscribe();
+        while !self.is_complete() && shown.changed().await.is_ok() {}
+    }
+
     /// Whether it is replaying its journal after a start.
     #[must_use]
     pub fn is_replaying(&self) -> bool {

@@ -26,7 +26,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 pub(super) struct Identity {
     pub(super) disk_id: u64,
     pub(super) has_entries: bool,
-    /// See [`Shards::is_healthy`](super::Shards::is_healthy).
+    /// See [`Shards::is_healthy`](crate::Shards::is_healthy).
     pub(super) is_healthy: bool,
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outrigger_log::{Failure, ObserverCopies, VoterCopy};
+use tokio_util::sync::CancellationToken;
 
 use super::Engine;
 use super::used_shards::{CopySettings, Surroundings, UsedShards};
@@ -19,6 +20,8 @@ pub(crate) struct NodeCopies {
     role: CopyRole,
     store: Arc<Store>,
     settings: Arc<CopySettings>,
+    /// Cancelled once a voter has caught up after its start. An observer need not.
+    caught_up: CancellationToken,
 }
 
 enum CopyRole {
@@ -28,13 +31,13 @@ enum CopyRole {
 
 impl NodeCopies {
     pub(crate) fn of_voter(copy: Arc<VoterCopy>, store: Arc<Store>, settings: CopySettings) -> Self {
-        Self { role: CopyRole::Voter(copy), store, settings: Arc::new(settings) }
+        Self { role: CopyRole::Voter(copy), store, settings: Arc::new(settings), caught_up: CancellationToken::new() }
     }
 
     pub(crate) fn of_observer(copies: Arc<ObserverCopies>, store: Arc<Store>, settings: CopySettings) -> Self {
         let settings = Arc::new(settings);
         let used = UsedShards::new(copies, Arc::clone(&store), Arc::clone(&settings));
-        Self { role: CopyRole::Observer(Box::new(used)), store, settings }
+        Self { role: CopyRole::Observer(Box::new(used)), store, settings, caught_up: CancellationToken::new() }
     }
 
     /// Returns whether this use has begun a copy.
@@ -123,16 +126,29 @@ impl Engine {
         })
     }
 
+    /// Whether a voter has had all writes at some time since its start. True on an observer.
+    pub(crate) fn has_caught_up_once(&self) -> bool {
+        self.copies.caught_up.is_cancelled()
+    }
+
+    /// Waits for that.
+    pub(crate) async fn caught_up_once(self: Arc<Self>) {
+        self.copies.caught_up.cancelled().await;
+    }
+
     /// Never ends on an observer.
     pub(crate) async fn keep_copies(self: Arc<Self>) {
         match &self.copies.role {
             // A new disk is not read before it has caught up once. That must not wait for the first read, which may come in an outage.
-            CopyRole::Voter(_) => {
+            CopyRole::Voter(copy) => {
                 while self.catch_up_copies().await.is_err() {
                     tokio::time::sleep(CATCH_UP_AGAIN_AFTER).await;
                 }
+                copy.completed().await;
+                self.copies.caught_up.cancel();
             }
             CopyRole::Observer(used) => {
+                self.copies.caught_up.cancel();
                 used.run(Surroundings { origin: &self.origin, feed: &self.feed, timeout: self.timeout_default }).await;
             }
         }

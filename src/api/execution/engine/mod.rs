@@ -71,7 +71,11 @@ impl Engine {
 
     /// A read has no outcome that could be unknown. If its leader has gone without a successor, that is why it has failed.
     fn failure_of_read(&self, failure: Failure) -> Failure {
-        if failure == Failure::Unknown && !self.has_leader() { Failure::NoLeader } else { failure }
+        if failure == Failure::Unknown && (!self.has_leader() || self.origin.is_cut_off()) {
+            Failure::NoLeader
+        } else {
+            failure
+        }
     }
 
     pub(in crate::api) fn leads(&self) -> bool {

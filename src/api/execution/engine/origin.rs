@@ -19,7 +19,6 @@ use crate::api::error::{ApiError, Written, known_label};
 use crate::api::execution::executor::{
     CommandKind, CommandResponse, CommandResult, QueuedCommand, missing_outcome_error,
 };
-use crate::api::execution::remote::without_copy_error;
 use crate::api::execution::transaction_buffer::SoleWrite;
 use crate::timers::OUTCOME_WAIT;
 
@@ -44,8 +43,9 @@ impl Engine {
         last: &mut LastCommand,
     ) -> impl Future<Output = CommandResult> + use<> {
         let fallback = self.may_fall_back(&command).then(|| Arc::clone(last.next_write.get_or_insert_default()));
-        let sending =
-            admit(&command).map(|()| (self.copies.note_use(&command.shard), self.send_in_order(&command, last)));
+        let sending = admit(&command)
+            .and_then(|()| self.check_reach(&command))
+            .map(|()| (self.copies.note_use(&command.shard), self.send_in_order(&command, last)));
         let (in_flight, engine) = (command.caller.service().track_request(), Arc::clone(self));
         async move {
             let _in_flight = in_flight;
@@ -66,6 +66,17 @@ impl Engine {
             }
             respond(&command, decode_reply(&reply)?).await
         }
+    }
+
+    /// A read that neither the leader nor the copy can answer is refused at once, unless the voters are there and may elect a leader.
+    fn check_reach(&self, command: &QueuedCommand) -> Result<(), ApiError> {
+        let (service, shard) = (command.caller.service(), &command.shard);
+        let is_refused = self.origin.is_cut_off()
+            && is_read(command)
+            && !command.is_beside_worker
+            && !(self.may_fall_back(command) && self.copies.has_copy(shard))
+            && !service.reaches_majority(shard);
+        if is_refused { Err(service.refuse_without_majority(shard, command.keys.len())) } else { Ok(()) }
     }
 
     async fn fall_back_before(&self, next_write: NextWrite, read: &Arc<QueuedCommand>) -> Option<CommandResult> {
@@ -173,7 +184,9 @@ fn is_read(command: &QueuedCommand) -> bool {
 fn error_of(failure: Failure, command: &QueuedCommand) -> ApiError {
     let of_read = command.caller.service().engine.get().filter(|_| is_read(command));
     match of_read.map_or(failure, |engine| engine.failure_of_read(failure)) {
-        failure @ Failure::NoLeader if is_read(command) => without_copy_error(&command.shard, &failure.to_string()),
+        Failure::NoLeader if is_read(command) => {
+            command.caller.service().refuse_without_majority(&command.shard, command.keys.len())
+        }
         Failure::NoLeader => ApiError::NoQuorum(failure.to_string()),
         Failure::Late | Failure::NoRoom => ApiError::Busy(failure.to_string()),
         Failure::Unknown => ApiError::Timeout(if is_read(command) { Written::No } else { Written::Unknown }),

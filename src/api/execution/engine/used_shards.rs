@@ -222,7 +222,7 @@ impl UsedShards {
                 NoCopy::Failed(why) => {
                     self.copies.give_up(around.origin, shard).await;
                     tracing::info!(%shard, why, "this node has no copy of the shard for now");
-                    if !around.origin.has_leader() {
+                    if !around.origin.has_leader() || around.origin.is_cut_off() {
                         around.origin.leader_found().await;
                         continue;
                     }

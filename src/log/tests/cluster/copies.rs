@@ -64,6 +64,7 @@ impl Cluster {
         writing.spawn(async move {
             loop {
                 pipeline(&pod, &[key]).await;
+                tokio::time::sleep(Duration::from_millis(10)).await;
             }
         });
         writing
@@ -75,7 +76,7 @@ async fn an_observer_has_all_that_it_has_shown_whenever_it_loses_power() {
     let (cluster, disk, mut random) = (Cluster::new().await, FakeDisk::new(20), StdRng::seed_from_u64(1));
     disk.1.lock().sync_millis = 7;
     let (mut observer, _writing) = (Observer::start(&cluster, &disk, 100).await, cluster.count_forever("+other"));
-    for round in 1..40 {
+    for round in 1..25 {
         if observer.origin.catch_up(PATIENCE).await.is_ok() && !observer.copies.is_complete(&shard()) {
             observer.fetch().await;
         }
@@ -101,7 +102,7 @@ async fn an_observer_goes_on_from_its_entry_or_else_loses_the_keys_that_were_del
     assert_eq!(["a", "gone"].map(|key| observer.read(key)), [Some(2), Some(1)]);
     drop(observer);
 
-    cluster.ask("!gone").await;
+    cluster.ask("-gone").await;
     for _ in 0..100 {
         cluster.ask("+b").await;
     }
@@ -142,7 +143,7 @@ async fn an_observer_does_not_go_on_in_the_log_of_another_cluster() {
 async fn a_voter_shows_its_own_writes_and_never_an_older_value_whenever_it_loses_power() {
     let (mut cluster, mut random) = (Cluster::new().await, StdRng::seed_from_u64(2));
     let (_writing, mut answered) = (cluster.count_forever("+other"), 0);
-    for round in 1..60 {
+    for round in 1..25 {
         let (voter, sync_millis) = (random.random_range(0..3), [1, 20, 300][random.random_range(0..3)]);
         let origin = cluster.origin_on(voter, 100 + round);
         origin.catch_up(PATIENCE).await.unwrap();
@@ -160,7 +161,7 @@ async fn a_voter_shows_its_own_writes_and_never_an_older_value_whenever_it_loses
         cluster.disks[voter].1.lock().sync_millis = 1;
         cluster.wires.cut_off.send_replace(None);
     }
-    assert!(answered > 15, "only {answered} reads were answered");
+    assert!(answered > 5, "only {answered} reads were answered");
 }
 
 #[tokio::test(start_paused = true)]

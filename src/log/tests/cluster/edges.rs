@@ -21,6 +21,7 @@ impl Network for Brittle {
 fn brittle_pod(Cluster { wires, .. }: &Cluster) -> (Origin, impl Fn(usize) + use<>) {
     let named = watch::Sender::new(None);
     let pod = Origin::start(OriginParts {
+        copies: std::sync::Arc::new(super::NoCopies),
         id: 4,
         voters: [0, 1, 2].map(name).into(),
         network: Arc::new(Brittle(Port(wires.clone(), Some(name(3))), named.clone())),
@@ -94,6 +95,8 @@ async fn with_a_leader_that_has_removed_itself() -> Cluster {
     let old_disk = std::mem::replace(&mut cluster.disks[2], FakeDisk::new(20));
     cluster.start(2).await;
     cluster.all_have_the_same_rows().await;
+    // By then the journal has noted the last commit.
+    sleep(millis(500)).await;
     // The next entry begins the change, and this disk delays its commit.
     cluster.disks[1].1.lock().sync_millis = 100;
     let synced = || cluster.disks[0].1.lock().batches.keys().next_back().copied();
