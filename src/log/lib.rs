@@ -19,7 +19,6 @@ mod journal;
 mod kept;
 mod leader;
 mod lease;
-mod missing;
 mod origin;
 mod pop;
 mod raft;
@@ -32,6 +31,7 @@ mod subscription;
 mod suite;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
 use std::sync::Arc;
 

@@ -11,12 +11,12 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
+use crate::Time;
 use crate::journal::OpenedJournal;
 use crate::leader::{self, Inbox, Runner, Settings};
 use crate::raft::{Group, VoterCopy};
 use crate::shards::Shards;
 use crate::stream::{Network, Opening, Stream};
-use crate::{Time, copy};
 
 /// How many of this node's own streams wait to be accepted.
 const LOCAL_STREAMS_MAX: usize = 4;
@@ -77,6 +77,8 @@ impl Replica {
         for streams in [incoming, own_streams] {
             tasks.spawn(accept(streams, group.clone(), leadership.subscribe()));
         }
+        let others = voters.iter().filter(|voter| **voter != name).cloned().collect();
+        tasks.spawn(group.restore_lost_files(others, Arc::clone(&network)));
         tasks.spawn(group.clone().keep_voters(name, voters, Arc::clone(&network)));
         tasks.spawn(group.clone().compact());
         tasks.spawn(group.clone().keep_leader());
@@ -177,11 +179,8 @@ async fn serve(stream: Stream, group: &Group, leadership: watch::Receiver<Option
         Opening::Requests(origin, disk_id) => {
             leader::serve_origin((origin, disk_id), (writer, reader), group, leadership).await
         }
-        Opening::Query(query) => leader::serve_query(|queries| queries(query), writer, leadership).await,
-        Opening::Rows(shard) => {
-            let parts = |_: &_| copy::send_rows(Arc::clone(group.shards()), shard, group.applied_version());
-            leader::serve_query(parts, writer, leadership).await
-        }
+        Opening::Query(query) => leader::serve_query(query, writer, leadership).await,
+        Opening::Rows(shard, needed) => group.send_rows(shard, needed, writer).await,
         Opening::Leases => leader::serve_holder((writer, reader), leadership).await,
         Opening::Identify => group.identify(writer).await,
         Opening::Raft(disk_id, call) => group.answer(disk_id, call, (writer, reader)).await,

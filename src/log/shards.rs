@@ -17,7 +17,7 @@ pub trait Shards: Send + Sync + 'static {
     /// The log has got to this version. The cluster's [time](crate::Time) must not stay behind it, or every request would be late.
     fn reach(&self, version: Ballot);
 
-    /// Makes all rows durable that were applied before the call. An error stops this voter.
+    /// Makes all rows durable that were applied before the call. An error stops this voter, unless a file has [failed](Self::failed).
     async fn sync(&self) -> io::Result<()>;
 
     /// The same for the rows of one shard. It fails if the file is stuck.
@@ -26,7 +26,16 @@ pub trait Shards: Send + Sync + 'static {
     /// Refuses clients' reads of the keys that these changes would alter, until the result is dropped.
     fn hide(&self, shard: &ShardId, changes: &[Change]) -> Box<dyn Send>;
 
-    /// False while a file takes no rows, or the disk is full. Another voter then leads, if there is a healthy one.
+    /// The shards whose files are damaged or gone.
+    fn failed(&self) -> Vec<ShardId>;
+
+    /// Sets such a file aside, and begins an empty one. Rows that are applied meanwhile may be dropped.
+    async fn replace(&self, shard: &ShardId) -> io::Result<()>;
+
+    /// While a shard is being restored, nothing reads it.
+    fn set_restoring(&self, shard: &ShardId, is_restoring: bool);
+
+    /// False while a file takes no rows or lacks some, or the disk is full. Another voter then leads, if there is a healthy one.
     fn is_healthy(&self) -> bool;
 
     /// All shards that have rows, or have lost them.

@@ -86,8 +86,8 @@ pub(crate) enum Opening {
     Requests(OriginId, Option<u64>),
     /// The parts of this query's answer come back.
     Query(Bytes),
-    /// All rows of this shard come back.
-    Rows(ShardId),
+    /// All rows of this shard come back, from a voter that has the entry of this index.
+    Rows(ShardId, u64),
     /// The messages of a holder of leases follow.
     Leases,
     /// Asks a voter which disk it has.

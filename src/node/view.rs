@@ -446,6 +446,7 @@ impl StatusSource for NodeView {
         notes.extend(self.former_files_note.get().cloned());
         notes.extend(self.replicator.lost_shards_warning().into_iter().chain(self.replicator.fallback_warning()));
         notes.extend(self.replicator.snapshot_notes());
+        notes.extend(self.log.get().into_iter().flat_map(|log| log.engine.notes()));
         notes.extend(self.backups.notes.lock().iter().cloned());
         notes.extend(self.missing_replicas_note(&status).into_iter().chain(self.replicator.scrub_warning()));
         notes.extend(self.key_mismatch_note(&status));

@@ -103,8 +103,31 @@ impl Shards for StoredShards {
         Box::new(HiddenKeys(shard, keys.collect()))
     }
 
+    fn failed(&self) -> Vec<ShardId> {
+        let of_one_file = self.store.failures().into_iter().filter(|(_, error)| !error.affects_whole_disk());
+        of_one_file.map(|(shard, _)| shard).collect()
+    }
+
+    async fn replace(&self, id: &ShardId) -> io::Result<()> {
+        tracing::error!(shard = %id, "this voter's file of the shard is lost; it fetches the rows from another");
+        loop {
+            let id = id.clone();
+            match self.off_thread(move |store| Ok(store.replace_failed_file(&id))).await? {
+                // Its last readers have not finished.
+                Err(store::Error::Rejected(_)) => tokio::time::sleep(STUCK_CHECK_EVERY).await,
+                replaced => return replaced.map(drop).map_err(io::Error::other),
+            }
+        }
+    }
+
+    fn set_restoring(&self, shard: &ShardId, is_restoring: bool) {
+        if is_restoring { self.store.begin_restoring(shard) } else { self.store.end_restoring(shard) }
+    }
+
     fn is_healthy(&self) -> bool {
-        self.store.problem().is_none() && self.store.free_space() != FreeSpace::Exhausted
+        self.store.problem().is_none()
+            && self.store.shards_missing_rows().is_empty()
+            && self.store.free_space() != FreeSpace::Exhausted
     }
 
     async fn list(&self) -> io::Result<Vec<ShardId>> {

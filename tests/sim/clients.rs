@@ -202,11 +202,8 @@ pub(crate) fn start(
         clients.push(tokio::spawn(after(late, events::run(node.clone(), log.clone(), stream()))));
         clients.push(tokio::spawn(after(late, prices::subscribe(number, node))));
     }
-    if !log.with(|log| log.uses_log) {
-        let reader =
-            read_locally(node.clone(), boot, service.clone(), handle.clone(), log.clone(), addresses, stream());
-        clients.push(tokio::spawn(after(late, reader)));
-    }
+    let reader = read_locally(node.clone(), boot, service.clone(), handle.clone(), log.clone(), addresses, stream());
+    clients.push(tokio::spawn(after(late, reader)));
     for shard in used {
         let (node, service, log) = (node.clone(), service.clone(), log.clone());
         clients.push(tokio::spawn(after(late, Watcher { node, boot, shard, service, log, random: stream() }.run())));

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use super::command::{Address, Consistency, Get};
+use super::command::{Address, ClientGet, Consistency, Get, ReadConsistency};
 use super::service::Service;
 use super::writes::demand;
 use crate::api::admission::budget::Deadline;
@@ -32,6 +32,9 @@ impl Service {
                 return Ok(rows.pop().flatten());
             }
             return Box::pin(self.read_quorum_within(get.at, get.timeout, &deadline)).await;
+        }
+        if let Some(engine) = self.engine.get() {
+            return Box::pin(engine.get(self, &ClientGet::new(get.at, ReadConsistency::Local, get.timeout))).await;
         }
         if self.replicator.has_copy(&get.at.shard) && !self.replicator.is_behind() {
             let read = self.read_here(&get.at, get.timeout).await;

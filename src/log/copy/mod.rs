@@ -3,7 +3,6 @@
 //! A change is in the observer's journal before a copy shows it. So a copy is always the shard as of some entry, also after a crash.
 //! A copy that cannot take a change, or has missed some, is no longer *complete*, and has to be fetched again.
 
-mod fetch;
 mod record;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,13 +16,14 @@ use outrigger_types::{Ballot, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::{MutexGuard, Notify};
 
-pub(crate) use self::fetch::send_rows;
 use self::record::{CopyRecord, Reached, Replayed};
 use crate::change::{Row, stored_rows};
 use crate::journal::{self, JournalQueue, OpenedJournal};
 use crate::origin::Origin;
 use crate::shards::Shards;
+use crate::stream::Opening;
 use crate::subscription::{Committed, Copies, Interest, Position};
+use crate::transfer::{self, Existing};
 
 /// What a record or a row takes in the journal beside its keys and values.
 const OVERHEAD_BYTES: usize = 32;
@@ -121,7 +121,11 @@ impl ObserverCopies {
         origin.set_interest(Interest::Copy(shard.clone()), true);
         // The rows are then read after the subscription has begun, and it brings what they lack.
         origin.catch_up(timeout).await.map_err(io::Error::other)?;
-        let version = fetch::receive_rows(origin, &*self.shards, shard, timeout).await?;
+        if !self.shards.is_healthy() {
+            return Err(io::Error::other("a file of this node takes no rows, or its disk is full"));
+        }
+        let parts = origin.ask(Opening::Rows(shard.clone(), 0), timeout).await.map_err(io::Error::other)?;
+        let version = transfer::receive(parts, &*self.shards, shard, Existing::Delete).await?.version;
         // Some of them are of later entries, which the subscription has to complete.
         origin.catch_up(timeout).await.map_err(io::Error::other)?;
         let (writing, saving) = (self.writing.lock().await, {

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
-use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, watch};
 
@@ -77,13 +76,13 @@ impl AnswerSender {
 
 /// Ends the stream without a message unless a majority confirms that this voter leads, and early if it stops leading.
 pub(crate) async fn serve_query(
-    answer: impl FnOnce(&Queries) -> BoxStream<'static, Bytes>,
+    query: Bytes,
     mut writer: Writer,
     mut current: watch::Receiver<Option<Arc<Inbox>>>,
 ) -> io::Result<()> {
     let (inbox, needs_quorum) = (current.borrow_and_update().clone().ok_or(io::ErrorKind::NotConnected)?, true);
     inbox.term.confirm(needs_quorum).await.map_err(|deposed| io::Error::other(deposed.0))?;
-    let (mut parts, leases) = (answer(&inbox.queries), Arc::clone(&inbox.leases));
+    let (mut parts, leases) = ((inbox.queries)(query), Arc::clone(&inbox.leases));
     drop(inbox);
     while let Some(part) = parts.next().await {
         leases.wait_until_released(leases.last()).await;

@@ -59,7 +59,7 @@ impl VoterCopy {
     #[must_use]
     pub fn is_complete(&self) -> bool {
         let (required, shown) = (self.machine.storage.marks().required, *self.machine.shown.upto.borrow());
-        shown >= self.committed && required.is_some_and(|required| has(shown, required))
+        shown >= self.committed && required.zip(shown).is_some_and(|(required, shown)| shown.index >= required)
     }
 
     /// Waits for that.
@@ -98,13 +98,8 @@ impl VoterCopy {
     }
 
     async fn wait_for(&self, index: u64) {
-        let shown = self.machine.shown.upto.subscribe().wait_for(|shown| has(*shown, index)).await.map(|shown| *shown);
-        self.machine.storage.wait_until_durable(shown.unwrap_or_default()).await;
+        self.machine.storage.wait_until_durable(self.machine.shown.wait_for(index).await).await;
     }
-}
-
-fn has(shown: Option<LogId>, index: u64) -> bool {
-    shown.is_some_and(|shown| shown.index >= index)
 }
 
 async fn replay(machine: &Machine, entries: Vec<Entry>) -> io::Result<()> {

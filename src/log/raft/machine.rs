@@ -30,6 +30,8 @@ pub(crate) struct Machine {
     pub(super) shards: Arc<dyn Shards>,
     pub(super) storage: Storage,
     pub(super) shown: Arc<Shown>,
+    /// Counts the files that were replaced. It is locked meanwhile, and while a snapshot arrives.
+    pub(super) replacements: Arc<tokio::sync::Mutex<u64>>,
     applied: Arc<Mutex<Checkpoint>>,
 }
 
@@ -38,7 +40,8 @@ impl Machine {
         let applied = storage.snapshot().unwrap_or_default();
         shards.reach(applied.remembered.version);
         let shown = Arc::new(Shown::new(storage.clone(), clock, &applied));
-        Self { shards, shown, applied: Arc::new(Mutex::new(applied)), storage }
+        storage.lost().iter().for_each(|shard| shards.set_restoring(shard, true));
+        Self { shards, shown, replacements: Arc::default(), applied: Arc::new(Mutex::new(applied)), storage }
     }
 
     pub(super) fn checkpoint(&self) -> Checkpoint {
@@ -77,8 +80,25 @@ impl Machine {
         Ok((version, replies))
     }
 
+    /// Returns whether there were any. They have to be [restored](super::lost_files).
+    pub(super) async fn replace_failed_files(&self) -> io::Result<bool> {
+        let failed = self.shards.failed();
+        for shard in &failed {
+            let mut replacements = self.replacements.lock().await;
+            *replacements += 1;
+            self.shards.set_restoring(shard, true);
+            self.storage.set_lost(shard, true).await?;
+            self.shards.replace(shard).await?;
+        }
+        Ok(!failed.is_empty())
+    }
+
     async fn save(&self, snapshot: Checkpoint) -> io::Result<()> {
-        self.shards.sync().await?;
+        while let Err(error) = self.shards.sync().await {
+            if !self.replace_failed_files().await? {
+                return Err(error);
+            }
+        }
         self.storage.save_snapshot(snapshot).await
     }
 }

@@ -5,6 +5,7 @@ mod calls;
 mod copy;
 mod elections;
 mod handover;
+mod lost_files;
 mod machine;
 mod record;
 pub(crate) mod rest;
@@ -22,7 +23,7 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, Raft, ServerState, SnapshotPolicy, StepDownPolicy};
 use outrigger_protocol::clock::Clock;
-use outrigger_types::{Ballot, NodeId};
+use outrigger_types::{Ballot, NodeId, ShardId};
 
 use self::appends::Hurry;
 use self::calls::Callers;
@@ -112,8 +113,16 @@ impl Group {
         self.storage.position(index)
     }
 
-    pub(crate) fn shards(&self) -> &Arc<dyn Shards> {
-        &self.machine.shards
+    pub(crate) fn restore_lost_files(
+        &self,
+        others: Vec<NodeId>,
+        network: Arc<dyn Network>,
+    ) -> impl Future<Output = ()> + use<> {
+        lost_files::restore(self.machine.clone(), others, network)
+    }
+
+    pub(crate) async fn send_rows(&self, shard: ShardId, needed: u64, writer: Writer) -> io::Result<()> {
+        lost_files::send_rows(&self.machine, shard, needed, writer).await
     }
 
     /// Ends a rest, or puts it off.

@@ -1,5 +1,8 @@
 //! What a voter's journal holds.
 
+use std::collections::BTreeSet;
+
+use outrigger_types::ShardId;
 use serde::{Deserialize, Serialize};
 
 use super::types::{Checkpoint, Entry, LogId, Vote};
@@ -13,7 +16,9 @@ pub(super) enum Record {
     Truncate(Option<LogId>),
     Snapshot(Box<Checkpoint>),
     Marks(Marks),
-    /// The entries up to this one are dropped. Its batch repeats the vote, the snapshot and the marks.
+    /// The shards whose files lack rows.
+    Lost(BTreeSet<ShardId>),
+    /// The entries up to this one are dropped. Its batch repeats the vote, the snapshot, the marks and the lost shards.
     Purge(LogId),
     #[serde(skip)]
     Fence(String),
@@ -34,7 +39,7 @@ impl journal::Record for Record {
             Self::Entry(entry) => Role::Numbered(entry.log_id.index),
             Self::Purge(last) => Role::Purge(last.index),
             Self::Fence(why) => Role::Fence(why),
-            Self::Vote(_) | Self::Truncate(_) | Self::Snapshot(_) | Self::Marks(_) => Role::Other,
+            Self::Vote(_) | Self::Truncate(_) | Self::Snapshot(_) | Self::Marks(_) | Self::Lost(_) => Role::Other,
         }
     }
 }

@@ -4,7 +4,7 @@
 //! shown. So while there are local reads, an entry waits for this disk. Otherwise it does not, and a leader's slow disk slows no write.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use outrigger_protocol::clock::Clock;
@@ -27,6 +27,8 @@ pub(super) struct Shown {
     pub(super) upto: watch::Sender<Option<LogId>>,
     /// That of the last write among them.
     version: AtomicI64,
+    /// The index of the last entry of which the shards may have got rows.
+    begun: AtomicU64,
     reads: Mutex<LocalReads>,
     /// Dropped once this entry is shown, or one of a later leader.
     held: Mutex<Option<(Option<LogId>, Guards)>>,
@@ -43,11 +45,26 @@ struct LocalReads {
 impl Shown {
     pub(super) fn new(storage: Storage, clock: Arc<dyn Clock>, snapshot: &Checkpoint) -> Self {
         let (upto, version) = (watch::Sender::new(snapshot.meta.last_log_id), snapshot.remembered.version.0.into());
-        Self { storage, clock, upto, version, reads: Mutex::default(), held: Mutex::default() }
+        let begun = snapshot.meta.last_log_id.map_or(0, |last| last.index).into();
+        Self { storage, clock, upto, version, begun, reads: Mutex::default(), held: Mutex::default() }
     }
 
     pub(super) fn version(&self) -> Ballot {
         Ballot(self.version.load(Ordering::SeqCst))
+    }
+
+    pub(super) fn last_begun(&self) -> u64 {
+        self.begun.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn note_begun(&self, entry: Option<LogId>) {
+        self.begun.fetch_max(entry.map_or(0, |entry| entry.index), Ordering::SeqCst);
+    }
+
+    /// Waits until the shards have the entry of this index, and returns the last that they have.
+    pub(super) async fn wait_for(&self, index: u64) -> Option<LogId> {
+        let mut upto = self.upto.subscribe();
+        *upto.wait_for(|upto| upto.is_some_and(|upto| upto.index >= index)).await.ok()?
     }
 
     /// Keeps the guards until it is decided whether the entries up to this one are committed.
@@ -66,6 +83,7 @@ impl Shown {
         if is_read {
             self.storage.wait_until_durable(Some(entry)).await;
         }
+        self.note_begun(Some(entry));
         *self.upto.borrow() < Some(entry)
     }
 

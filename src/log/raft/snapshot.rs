@@ -15,8 +15,8 @@ use super::machine::Machine;
 use super::types::{Checkpoint, Vote};
 use crate::change::{Row, stored_rows};
 use crate::entry::{Effects, EncodedEffects};
-use crate::missing::delete_missing;
 use crate::stream::{Reader, Writer, decode};
+use crate::transfer::delete_missing;
 
 /// The receiver speaks first. It names the index of the first entry that it has not applied.
 #[derive(Serialize, Deserialize)]
@@ -73,7 +73,8 @@ async fn send_entries(machine: &Machine, next: &mut u64, end: u64, writer: &mut 
 
 /// Returns the state whose rows the shards have got.
 pub(super) async fn receive(machine: &Machine, writer: &mut Writer, reader: &mut Reader) -> io::Result<Checkpoint> {
-    let next = machine.last_applied().next_index();
+    // A file that is being replaced would drop rows.
+    let (_replacements, next) = (machine.replacements.lock().await, machine.last_applied().next_index());
     // Until the end, the rows are of no single moment, and not durable.
     machine.storage.require(next).await;
     writer.send(&next).await?;
@@ -107,6 +108,7 @@ pub(super) async fn receive(machine: &Machine, writer: &mut Writer, reader: &mut
                 for (shard, after) in compared {
                     delete_missing(shards, &shard, after, &[], version).await?;
                 }
+                machine.shown.note_begun(state.meta.last_log_id);
                 return Ok(*state);
             }
         }

@@ -2,7 +2,7 @@
 //!
 //! Entries leave memory only after a snapshot, which needs the disk. So the log may be *full*, and its users then wait for room.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, RaftLogReader};
+use outrigger_types::ShardId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -55,6 +56,7 @@ struct Log {
     marks: Marks,
     /// Those that the journal has got. It gets newer ones with its next batch.
     saved_marks: Marks,
+    lost: BTreeSet<ShardId>,
 }
 
 fn bytes_of(entry: &Entry) -> usize {
@@ -102,6 +104,7 @@ impl Log {
                 if self.snapshot.as_ref().is_some_and(|old| old.meta.last_log_id > new.meta.last_log_id) => {}
             Record::Snapshot(new) => self.snapshot = Some(*new),
             Record::Marks(marks) => (self.marks, self.saved_marks) = (marks, marks),
+            Record::Lost(lost) => self.lost = lost,
             Record::Purge(last) => {
                 (self.entries, self.purged) = (self.entries.split_off(&(last.index + 1)), Some(last));
                 self.count_bytes();
@@ -195,6 +198,19 @@ impl Storage {
     /// Those after this one.
     pub(super) fn entries_after(&self, last: Option<LogId>) -> Vec<Entry> {
         self.0.log.lock().entries.range(last.map_or(0, |id| id.index + 1)..).map(|(_, entry)| entry.clone()).collect()
+    }
+
+    /// The shards whose files lack rows.
+    pub(super) fn lost(&self) -> BTreeSet<ShardId> {
+        self.0.log.lock().lost.clone()
+    }
+
+    pub(super) async fn set_lost(&self, shard: &ShardId, is_lost: bool) -> io::Result<()> {
+        self.write(|log| {
+            let others = log.lost.iter().filter(|other| *other != shard);
+            vec![Record::Lost(others.chain(is_lost.then_some(shard)).cloned().collect())]
+        })
+        .await
     }
 
     pub(super) fn marks(&self) -> Marks {
@@ -355,7 +371,7 @@ impl RaftLogStorage<Types> for Storage {
                 .map(Record::Vote)
                 .into_iter()
                 .chain(snapshot)
-                .chain([Record::Marks(log.marks), Record::Purge(last)])
+                .chain([Record::Marks(log.marks), Record::Lost(log.lost.clone()), Record::Purge(last)])
                 .collect()
         };
         self.submit(records, Box::new(drop))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -44,6 +44,7 @@ pub(super) struct Disk {
     pub(super) is_fenced: bool,
     /// The shards' files take no rows.
     pub(super) is_stuck: bool,
+    pub(super) is_damaged: bool,
     pub(super) sync_millis: u64,
     pub(super) snapshot_bytes: usize,
     pub(super) batches: BTreeMap<u64, Bytes>,
@@ -69,8 +70,12 @@ impl FakeDisk {
         let mut disk = self.1.lock();
         disk.starts += 1;
         let (batches, journal) = (disk.batches.clone().into_iter().collect(), FakeJournal(self.1.clone(), disk.starts));
-        let shards =
-            FakeShards { rows: Mutex::new(disk.synced_rows.clone()), hidden: Mutex::default(), disk: self.1.clone() };
+        let shards = FakeShards {
+            rows: Mutex::new(disk.synced_rows.clone()),
+            is_restoring: false.into(),
+            hidden: Mutex::default(),
+            disk: self.1.clone(),
+        };
         let spawn = |writer| {
             tokio::spawn(writer);
             Ok(())
@@ -111,6 +116,7 @@ impl Journal for FakeJournal {
 /// Has one shard.
 pub(super) struct FakeShards {
     pub(super) rows: Mutex<BTreeMap<Key, Row>>,
+    is_restoring: AtomicBool,
     hidden: Mutex<Vec<Weak<[Key]>>>,
     disk: Arc<Mutex<Disk>>,
 }
@@ -143,7 +149,10 @@ impl Shards for FakeShards {
     fn reach(&self, _: Ballot) {}
 
     async fn sync(&self) -> io::Result<()> {
-        while !self.is_healthy() {
+        if self.disk.lock().is_damaged {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        while self.disk.lock().is_stuck {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         self.disk.lock().synced_rows = self.rows.lock().clone();
@@ -160,8 +169,23 @@ impl Shards for FakeShards {
         Box::new(keys)
     }
 
+    fn failed(&self) -> Vec<ShardId> {
+        self.disk.lock().is_damaged.then(shard).into_iter().collect()
+    }
+
+    async fn replace(&self, _: &ShardId) -> io::Result<()> {
+        self.rows.lock().clear();
+        let mut disk = self.disk.lock();
+        (disk.is_damaged, disk.synced_rows) = (false, BTreeMap::new());
+        Ok(())
+    }
+
+    fn set_restoring(&self, _: &ShardId, is_restoring: bool) {
+        self.is_restoring.store(is_restoring, Ordering::Relaxed);
+    }
+
     fn is_healthy(&self) -> bool {
-        !self.disk.lock().is_stuck
+        !self.disk.lock().is_stuck && !self.is_restoring.load(Ordering::Relaxed)
     }
 
     async fn list(&self) -> io::Result<Vec<ShardId>> {
@@ -170,6 +194,9 @@ impl Shards for FakeShards {
 
     async fn rows_after(&self, _: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>> {
         tokio::time::sleep(Duration::from_millis(5)).await;
+        if self.is_restoring.load(Ordering::Relaxed) || self.disk.lock().is_damaged {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
         Ok(self.rows.lock().values().filter(|row| Some(&row.key) > after.as_ref()).take(3).cloned().collect())
     }
 }

@@ -73,7 +73,7 @@ impl NodeCopies {
     }
 
     pub(super) fn has_every_shard(&self) -> bool {
-        matches!(&self.role, CopyRole::Voter(copy) if copy.is_complete())
+        matches!(&self.role, CopyRole::Voter(copy) if copy.is_complete()) && self.store.shards_missing_rows().is_empty()
     }
 
     /// Up to which version the shard's tombstones may go, beside their grace.
@@ -124,6 +124,14 @@ impl Engine {
             why @ Failure::NoLeader => Rejection::NoQuorum(why.to_string()),
             why => Rejection::Busy(why.to_string()),
         })
+    }
+
+    /// For the node's status.
+    pub(crate) fn notes(&self) -> impl Iterator<Item = String> {
+        let lost = self.copies.store.shards_missing_rows().into_iter().filter(|shard| !shard.is_system());
+        let cut_off = "no leader is in reach: fresh reads are refused, unless they may fall back to this node's copies";
+        lost.map(|shard| format!("this node's file of {shard} is lost, and is fetched from a voter that has it"))
+            .chain(self.origin.is_cut_off().then(|| cut_off.to_owned()))
     }
 
     /// Whether a voter has had all writes at some time since its start. True on an observer.

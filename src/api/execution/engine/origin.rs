@@ -68,15 +68,14 @@ impl Engine {
         }
     }
 
-    /// A read that neither the leader nor the copy can answer is refused at once, unless the voters are there and may elect a leader.
+    /// A command that needs the leader is refused at once, unless the voters are there and may elect a leader.
     fn check_reach(&self, command: &QueuedCommand) -> Result<(), ApiError> {
         let (service, shard) = (command.caller.service(), &command.shard);
         let is_refused = self.origin.is_cut_off()
-            && is_read(command)
             && !command.is_beside_worker
             && !(self.may_fall_back(command) && self.copies.has_copy(shard))
             && !service.reaches_majority(shard);
-        if is_refused { Err(service.refuse_without_majority(shard, command.keys.len())) } else { Ok(()) }
+        if is_refused { Err(error_of(Failure::NoLeader, command)) } else { Ok(()) }
     }
 
     async fn fall_back_before(&self, next_write: NextWrite, read: &Arc<QueuedCommand>) -> Option<CommandResult> {

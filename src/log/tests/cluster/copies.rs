@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::{Cluster, PATIENCE, name, pipeline, until};
 use crate::tests::fakes::{FakeDisk, FakeShards, shard};
-use crate::{ObserverCopies, Origin};
+use crate::{ObserverCopies, Origin, Shards};
 
 /// Node 3.
 struct Observer {
@@ -193,4 +193,22 @@ async fn a_new_disk_is_not_read_before_it_has_caught_up() {
     cluster.wires.cut_off.send_replace(None);
     cluster.origin_on(voter, 100).catch_up(PATIENCE).await.unwrap();
     assert_eq!(until(|| cluster.read_on(voter, "a")).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_file_comes_back_although_its_voter_loses_power_and_takes_snapshots_meanwhile() {
+    let mut cluster = Cluster::new().await;
+    for key in 0..30 {
+        cluster.ask(&format!("+k{key}")).await;
+    }
+    let (voter, writing) = ((cluster.leader().await + 1) % 3, cluster.count_forever("+other"));
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    cluster.disks[voter].1.lock().is_damaged = true;
+    until(|| (1..30).contains(&cluster.voters[&voter].1.rows.lock().len()).then_some(())).await;
+    cluster.lose_power(voter).await;
+    assert!(!cluster.voters[&voter].1.is_healthy());
+    cluster.wires.cut_off.send_replace(None);
+    until(|| cluster.voters[&voter].1.is_healthy().then_some(())).await;
+    drop(writing);
+    cluster.all_have_the_same_rows().await;
 }

@@ -1,0 +1,108 @@
+//! Both ends of the transfer of one shard's rows from a voter, in the order of their keys. They are read while they change, and the log
+//! brings the rest. The sender may have dropped old tombstones, so an old row that it lacks has been deleted.
+
+use std::io;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
+use outrigger_protocol::store::update::Op;
+use outrigger_types::{Ballot, Key, ShardId};
+use serde::{Deserialize, Serialize};
+
+use crate::change::Row;
+use crate::shards::Shards;
+use crate::stream::{Writer, decode};
+
+/// The receiver lets its file catch up after this many bytes, so that the rows leave room for those of the log.
+const UNSYNCED_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// The next rows, and none at the end. An error says why the sender cannot go on.
+type RowsPart = Result<(Extent, Vec<Row>), String>;
+
+/// The part of the log that the rows so far show.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Extent {
+    /// They include all writes up to this version.
+    pub(crate) version: Ballot,
+    /// They include none after the entry of this index.
+    pub(crate) index: u64,
+}
+
+/// What becomes of the receiver's old rows that the sender lacks.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Existing {
+    Keep,
+    Delete,
+}
+
+/// `progress` gives a version up to which the shards have all writes, and the last entry of which they may have any.
+pub(crate) async fn send(
+    shards: &dyn Shards,
+    shard: &ShardId,
+    progress: impl Fn() -> (Ballot, u64),
+    writer: &mut Writer,
+) -> io::Result<()> {
+    let ((version, _), mut after) = (progress(), None);
+    loop {
+        let rows = shards.rows_after(shard, after).await.map_err(|error| error.to_string());
+        after = rows.as_ref().ok().and_then(|rows| Some(rows.last()?.key.clone()));
+        let part: RowsPart = rows.map(|rows| (Extent { version, index: progress().1 }, rows));
+        writer.send(&part).await?;
+        if after.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+/// The rows are durable on return.
+pub(crate) async fn receive(
+    mut parts: BoxStream<'static, Bytes>,
+    shards: &dyn Shards,
+    shard: &ShardId,
+    existing: Existing,
+) -> io::Result<Extent> {
+    let (mut after, mut unsynced_bytes) = (None, 0);
+    loop {
+        let part = parts.next().await.ok_or_else(|| io::Error::other("the voter has broken off its rows"))?;
+        let (extent, rows) = decode::<RowsPart>(&part)?.map_err(io::Error::other)?;
+        if existing == Existing::Delete {
+            delete_missing(shards, shard, after, &rows, extent.version).await?;
+        }
+        after = rows.last().map(|last| last.key.clone());
+        shards.apply(shard, rows).await;
+        unsynced_bytes += part.len();
+        if after.is_none() || unsynced_bytes >= UNSYNCED_BYTES_MAX {
+            shards.sync_shard(shard).await?;
+            unsynced_bytes = 0;
+        }
+        if after.is_none() {
+            return Ok(extent);
+        }
+    }
+}
+
+/// Deletes the values up to this `version` that are not among the `sent` rows, from `after` up to the last of those.
+/// If there are none, it goes to the end.
+pub(crate) async fn delete_missing(
+    shards: &dyn Shards,
+    shard: &ShardId,
+    mut after: Option<Key>,
+    sent: &[Row],
+    version: Ballot,
+) -> io::Result<()> {
+    let is_in_range = |key: &Key| sent.last().is_none_or(|last| *key < last.key);
+    let is_missing =
+        |row: &Row| is_in_range(&row.key) && sent.binary_search_by_key(&&row.key, |sent| &sent.key).is_err();
+    loop {
+        let own = shards.rows_after(shard, after).await?;
+        after = own.last().map(|last| last.key.clone()).filter(is_in_range);
+        let deleted = own.into_iter().filter(|row| row.op != Op::Del && row.version <= version && is_missing(row));
+        // No write has an odd version.
+        let tombstone = |row| Row { op: Op::Del, version: Ballot(version.0 + 1), ..row };
+        shards.apply(shard, deleted.map(tombstone).collect()).await;
+        if after.is_none() {
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,105 @@
+"""Copies of shards, and reads of them, with OUTRIGGER_REPLICATION=log."""
+
+import os
+import signal
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import redis
+import test_reads
+from failures import Installation, Node, until
+from test_log import PATIENT, leader, on_log, stored_rows
+
+__all__ = ["on_log"]
+
+
+def local(node: Node) -> redis.Redis:
+    client = node.redis()
+    client.execute_command("AUTH", "default~local", "any")
+    return client
+
+
+def accepts_clients(node: Node) -> bool:
+    try:
+        return bool(node.redis().ping())
+    except redis.ConnectionError:
+        return False
+
+
+def restart_alone(node: Node, by: signal.Signals) -> None:
+    node.stop(by)
+    node.start()
+    until(lambda: accepts_clients(node))
+
+
+def file_of(node: Node) -> Path:
+    return node.directory / "data" / "_" / "default.db"
+
+
+def test_a_node_that_is_cut_off_serves_no_deleted_session(install: Callable[..., Installation]) -> None:
+    test_reads.test_a_node_that_is_cut_off_serves_no_deleted_session(install)
+
+
+@pytest.mark.parametrize("role", ["pod", "follower"])
+def test_local_reads_show_own_writes_after_a_flush_and_a_crash_without_a_majority(install: Callable[..., Installation], role: str) -> None:
+    installation = install("").start()
+    first = leader(installation)
+    node = installation.pods[0] if role == "pod" else next(voter for voter in installation.voters if voter is not first)
+    client, elements = local(node), [os.urandom(100) for _ in range(500)]
+    assert client.set("flushed", 1) and client.keys() == [b"flushed"] and client.flushdb()
+    for count in range(1, 30):
+        assert (client.incr("n"), client.get("n")) == (count, b"%d" % count)
+    client.rpush("paged", *elements)
+    client.set("last", "mine")
+    for other in installation.nodes:
+        if other is not node:
+            other.stop()
+
+    def check(client: redis.Redis) -> None:
+        assert client.mget("flushed", "n") == [None, b"29"] and client.lrange("paged", 0, -1) == elements
+        assert client.get("last") == b"mine" and sorted(client.keys()) == [b"last", b"n", b"paged"]
+
+    check(client)
+    # A voter that is killed just after a write does not know that it is committed, and refuses to read its key.
+    for by in (signal.SIGKILL,) if role == "pod" else (signal.SIGTERM, signal.SIGKILL):
+        restart_alone(node, by)
+        check(local(node))
+
+
+def test_a_pod_fetches_a_copy_whose_file_is_lost(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, voters=PATIENT).start()
+    (pod,), writer = installation.pods, installation.voters[0].redis()
+    writer.mset({"kept": 1, "gone": 1})
+    assert local(pod).dbsize() == 2
+    pod.stop(signal.SIGTERM)
+    file_of(pod).unlink()
+    writer.delete("gone")
+    installation.start(pod)
+    assert local(pod).mget("kept", "gone") == [b"1", None]
+    until(lambda: stored_rows(pod) == 1)
+
+
+def test_a_backup_has_no_flushed_value(install: Callable[..., Installation], tmp_path: Path) -> None:
+    installation = install(PATIENT, voters=PATIENT).start()
+    (pod,), client = installation.pods, installation.voters[0].redis()
+    assert client.mset(dict.fromkeys(map(str, range(2000)), 1)) and client.flushdb() and client.set("kept", 1)
+    made = pod.run("backup", str(tmp_path / "backup"))
+    assert made.returncode == 0, made.stderr
+    assert client.flushdb() and client.set("later", 1)
+    restored = installation.voters[1].run("restore", "--merge", str(tmp_path / "backup"))
+    assert restored.returncode == 0, restored.stderr
+    assert sorted(client.keys()) == [b"kept", b"later"]
+
+
+def test_each_voter_gets_its_lost_file_back(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, voters=PATIENT).start()
+    client, keys = installation.pods[0].redis(), [f"k{number}" for number in range(100)]
+    assert client.set("flushed", 1) and client.flushdb() and client.mset(dict.fromkeys(keys, 1))
+    for count, voter in enumerate(installation.voters, 1):
+        voter.stop(signal.SIGTERM)
+        file_of(voter).write_bytes(os.urandom(8192))
+        installation.start(voter)
+        until(lambda voter=voter: "the rows of a lost file are back" in voter.log.read_text())
+        assert client.incr("count") == count
+    assert client.mget("flushed", *keys) == [None] + [b"1"] * len(keys)
