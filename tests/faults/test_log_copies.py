@@ -87,7 +87,7 @@ def test_a_backup_has_no_flushed_value(install: Callable[..., Installation], tmp
     made = pod.run("backup", str(tmp_path / "backup"))
     assert made.returncode == 0, made.stderr
     assert client.flushdb() and client.set("later", 1)
-    restored = installation.voters[1].run("restore", "--merge", str(tmp_path / "backup"))
+    restored = installation.voters[1].run("restore", "--yes", "--merge", str(tmp_path / "backup"))
     assert restored.returncode == 0, restored.stderr
     assert sorted(client.keys()) == [b"kept", b"later"]
 
