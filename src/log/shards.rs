@@ -32,7 +32,10 @@ pub trait Shards: Send + Sync + 'static {
     /// Sets such a file aside, and begins an empty one. Rows that are applied meanwhile may be dropped.
     async fn replace(&self, shard: &ShardId) -> io::Result<()>;
 
-    /// While a shard is being restored, nothing reads it.
+    /// Whether the shard's file has failed, or is being restored.
+    fn lacks_rows(&self, shard: &ShardId) -> bool;
+
+    /// While a shard is being restored, no client reads it.
     fn set_restoring(&self, shard: &ShardId, is_restoring: bool);
 
     /// False while a file takes no rows or lacks some, or the disk is full. Another voter then leads, if there is a healthy one.
@@ -41,7 +44,7 @@ pub trait Shards: Send + Sync + 'static {
     /// All shards that have rows, or have lost them.
     async fn list(&self) -> io::Result<Vec<ShardId>>;
 
-    /// Some of the next rows in the order of their keys, deleted ones included. There are none at the end. It fails rather than
-    /// leave a row out, which would count as deleted.
+    /// Some of the next rows in the order of their keys, deleted ones included. There are none at the end.
+    /// It fails rather than leave out a row that was applied before the first call.
     async fn rows_after(&self, shard: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>>;
 }

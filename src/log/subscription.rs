@@ -49,7 +49,7 @@ pub struct Position {
 /// A node's copies of shards. They get a write before its client or a watcher hears of it.
 #[async_trait]
 pub trait Copies: Send + Sync + 'static {
-    /// Waits until each copy has the entries up to this index, or is not read until it has. Either outlasts a crash.
+    /// Waits until each copy has the entries up to this index, or is not read until it has. Either outlasts a crash, unless the disk is full.
     /// `committed` is what the subscription has brought. Cancel-safe.
     async fn keep(&self, applied: u64, committed: &[&Committed]);
 

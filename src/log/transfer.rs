@@ -29,13 +29,6 @@ pub(crate) struct Extent {
     pub(crate) index: u64,
 }
 
-/// What becomes of the receiver's old rows that the sender lacks.
-#[derive(PartialEq, Eq)]
-pub(crate) enum Existing {
-    Keep,
-    Delete,
-}
-
 /// `progress` gives a version up to which the shards have all writes, and the last entry of which they may have any.
 pub(crate) async fn send(
     shards: &dyn Shards,
@@ -45,7 +38,7 @@ pub(crate) async fn send(
 ) -> io::Result<()> {
     let ((version, _), mut after) = (progress(), None);
     loop {
-        let rows = shards.rows_after(shard, after).await.map_err(|error| error.to_string());
+        let rows = rows_to_send(shards, shard, after).await.map_err(|error| error.to_string());
         after = rows.as_ref().ok().and_then(|rows| Some(rows.last()?.key.clone()));
         let part: RowsPart = rows.map(|rows| (Extent { version, index: progress().1 }, rows));
         writer.send(&part).await?;
@@ -55,20 +48,25 @@ pub(crate) async fn send(
     }
 }
 
-/// The rows are durable on return.
+/// It fails rather than leave a row out, which would count as deleted.
+pub(crate) async fn rows_to_send(shards: &dyn Shards, shard: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>> {
+    let rows = shards.rows_after(shard, after).await?;
+    if shards.lacks_rows(shard) { Err(io::Error::other(format!("it has lost its file of {shard}"))) } else { Ok(rows) }
+}
+
+/// The rows are durable on return. Those that the receiver had before the call have at most the version `own`, which is above the
+/// sender's if they are of another cluster.
 pub(crate) async fn receive(
     mut parts: BoxStream<'static, Bytes>,
     shards: &dyn Shards,
     shard: &ShardId,
-    existing: Existing,
+    own: Ballot,
 ) -> io::Result<Extent> {
     let (mut after, mut unsynced_bytes) = (None, 0);
     loop {
         let part = parts.next().await.ok_or_else(|| io::Error::other("the voter has broken off its rows"))?;
         let (extent, rows) = decode::<RowsPart>(&part)?.map_err(io::Error::other)?;
-        if existing == Existing::Delete {
-            delete_missing(shards, shard, after, &rows, extent.version).await?;
-        }
+        delete_missing(shards, shard, after, &rows, extent.version.max(own)).await?;
         after = rows.last().map(|last| last.key.clone());
         shards.apply(shard, rows).await;
         unsynced_bytes += part.len();

@@ -120,6 +120,10 @@ impl Shards for StoredShards {
         }
     }
 
+    fn lacks_rows(&self, shard: &ShardId) -> bool {
+        self.store.is_missing_rows(shard)
+    }
+
     fn set_restoring(&self, shard: &ShardId, is_restoring: bool) {
         if is_restoring { self.store.begin_restoring(shard) } else { self.store.end_restoring(shard) }
     }
@@ -136,9 +140,6 @@ impl Shards for StoredShards {
 
     async fn rows_after(&self, id: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>> {
         let shard = self.store.find(id).await.map_err(io::Error::other)?;
-        if self.store.is_missing_rows(id) {
-            return Err(io::Error::other(format!("its file of {id} is lost")));
-        }
         let Some(shard) = shard else { return Ok(Vec::new()) };
         let read = move |_: &Store| {
             // This fails if the file is stuck, and so lacks rows.

@@ -212,7 +212,7 @@ impl Connection {
         let stored_bytes = if sends_value || self.order.is_idle() { self.caller.value_bytes(&address) } else { None };
         let cost = if sends_value {
             // Without a copy no size is certain, and the replies to one request are bounded anyway.
-            let is_remote = || self.caller.service().replicator.is_remote(&address.shard);
+            let is_remote = || self.is_on_log() || self.caller.service().replicator.is_remote(&address.shard);
             let expected_bytes = stored_bytes.or_else(|| is_remote().then_some(UNKNOWN_VALUE_BYTES));
             CommandCost::of_row(bytes, expected_bytes, Some(self.value_bytes_max)).at_least(self.order.largest_bytes)
         } else {

@@ -23,7 +23,7 @@ use crate::origin::Origin;
 use crate::shards::Shards;
 use crate::stream::Opening;
 use crate::subscription::{Committed, Copies, Interest, Position};
-use crate::transfer::{self, Existing};
+use crate::transfer;
 
 /// What a record or a row takes in the journal beside its keys and values.
 const OVERHEAD_BYTES: usize = 32;
@@ -124,8 +124,9 @@ impl ObserverCopies {
         if !self.shards.is_healthy() {
             return Err(io::Error::other("a file of this node takes no rows, or its disk is full"));
         }
+        let own = self.version();
         let parts = origin.ask(Opening::Rows(shard.clone(), 0), timeout).await.map_err(io::Error::other)?;
-        let version = transfer::receive(parts, &*self.shards, shard, Existing::Delete).await?.version;
+        let version = transfer::receive(parts, &*self.shards, shard, own).await?.version;
         // Some of them are of later entries, which the subscription has to complete.
         origin.catch_up(timeout).await.map_err(io::Error::other)?;
         let (writing, saving) = (self.writing.lock().await, {

@@ -115,7 +115,12 @@ impl<R> JournalQueue<R> {
         }
     }
 
-    /// Waits until the disk is full, or the journal has failed or ended.
+    /// Whether the disk is full, or the journal has failed.
+    pub(crate) fn is_stalled(&self) -> bool {
+        *self.is_stalled.borrow()
+    }
+
+    /// Waits for that, or for the journal's end.
     pub(crate) async fn stalled(&self) {
         let _ = self.is_stalled.clone().wait_for(|is_stalled| *is_stalled).await;
     }

@@ -6,12 +6,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_types::{NodeId, ShardId};
+use outrigger_types::{Ballot, NodeId, ShardId};
 
 use super::calls::CALL_TIMEOUT;
 use super::machine::Machine;
 use crate::stream::{Network, Opening, Reader, Writer};
-use crate::transfer::{self, Existing};
+use crate::transfer;
 
 /// How often a voter looks for files that have failed, and tries again to restore them.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -41,8 +41,7 @@ async fn fetch(machine: &Machine, shard: &ShardId, voter: &NodeId, network: &dyn
     let (replacements, needed) = (*machine.replacements.lock().await, machine.shown.last_begun());
     let opening = async { network.open(voter).await?.begin(&Opening::Rows(shard.clone(), needed)).await };
     let (_writer, Reader(parts)) = tokio::time::timeout(CALL_TIMEOUT, opening).await??;
-    // This voter's own log deletes the rows that an earlier attempt has left.
-    let sent = transfer::receive(parts, &*machine.shards, shard, Existing::Keep).await?;
+    let sent = transfer::receive(parts, &*machine.shards, shard, Ballot::ZERO).await?;
     // Some rows are of entries that this voter has yet to show.
     machine.storage.require(sent.index).await;
     let now = machine.replacements.lock().await;

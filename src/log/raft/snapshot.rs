@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::time::Duration;
 
 use openraft::LogIdOptionExt;
 use outrigger_types::{Ballot, ShardId};
@@ -16,7 +17,10 @@ use super::types::{Checkpoint, Vote};
 use crate::change::{Row, stored_rows};
 use crate::entry::{Effects, EncodedEffects};
 use crate::stream::{Reader, Writer, decode};
-use crate::transfer::delete_missing;
+use crate::transfer::{delete_missing, rows_to_send};
+
+/// How often the receiver looks whether one of its files has failed.
+const FAILURE_CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The receiver speaks first. It names the index of the first entry that it has not applied.
 #[derive(Serialize, Deserialize)]
@@ -26,6 +30,8 @@ enum Part {
     /// The next rows of a shard, in the order of their keys.
     Rows(ShardId, Vec<Row>),
     Entry(EncodedEffects),
+    /// The next parts may show the entries up to this index. The receiver's shards are not read until it has applied that.
+    Reaches(u64),
     /// The state that the receiver has now.
     End(Box<Checkpoint>),
 }
@@ -40,14 +46,16 @@ pub(super) async fn send(
     // Raft does not know that an earlier snapshot has taken the receiver further than it says.
     if next < snapshot.meta.last_log_id.next_index() && machine.storage.effects_at(next).is_none() {
         next = snapshot.meta.last_log_id.next_index();
+        writer.send(&Part::Reaches(machine.shown.last_begun())).await?;
         writer.send(&Part::AllRows(snapshot.remembered.version)).await?;
         for shard in machine.shards.list().await? {
             let mut after = None;
             loop {
                 send_entries(machine, &mut next, machine.last_applied().next_index(), writer).await?;
-                let rows = machine.shards.rows_after(&shard, after).await?;
+                let rows = rows_to_send(&*machine.shards, &shard, after).await?;
                 let Some(last) = rows.last() else { break };
                 after = Some(last.key.clone());
+                writer.send(&Part::Reaches(machine.shown.last_begun())).await?;
                 writer.send(&Part::Rows(shard.clone(), rows)).await?;
             }
         }
@@ -61,6 +69,9 @@ pub(super) async fn send(
 }
 
 async fn send_entries(machine: &Machine, next: &mut u64, end: u64, writer: &mut Writer) -> io::Result<()> {
+    if *next < end {
+        writer.send(&Part::Reaches(end - 1)).await?;
+    }
     while *next < end {
         let outrun = || io::Error::other("the writes come faster than the voter that gets a snapshot takes them");
         if let (Some(effects), _) = machine.storage.effects_at(*next).ok_or_else(outrun)? {
@@ -73,11 +84,22 @@ async fn send_entries(machine: &Machine, next: &mut u64, end: u64, writer: &mut 
 
 /// Returns the state whose rows the shards have got.
 pub(super) async fn receive(machine: &Machine, writer: &mut Writer, reader: &mut Reader) -> io::Result<Checkpoint> {
-    // A file that is being replaced would drop rows.
-    let (_replacements, next) = (machine.replacements.lock().await, machine.last_applied().next_index());
-    // Until the end, the rows are of no single moment, and not durable.
-    machine.storage.require(next).await;
-    writer.send(&next).await?;
+    // A file that is being replaced would drop rows. One that has failed takes none, and so has to end the transfer.
+    let _replacements = machine.replacements.lock().await;
+    let failure = async {
+        while machine.shards.failed().is_empty() {
+            tokio::time::sleep(FAILURE_CHECK_EVERY).await;
+        }
+    };
+    writer.send(&machine.last_applied().next_index()).await?;
+    tokio::select! {
+        biased;
+        () = failure => Err(io::Error::other("a file of this voter has failed")),
+        state = receive_parts(machine, reader) => state,
+    }
+}
+
+async fn receive_parts(machine: &Machine, reader: &mut Reader) -> io::Result<Checkpoint> {
     let shards = &*machine.shards;
     // This voter has applied the older rows, and may have dropped the tombstones that followed them.
     let apply = async |shard: &ShardId, mut rows: Vec<Row>| {
@@ -99,6 +121,7 @@ pub(super) async fn receive(machine: &Machine, writer: &mut Writer, reader: &mut
                 }
                 apply(&shard, rows).await;
             }
+            Part::Reaches(index) => machine.storage.require(index).await,
             Part::Entry(effects) => {
                 for (shard, changes) in decode::<Effects>(&effects.0)?.changes {
                     apply(&shard, stored_rows(changes)).await;

@@ -227,6 +227,10 @@ impl Storage {
         let saving = {
             let mut log = self.0.log.lock();
             log.marks.required = log.marks.required.max(Some(index));
+            // Nothing may pile up behind a journal that has stalled. Its next batch takes the marks along.
+            if self.0.journal.is_stalled() {
+                return;
+            }
             self.0.journal.write_unless_stalled(log.take_unsaved_marks().into_iter().collect())
         };
         saving.await;
@@ -234,7 +238,7 @@ impl Storage {
 
     /// Writes the marks without waiting for another record.
     pub(super) fn save_marks(&self) {
-        if { self.0.log.lock() }.has_unsaved_marks() {
+        if !self.0.journal.is_stalled() && { self.0.log.lock() }.has_unsaved_marks() {
             let _ = self.submit(|_| Vec::new(), Box::new(drop));
         }
     }

@@ -180,6 +180,10 @@ impl Shards for FakeShards {
         Ok(())
     }
 
+    fn lacks_rows(&self, _: &ShardId) -> bool {
+        self.is_restoring.load(Ordering::Relaxed) || self.disk.lock().is_damaged
+    }
+
     fn set_restoring(&self, _: &ShardId, is_restoring: bool) {
         self.is_restoring.store(is_restoring, Ordering::Relaxed);
     }
@@ -194,7 +198,7 @@ impl Shards for FakeShards {
 
     async fn rows_after(&self, _: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>> {
         tokio::time::sleep(Duration::from_millis(5)).await;
-        if self.is_restoring.load(Ordering::Relaxed) || self.disk.lock().is_damaged {
+        if self.disk.lock().is_damaged {
             return Err(io::ErrorKind::InvalidData.into());
         }
         Ok(self.rows.lock().values().filter(|row| Some(&row.key) > after.as_ref()).take(3).cloned().collect())

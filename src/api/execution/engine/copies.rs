@@ -79,6 +79,8 @@ impl NodeCopies {
     /// Up to which version the shard's tombstones may go, beside their grace.
     pub(super) fn snapshot_version(&self, shard: &ShardId) -> Ballot {
         match &self.role {
+            // A floor would keep out the old rows that have yet to come back.
+            _ if self.store.is_missing_rows(shard) => Ballot::ZERO,
             CopyRole::Voter(copy) => copy.snapshot_version(),
             CopyRole::Observer(used) if used.copies.is_complete(shard) => used.copies.snapshot_version(),
             CopyRole::Observer(_) => Ballot::ZERO,

@@ -50,7 +50,11 @@ impl Engine {
         }
         service.begin_first_copy(&at.shard).await;
         if !is_fresh && self.reads_copy(&at.shard) {
-            return service.read_here(at, *timeout).await;
+            let read = service.read_here(at, *timeout).await;
+            // Otherwise the copy was given up meanwhile.
+            if !self.copies.is_remote(&at.shard) {
+                return read;
+            }
         }
         if let Some(mut rows) = self.read_leased(&at.shard, std::slice::from_ref(&at.key), *consistency) {
             counters.by_lease.increment(is_fresh.into());

@@ -235,13 +235,14 @@ impl UsedShards {
 
     async fn fetch_if_it_fits(&self, shard: &ShardId, factor: u64, around: Surroundings<'_>) -> Result<(), NoCopy> {
         let (bytes_max, id) = (self.bytes_max(shard), shard.clone());
-        if bytes_max == 0 {
-            return Err(NoCopy::TooLarge);
-        }
         if self.store.is_missing_rows(shard) {
             self.copies.give_up(around.origin, shard).await;
             self.off_thread(move |store| store.replace_failed_file(&id)).await.map_err(failed)?;
-        } else if self.copies.is_complete(shard) {
+        }
+        if bytes_max == 0 {
+            return Err(NoCopy::TooLarge);
+        }
+        if self.copies.is_complete(shard) {
             return Ok(());
         }
         let _permit = self.fetches.acquire().await;

@@ -75,6 +75,7 @@ impl Cluster {
 async fn an_observer_has_all_that_it_has_shown_whenever_it_loses_power() {
     let (cluster, disk, mut random) = (Cluster::new().await, FakeDisk::new(20), StdRng::seed_from_u64(1));
     disk.1.lock().sync_millis = 7;
+    disk.1.lock().snapshot_bytes = 512;
     let (mut observer, _writing) = (Observer::start(&cluster, &disk, 100).await, cluster.count_forever("+other"));
     for round in 1..25 {
         if observer.origin.catch_up(PATIENCE).await.is_ok() && !observer.copies.is_complete(&shard()) {
@@ -131,12 +132,11 @@ async fn an_observer_does_not_go_on_in_the_log_of_another_cluster() {
     for voter in 0..3 {
         other.start(voter).await;
     }
-    for _ in 0..5 {
-        other.ask("+new").await;
-    }
     let observer = Observer::start(&other, &disk, 101).await;
     observer.origin.catch_up(PATIENCE).await.unwrap();
     assert_eq!(observer.read("old"), None);
+    observer.fetch().await;
+    assert_eq!(observer.read("old"), Some(0));
 }
 
 #[tokio::test(start_paused = true)]
