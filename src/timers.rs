@@ -244,6 +244,8 @@ shorter!(ASK_NEXT_VOTER_AFTER < REGISTRAR_CALL_TIMEOUT);
 
 // Clients.
 
+/// The pause after a watch has asked in vain for the changes that it has missed. A leader may refuse at once, as when it is short of memory.
+pub(crate) const HISTORY_RETRY: Duration = millis(100);
 /// How long after its deadline the driver answers a proposal "unknown", whatever is delaying the decision.
 pub(crate) const PROPOSAL_GRACE: Duration = millis(100);
 /// How long after that deadline `api/` stops waiting for the driver.

@@ -21,6 +21,13 @@ pub(crate) struct Effects {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct EncodedEffects(pub(crate) Bytes);
 
+impl EncodedEffects {
+    /// Decodes only that, which follows the one byte that begins MessagePack's array.
+    pub(crate) fn version(&self) -> Option<Ballot> {
+        rmp_serde::from_slice(self.0.get(1..)?).ok()
+    }
+}
+
 impl fmt::Display for EncodedEffects {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.0.len())

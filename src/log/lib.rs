@@ -14,6 +14,7 @@
 mod change;
 mod copy;
 mod entry;
+mod history;
 pub mod in_place;
 mod journal;
 mod kept;
@@ -37,6 +38,7 @@ use std::sync::Arc;
 
 pub use change::{Cause, Change, Row};
 pub use copy::ObserverCopies;
+pub use history::{History, HistoryQuery, WatchPosition};
 pub use journal::{Journal, OpenedJournal};
 pub use leader::{Awaited, InFlight, Prepared, Queries, Ran, RowReader, Runner, Turn};
 pub use origin::{Failure, OnCommit, Origin, OriginParts, Submitted};

@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::Time;
+use crate::history::{self, History, HistoryQuery};
 use crate::journal::OpenedJournal;
 use crate::leader::{self, Inbox, Runner, Settings};
 use crate::raft::{Group, VoterCopy};
@@ -127,6 +128,13 @@ impl Replica {
     /// Waits until the shards show every write up to this version. False if the log stops first.
     pub async fn wait_until_applied(&self, version: Ballot) -> bool {
         self.group.wait_until_applied(version).await
+    }
+
+    /// The next changes after a position, from this voter's entries. It may compute for long.
+    /// `None` if they do not tell how the keys have changed since: they lack that position, or the shard was flushed.
+    #[must_use]
+    pub fn history(&self, query: &HistoryQuery) -> Option<History> {
+        history::read(&self.group, query)
     }
 
     /// False for a new disk until it has caught up, and has wholly taken the place of the one before.

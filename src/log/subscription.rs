@@ -70,7 +70,7 @@ pub struct Committed {
     /// The last entry that they cover.
     pub(crate) upto: Position,
     /// They cover all writes up to this version, and perhaps later ones.
-    pub(crate) version: Ballot,
+    pub version: Ballot,
     /// It is worth a message of its own, if only because the log has moved on by much.
     pub(crate) is_due: bool,
     /// The log has lost some changes before these.

@@ -7,12 +7,13 @@ use std::io;
 use std::sync::Arc;
 
 use outrigger_log::{Copies, Network, ObserverCopies, OpenedJournal, Origin, OriginParts, Replica, ReplicaParts, Time};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::api::{CopySettings, Engine, NodeCopies};
 use crate::blocking;
 use crate::clock::Clock;
+use crate::cluster::identity::FoundingId;
 use crate::config::Setup;
 use crate::memory::MemoryBounds;
 use crate::replication::journal::{self, JournalConfig};
@@ -76,7 +77,7 @@ impl LogMember {
         setup @ Setup { config, .. }: &Setup,
         (journal, segment_bytes): (OpenedJournal, u64),
         store: Arc<Store>,
-        transport: &Arc<dyn Transport>,
+        (transport, founding_id): (&Arc<dyn Transport>, watch::Receiver<Option<FoundingId>>),
         (time, clock): (Time, Arc<dyn Clock>),
         idle: &IdleTimer,
         memory: &MemoryBounds,
@@ -129,7 +130,8 @@ impl LogMember {
             copies,
         });
         let of_engine = replica.as_ref().map(Arc::downgrade).unwrap_or_default();
-        let engine = Arc::new(Engine::new(origin, of_engine, (shards, node_copies), feed, config.timeouts.propose));
+        let engine =
+            Arc::new(Engine::new(origin, of_engine, (shards, node_copies), feed, founding_id, config.timeouts.propose));
         store.attach(engine.clone());
         tasks.spawn(engine.clone().keep_copies());
         Ok(Self { store, engine, replica, observer_copies, _tasks: tasks })

@@ -210,8 +210,8 @@ impl Member {
             let journal = (journal, segment_bytes);
             let of_driver = view.store.clone();
             let clocks = (Arc::new(move || of_driver.time()) as _, clock);
-            let log =
-                LogMember::start(setup, journal, store, &view.transport, clocks, &view.replicator.idle, &memory).await;
+            let peers = (&view.transport, view.handshake.watch_founding_id());
+            let log = LogMember::start(setup, journal, store, peers, clocks, &view.replicator.idle, &memory).await;
             let log = log.map_err(Error::Log)?;
             view.log.get_or_init(|| log);
         }

@@ -441,7 +441,9 @@ impl Watcher {
             let since = self.log.with(|log| log.watched.id(&self.node, &self.shard));
             // Refused while a restart left keys open, or while the node stops.
             if let Ok(watching) = self.service.watch(&self.shard, "", since).await {
-                self.log.with(|log| log.watched.begins(&self.node, self.boot, &self.shard, watching.is_resumed()));
+                self.log.with(|log| {
+                    log.watched.begins(&self.node, self.boot, &self.shard, watching.is_resumed(), log.uses_log)
+                });
                 self.listen(watching).await;
             }
             sleep(Duration::from_millis(self.random.random_range(0..=AWAY_MS_MAX))).await;

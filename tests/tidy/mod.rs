@@ -57,6 +57,8 @@ const PURE: &[&str] = &[
     "src/api/execution/executor/hot_keys.rs",
     "src/api/execution/executor/receipt.rs",
     "src/api/execution/executor/schedule.rs",
+    "src/api/execution/watch/log/cursor.rs",
+    "src/api/execution/watch/log/ids.rs",
     "src/api/resp/key_encoding.rs",
     "src/api/execution/transaction_buffer",
     "src/backup/precedence.rs",

@@ -8,7 +8,7 @@
 //! | linearizable reads without a round | `checked.rs`; `fresh.rs` adds leases and the `fallback.rs`, and serves a node whose copy is not current |
 //! | transactions | `transact.rs` commits one. `attempts/` runs commands on a `transaction_buffer/`, again if their rows have changed |
 //! | many keys, not atomically | `batch.rs`, `list/`, `scan.rs`, `clear.rs` |
-//! | waiting for changes | `watch.rs`; `locks.rs`, whose waiters queue in `key_locks.rs` |
+//! | waiting for changes | `watch/`; `locks.rs`, whose waiters queue in `key_locks.rs` |
 //! | large collections | `pages/`; `element_sizes.rs` bounds their elements |
 //! | the keys that a script has not declared | `local_copy.rs`, `fetched_lists.rs` |
 //! | shards of which this node has no copy | `remote/` |

@@ -47,6 +47,10 @@ const REMOTE_LISTS_MAX: usize = 16;
 /// How many requests with reads are at replicas at once: half of the calls that may be open to one peer, so that writes and waiting pops
 /// find room. One org gets half of them.
 const REMOTE_READS_MAX: usize = 16;
+/// How many watches ask the leader at once for the changes that they have missed. One org gets half of them.
+const HISTORY_QUERIES_MAX: usize = 8;
+/// For how many of them a leader reads its log at once. One org gets half of them.
+const HISTORY_READS_MAX: usize = 2;
 /// How many large bodies are parsed at once. One org gets half of them.
 const PARSERS_MAX: usize = 4;
 
@@ -139,6 +143,10 @@ pub(in crate::api) struct ServicePermits {
     pub(super) remote_lists: FairSemaphore,
     /// To have a replica run reads.
     pub(super) remote_reads: FairSemaphore,
+    /// To ask the leader for a watch's missed changes.
+    pub(super) history_queries: FairSemaphore,
+    /// To read those from the log.
+    pub(super) history_reads: FairSemaphore,
     /// To hold the full list of an org in memory.
     pub(super) org_lists: Arc<Semaphore>,
     /// To keep a temporary copy of a shard on disk, for a backup.
@@ -156,6 +164,8 @@ impl ServicePermits {
             wide_commands: pools.permits("wide_commands", COMPUTATIONS_MAX),
             remote_lists: pools.permits("remote_lists", REMOTE_LISTS_MAX),
             remote_reads: pools.permits("remote_reads", REMOTE_READS_MAX),
+            history_queries: pools.permits("history_queries", HISTORY_QUERIES_MAX),
+            history_reads: pools.permits("history_reads", HISTORY_READS_MAX),
             org_lists: Arc::new(Semaphore::new(ORG_LISTS_MAX)),
             backup_copies: Arc::new(Semaphore::new(COPIES_MAX)),
         }

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use openraft::{Config, Raft, ServerState, SnapshotPolicy, StepDownPolicy};
+use openraft::{Config, LogIdOptionExt, Raft, ServerState, SnapshotPolicy, StepDownPolicy};
 use outrigger_protocol::clock::Clock;
 use outrigger_types::{Ballot, NodeId, ShardId};
 
@@ -169,6 +169,17 @@ impl Group {
     /// See [`Storage::effects_at`]. Only an applied entry stays as it is.
     pub(crate) fn effects_at(&self, index: u64) -> Option<(Option<EncodedEffects>, usize)> {
         self.storage.effects_at(index)
+    }
+
+    /// See [`Storage::version_upto`].
+    pub(crate) fn version_upto(&self, index: u64) -> Option<Ballot> {
+        self.storage.version_upto(index)
+    }
+
+    /// The indexes after the last entry that is applied, and after the last of all.
+    pub(crate) fn applied_and_stored_ends(&self) -> (u64, u64) {
+        let applied = self.machine.last_applied();
+        (applied.next_index(), applied.max(self.storage.last()).next_index())
     }
 
     #[cfg(test)]

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, RaftLogReader};
-use outrigger_types::ShardId;
+use outrigger_types::{Ballot, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -256,6 +256,24 @@ impl Storage {
             _ = durable.wait_for(|durable| *durable >= entry) => {}
             () = self.0.journal.stalled() => {}
         }
+    }
+
+    /// That of the last write up to this entry. `None` if the log does not reach back to it.
+    pub(super) fn version_upto(&self, index: u64) -> Option<Ballot> {
+        let log = self.0.log.lock();
+        for index in (0..=index).rev() {
+            let ends_here = |snapshot: &&Checkpoint| snapshot.meta.last_log_id.is_some_and(|last| last.index == index);
+            if let Some(snapshot) = log.snapshot.as_ref().filter(ends_here) {
+                return Some(snapshot.remembered.version);
+            }
+            // A leadership's first entry has no version.
+            if let EntryPayload::Normal(effects) = &log.entries.get(&index)?.payload
+                && effects.version()? > Ballot::ZERO
+            {
+                return effects.version();
+            }
+        }
+        Some(Ballot::ZERO)
     }
 
     pub(super) fn snapshot_bytes(&self) -> usize {

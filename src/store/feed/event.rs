@@ -46,6 +46,9 @@ pub(crate) struct EventDetails {
     /// Its value has only a type and keyspace events. Watchers that need values do not get it.
     #[serde(skip)]
     pub(crate) is_hollow: bool,
+    /// The version of its command in the Raft log. A local write has none.
+    #[serde(skip)]
+    pub(crate) command: Option<Ballot>,
 }
 
 /// What is known of a change of a tracked key.

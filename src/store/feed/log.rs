@@ -1,15 +1,36 @@
 //! What `ring/log.rs` offers, under the feed's lock.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::atomic::Ordering;
 
-use outrigger_log::{Committed, Prefix};
+use outrigger_log::{Change, Committed, Prefix};
 
-use super::{EventId, Feed, Watch, WatchEnd};
+use super::ring::log::event_of;
+use super::{Event, EventBatch, Feed, Watch, WatchEnd};
 use crate::types::Ballot;
+
+/// Some events in the order of the log.
+#[derive(Default)]
+pub(crate) struct LogEvents {
+    /// Each with the version of its command, or with none if it is a local write.
+    pub(crate) events: VecDeque<(Event, Option<Ballot>)>,
+    /// No change up to this version follows them.
+    pub(crate) upto: Ballot,
+}
+
+impl LogEvents {
+    pub(crate) fn of_changes(changes: Vec<Change>, upto: Ballot) -> Self {
+        let event = |change: Change| {
+            let command = change.command_version();
+            (event_of(change), Some(command))
+        };
+        Self { events: changes.into_iter().map(event).collect(), upto }
+    }
+}
 
 impl Feed {
     /// Watchers get all these changes at once.
-    pub(crate) fn push_committed(&self, Committed { has_gap, changes, .. }: Committed) {
+    pub(crate) fn push_committed(&self, Committed { version, has_gap, changes, .. }: Committed) {
         let (mut ring, mut notifiers) = (self.ring.lock(), Vec::new());
         if has_gap {
             notifiers.extend(ring.recorded().iter().flat_map(|shard| ring.reset_watchers(shard)));
@@ -17,6 +38,7 @@ impl Feed {
         for (shard, changes) in changes {
             notifiers.extend(changes.into_iter().flat_map(|change| ring.push_change(&shard, change)));
         }
+        self.log_version.fetch_max(version.0, Ordering::Release);
         drop(ring);
         notifiers.iter().for_each(|notifier| notifier.notify_one());
     }
@@ -36,9 +58,12 @@ impl Watch {
         self.feed.ring.lock().prefixes_needed_by(self.id)
     }
 
-    /// Skips the changes that a snapshot of this version has. The feed must have them all.
-    pub(crate) fn skip_to_version(&self, version: Ballot) -> Result<EventId, WatchEnd> {
-        let number = self.feed.ring.lock().skip_to_version(self.id, version)?;
-        Ok(self.feed.id(number))
+    /// [`Self::take`], and whether more may be ready.
+    pub(crate) fn take_of_log(&self, events_max: usize, bytes_max: usize) -> Result<(LogEvents, bool), WatchEnd> {
+        // Read first, so that the ring has all that it covers.
+        let version = Ballot(self.feed.log_version.load(Ordering::Acquire));
+        let (EventBatch { events, more, .. }, details) = self.take_with_details(events_max, bytes_max)?;
+        let events = events.into_iter().zip(details.iter().map(|details| details.command)).collect();
+        Ok((LogEvents { events, upto: if more { Ballot::ZERO } else { version } }, more))
     }
 }

@@ -30,7 +30,7 @@ mod tests;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, counter, gauge};
@@ -43,6 +43,7 @@ pub(in crate::store) use self::event::Previous;
 pub(crate) use self::event::{ChangeSource, EventDetails, KeyChange};
 pub use self::event::{Event, EventBatch, WatchEnd};
 use self::key_watches::KeyWatchId;
+pub(crate) use self::log::LogEvents;
 use self::prefix_index::WatcherId;
 pub(crate) use self::ring::with_derived_events;
 use self::ring::{Bounds, ExceededLimit, Ring};
@@ -79,6 +80,8 @@ const BOUNDS: Bounds = Bounds {
 };
 
 /// A position in a node's feed: `<storage id>.<number>`. Only that node can resume from it, and only until it restarts.
+///
+/// On the Raft log, the two halves name a position in the log instead, from which any node can resume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventId {
     /// The ID of the node's disk.
@@ -122,6 +125,8 @@ pub struct Feed {
     /// Whether any shard's events are kept. If not, commits skip the ring's lock.
     is_recording: AtomicBool,
     storage_id: AtomicU64,
+    /// The Raft log's changes have come up to this version.
+    log_version: AtomicI64,
     clock: Arc<dyn Clock>,
     watchers: Gauge,
     events: Counter,
@@ -141,6 +146,7 @@ impl Feed {
             ring: Mutex::new(Ring::new(Bounds { bytes_max, ..BOUNDS }, first)),
             is_recording: AtomicBool::new(false),
             storage_id: AtomicU64::new(rand::random()),
+            log_version: AtomicI64::default(),
             clock,
             watchers: gauge!(telemetry::WATCHERS),
             events: counter!(telemetry::WATCH_EVENTS),

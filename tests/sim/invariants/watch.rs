@@ -1,5 +1,5 @@
 //! What a watcher is told of a key only ever rises: on one stream, and on from an id; and a snapshot shows nothing older than
-//! what the same process has told before. A process never goes on where another was. Once all is quiet, what a watcher was
+//! what the same process has told before. Only on the log does a process go on where another was. Once all is quiet, what a watcher was
 //! told adds up to the rows.
 
 use std::collections::BTreeMap;
@@ -40,12 +40,12 @@ impl Watched {
     }
 
     /// A stream begins.
-    pub(crate) fn begins(&mut self, node: &NodeId, boot: u64, shard: &ShardId, is_resumed: bool) {
+    pub(crate) fn begins(&mut self, node: &NodeId, boot: u64, shard: &ShardId, is_resumed: bool, uses_log: bool) {
         let watcher = self.of(node, shard);
         let said_by = watcher.id.map(|(_, boot)| boot);
         sometimes!(is_resumed, "a watch went on from an id");
         sometimes!(said_by.is_some_and(|then| then != boot), "a watch outlived its node's process");
-        if is_resumed && said_by != Some(boot) {
+        if is_resumed && !uses_log && said_by != Some(boot) {
             story::fail(format!("{node}, boot {boot}: a watch of {shard} goes on from an id of boot {said_by:?}"));
         }
         if watcher.boot != boot {

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
+use outrigger_log::HistoryQuery;
 use serde::Serialize;
 
 use super::messages::encode;
@@ -55,6 +56,7 @@ impl Service {
             LeaderQuery::Rows { shard, prefix, after, keys_only } => {
                 return self.stream_snapshot(&shard, ListQuery { prefix, after, keys_only }).await;
             }
+            LeaderQuery::History(query) => self.read_history(query).await?,
             LeaderQuery::KeyCounts(shard) => part(&match self.find_whole(&shard).await? {
                 Some(found) => self.blocking(Some(&shard.org), move |_| found.key_counts()).await?,
                 None => KeyCounts::default(),
@@ -75,6 +77,14 @@ impl Service {
     fn applied_version(&self) -> Ballot {
         let replica = self.engine.get().and_then(|engine| engine.replica.upgrade());
         replica.map_or(Ballot::ZERO, |replica| replica.applied_version())
+    }
+
+    async fn read_history(&self, query: HistoryQuery) -> Result<Bytes, ApiError> {
+        let (replica, org) = (self.engine.get().and_then(|engine| engine.replica.upgrade()), query.shard.org.clone());
+        let replica = replica.ok_or_else(|| ApiError::Busy("it is shutting down".to_owned()))?;
+        let _permit = self.permits.history_reads.take(Some(&org)).await;
+        let read = move |_: &_| Ok(part(&replica.history(&query).ok_or_else(|| replica.applied_version())));
+        self.blocking(Some(&org), read).await
     }
 
     /// `None` if the shard has never been written.

@@ -34,10 +34,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use outrigger_log::{Failure, Origin, Replica};
+use tokio::sync::watch;
 
 pub(crate) use self::copies::NodeCopies;
 use self::subscriptions::SubscribedPrefixes;
 pub(crate) use self::used_shards::CopySettings;
+use crate::cluster::identity::FoundingId;
 use crate::replication::log::StoredShards;
 use crate::store::feed::Feed;
 
@@ -51,6 +53,7 @@ pub(crate) struct Engine {
     /// Has the changes that the origin brings. The store's own feed has no watchers.
     pub(in crate::api) feed: Arc<Feed>,
     subscriptions: SubscribedPrefixes,
+    founding_id: watch::Receiver<Option<FoundingId>>,
     timeout_default: Duration,
 }
 
@@ -60,13 +63,29 @@ impl Engine {
         replica: Weak<Replica>,
         (shards, copies): (Arc<StoredShards>, NodeCopies),
         feed: Arc<Feed>,
+        founding_id: watch::Receiver<Option<FoundingId>>,
         timeout_default: Duration,
     ) -> Self {
-        Self { origin, replica, shards, copies, feed, subscriptions: SubscribedPrefixes::default(), timeout_default }
+        Self {
+            origin,
+            replica,
+            shards,
+            copies,
+            feed,
+            subscriptions: SubscribedPrefixes::default(),
+            founding_id,
+            timeout_default,
+        }
     }
 
     pub(crate) fn has_leader(&self) -> bool {
         self.origin.has_leader()
+    }
+
+    /// A new node or cluster gets it a moment after it has a majority. `None` if that takes too long.
+    pub(in crate::api) async fn founding_id(&self) -> Option<FoundingId> {
+        let mut id = self.founding_id.clone();
+        *tokio::time::timeout(self.timeout_default, id.wait_for(Option::is_some)).await.ok()?.ok()?
     }
 
     /// A read has no outcome that could be unknown. If its leader has gone without a successor, that is why it has failed.

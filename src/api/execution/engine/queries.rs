@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use outrigger_log::Origin;
+use outrigger_log::{HistoryQuery, Origin};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -24,6 +24,8 @@ pub(in crate::api::execution) enum LeaderQuery {
     Page { shard: ShardId, prefix: String, after: Option<Key>, keys_only: bool, limit: usize, bytes_max: usize },
     /// The version up to which a snapshot has the writes, then its rows in chunks, then a chunk without rows.
     Rows { shard: ShardId, prefix: String, after: Option<Key>, keys_only: bool },
+    /// The `History`, or else the version that a snapshot needs in its place.
+    History(HistoryQuery),
     /// `KeyCounts`.
     KeyCounts(ShardId),
     /// `StoredUsage`, of the shard or of its org.

@@ -12,18 +12,18 @@ use tokio::sync::Notify;
 
 use super::Engine;
 use super::messages::{LeaderCommand, encode};
-use crate::store::feed::{EventId, WATCHED_PREFIXES_MAX};
+use crate::store::feed::WATCHED_PREFIXES_MAX;
 use crate::types::ShardId;
 
 /// How often the prefixes are compared with the watchers.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
-/// A prefix outlasts its last watcher by so many sweeps, so that a watch can resume.
+/// A prefix outlasts its last watcher by so many sweeps, so that one who returns needs no barrier.
 const IDLE_SWEEPS_MAX: u32 = 60;
 /// With more prefixes than this, none does.
 const PREFIXES_MAX: usize = 2 * WATCHED_PREFIXES_MAX;
 
-/// A round trip to the leader. It gives a position in the feed from which all earlier subscriptions hold, or `None` if it fails.
-pub(in crate::api) type Barrier = Shared<BoxFuture<'static, Option<u64>>>;
+/// A round trip to the leader, after which all earlier subscriptions hold. It gives `None` if it fails.
+pub(in crate::api) type Barrier = Shared<BoxFuture<'static, Option<()>>>;
 
 #[derive(Default)]
 pub(super) struct SubscribedPrefixes {
@@ -43,8 +43,8 @@ impl Engine {
     /// Once it has succeeded, the feed has the changes of all writes that were acknowledged before the call, if it is ever to have them.
     pub(in crate::api) fn barrier(&self, shard: &ShardId) -> Barrier {
         let command = Command { body: encode(&LeaderCommand::Barrier(shard.clone())), ..Command::default() };
-        let (reply, feed) = (self.origin.submit(command, None, self.timeout_default), Arc::clone(&self.feed));
-        let barrier = async move { reply.reply(Duration::ZERO).await.ok().map(|_| feed.position().number) };
+        let reply = self.origin.submit(command, None, self.timeout_default);
+        let barrier = async move { reply.reply(Duration::ZERO).await.ok().map(drop) };
         self.subscriptions.last_barrier.lock().insert(barrier.boxed().shared()).clone()
     }
 
@@ -66,7 +66,6 @@ impl Engine {
         let Some(barrier) = new.first().map(|first| self.barrier(&first.shard)) else {
             return is_pending.then(|| self.last_barrier())?;
         };
-        // It tells the position at which it is polled.
         let pending = Arc::clone(&self.subscriptions.pending);
         tokio::spawn(barrier.clone().map(move |_| drop(pending)));
         by_prefix
@@ -78,13 +77,6 @@ impl Engine {
     /// Whether the leader may not know all prefixes yet.
     pub(super) fn is_subscribing(&self) -> bool {
         Arc::strong_count(&self.subscriptions.pending) > 1
-    }
-
-    /// Whether the feed has got all changes under these prefixes since then.
-    pub(in crate::api) fn was_subscribed(&self, prefixes: &[Prefix], since: EventId) -> bool {
-        let by_prefix = self.subscriptions.by_prefix.lock();
-        let from = |prefix| *by_prefix.get(prefix)?.barrier.peek()?;
-        prefixes.iter().all(|prefix| from(prefix).is_some_and(|from| from <= since.number))
     }
 
     /// Never ends.

@@ -20,7 +20,7 @@ const CONNECTS_WITHIN: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub(super) struct FoundingState {
     /// The id in this node's copy of the register.
-    pub(super) id: Option<FoundingId>,
+    pub(super) id: watch::Sender<Option<FoundingId>>,
     /// While this node has none: the founding that it is joining, and which of its nodes it admitted last, and when.
     joining: Option<(FoundingId, NodeId, Duration)>,
     /// The peers that were admitted before both nodes belonged to a cluster.
@@ -91,11 +91,15 @@ impl HandshakeState {
 
 impl NodeHandshake {
     pub(crate) fn founding_id(&self) -> Option<FoundingId> {
-        self.state.lock().founding.id
+        *self.state.lock().founding.id.borrow()
+    }
+
+    pub(crate) fn watch_founding_id(&self) -> watch::Receiver<Option<FoundingId>> {
+        self.state.lock().founding.id.subscribe()
     }
 
     pub(crate) fn set_founding_id(&self, id: Option<FoundingId>) {
-        self.state.lock().founding.id = id;
+        self.state.lock().founding.id.send_replace(id);
     }
 
     /// True while this node is an observer whose voters are gone, and another founding has taken their names.

@@ -80,7 +80,7 @@ impl HandshakeState {
             is_new: self.is_new_founder(),
             remembered: self.memory.remembered(peer),
         };
-        IdentifiedHello::new(hello, peer, &self.local.membership, self.founding.id)
+        IdentifiedHello::new(hello, peer, &self.local.membership, *self.founding.id.borrow())
     }
 
     /// Fails unless the peer speaks one of this node's versions. It comes first, so that such a peer's hello changes nothing here.

@@ -5,9 +5,9 @@ use outrigger_log::{Cause, Change, Prefix, Row};
 
 use super::{Ring, Watcher};
 use crate::store::feed::causes::DeletionCause;
-use crate::store::feed::event::{Event, EventDetails, WatchEnd};
+use crate::store::feed::event::{Event, EventDetails};
 use crate::store::feed::prefix_index::WatcherId;
-use crate::types::{Ballot, ShardId};
+use crate::types::ShardId;
 
 /// A longer prefix is cut to this for its subscription, which then brings more than is needed.
 const PREFIX_BYTES_MAX: usize = 256;
@@ -22,26 +22,25 @@ impl<Notifier> Watcher<Notifier> {
     }
 }
 
+pub(in crate::store::feed) fn event_of(Change { row: Row { key, op, version }, cause, .. }: Change) -> Event {
+    Event { number: 0, key, op, upd: version, has_expired: cause == Cause::Expired }
+}
+
 impl<Notifier: Clone> Ring<Notifier> {
     pub(in crate::store::feed) fn push_change(&mut self, shard: &ShardId, change: Change) -> Vec<Notifier> {
-        let Change { row: Row { key, op, version }, cause, is_hollow } = change;
-        let deletion_cause = match cause {
+        let deletion_cause = match change.cause {
             Cause::Flush => return self.on_flush(shard),
             Cause::Renamed => Some(DeletionCause::Renamed),
             Cause::Evicted => Some(DeletionCause::Evicted),
             Cause::Client | Cause::Expired | Cause::Internal => None,
         };
-        let details = EventDetails { deletion_cause, replaced: None, is_hollow: is_hollow && op.value().is_some() };
-        let event = Event { number: 0, key, op, upd: version, has_expired: cause == Cause::Expired };
-        self.append(shard, event, details, version)
+        let (version, command) = (change.row.version, Some(change.command_version()));
+        let details = EventDetails { deletion_cause, replaced: None, is_hollow: change.lacks_value(), command };
+        self.append(shard, event_of(change), details, version)
     }
 
     /// As in Redis, a flush has no keyspace event. All other watchers start over.
     fn on_flush(&mut self, shard: &ShardId) -> Vec<Notifier> {
-        self.skip_event_number();
-        if let Some(channel) = self.channels.get_mut(shard) {
-            channel.flushed_at = self.last_number;
-        }
         let outdated = self.watchers.iter().filter(|(_, watcher)| watcher.shard == *shard && !watcher.is_subscriber);
         let ids = outdated.map(|(id, _)| *id).collect();
         self.mark_missed_change(ids).into_iter().chain(self.key_watches.of_shard(shard)).collect()
@@ -63,19 +62,5 @@ impl<Notifier: Clone> Ring<Notifier> {
     pub(in crate::store::feed) fn prefixes_needed_by_all(&self) -> impl Iterator<Item = Prefix> {
         let of_key_watches = self.key_watches.shards().cloned().map(Prefix::all_keys);
         self.watchers.values().flat_map(Watcher::needed_prefixes).chain(of_key_watches)
-    }
-
-    /// Returns the watcher's new position.
-    pub(in crate::store::feed) fn skip_to_version(&mut self, id: WatcherId, version: Ballot) -> Result<u64, WatchEnd> {
-        let watcher = self.watchers.get_mut(&id).ok_or(WatchEnd::Lost)?;
-        let channel = self.channels.get(&watcher.shard).filter(|channel| !watcher.has_gap(channel));
-        let channel = channel.ok_or(WatchEnd::Lost)?;
-        let skipped = channel.events.partition_point(|event| event.upd <= version);
-        if skipped == 0 && watcher.next_unread.is_some_and(|next| next <= channel.floor) {
-            return Err(WatchEnd::Overrun);
-        }
-        let first_later = channel.events.get(skipped).map(|event| event.number);
-        watcher.next_unread = watcher.next_unread.zip(first_later).map(|(next, first)| next.max(first));
-        Ok(watcher.next_unread.map_or(self.last_number, |next| next - 1))
     }
 }

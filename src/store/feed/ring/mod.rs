@@ -13,7 +13,7 @@
 //! either, the channel's history is incomplete, and its watchers start over with a snapshot.
 
 mod details;
-mod log;
+pub(super) mod log;
 mod remote;
 
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -83,8 +83,6 @@ struct Channel {
     floor: u64,
     /// The events up to this number were dropped because of an unknown change, and not for room.
     gap: u64,
-    /// No watcher can resume from before this number, because the shard was flushed there.
-    flushed_at: u64,
     index: PrefixIndex,
     /// The number of watchers, including key watches.
     watchers: usize,
@@ -268,7 +266,7 @@ impl<Notifier: Clone> Ring<Notifier> {
             Event { number: 0, key: key.clone(), op: with_derived_events(op, previous_expiry), upd, has_expired };
         let is_only_read = *op == Op::Del && replaced == Some(Ballot::ZERO) && upd < ballot;
         let deletion_cause = is_only_read.then_some(DeletionCause::OnlyRead);
-        self.append(shard, event, EventDetails { deletion_cause, replaced, is_hollow: false }, ballot)
+        self.append(shard, event, EventDetails { deletion_cause, replaced, ..Default::default() }, ballot)
     }
 
     /// Gives the event the next number, and adds it.
@@ -461,7 +459,7 @@ impl<Notifier: Clone> Ring<Notifier> {
             .entry(shard.clone())
             .or_insert_with(|| Channel { floor: self.last_number, ..Channel::default() });
         channel.watchers += 1;
-        Ok(channel.floor.max(channel.flushed_at))
+        Ok(channel.floor)
     }
 
     fn leave_channel(&mut self, shard: &ShardId, now: Duration) {
