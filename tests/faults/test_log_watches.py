@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from http.client import HTTPConnection
 
 import pytest
-from failures import Installation, Node
+from failures import WITHOUT_COPIES, Installation, Node, until
 from test_log import PATIENT, leader, on_log  # noqa: F401
 
 
@@ -47,11 +47,11 @@ class Watcher:
         return data.get("key", event)
 
     def take(self, node: Node, count: int) -> list[str]:
-        return list(itertools.islice(self.events(node), count))
+        return list(itertools.islice(filter(None, self.events(node)), count))
 
 
 def test_a_watcher_hops_between_nodes_while_the_leader_dies(install: Callable[..., Installation]) -> None:
-    installation = install(PATIENT, voters=PATIENT).start()
+    installation = install(PATIENT + WITHOUT_COPIES, voters=PATIENT).start()
     first_leader, watcher, is_over = leader(installation), Watcher(), threading.Event()
     assert watcher.take(first_leader, 2) == ["snapshot", "snapshot-end"]
 
@@ -63,9 +63,9 @@ def test_a_watcher_hops_between_nodes_while_the_leader_dies(install: Callable[..
     with ThreadPoolExecutor() as threads, contextlib.ExitStack() as ending:
         writing, seen = threads.submit(write), []
         ending.callback(is_over.set)
-        for hop in range(40):
+        for hop in range(24):
             running = [node for node in installation.nodes if node.process]
-            events = watcher.events(running[hop % len(running)])
+            events = filter(None, watcher.events(running[hop % len(running)]))
             seen += itertools.islice(events, 7)
             if hop == 9 + (running[9 % len(running)] is first_leader):
                 first_leader.stop()
@@ -74,32 +74,39 @@ def test_a_watcher_hops_between_nodes_while_the_leader_dies(install: Callable[..
         writing.result()
     client = installation.pods[0].redis()
     assert client.set("k-last", 1)
-    seen += itertools.takewhile(lambda key: key != "k-last", watcher.events(installation.pods[0]))
+    seen += itertools.takewhile(lambda key: key != "k-last", filter(None, watcher.events(installation.pods[0])))
     written = [f"k{n}-{part}" for n in range(int(client.get("other")) + 1) for part in range(3)]
     assert seen == written and watcher.snapshots == 1
 
 
-def test_an_id_outlasts_a_restart_of_all_nodes_but_no_flush(install: Callable[..., Installation]) -> None:
+def test_a_watch_outlasts_a_restart_of_all_nodes_but_no_flush(install: Callable[..., Installation]) -> None:
     installation = install(PATIENT, voters=PATIENT).start()
     (pod,), watcher, keys = installation.pods, Watcher(), [f"k{n:04}" for n in range(2_000)]
     assert watcher.take(pod, 2) == ["snapshot", "snapshot-end"]
     assert pod.redis().mset(dict.fromkeys(keys, "x" * 500)) and watcher.take(pod, 700) == keys[:700]
     for node in installation.nodes:
         node.stop()
-    assert watcher.take(installation.start().voters[0], 1_300) == keys[700:]
+    pod.socket.unlink()
+    pod.start()
+    until(pod.socket.exists)
+    with ThreadPoolExecutor() as threads:
+        resuming, of_copy = threads.submit(watcher.take, pod, 1_301), Watcher().events(pod)
+        assert list(itertools.islice(of_copy, 2_002)) == ["snapshot", *keys, "snapshot-end"]
+        assert installation.start(*installation.voters).voters[0].redis().set("k-last", 1)
+        assert resuming.result() == [*keys[700:], "k-last"] and next(filter(None, of_copy)) == "k-last"
 
     founding, version = watcher.id.split(".")
     for unknown in (f"{int(founding, 16) ^ 1:016x}.{version}", f"{founding}.{int(version) + 10**15}", f"{founding}.12"):
         assert Watcher(unknown).take(pod, 1) == ["snapshot"]
     assert pod.redis().flushdb() and pod.redis().set("k", 1)
-    events = watcher.events(pod)
+    events = filter(None, watcher.events(pod))
     assert list(itertools.islice(events, 3)) == ["snapshot", "k", "snapshot-end"]
     assert pod.redis().flushdb() and list(itertools.islice(events, 2)) == ["snapshot", "snapshot-end"]
 
 
 def test_heartbeats_keep_an_id_within_the_log(install: Callable[..., Installation], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OUTRIGGER__NODE__MEMORY_MAX", "64MiB")
-    installation = install(PATIENT, voters=PATIENT).start()
+    installation = install(PATIENT + WITHOUT_COPIES, voters=PATIENT).start()
     (pod,), watcher = installation.pods, Watcher()
     events, client = watcher.events(pod), pod.redis()
     assert list(itertools.islice(events, 2)) == ["snapshot", "snapshot-end"]

@@ -121,7 +121,7 @@ impl Engine {
     }
 
     /// Waits until the copies have every write that was acknowledged before the call, or are not read until they have.
-    pub(super) async fn catch_up_copies(&self) -> Result<(), Rejection> {
+    pub(in crate::api) async fn catch_up_copies(&self) -> Result<(), Rejection> {
         self.origin.catch_up(self.timeout_default).await.map_err(|failure| match self.failure_of_read(failure) {
             why @ Failure::NoLeader => Rejection::NoQuorum(why.to_string()),
             why => Rejection::Busy(why.to_string()),

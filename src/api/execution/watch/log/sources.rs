@@ -12,7 +12,7 @@ use crate::api::execution::engine::queries::LeaderQuery;
 use crate::api::execution::list::SnapshotRows;
 use crate::api::execution::service::Service;
 use crate::store::feed::Watch;
-use crate::store::{Item, ListQuery};
+use crate::store::{Item, ListQuery, Rejection};
 use crate::timers::HISTORY_RETRY;
 use crate::types::{Ballot, Key, ShardId};
 
@@ -58,6 +58,7 @@ impl WatchedKeys {
         } else {
             let (of_leader, rows) = service.remote_rows(shard, query, None).await?;
             version.store(of_leader.cast_signed(), Ordering::SeqCst);
+            self.bring_copy_to(Ballot(of_leader.cast_signed())).await?;
             (Vec::new(), Some(SnapshotRows::Remote(Box::new(rows.of_watch()))))
         };
         // The snapshot has been taken by the time that its first rows come.
@@ -83,11 +84,25 @@ impl WatchedKeys {
         loop {
             if self.subscribe(prefixes.clone()).await {
                 let _permit = self.service.permits.history_queries.take(Some(&self.shard.org)).await;
-                if let Ok((answer, _)) = self.engine.ask(&query).await {
+                if let Ok(answer) = self.ask(&query).await {
                     return answer;
                 }
             }
             tokio::time::sleep(HISTORY_RETRY).await;
         }
+    }
+
+    async fn ask(&self, query: &LeaderQuery) -> Result<HistoryAnswer, Rejection> {
+        let (answer, _): (HistoryAnswer, _) = self.engine.ask(query).await?;
+        if let Some(last) = answer.as_ref().ok().and_then(|history| history.changes.last()) {
+            self.bring_copy_to(last.row.version).await?;
+        }
+        Ok(answer)
+    }
+
+    /// A local read must not be older than what the leader has told a watcher.
+    async fn bring_copy_to(&self, version: Ballot) -> Result<(), Rejection> {
+        let is_behind = self.engine.copy_version(&self.shard).is_some_and(|copied| copied < version);
+        if is_behind { self.engine.catch_up_copies().await } else { Ok(()) }
     }
 }
