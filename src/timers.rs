@@ -254,6 +254,8 @@ pub(crate) const REPLICATOR_TIMEOUT_MARGIN: Duration = millis(500);
 pub(crate) const MAJORITY_RETRY: Duration = millis(10);
 /// How long one proposal of a local write may take. Its client has been answered, so the write is simply proposed again.
 pub(crate) const OUTBOX_PROPOSAL_TIMEOUT: Duration = secs(2);
+/// The pause before a local write is sent again that the log's leader could not take, as on a full disk.
+pub(crate) const OUTBOX_RETRY: Duration = millis(500);
 /// The longest that a command of a queue's worker waits for a majority. Other commands may queue for the same keys for longer.
 pub(crate) const OUTAGE_WAIT: Duration = secs(30);
 /// The pause between two of its attempts.

@@ -13,9 +13,19 @@ pub struct Row {
     pub op: Op,
     /// Above that of every earlier write in the log.
     pub version: Ballot,
+    /// The version that clients see, if that is a lower one. A local write keeps its own, and the removal of a value that had already
+    /// ended does not count as a later write.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backdated: Option<Ballot>,
 }
 
 impl Row {
+    /// The version that clients see, and by which local writes win or lose.
+    #[must_use]
+    pub fn upd(&self) -> Ballot {
+        self.backdated.unwrap_or(self.version)
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         self.key.as_str().len() + self.op.value_bytes()
     }
@@ -59,7 +69,14 @@ impl Change {
     /// A change whose row is to be stored.
     #[must_use]
     pub fn new(key: Key, op: Op, version: Ballot, cause: Cause) -> Self {
-        Self { row: Row { key, op, version }, cause, is_hollow: false }
+        Self { row: Row { key, op, version, backdated: None }, cause, is_hollow: false }
+    }
+
+    /// With this as the version that [clients see](Row::upd).
+    #[must_use]
+    pub fn backdated(mut self, upd: Ballot) -> Self {
+        self.row.backdated = (upd < self.row.version).then_some(upd);
+        self
     }
 
     /// Keeps what names its keyspace events.
@@ -67,8 +84,8 @@ impl Change {
         let empty = |value: &Value| {
             Op::Put(Value::default().with_type(value.value_type()).with_keyspace_events(value.keyspace_events()))
         };
-        let Row { key, op, version } = &self.row;
-        Self { is_hollow: true, ..Self::new(key.clone(), op.value().map_or(Op::Del, empty), *version, self.cause) }
+        let row = Row { key: self.row.key.clone(), op: self.row.op.value().map_or(Op::Del, empty), ..self.row };
+        Self { row, cause: self.cause, is_hollow: true }
     }
 
     pub(crate) fn bytes(&self) -> usize {

@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use bytes::Bytes;
+use outrigger_types::Ballot;
 use serde::{Deserialize, Serialize};
 
 use crate::pop::{IsUnwanted, Popped};
@@ -140,7 +141,8 @@ pub(crate) enum Notice {
     Leads(Option<LeadershipId>),
     /// Asks for a sign of life.
     Ping(LeadershipId, u64),
-    Answers(Answers),
+    /// With the version of the last write that the leader has applied.
+    Answers(Answers, Ballot),
 }
 
 #[derive(Serialize, Deserialize)]

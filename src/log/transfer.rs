@@ -97,7 +97,12 @@ pub(crate) async fn delete_missing(
         after = own.last().map(|last| last.key.clone()).filter(is_in_range);
         let deleted = own.into_iter().filter(|row| row.op != Op::Del && row.version <= version && is_missing(row));
         // No write has an odd version.
-        let tombstone = |row| Row { op: Op::Del, version: Ballot(version.0 + 1), ..row };
+        let tombstone = |row: Row| {
+            // An expiry outranks no local write.
+            let has_expired = row.op.value().is_some_and(|value| value.has_expired(version.nanos()));
+            let backdated = has_expired.then(|| Ballot(row.upd().0 + 1));
+            Row { key: row.key, op: Op::Del, version: Ballot(version.0 + 1), backdated }
+        };
         shards.apply(shard, deleted.map(tombstone).collect()).await;
         if after.is_none() {
             return Ok(());

@@ -10,7 +10,7 @@ use outrigger_log::{Copies, Network, ObserverCopies, OpenedJournal, Origin, Orig
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use crate::api::{CopySettings, Engine, NodeCopies};
+use crate::api::{CopySettings, Engine, LogOutbox, NodeCopies};
 use crate::blocking;
 use crate::clock::Clock;
 use crate::cluster::identity::FoundingId;
@@ -86,6 +86,7 @@ impl LogMember {
         let mut network: Arc<dyn Network> = Arc::new(PeerStreams(Arc::clone(transport)));
         let (lease_bytes_max, mut tasks) = (memory.lease_table(voters.contains(&name)), JoinSet::new());
         store.set_journalled(true);
+        store.order_frames_by_ballot();
         store.track_expected_files().await.map_err(io::Error::other)?;
         free_space::reserve_margin(Arc::clone(&store), segment_bytes).await;
         tasks.spawn(free_space::monitor(Arc::clone(&store), idle.clone()));
@@ -130,10 +131,12 @@ impl LogMember {
             copies,
         });
         let of_engine = replica.as_ref().map(Arc::downgrade).unwrap_or_default();
-        let engine =
-            Arc::new(Engine::new(origin, of_engine, (shards, node_copies), feed, founding_id, config.timeouts.propose));
+        let (outbox, incoming) =
+            LogOutbox::open(Arc::clone(&store), config.store.outbox_entries_max, config.store.outbox_size_max).await?;
+        let engine = Arc::new(Engine::new(origin, of_engine, (shards, node_copies), feed, outbox, founding_id, config.timeouts.propose));
         store.attach(engine.clone());
         tasks.spawn(engine.clone().keep_copies());
+        tasks.spawn(engine.clone().run_outbox(incoming));
         Ok(Self { store, engine, replica, observer_copies, _tasks: tasks })
     }
 

@@ -391,6 +391,7 @@ impl Member {
         if drained.is_err() {
             tracing::warn!("requests in flight did not end in time; their clients will see the connection close");
         }
+        OptionFuture::from(self.view.log.get().map(|log| log.engine.outbox.drain(DRAIN_DRIVER))).await;
         if tokio::time::timeout(DRAIN_DRIVER, self.view.replicator.drain()).await.is_err() {
             tracing::warn!("updates under way did not end in time; what became of them is unknown");
         }

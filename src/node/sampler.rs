@@ -95,7 +95,7 @@ impl Sampler {
             now.cpu.zip(before.cpu).map(|(now, before)| millis(now.saturating_sub(before)) * 100 / elapsed_ms);
         vitals.memory_bytes = telemetry::process_bytes("VmRSS:");
         vitals.disk_free_bytes = self.disk.free_bytes(data_dir).ok();
-        vitals.outbox_writes = status.outbox.entries as u64;
+        vitals.outbox_writes = self.view.outbox_figures(&status).entries;
         set_gauge(telemetry::MEMORY_BYTES, vitals.memory_bytes);
         set_gauge(telemetry::DISK_FREE, vitals.disk_free_bytes);
         set_gauge(telemetry::DISK_SIZE, self.disk.total_bytes(data_dir).ok());

@@ -127,6 +127,20 @@ impl NodeView {
         self.log.get().map_or_else(|| self.replicator.clone() as Arc<dyn Replicator>, |log| log.engine.clone())
     }
 
+    pub(super) fn outbox_figures(&self, status: &QuorumStatus) -> OutboxFigures {
+        if let Some(log) = self.log.get() {
+            return log.engine.outbox.figures();
+        }
+        OutboxFigures {
+            entries: status.outbox.entries as u64,
+            bytes: status.outbox.bytes as u64,
+            oldest_ms: status.outbox.oldest_age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+            drained: status.outbox.counts.drained,
+            superseded: status.outbox.counts.superseded,
+            replaced: status.outbox.counts.replaced,
+        }
+    }
+
     /// Waits until the changes from before the restart no longer cause writes to be refused.
     pub(super) async fn wait_replayed(&self) {
         // The appliers have no event for this, so poll.
@@ -338,14 +352,7 @@ impl StatusSource for NodeView {
             open_shards: self.store.open_shard_count() as u64,
             decisions: status.decisions,
             pending_frames: status.pending as u64,
-            outbox: OutboxFigures {
-                entries: status.outbox.entries as u64,
-                bytes: status.outbox.bytes as u64,
-                oldest_ms: status.outbox.oldest_age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
-                drained: status.outbox.counts.drained,
-                superseded: status.outbox.counts.superseded,
-                replaced: status.outbox.counts.replaced,
-            },
+            outbox: self.outbox_figures(&status),
             scrub: *self.replicator.scrub_status().borrow(),
             unready: self.ready().err(),
             notes: self.notes(),

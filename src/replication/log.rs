@@ -12,7 +12,7 @@ use parking_lot::RwLock;
 
 use crate::blocking;
 use crate::store::update::Op;
-use crate::store::{self, Frame, FreeSpace, Shard, Store, Subscriber, flush_marker};
+use crate::store::{self, Frame, FreeSpace, Shard, Store, StoredRow, Subscriber, flush_marker};
 use crate::transport::Transport;
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
@@ -63,13 +63,13 @@ impl Shards for StoredShards {
             subscribers().for_each(|subscriber| subscriber.on_flush(shard, flush.version));
         }
         let first = self.seq.fetch_add(rows.len() as u64, Ordering::Relaxed) + 1;
-        let frame = |(seq, Row { key, op, version })| Frame {
+        let frame = |(seq, row): (_, Row)| Frame {
             shard: shard.clone(),
             seq,
-            key,
-            op,
-            upd: version,
-            ballot: version,
+            upd: row.upd(),
+            ballot: row.version,
+            key: row.key,
+            op: row.op,
         };
         let frames: Vec<_> = (first..).zip(rows).map(frame).collect();
         subscribers().for_each(|subscriber| subscriber.on_commit_together(&frames));
@@ -149,8 +149,13 @@ impl Shards for StoredShards {
             shard.rows_after(after.as_ref(), PART_ROWS_MAX, PART_BYTES_MAX)
         };
         let rows = self.off_thread(read).await?;
-        Ok(rows.into_iter().map(|(key, row)| Row { key, op: row.op, version: row.upd }).collect())
+        Ok(rows.into_iter().map(|(key, row)| logged_row(key, row)).collect())
     }
+}
+
+/// The store has a row's version in the log as its ballot.
+pub(crate) fn logged_row(key: Key, StoredRow { op, upd, ballot }: StoredRow) -> Row {
+    Row { key, op, version: ballot, backdated: (upd < ballot).then_some(upd) }
 }
 
 struct HiddenKeys(Shard, Vec<Key>);

@@ -80,6 +80,7 @@ pub(crate) use shard::victims::Victim;
 pub use shard::{Shard, compare, expiry};
 pub(crate) use sqlite::queries::IntegrityCheck;
 pub use sqlite::readers::FILES_PER_SHARD_MAX;
+pub(crate) use sqlite::schema::open_on as open_sqlite_on;
 pub use sqlite::writer::RowRepair;
 pub(crate) use throttle::{ROW_OVERHEAD_BYTES, Throttle};
 

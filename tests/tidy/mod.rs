@@ -54,6 +54,7 @@ const PURE: &[&str] = &[
     "src/api/resp/views.rs",
     "src/api/resp/wait.rs",
     "src/api/resp/workspace.rs",
+    "src/api/execution/engine/outbox/queue.rs",
     "src/api/execution/executor/hot_keys.rs",
     "src/api/execution/executor/receipt.rs",
     "src/api/execution/executor/schedule.rs",

@@ -77,7 +77,7 @@ impl LocalCopy {
         self.charge_read(key, caller, budget)?;
         if let Some(rows) = &self.leader_rows {
             let last_write = rows.last_write(key).map_err(|error| ApiError::from_store(error, Written::No))?;
-            return Ok(last_write.map_or(Ballot::ZERO, |row| row.upd));
+            return Ok(last_write.map_or(Ballot::ZERO, |row| row.ballot));
         }
         let shard = caller.service().store().loaded_shard(&self.shard);
         let stored = shard.and_then(|shard| shard.committed_row_without_opening(key).ok().flatten());

@@ -8,7 +8,7 @@ use super::order::Order;
 use super::request::{KeySearch, Request};
 use super::watched::Watched;
 use super::way::Way;
-use crate::api::execution::command::ReadConsistency;
+use crate::api::execution::command::{Consistency, ReadConsistency};
 use crate::api::metrics::Class;
 
 impl Connection {
@@ -51,7 +51,12 @@ impl Connection {
     /// The leader runs them as it does in a transaction.
     pub(super) fn begin_search(&mut self, context: Context, search: KeySearch, bytes: usize) {
         let kind = context.read_kind(&context.keyspace.shard);
-        let job = context.queue_group(kind, AtomicGroup::of(AtomicItem::Search(search)), Watched::default(), None);
+        // It writes nothing, so a connection with local writes may send it too.
+        let context = Context { write_consistency: Consistency::Quorum, ..context };
+        let job = async move {
+            context.caller.service().local_writes_passed_on(&context.keyspace.shard).await?;
+            context.queue_group(kind, AtomicGroup::of(AtomicItem::Search(search)), Watched::default(), None).await
+        };
         self.start(Order::Exclusive, Class::Read, bytes, job);
     }
 }

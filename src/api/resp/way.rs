@@ -91,6 +91,12 @@ impl Connection {
         let Ok(address) = self.session.keyspace.address(key.clone()) else { return Some(Way::Alone) };
         let beside_other_keys = || (!self.order.is_busy(&address)).then_some(Way::Alone);
         match single_key_op {
+            // A local write goes to the outbox, not to the leader.
+            SingleKeyOp::Write(_, reply)
+                if self.is_on_log() && !self.has_quorum_writes() && reply.needs != ReplyNeeds::ValueBefore =>
+            {
+                beside_other_keys().filter(|_| !self.order.has_sequence())
+            }
             _ if self.is_on_log() => self.order.may_queue(&address.shard, ReplySize::Known).then_some(Way::InSequence),
             SingleKeyOp::Read(_) if !self.order.has_sequence() => {
                 let consistency = self.caller.read_consistency(&address.shard, self.session.read_consistency);

@@ -57,6 +57,11 @@ impl SchedulerContext {
         self.store.clock_offset().date_at(self.store.time()) / 1_000_000
     }
 
+    /// How many keys have a local write that waits.
+    pub(super) fn outbox_entries(&self) -> u64 {
+        self.status_source.cluster().outbox.entries
+    }
+
     pub(super) fn monotonic(&self) -> Duration {
         self.store.clock().monotonic()
     }

@@ -107,8 +107,7 @@ impl BackupScheduler {
             let _ = tokio::time::timeout(RELEASE_TIMEOUT, &mut self.task).await;
         }
         // A holder that could not confirm that other nodes' writes are shipped may still have shipped its own.
-        let is_idle =
-            self.state.context.service.in_flight() == 0 && self.state.context.quorum.borrow().outbox.entries == 0;
+        let is_idle = self.state.context.service.in_flight() == 0 && self.state.context.outbox_entries() == 0;
         if is_idle && self.state.has_shipped_all.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -148,7 +147,7 @@ impl BackupScheduler {
             let own_copy = *state.own_copy.lock();
             Box::pin(stop::make_final_backup(context, change_feed, &record, own_copy)).await?;
         }
-        match context.quorum.borrow().outbox.entries {
+        match context.outbox_entries() {
             0 => Ok(()),
             keys => Err(BackupError::Failed(format!("local writes to {keys} keys have reached no majority"))),
         }
@@ -162,7 +161,7 @@ impl SchedulerState {
 
     /// Whether a change was committed here since the start, or a local write is waiting in the outbox.
     fn has_seen_writes(&self) -> bool {
-        self.change_feed.flush_requests().last_change.is_some() || self.context.quorum.borrow().outbox.entries != 0
+        self.change_feed.flush_requests().last_change.is_some() || self.context.outbox_entries() != 0
     }
 
     /// Whether this node can tell that the cluster has nothing to back up.

@@ -45,6 +45,9 @@ pub(super) async fn await_shipping(context: &SchedulerContext, change_feed: &Bac
     context.service.drained().await;
     // An error means that the driver has ended, and with it the majority.
     drop(context.quorum.clone().wait_for(|status| status.outbox.entries == 0).await);
+    if let Some(engine) = context.service.engine.get() {
+        engine.outbox.emptied().await;
+    }
     let drained_date = context.date();
     wait_until_changes_stop(context, change_feed).await;
     let mut request = None;

@@ -210,6 +210,6 @@ impl NoticeWriter<'_> {
 
     async fn write(&mut self, answers: Answers) -> io::Result<()> {
         self.disk_id.into_iter().for_each(|disk_id| self.group.hurry(disk_id));
-        self.writer.send(&Notice::Answers(answers)).await
+        self.writer.send(&Notice::Answers(answers, self.group.applied_version())).await
     }
 }

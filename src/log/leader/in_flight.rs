@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use outrigger_protocol::store::update::Op;
-use outrigger_types::{Ballot, Key, KeyMap, ShardId};
+use outrigger_protocol::store::StoredRow;
+use outrigger_types::{Key, KeyMap, ShardId};
 use parking_lot::Mutex;
 
 use super::sessions::EntryNumber;
@@ -42,14 +42,13 @@ pub(super) struct Notes {
 }
 
 struct Write {
-    op: Op,
-    version: Ballot,
+    row: StoredRow,
     entry: EntryNumber,
 }
 
 impl InFlight {
-    /// The key's last write and its version, if that is in flight. The running command is then answered only once that write is committed.
-    pub fn get(&self, shard: &ShardId, key: &Key) -> Option<(Op, Ballot)> {
+    /// The key's last write, if that is in flight. The running command is then answered only once that write is committed.
+    pub fn get(&self, shard: &ShardId, key: &Key) -> Option<StoredRow> {
         if !key.is_internal() {
             let keys = &mut self.touched.lock().keys;
             keys.push(KeyHash::of(shard, key));
@@ -60,7 +59,7 @@ impl InFlight {
         let writes = self.writes.lock();
         let write = writes.get(shard)?.get(key)?;
         self.seen.fetch_max(write.entry, Ordering::Relaxed);
-        Some((write.op.clone(), write.version))
+        Some(write.row.clone())
     }
 
     /// The running command depends on keys that it has not named, as a list or a count does.
@@ -126,8 +125,10 @@ impl InFlight {
         if changes.iter().any(|change| change.cause == Cause::Flush) {
             self.flushed_in.store(entry, Ordering::SeqCst);
         }
-        let write =
-            |Change { row, .. }: &Change| (row.key.clone(), Write { op: row.op.clone(), version: row.version, entry });
+        let write = |Change { row, .. }: &Change| {
+            let stored = StoredRow { op: row.op.clone(), upd: row.upd(), ballot: row.version };
+            (row.key.clone(), Write { row: stored, entry })
+        };
         self.writes.lock().entry(shard.clone()).or_default().extend(changes.iter().map(write));
     }
 
@@ -138,7 +139,7 @@ impl InFlight {
         for (shard, changes) in gathered {
             let Some(writes) = writes.get(shard) else { continue };
             changes.retain_mut(|change| {
-                let is_last = writes.get(&change.row.key).is_some_and(|last| last.version == change.row.version);
+                let is_last = writes.get(&change.row.key).is_some_and(|last| last.row.ballot == change.row.version);
                 if !is_last {
                     *change = change.hollowed();
                 }

@@ -174,9 +174,10 @@ impl Leases {
             }
             self.change(|grantor, now| grantor.reserve(now, holder, hash));
             match self.row_to_lease(wanted).await {
-                Some(Row { op, version, .. }) => {
-                    bytes += op.value_bytes();
-                    rows.push((position, hash, op.value().map(|value| LiveRow { value: value.clone(), upd: version })));
+                Some(row) => {
+                    bytes += row.op.value_bytes();
+                    let live = row.op.value().map(|value| LiveRow { value: value.clone(), upd: row.upd() });
+                    rows.push((position, hash, live));
                 }
                 None => self.change(|grantor, _| grantor.forget(holder, hash)),
             }

@@ -9,6 +9,7 @@ pub(crate) mod unanswered;
 use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
 use outrigger_protocol::clock::Clock;
 use outrigger_protocol::store::update::Row;
-use outrigger_types::{Key, NodeId, ShardId};
+use outrigger_types::{Ballot, Key, NodeId, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
@@ -108,6 +109,7 @@ struct Shared {
     /// Changes when a leader announces itself.
     announcements: watch::Sender<()>,
     leases: HeldLeases,
+    last_version: AtomicI64,
     reply_bytes_max: OnceLock<Box<dyn Fn() -> Option<usize> + Send + Sync>>,
 }
 
@@ -137,6 +139,7 @@ impl Origin {
             needs,
             announcements,
             leases,
+            last_version: AtomicI64::default(),
             reply_bytes_max: OnceLock::new(),
         });
         let mut streams = JoinSet::new();
@@ -157,6 +160,11 @@ impl Origin {
     /// Whether a voter in reach says that it leads.
     pub fn has_leader(&self) -> bool {
         self.shared.leader().is_some()
+    }
+
+    /// No reply so far has made or shown a write of a higher version.
+    pub fn last_version(&self) -> Ballot {
+        Ballot(self.shared.last_version.load(Ordering::Relaxed))
     }
 
     /// Whether no leader has been in reach for longer than an election takes.
@@ -523,7 +531,10 @@ impl Shared {
                         self.on_leads(voter, leadership);
                     }
                     Notice::Ping(leadership, ping) => self.change(|unanswered| unanswered.on_ping(leadership, ping)),
-                    Notice::Answers(answers) => gathered.push(answers),
+                    Notice::Answers(answers, version) => {
+                        self.last_version.fetch_max(version.0, Ordering::Relaxed);
+                        gathered.push(answers);
+                    }
                 }
                 next = (bytes < NOTICES_BYTES_MAX).then(|| messages.next().now_or_never()).flatten().flatten();
             }

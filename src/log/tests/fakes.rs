@@ -253,7 +253,7 @@ impl Runner for Counters {
         }
         let key = Key::parse(key).unwrap();
         let op =
-            in_flight.get(&shard(), &key).map(|(op, _)| op).or_else(|| Some(self.0.rows.lock().get(&key)?.op.clone()));
+            in_flight.get(&shard(), &key).map(|row| row.op).or_else(|| Some(self.0.rows.lock().get(&key)?.op.clone()));
         let count = op.as_ref().and_then(Op::value).map_or(0, |value| number_in(value.as_bytes()));
         if let crate::Turn::Undo(popped) = turn {
             let count = Bytes::from((count + number_in(&popped.reply)).to_string());

@@ -173,7 +173,7 @@ impl Store {
     }
 
     /// [`Store::exists`] without local writes.
-    pub(super) fn has_file_or_frames(&self, id: &ShardId) -> bool {
+    pub(crate) fn has_file_or_frames(&self, id: &ShardId) -> bool {
         // If in doubt, the shard exists: opening it then reports the problem, whereas "absent" could be wrong.
         self.context.open_files.has(id)
             || self.loaded_shard(id).is_some_and(|shard| !shard.state.overlay.is_empty())

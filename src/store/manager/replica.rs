@@ -126,6 +126,12 @@ impl Store {
         }
     }
 
+    /// From now on a frame replaces any row of a lower ballot, whatever their versions. A log's leader may take a local write that is
+    /// older than a tombstone which it has dropped, and which this store still has.
+    pub(crate) fn order_frames_by_ballot(&self) {
+        self.context.is_on_log.store(true, std::sync::atomic::Ordering::Release);
+    }
+
     /// A subscriber that passes frames to this store without keeping it alive.
     pub(crate) fn subscription(&self) -> Arc<dyn Subscriber> {
         Arc::new(StoreSubscriber(self.weak_self.clone()))

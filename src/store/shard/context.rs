@@ -28,6 +28,7 @@ use crate::store::field_expiry::next_expiry;
 use crate::store::memory::backlog::ApplyBacklog;
 use crate::store::memory::cache::RowCache;
 use crate::store::memory::change_log::ChangeLog;
+use crate::store::memory::overlay::FrameOrder;
 use crate::store::memory::summaries::Summaries;
 use crate::store::sqlite::read_latency::ReadLatency;
 use crate::store::update::{Op, Row};
@@ -85,6 +86,8 @@ pub(in crate::store) struct StoreContext {
     pub(in crate::store) attachment: Attachment,
     /// Frames are durable elsewhere by the time they are committed.
     pub(in crate::store) is_journalled: AtomicBool,
+    /// The frames are those of a log.
+    pub(in crate::store) is_on_log: AtomicBool,
     is_closed: AtomicBool,
 }
 
@@ -116,6 +119,7 @@ impl StoreContext {
             shards_to_sweep: Mutex::default(),
             attachment: Attachment::default(),
             is_journalled: AtomicBool::new(false),
+            is_on_log: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
         }
     }
@@ -143,6 +147,10 @@ impl StoreContext {
     /// Whether an answered write must be durable in its shard file, as nothing else keeps it.
     pub(super) fn has_no_journal(&self) -> bool {
         !self.is_journalled.load(Ordering::Acquire)
+    }
+
+    pub(in crate::store) fn frame_order(&self) -> FrameOrder {
+        if self.is_on_log.load(Ordering::Acquire) { FrameOrder::ByBallot } else { FrameOrder::ByBallotAndVersion }
     }
 
     pub(in crate::store) fn is_overloaded(&self) -> bool {

@@ -67,7 +67,7 @@ impl Shard {
         // The overlay calls `notify_watchers` under its lock, so that reads and watchers see the frames in the same order.
         let mut record_event = context.feed.recorder(frames);
         let notify_watchers = move |index, frame: &Frame| {
-            state.last_frame_version.fetch_max(frame.upd.0, Ordering::Relaxed);
+            state.last_frame_version.fetch_max(frame.ballot.0, Ordering::Relaxed);
             let is_same_file = self.file_id() == file_before;
             // A record from before a flush may arrive after it, and changes nothing that clients see.
             if !is_flushed(frame.upd, self.flush_version()) {
@@ -77,7 +77,8 @@ impl Shard {
                 );
             }
         };
-        let has_inserted = self.log_changes(frames, || state.overlay.insert(frames, notify_watchers));
+        let order = context.frame_order();
+        let has_inserted = self.log_changes(frames, || state.overlay.insert(frames, order, notify_watchers));
         if has_inserted {
             context.count_written(&self.id().org, frames.iter().map(|frame| (&frame.key, &frame.op)));
             context.apply_queue.push(self, || context.next_apply_at());
@@ -97,7 +98,7 @@ impl Shard {
         context.report_backlog();
     }
 
-    /// At the moment of a snapshot: no later frame has this version or a lower one, if frames come in the order of their versions.
+    /// At the moment of a snapshot: no later frame has this ballot or a lower one, if frames come in the order of their ballots.
     pub(crate) fn last_frame_version(&self) -> Ballot {
         Ballot(self.state.last_frame_version.load(Ordering::Relaxed))
     }

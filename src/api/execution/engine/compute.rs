@@ -197,7 +197,7 @@ impl Computation<'_> {
         let time = self.causes.time;
         for key in buffer.keys() {
             let last_write = self.rows.last_write_async(key).await.map_err(store_error)?;
-            let is_written = last_write.as_ref().is_some_and(|row| row.upd > began);
+            let is_written = last_write.as_ref().is_some_and(|row| row.ballot > began);
             let row = row_at(last_write, buffer.time());
             let has_expired = row.as_ref().is_some_and(|row| is_due(&row.value, time));
             // A deletion's tombstone may be gone already.

@@ -1,5 +1,7 @@
 //! The commands that the log carries to the leader, and their replies.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -9,7 +11,7 @@ use crate::api::error::{ApiError, Written};
 use crate::api::execution::executor::ForwardedCommand;
 use crate::api::messages::Publication;
 use crate::store::transaction::Transaction;
-use crate::store::update::Update;
+use crate::store::update::{Op, Update};
 use crate::types::{Ballot, Key, ShardId};
 
 #[derive(Serialize, Deserialize)]
@@ -28,6 +30,31 @@ pub(super) enum LeaderCommand {
     Flush(ShardId),
     /// Deletes the garbage that these keys name. Its reply is a `Result<usize, Rejection>`, with the number of deleted rows.
     Collect(ShardId, Vec<Key>),
+    /// Its reply is a `Result<Vec<LocalVerdict>, Rejection>`.
+    LocalWrites(ShardId, Vec<PassedWrite>),
+}
+
+/// A local write on its way to the leader.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct PassedWrite {
+    pub(super) key: Key,
+    pub(super) op: Op,
+    pub(super) version: Ballot,
+    /// Its node is a voter that has applied the log up to this version, and has found no later write of the key. Such a voter
+    /// still has the tombstones that the leader may have dropped.
+    pub(super) latest_up_to: Option<Ballot>,
+    /// A normal write of the key waits for it. So if it is from the future, it is taken with the present version.
+    pub(super) is_awaited: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum LocalVerdict {
+    /// Now or earlier.
+    Taken,
+    /// The key has a later write.
+    Superseded,
+    /// It is to be sent again after this long.
+    Wait(Duration),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -46,7 +73,8 @@ impl LeaderCommand {
         | Self::Versions(shard, _)
         | Self::Barrier(shard)
         | Self::Flush(shard)
-        | Self::Collect(shard, _)) = self;
+        | Self::Collect(shard, _)
+        | Self::LocalWrites(shard, _)) = self;
         shard
     }
 
@@ -56,7 +84,7 @@ impl LeaderCommand {
             Self::Update(_, _, update) => update.is_read(),
             Self::Transaction(_, transaction) => transaction.is_read(),
             Self::Versions(..) | Self::Barrier(_) => true,
-            Self::Redis(..) | Self::Flush(_) | Self::Collect(..) => false,
+            Self::Redis(..) | Self::Flush(_) | Self::Collect(..) | Self::LocalWrites(..) => false,
         }
     }
 }

@@ -7,6 +7,7 @@
 //! - `undo.rs` notes the key from which a pop has taken, and restores its expiry when the pop is undone.
 //! - `reads.rs` answers reads without the leader: under the leases of `leases.rs`, or from the node's copy.
 //! - `copies.rs` says which copies may be read. `used_shards.rs` decides which an observer keeps.
+//! - `outbox/` keeps this node's local writes until the leader has decided on them.
 //! - `subscriptions.rs` brings those changes to the node's watchers.
 //! - `queries.rs` has the leader list and count keys, which `answers.rs` does beside its commands.
 //! - `collector.rs` looks for garbage beside the leader, and sends it commands too. `garbage.rs` runs those.
@@ -20,6 +21,7 @@ mod garbage;
 mod leases;
 mod messages;
 pub(super) mod origin;
+mod outbox;
 pub(super) mod queries;
 mod reads;
 mod replicator;
@@ -37,6 +39,7 @@ use outrigger_log::{Failure, Origin, Replica};
 use tokio::sync::watch;
 
 pub(crate) use self::copies::NodeCopies;
+pub(crate) use self::outbox::LogOutbox;
 use self::subscriptions::SubscribedPrefixes;
 pub(crate) use self::used_shards::CopySettings;
 use crate::cluster::identity::FoundingId;
@@ -52,6 +55,7 @@ pub(crate) struct Engine {
     copies: NodeCopies,
     /// Has the changes that the origin brings. The store's own feed has no watchers.
     pub(in crate::api) feed: Arc<Feed>,
+    pub(crate) outbox: Arc<LogOutbox>,
     subscriptions: SubscribedPrefixes,
     founding_id: watch::Receiver<Option<FoundingId>>,
     timeout_default: Duration,
@@ -63,6 +67,7 @@ impl Engine {
         replica: Weak<Replica>,
         (shards, copies): (Arc<StoredShards>, NodeCopies),
         feed: Arc<Feed>,
+        outbox: Arc<LogOutbox>,
         founding_id: watch::Receiver<Option<FoundingId>>,
         timeout_default: Duration,
     ) -> Self {
@@ -72,6 +77,7 @@ impl Engine {
             shards,
             copies,
             feed,
+            outbox,
             subscriptions: SubscribedPrefixes::default(),
             founding_id,
             timeout_default,

@@ -83,6 +83,7 @@ impl Engine {
     }
 
     /// A write to a cache is held back while eviction makes room. It waits here, since at the leader it would hold up everybody.
+    /// So does a write of a key that has a local write.
     fn send_in_order(
         self: &Arc<Self>,
         command: &Arc<QueuedCommand>,
@@ -92,7 +93,10 @@ impl Engine {
             (last.number, last.held) = (number, None);
         }
         let next_write = last.next_write.take_if(|_| !is_read(command));
+        let written_keys = command.keys.iter().filter(|_| !is_read(command));
+        let earlier = self.outbox.earlier_writes(&command.shard, Some(written_keys), self.timeout_default);
         if last.held.is_none()
+            && earlier.is_none()
             && let Some(limits) = command.wait_for_room().now_or_never()
         {
             return Either::Left(self.send(command, limits, &mut last.number, next_write));
@@ -103,7 +107,10 @@ impl Engine {
             if let Some(held) = held {
                 number = held.await.ok().flatten();
             }
-            let sent = engine.send(&command, command.wait_for_room().await, &mut number, next_write);
+            let sent = match engine.wait_for_local_writes(earlier).await {
+                Ok(()) => engine.send(&command, command.wait_for_room().await, &mut number, next_write),
+                Err(why) => Err(ApiError::from_store(why.into(), Written::No)),
+            };
             let _ = on_sent.send(number);
             sent
         }))

@@ -30,6 +30,8 @@ impl Engine {
 
     /// Deletes all keys of the shard at one moment, and returns their number.
     pub(in crate::api) async fn flush(&self, shard: ShardId) -> Result<u64, ApiError> {
+        let earlier = self.outbox.earlier_writes(&shard, None::<&[Key]>, self.timeout_default);
+        self.wait_for_local_writes(earlier).await.map_err(|why| ApiError::from_store(why.into(), Written::No))?;
         self.run(LeaderCommand::Flush(shard)).await.map_err(|error| ApiError::from_store(error, Written::Unknown))
     }
 
@@ -53,7 +55,7 @@ impl Engine {
         Ok(self.run::<TransactionOutcome>(LeaderCommand::Transaction(shard, transaction)).await?.succeeded)
     }
 
-    async fn run<T: DeserializeOwned>(&self, command: LeaderCommand) -> Result<T, Error> {
+    pub(super) async fn run<T: DeserializeOwned>(&self, command: LeaderCommand) -> Result<T, Error> {
         self.run_within(command, Command::default(), None).await
     }
 
@@ -95,6 +97,12 @@ impl Engine {
 impl Replicator for Engine {
     async fn propose(&self, Proposal { shard, key, update, timeout }: Proposal) -> Decision {
         self.copies.note_use(&shard);
+        let earlier = || self.outbox.earlier_writes(&shard, Some([&key]), timeout.unwrap_or(self.timeout_default));
+        if !update.is_read()
+            && let Err(why) = self.wait_for_local_writes(earlier()).await
+        {
+            return Decision::Reject(why);
+        }
         let options = Command { is_quorum_read: update.is_read(), ..Command::default() };
         self.decide(LeaderCommand::Update(shard, key, update), options, timeout).await
     }
@@ -106,8 +114,24 @@ impl Replicator for Engine {
         timeout: Option<Duration>,
     ) -> Decision<TransactionOutcome> {
         self.copies.note_use(shard);
+        let earlier =
+            || self.outbox.earlier_writes(shard, Some(transaction.keys()), timeout.unwrap_or(self.timeout_default));
+        if !transaction.is_read()
+            && let Err(why) = self.wait_for_local_writes(earlier()).await
+        {
+            return Decision::Reject(why);
+        }
         let options = Command { is_quorum_read: transaction.is_read(), ..Command::default() };
         self.decide(LeaderCommand::Transaction(shard.clone(), transaction), options, timeout).await
+    }
+
+    async fn accept(&self, proposal: Proposal) -> Decision {
+        self.copies.note_use(&proposal.shard);
+        self.outbox.accept(proposal, self.origin.last_version()).await
+    }
+
+    fn has_outbox(&self) -> bool {
+        true
     }
 
     fn fresh_reads(&self) -> Option<&dyn FreshReads> {

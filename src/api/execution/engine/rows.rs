@@ -34,7 +34,7 @@ impl LeaderRows {
             return Err(Rejection::Refused(format!("the leader has lost its file of {id}")).into());
         }
         let flush_version = match in_flight.get(&id, &flush_marker()) {
-            Some((Op::Put(_), version)) => version,
+            Some(StoredRow { op: Op::Put(_), upd, .. }) => upd,
             _ => stored.as_ref().map_or(Ballot::ZERO, |shard| shard.flush_version()),
         };
         Ok(Self { id, stored, in_flight: Arc::clone(in_flight), flush_version, causes: Arc::clone(causes) })
@@ -61,7 +61,7 @@ impl LeaderRows {
     }
 
     pub(in crate::api) fn in_flight(&self, key: &Key) -> Option<StoredRow> {
-        self.in_flight.get(&self.id, key).map(|(op, upd)| StoredRow { op, upd, ballot: upd })
+        self.in_flight.get(&self.id, key)
     }
 
     /// The key's last write, which may be a flush. Blocks while the file is read.
@@ -93,9 +93,11 @@ impl LeaderRows {
 
     fn note(&self, key: &Key, row: &StoredRow) {
         if self.is_flushed(key, row) {
-            self.causes.note(key, StoredValue::Flushed);
+            self.causes.note(key, StoredValue::Hidden(self.flush_version));
+        } else if key.is_internal() && *key == flush_marker() {
+            self.causes.note(key, StoredValue::Hidden(row.upd));
         } else if let Some(expiry) = row.op.value().and_then(Value::expires) {
-            self.causes.note(key, StoredValue::Expiring(expiry));
+            self.causes.note(key, StoredValue::Expiring(expiry, row.upd));
         }
     }
 

@@ -17,6 +17,8 @@ impl Engine {
         loop {
             for (id, summary) in service.store().summaries_with_tombstones() {
                 let before = service.store().time() - nanos(grace_if(service.quotas.cache_limit(&id).is_some()));
+                // A waiting local write has to lose to this node's tombstones, even once the leader has dropped its own.
+                let before = self.outbox.oldest().map_or(before, |oldest| before.min(oldest.nanos() - 1));
                 let (floor, store) = (
                     self.copies.snapshot_version(&id).min(Ballot::at(before, Slot::default())),
                     Arc::clone(service.store()),

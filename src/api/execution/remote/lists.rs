@@ -168,8 +168,8 @@ impl Service {
         Ok(Box::pin(self.call_any_replica(shard, &query)).await?.0)
     }
 
-    /// Waits until the replicas have this node's local writes, and for a permit.
-    async fn begin_remote_list(&self, id: &ShardId) -> Result<FairPermit, ApiError> {
+    /// Waits until the replicas have this node's local writes.
+    pub(in crate::api) async fn local_writes_passed_on(&self, id: &ShardId) -> Result<(), ApiError> {
         let (shard, deadline) = (self.store().shard(id), self.deadline(self.timeout(None)));
         for (key, version) in shard.local_write_versions() {
             while shard.local_write_version(&key) == Some(version) {
@@ -179,6 +179,12 @@ impl Service {
                 tokio::time::sleep(OUTBOX_CHECK_EVERY).await;
             }
         }
+        Ok(())
+    }
+
+    /// Waits for that, and for a permit.
+    async fn begin_remote_list(&self, id: &ShardId) -> Result<FairPermit, ApiError> {
+        self.local_writes_passed_on(id).await?;
         let permit = tokio::time::timeout(PERMIT_TIMEOUT, self.permits.remote_lists.take(Some(&id.org))).await;
         permit.map_err(|_| ApiError::Busy("too many lists are being read from replicas; try again".to_owned()))
     }

@@ -22,8 +22,9 @@ impl<Notifier> Watcher<Notifier> {
     }
 }
 
-pub(in crate::store::feed) fn event_of(Change { row: Row { key, op, version }, cause, .. }: Change) -> Event {
-    Event { number: 0, key, op, upd: version, has_expired: cause == Cause::Expired }
+pub(in crate::store::feed) fn event_of(Change { row, cause, .. }: Change) -> Event {
+    let (upd, Row { key, op, .. }) = (row.upd(), row);
+    Event { number: 0, key, op, upd, has_expired: cause == Cause::Expired }
 }
 
 impl<Notifier: Clone> Ring<Notifier> {

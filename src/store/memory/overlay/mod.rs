@@ -40,12 +40,22 @@ const FRAME_OVERHEAD_BYTES: u64 = 160;
 /// An entry is overdue once this many times as many have been queued after it as the overlay holds. Random keys reach a factor of two.
 const OVERDUE_FACTOR: usize = 4;
 
+/// What a frame needs to replace a row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FrameOrder {
+    /// A higher ballot.
+    ByBallot,
+    /// Also a version that is not lower.
+    ByBallotAndVersion,
+}
+
 /// A frame in the overlay. `upd` is its version.
 #[derive(Debug)]
 pub(crate) struct PendingFrame {
     pub(crate) op: Op,
     pub(crate) upd: Ballot,
     pub(crate) ballot: Ballot,
+    order: FrameOrder,
     /// Set by the first read or write that compares this frame with the file's row and finds it newer, which saves later ones that
     /// comparison. It stays true for as long as the frame is in the overlay.
     is_newer_than_file: AtomicBool,
@@ -54,18 +64,18 @@ pub(crate) struct PendingFrame {
 impl PendingFrame {
     /// A frame that has not been compared with the file's row yet.
     pub(crate) fn new(op: Op, upd: Ballot, ballot: Ballot) -> Self {
-        Self { op, upd, ballot, is_newer_than_file: AtomicBool::new(false) }
+        Self { op, upd, ballot, order: FrameOrder::ByBallotAndVersion, is_newer_than_file: AtomicBool::new(false) }
     }
 
     pub(crate) fn to_stored(&self) -> StoredRow {
         StoredRow { op: self.op.clone(), upd: self.upd, ballot: self.ballot }
     }
 
-    /// Whether this frame replaces the stored row: it needs a higher ballot, and a version that is not lower. If no row
+    /// Whether this frame replaces the stored row, by its [`FrameOrder`]. If no row
     /// is stored, everything up to the GC floor counts as deleted.
     pub(crate) fn supersedes(&self, stored: Option<&StoredRow>, gc_floor: Ballot) -> bool {
         match stored {
-            Some(row) => self.ballot > row.ballot && self.upd >= row.upd,
+            Some(row) => self.ballot > row.ballot && (self.upd >= row.upd || self.order == FrameOrder::ByBallot),
             None => self.ballot > gc_floor,
         }
     }
@@ -241,11 +251,16 @@ impl Overlay {
 
     /// Atomically inserts frames that were committed together, and skips those that are not newer than their key's entry.
     /// Calls `under_lock` for each inserted frame, with its index, while the overlay is locked. Returns true if any frame was inserted.
-    pub(crate) fn insert(&self, frames: &[Frame], mut under_lock: impl FnMut(usize, &Frame)) -> bool {
+    pub(crate) fn insert(
+        &self,
+        frames: &[Frame],
+        order: FrameOrder,
+        mut under_lock: impl FnMut(usize, &Frame),
+    ) -> bool {
         let mut state = self.state.lock();
         let mut has_inserted = false;
         for (index, frame) in frames.iter().enumerate() {
-            if self.insert_one(&mut state, frame) {
+            if self.insert_one(&mut state, frame, order) {
                 under_lock(index, frame);
                 has_inserted = true;
             }
@@ -255,11 +270,12 @@ impl Overlay {
 
     /// Puts a frame into its key's entry, and removes a local write that it supersedes. Returns false if the frame is not newer than
     /// the entry.
-    fn insert_one(&self, state: &mut OverlayState, frame: &Frame) -> bool {
+    fn insert_one(&self, state: &mut OverlayState, frame: &Frame, order: FrameOrder) -> bool {
         let new_pending = |is_newer| PendingFrame {
             op: frame.op.clone(),
             upd: frame.upd,
             ballot: frame.ballot,
+            order,
             is_newer_than_file: AtomicBool::new(is_newer),
         };
         let seq = self.backlog.arrived.fetch_add(1, Ordering::SeqCst) + 1;
@@ -270,7 +286,7 @@ impl Overlay {
             if frame.ballot <= entry.pending.ballot {
                 return false;
             }
-            if frame.upd < entry.pending.upd {
+            if frame.upd < entry.pending.upd && order == FrameOrder::ByBallotAndVersion {
                 tracing::warn!(shard = %frame.shard, "a later round carries an earlier version: left out");
                 return false;
             }
@@ -305,7 +321,7 @@ impl Overlay {
         if committed.max(state.local_writes.get(key).map(|local| local.upd)).is_some_and(|newest| newest >= upd) {
             return false;
         }
-        let pending = PendingFrame { op, upd, ballot: upd, is_newer_than_file: AtomicBool::new(true) };
+        let pending = PendingFrame { is_newer_than_file: AtomicBool::new(true), ..PendingFrame::new(op, upd, upd) };
         state.local_writes.insert(key.clone(), Arc::new(pending));
         under_lock();
         true

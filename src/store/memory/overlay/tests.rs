@@ -24,7 +24,7 @@ fn frame(name: &str, ballot: i64) -> Frame {
 
 /// Returns whether the overlay accepted the frame.
 fn insert(overlay: &Overlay, frame: &Frame) -> bool {
-    overlay.insert(std::slice::from_ref(frame), |_, _| ())
+    overlay.insert(std::slice::from_ref(frame), FrameOrder::ByBallotAndVersion, |_, _| ())
 }
 
 /// Takes a batch of up to `frames_max` frames, with no limit on bytes.

@@ -1,5 +1,6 @@
 //! Runs one command at the leader. Nothing else writes meanwhile, so it needs no lock and no condition.
 
+mod local_writes;
 mod redis;
 
 use std::collections::BTreeMap;
@@ -115,6 +116,11 @@ impl Runner for CommandRunner {
                     Ok((found.len(), found.into_iter().map(|key| (key, Op::Del)).collect()))
                 };
                 off_thread(rows, collect).await
+            }
+            LeaderCommand::LocalWrites(_, writes) => {
+                self.service.touch(&shard, writes.iter().map(|write| &write.key));
+                let (stored, causes) = (self.service.store().shard(&shard), Arc::clone(&causes));
+                off_thread(rows, move |rows| local_writes::decide(rows, &stored, writes, &causes)).await
             }
         };
         if writes.is_empty() {
@@ -256,12 +262,13 @@ impl CommandRunner {
     }
 }
 
-/// One row hides all keys, whatever their number. The collector deletes them later.
+/// One row hides all keys, whatever their number. The collector deletes them later. A shard without keys gets it too,
+/// because local writes from before it have to lose.
 fn flush(rows: &LeaderRows) -> Result<WithChanges<u64>, store::Error> {
     rows.touch_all();
     rows.note_deletion(None);
     let count = rows.stored.as_ref().map(|shard| shard.key_counts()).transpose()?.map_or(0, |counts| counts.keys);
-    Ok((count, (count > 0).then(|| (flush_marker(), Op::Put(Value::default()))).into_iter().collect()))
+    Ok((count, rows.stored.as_ref().map(|_| (flush_marker(), Op::Put(Value::default()))).into_iter().collect()))
 }
 
 async fn off_thread<T: Serialize + Send + 'static>(

@@ -7,6 +7,7 @@ use metrics::{Counter, Gauge, Histogram};
 
 use crate::cluster::status::DecisionCounts;
 use crate::replication::Decision;
+use crate::replication::outbox::OutboxCounts;
 use crate::replication::quorum::status::OutboxStatus;
 use crate::telemetry;
 
@@ -71,6 +72,10 @@ impl RequestMetrics {
     /// Publishes the count of forwarded updates, and the state of the outbox.
     pub(super) fn publish(&self, outbox: &OutboxStatus) {
         self.forwarded_total.absolute(self.forwarded);
+        // Beside the Raft log this outbox is never used, and the gauges are those of the log's.
+        if outbox.entries == 0 && outbox.counts == OutboxCounts::default() {
+            return;
+        }
         self.outbox_writes.set(outbox.entries as f64);
         self.outbox_bytes.set(outbox.bytes as f64);
         self.outbox_oldest.set(outbox.oldest_age.unwrap_or_default().as_secs_f64());
