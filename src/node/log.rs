@@ -131,9 +131,22 @@ impl LogMember {
             copies,
         });
         let of_engine = replica.as_ref().map(Arc::downgrade).unwrap_or_default();
-        let (outbox, incoming) =
-            LogOutbox::open(Arc::clone(&store), config.store.outbox_entries_max, config.store.outbox_size_max).await?;
-        let engine = Arc::new(Engine::new(origin, of_engine, (shards, node_copies), feed, outbox, founding_id, config.timeouts.propose));
+        let (outbox, incoming) = LogOutbox::open(
+            Arc::clone(&store),
+            Arc::clone(&feed),
+            config.store.outbox_entries_max,
+            config.store.outbox_size_max,
+        )
+        .await?;
+        let engine = Arc::new(Engine::new(
+            origin,
+            of_engine,
+            (shards, node_copies),
+            feed,
+            outbox,
+            founding_id,
+            config.timeouts.propose,
+        ));
         store.attach(engine.clone());
         tasks.spawn(engine.clone().keep_copies());
         tasks.spawn(engine.clone().run_outbox(incoming));

@@ -3,12 +3,13 @@
 import os
 import signal
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 import redis
 import test_reads
-from failures import Installation, Node, until
+from failures import Installation, Node, paused, until
 from test_log import PATIENT, leader, on_log, stored_rows
 
 __all__ = ["on_log"]
@@ -103,3 +104,32 @@ def test_each_voter_gets_its_lost_file_back(install: Callable[..., Installation]
         until(lambda voter=voter: "the rows of a lost file are back" in voter.log.read_text())
         assert client.incr("count") == count
     assert client.mget("flushed", *keys) == [None] + [b"1"] * len(keys)
+
+
+def test_a_read_that_falls_back_passes_no_write_of_its_connection(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, voters=PATIENT).start()
+    client = local(installation.pods[0])
+    assert client.set("k", "old") and client.keys() == [b"k"]
+    with ThreadPoolExecutor() as pool:
+        with paused(*installation.voters):
+            replies = pool.submit(client.pipeline(transaction=False).set("k", "new").get("k").execute)
+            until(lambda: installation.pods[0].http("GET", "/v1/kv/_/default/k").headers["Outrigger-Stale"])
+        assert replies.result() == [True, b"new"]
+
+
+def test_a_cache_that_was_filled_in_an_outage_is_dropped_after_it(install: Callable[..., Installation]) -> None:
+    installation = install().start()
+    first = leader(installation)
+    node = next(voter for voter in installation.voters if voter is not first)
+    assert node.redis().set("k", "old")
+    with node.connect() as connection:
+        with installation.cut_off(node):
+            until(lambda: not node.is_ready())
+            connection.sendall(b"HELLO 3 AUTH default~local any\r\nCLIENT TRACKING ON\r\nGET k\r\n")
+            heard = b""
+            while b"old" not in heard:
+                heard += connection.recv(4096)
+            first.redis().set("k", "new")
+        heard = heard.partition(b"old")[2]
+        while b"invalidate" not in heard:
+            heard += connection.recv(4096)

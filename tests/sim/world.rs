@@ -225,7 +225,7 @@ impl World {
         let log = Log::default();
         let hot = random.random_ratio(1, HOT_ONE_IN).then(|| random.random_range(0..clients::addresses().len()));
         let local = random.random_ratio(1, LOCAL_ONE_IN).then(|| random.random_range(0.02..0.4));
-        let local = local.filter(|_| !ends_ahead && !uses_log);
+        let local = local.filter(|_| !ends_ahead);
         // A stream of its own: worlds without leases are what they were.
         let leases = random::stream(seed, "leases").random_ratio(1, leases::ONE_IN);
         log.with(|log| (log.leases, log.uses_log) = (leases, uses_log));

@@ -2,9 +2,11 @@
 //!
 //! A node remembers the versions that it committed most recently. Before it sends a message to a peer, it sends the versions of the
 //! message's org that it has not sent yet. The peer delivers the message once its own copy has those versions, or after a bounded wait.
+//!
+//! On the Raft log, one version stands for all earlier writes, and the peer's next local read waits in place of the message.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -73,11 +75,18 @@ impl KeyVersion {
 }
 
 /// This node's most recent commits. They include those proposed by other nodes, which may have acted for this node's clients.
-#[derive(Debug)]
 pub(super) struct RecentCommits {
     clock: Arc<dyn Clock>,
+    /// Set on the log. It gives the last version that this node has seen.
+    last_on_log: OnceLock<Box<dyn Fn() -> Ballot + Send + Sync>>,
     ring: Mutex<CommitRing>,
     committed: Arc<CommitSignal>,
+}
+
+impl std::fmt::Debug for RecentCommits {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RecentCommits").finish_non_exhaustive()
+    }
 }
 
 /// The last `REMEMBERED_MAX` commits of all orgs. A commit's *position* is the number of commits before it.
@@ -167,7 +176,7 @@ impl Subscriber for CommitSignal {
 
 impl RecentCommits {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
-        Self { clock, ring: Mutex::default(), committed: Arc::default() }
+        Self { clock, last_on_log: OnceLock::new(), ring: Mutex::default(), committed: Arc::default() }
     }
 
     /// Records each commit before the store shows it, so whoever has seen it there can rely on a later message to list it.
@@ -177,12 +186,21 @@ impl RecentCommits {
         replicator.subscribe(Arc::clone(&self.committed) as _);
     }
 
+    pub(super) fn follow_log(&self, last_version: impl Fn() -> Ballot + Send + Sync + 'static) {
+        self.last_on_log.get_or_init(|| Box::new(last_version));
+    }
+
     pub(super) fn add(&self, version: KeyVersion) {
         self.ring.lock().push(version, self.clock.monotonic());
     }
 
     /// The org's recent commits from the position `cursor` on, newest first. Moves the cursor past all commits so far.
     pub(super) fn take_since(&self, org: &Org, cursor: &mut u64) -> Vec<KeyVersion> {
+        if let Some(version) = self.last_on_log.get().map(|last_version| last_version()) {
+            let is_new = std::mem::replace(cursor, version.0.cast_unsigned()) != version.0.cast_unsigned();
+            let of_org = || KeyVersion(ShardId { org: org.clone(), ..ShardId::system() }, flush_key(), version);
+            return is_new.then(of_org).into_iter().collect();
+        }
         let ring = self.ring.lock();
         let since = *cursor;
         *cursor = ring.count;

@@ -21,7 +21,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use super::causality::WAIT_MAX;
+use super::causality::{KeyVersion, WAIT_MAX};
 use super::duplicates::TO_ALL_VOTERS;
 use super::held::{CommitWait, HeldMessages, RelayStep};
 use super::hub::Hub;
@@ -39,7 +39,10 @@ const CHECK_PAUSE: Duration = Duration::from_millis(5);
 
 /// Answers the calls of peers. It takes them and subscribes to this node's commits at once, before the future is polled.
 pub(crate) fn serve_peers(service: Arc<Service>, peers: &Peers) -> impl Future<Output = ()> + use<> {
-    service.messages.commits.follow(peers.driver(), &*service.replicator);
+    match service.engine.get().cloned() {
+        Some(engine) => service.messages.commits.follow_log(move || engine.last_seen_version()),
+        None => service.messages.commits.follow(peers.driver(), &*service.replicator),
+    }
     let (accepted, calls) = mpsc::channel(PEERS_MAX);
     // A peer whose call is dropped calls again.
     peers.handlers().publications.set(move |call| drop(accepted.try_send(call)));
@@ -215,6 +218,10 @@ impl<'a> PeerListener<'a> {
 
 /// Waits, for a bounded time, until local reads show the commits that precede a message.
 async fn wait_for_commits(service: &Service, wait: CommitWait) -> CommitWait {
+    if let Some(engine) = service.engine.get() {
+        wait.versions.iter().for_each(|KeyVersion(.., version)| engine.on_announced(*version));
+        return wait;
+    }
     let visible = service.messages.commits.wait_until_visible(&wait.versions, service.store(), &*service.replicator);
     let time_left = (wait.arrived + WAIT_MAX).saturating_sub(service.monotonic());
     if tokio::time::timeout(time_left, visible).await.is_err() {

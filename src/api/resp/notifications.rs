@@ -264,7 +264,7 @@ impl Notifications {
                     taken => taken?,
                 };
             has_more |= more;
-            for (event, details) in events.iter().zip(details) {
+            for (event, details) in events.iter().zip(details).filter(|(_, details)| !details.is_unlogged) {
                 self.pending.extend(
                     event_names(event, details)
                         .into_iter()

@@ -188,10 +188,20 @@ impl Origin {
         self.shared.unanswered.lock().is_current()
     }
 
+    /// The node has heard of a write that its copies may lack. They are not [current](Self::is_current) until a later command is answered.
+    pub fn fall_behind(&self) {
+        self.shared.unanswered.lock().fall_behind();
+    }
+
     /// Waits until the node's [copies](Copies::keep) have kept every write that was acknowledged before the call.
     pub async fn catch_up(&self, timeout: Duration) -> Result<(), Failure> {
         let nothing = Command { is_quorum_read: true, ..Command::default() };
         self.submit(nothing, None, timeout).reply(Duration::ZERO).await.map(drop)
+    }
+
+    /// Whether the command of this [number](Submitted::number) is neither answered nor given up.
+    pub fn is_pending(&self, number: u64) -> bool {
+        self.shared.unanswered.lock().has(number)
     }
 
     /// Whether the command of this [number](Submitted::number) may have reached a leader.

@@ -36,6 +36,8 @@ pub(crate) struct Unanswered<W> {
     round: Round,
     /// The node's copies have had all entries of this leader, at some time since it has announced itself.
     has_caught_up: bool,
+    /// Only the answer to a request from this number on shows that.
+    catch_up_from: u64,
     pub(crate) subscription: Subscription,
 }
 
@@ -70,6 +72,7 @@ impl<W> Default for Unanswered<W> {
             leader: None,
             round,
             has_caught_up: false,
+            catch_up_from: 0,
             subscription,
         }
     }
@@ -150,6 +153,10 @@ impl<W> Unanswered<W> {
         self.extensions.remove(&number)
     }
 
+    pub(crate) fn has(&self, number: u64) -> bool {
+        self.requests.contains_key(&number)
+    }
+
     pub(crate) fn was_sent(&self, number: u64) -> bool {
         number < self.first_never_sent
     }
@@ -173,6 +180,11 @@ impl<W> Unanswered<W> {
 
     pub(crate) fn on_ping(&mut self, leadership: LeadershipId, ping: u64) {
         self.round.ping = self.round.ping.max((leadership == self.leadership).then_some(ping));
+    }
+
+    /// See [`Origin::fall_behind`](super::Origin::fall_behind).
+    pub(crate) fn fall_behind(&mut self) {
+        (self.has_caught_up, self.catch_up_from) = (false, self.next_number);
     }
 
     /// Whether the node's copies lag by no more than what is on its way.
@@ -201,7 +213,7 @@ impl<W> Unanswered<W> {
         if message.leadership != self.leadership {
             return None;
         }
-        self.has_caught_up |= is_kept && !message.answers.is_empty();
+        self.has_caught_up |= is_kept && message.answers.iter().any(|(number, _)| *number >= self.catch_up_from);
         self.subscription.on_committed(message.committed.take()?)
     }
 

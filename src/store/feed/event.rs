@@ -49,6 +49,9 @@ pub(crate) struct EventDetails {
     /// The version of its command in the Raft log. A local write has none.
     #[serde(skip)]
     pub(crate) command: Option<Ballot>,
+    /// It is a local write, which comes again once it is in the log.
+    #[serde(skip)]
+    pub(crate) is_unlogged: bool,
 }
 
 /// What is known of a change of a tracked key.

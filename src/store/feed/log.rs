@@ -7,7 +7,8 @@ use outrigger_log::{Change, Committed, Prefix};
 
 use super::ring::log::event_of;
 use super::{Event, EventBatch, Feed, Watch, WatchEnd};
-use crate::types::Ballot;
+use crate::store::update::Op;
+use crate::types::{Ballot, Key, ShardId};
 
 /// Some events in the order of the log.
 #[derive(Default)]
@@ -40,6 +41,13 @@ impl Feed {
         }
         self.log_version.fetch_max(version.0, Ordering::Release);
         drop(ring);
+        notifiers.iter().for_each(|notifier| notifier.notify_one());
+    }
+
+    /// For a local write that has just become visible.
+    pub(crate) fn push_unlogged(&self, shard: &ShardId, key: &Key, op: &Op, upd: Ballot) {
+        let event = Event { number: 0, key: key.clone(), op: op.clone(), upd, has_expired: false };
+        let notifiers = self.ring.lock().push_unlogged(shard, event);
         notifiers.iter().for_each(|notifier| notifier.notify_one());
     }
 

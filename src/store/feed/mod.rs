@@ -273,7 +273,7 @@ impl Feed {
 
     /// Makes the key's watchers start over, because the key has changed to an unknown value. Call it under the lock of
     /// the shard's overlay.
-    pub(super) fn invalidate_key(&self, shard: &ShardId, key: &Key) {
+    pub(crate) fn invalidate_key(&self, shard: &ShardId, key: &Key) {
         if self.is_recording.load(Ordering::Acquire) {
             let notifiers = self.ring.lock().invalidate_key(shard, key);
             notifiers.iter().for_each(|notifier| notifier.notify_one());

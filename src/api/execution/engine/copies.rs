@@ -1,6 +1,7 @@
 //! A node's copies of shards, and when they may be read. A voter has one of every shard, and an observer of some that it uses.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -22,6 +23,8 @@ pub(crate) struct NodeCopies {
     settings: Arc<CopySettings>,
     /// Cancelled once a voter has caught up after its start. An observer need not.
     caught_up: CancellationToken,
+    /// The latest version that a message has followed.
+    announced: AtomicI64,
 }
 
 enum CopyRole {
@@ -31,13 +34,25 @@ enum CopyRole {
 
 impl NodeCopies {
     pub(crate) fn of_voter(copy: Arc<VoterCopy>, store: Arc<Store>, settings: CopySettings) -> Self {
-        Self { role: CopyRole::Voter(copy), store, settings: Arc::new(settings), caught_up: CancellationToken::new() }
+        Self {
+            role: CopyRole::Voter(copy),
+            store,
+            settings: Arc::new(settings),
+            caught_up: CancellationToken::new(),
+            announced: AtomicI64::default(),
+        }
     }
 
     pub(crate) fn of_observer(copies: Arc<ObserverCopies>, store: Arc<Store>, settings: CopySettings) -> Self {
         let settings = Arc::new(settings);
         let used = UsedShards::new(copies, Arc::clone(&store), Arc::clone(&settings));
-        Self { role: CopyRole::Observer(Box::new(used)), store, settings, caught_up: CancellationToken::new() }
+        Self {
+            role: CopyRole::Observer(Box::new(used)),
+            store,
+            settings,
+            caught_up: CancellationToken::new(),
+            announced: AtomicI64::default(),
+        }
     }
 
     /// Returns whether this use has begun a copy.
@@ -68,6 +83,13 @@ impl NodeCopies {
         }
     }
 
+    fn version(&self) -> Ballot {
+        match &self.role {
+            CopyRole::Voter(copy) => copy.version(),
+            CopyRole::Observer(used) => used.copies.version(),
+        }
+    }
+
     pub(super) fn remote_shards(&self) -> Vec<ShardId> {
         if let CopyRole::Observer(used) = &self.role { used.remote_shards() } else { Vec::new() }
     }
@@ -91,11 +113,21 @@ impl NodeCopies {
 impl Engine {
     /// This node's store has every write of the shard up to this version. `None` unless it has a copy that may be read.
     pub(in crate::api) fn copy_version(&self, shard: &ShardId) -> Option<Ballot> {
-        let version = match &self.copies.role {
-            CopyRole::Voter(copy) => copy.version(),
-            CopyRole::Observer(used) => used.copies.version(),
-        };
+        let version = self.copies.version();
         self.copies.has_copy(shard).then_some(version)
+    }
+
+    /// No client of this node has seen a later write, or a message that follows one.
+    pub(in crate::api) fn last_seen_version(&self) -> Ballot {
+        Ballot(self.copies.announced.load(Ordering::SeqCst)).max(self.origin.last_version()).max(self.copies.version())
+    }
+
+    /// A message follows the writes up to this version. The next local read has to show them, so the message need not wait.
+    pub(in crate::api) fn on_announced(&self, version: Ballot) {
+        self.copies.announced.fetch_max(version.0, Ordering::SeqCst);
+        if self.copies.version() < version {
+            self.origin.fall_behind();
+        }
     }
 
     /// Whether a local read that begins now has to go to the leader. Its answer brings the copies up to date.

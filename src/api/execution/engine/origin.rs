@@ -28,6 +28,8 @@ pub(in crate::api) struct LastCommand {
     number: Option<u64>,
     /// Gives that number, if the command was held back.
     held: Option<oneshot::Receiver<Option<u64>>>,
+    /// No later command may write.
+    last_write: Option<u64>,
     /// Set while reads that may fall back have no write after them.
     next_write: Option<NextWrite>,
 }
@@ -42,10 +44,11 @@ impl Engine {
         command: Arc<QueuedCommand>,
         last: &mut LastCommand,
     ) -> impl Future<Output = CommandResult> + use<> {
-        let fallback = self.may_fall_back(&command).then(|| Arc::clone(last.next_write.get_or_insert_default()));
         let sending = admit(&command)
             .and_then(|()| self.check_reach(&command))
             .map(|()| (self.copies.note_use(&command.shard), self.send_in_order(&command, last)));
+        let fallback = (self.may_fall_back(&command) && last.held.is_none())
+            .then(|| (last.last_write, Arc::clone(last.next_write.get_or_insert_default())));
         let (in_flight, engine) = (command.caller.service().track_request(), Arc::clone(self));
         async move {
             let _in_flight = in_flight;
@@ -55,7 +58,7 @@ impl Engine {
                 Either::Right(held) => held.await.map_err(|_| missing_outcome_error())??,
             };
             let replying = pin!(submitted.reply_unless(end_of_outage_wait(&command), overtime_of(&command)));
-            let falling_back = fallback.map(|next_write| engine.fall_back_before(next_write, &command).boxed());
+            let falling_back = fallback.map(|writes| engine.fall_back_between(writes, &command).boxed());
             let reply = tokio::select! {
                 biased;
                 reply = replying => reply.map_err(|failure| error_of(failure, &command))?,
@@ -78,7 +81,16 @@ impl Engine {
         if is_refused { Err(error_of(Failure::NoLeader, command)) } else { Ok(()) }
     }
 
-    async fn fall_back_before(&self, next_write: NextWrite, read: &Arc<QueuedCommand>) -> Option<CommandResult> {
+    /// Once this node is cut off, unless the read could then pass one of its connection's writes on either side.
+    async fn fall_back_between(
+        &self,
+        (last_write, next_write): (Option<u64>, NextWrite),
+        read: &Arc<QueuedCommand>,
+    ) -> Option<CommandResult> {
+        self.origin.cut_off().await;
+        if last_write.is_some_and(|write| self.origin.is_pending(write)) {
+            return None;
+        }
         self.fall_back(read).await.filter(|_| next_write.get().is_none_or(|write| !self.origin.was_sent(*write)))
     }
 
@@ -90,7 +102,7 @@ impl Engine {
         last: &mut LastCommand,
     ) -> Either<Result<Submitted, ApiError>, JoinHandle<Result<Submitted, ApiError>>> {
         if let Some(Ok(number)) = last.held.as_mut().map(oneshot::Receiver::try_recv) {
-            (last.number, last.held) = (number, None);
+            (last.number, last.last_write, last.held) = (number, number, None);
         }
         let next_write = last.next_write.take_if(|_| !is_read(command));
         let written_keys = command.keys.iter().filter(|_| !is_read(command));
@@ -99,7 +111,9 @@ impl Engine {
             && earlier.is_none()
             && let Some(limits) = command.wait_for_room().now_or_never()
         {
-            return Either::Left(self.send(command, limits, &mut last.number, next_write));
+            let sent = self.send(command, limits, &mut last.number, next_write);
+            last.last_write = if is_read(command) { last.last_write } else { last.number };
+            return Either::Left(sent);
         }
         let (engine, command, (on_sent, held)) = (Arc::clone(self), Arc::clone(command), oneshot::channel());
         let (mut number, held) = (last.number.take(), last.held.replace(held));

@@ -82,9 +82,8 @@ impl Engine {
         }
     }
 
-    /// Runs such a read on the copy, once this node is cut off. `None` if there is no copy, or it has changed meanwhile.
+    /// Runs such a read on the copy. `None` if there is no copy, or it has changed meanwhile.
     pub(super) async fn fall_back(&self, command: &Arc<QueuedCommand>) -> Option<CommandResult> {
-        self.origin.cut_off().await;
         self.wait_for_copy(&command.shard).await.ok()?;
         let version = self.copy_version(&command.shard)?;
         let result = run_on_copy(Arc::clone(command)).await;

@@ -81,7 +81,6 @@ impl Engine {
 
     /// Never ends.
     pub(crate) async fn drop_unneeded_prefixes(self: Arc<Self>) {
-        let mut had_leader = true;
         loop {
             if !self.feed.expire() && self.subscriptions.by_prefix.lock().is_empty() {
                 self.subscriptions.added.notified().await;
@@ -102,11 +101,24 @@ impl Engine {
             {
                 tokio::spawn(self.barrier(&any.shard));
             }
-            // The changes wait in the log meanwhile, but a client's cache would go stale.
-            if std::mem::replace(&mut had_leader, self.has_leader()) && !had_leader {
-                let shards: BTreeSet<_> = needed.iter().map(|prefix| &prefix.shard).collect();
-                shards.into_iter().for_each(|shard| self.feed.reset_key_readers(shard));
+        }
+    }
+
+    /// Changes wait in the log while this node is cut off, and those under new prefixes are missed. So clients drop their caches when that
+    /// begins, and again when it has ended. Never ends.
+    pub(crate) async fn reset_caches_around_outages(self: Arc<Self>) {
+        let reset = || {
+            let shards: BTreeSet<_> = self.feed.prefixes_needed().into_iter().map(|prefix| prefix.shard).collect();
+            shards.iter().for_each(|shard| self.feed.reset_key_readers(shard));
+        };
+        loop {
+            self.origin.cut_off().await;
+            reset();
+            self.origin.leader_found().await;
+            while self.catch_up_copies().await.is_err() {
+                tokio::time::sleep(SWEEP_EVERY).await;
             }
+            reset();
         }
     }
 }

@@ -19,12 +19,11 @@ impl Engine {
                 let before = service.store().time() - nanos(grace_if(service.quotas.cache_limit(&id).is_some()));
                 // A waiting local write has to lose to this node's tombstones, even once the leader has dropped its own.
                 let before = self.outbox.oldest().map_or(before, |oldest| before.min(oldest.nanos() - 1));
-                let (floor, store) = (
-                    self.copies.snapshot_version(&id).min(Ballot::at(before, Slot::default())),
-                    Arc::clone(service.store()),
-                );
-                if summary.floor < floor
-                    && let Ok(Err(error)) = blocking::run(move || store.open(&id)?.raise_floor(floor, &[])).await
+                let (engine, store) = (Arc::clone(&self), Arc::clone(service.store()));
+                let floor = move |id: &_| engine.copies.snapshot_version(id).min(Ballot::at(before, Slot::default()));
+                // The floor is taken again while the file is held, since it may be another by then.
+                if summary.floor < floor(&id)
+                    && let Ok(Err(error)) = blocking::run(move || store.open(&id)?.raise_floor(floor(&id), &[])).await
                 {
                     tracing::debug!(%error, "tombstones are dropped later");
                 }

@@ -36,8 +36,19 @@ impl<Notifier: Clone> Ring<Notifier> {
             Cause::Client | Cause::Expired | Cause::Internal => None,
         };
         let (version, command) = (change.row.version, Some(change.command_version()));
-        let details = EventDetails { deletion_cause, replaced: None, is_hollow: change.lacks_value(), command };
+        let details = EventDetails {
+            deletion_cause,
+            replaced: None,
+            is_hollow: change.lacks_value(),
+            command,
+            is_unlogged: false,
+        };
         self.append(shard, event_of(change), details, version)
+    }
+
+    pub(in crate::store::feed) fn push_unlogged(&mut self, shard: &ShardId, event: Event) -> Vec<Notifier> {
+        let version = event.upd;
+        self.append(shard, event, EventDetails { is_unlogged: true, ..EventDetails::default() }, version)
     }
 
     /// As in Redis, a flush has no keyspace event. All other watchers start over.

@@ -71,6 +71,7 @@ impl LogOutbox {
         }
         for ((shard, key), write) in &staged.writes {
             self.store.add_local_write(shard, key, &write.op, write.version);
+            self.feed.push_unlogged(shard, key, &write.op, write.version);
         }
         self.queue.send_modify(|queue| queue.add_staged(staged, self.store.clock().monotonic()));
         decisions

@@ -22,6 +22,7 @@ use self::file::OutboxFile;
 use self::queue::{KeyInShard, OutboxQueue, WaitingWrite};
 use super::Engine;
 use crate::cluster::status::OutboxFigures;
+use crate::store::feed::Feed;
 use crate::store::{Error, Rejection, Store, Stored, StoredRow, flush_marker};
 use crate::types::{Ballot, Key, ShardId, Slot};
 use crate::{blocking, telemetry};
@@ -33,6 +34,7 @@ const PUBLISH_EVERY: Duration = Duration::from_millis(250);
 
 pub(crate) struct LogOutbox {
     store: Arc<Store>,
+    feed: Arc<Feed>,
     /// Sets this node's versions apart from those that others give in the same tick.
     slot: Slot,
     /// Whoever adds or removes writes holds this lock until the queue and the store agree with the file.
@@ -51,6 +53,7 @@ impl LogOutbox {
     /// Reads the writes that were waiting when the node stopped, and shows them again. They stay even if they exceed the bounds.
     pub(crate) async fn open(
         store: Arc<Store>,
+        feed: Arc<Feed>,
         entries_max: usize,
         bytes_max: usize,
     ) -> std::io::Result<(Arc<Self>, IncomingWrites)> {
@@ -64,7 +67,7 @@ impl LogOutbox {
             }
             queue.add(writes, store.clock().monotonic());
             let (file, queue) = (Mutex::new(file), watch::Sender::new(queue));
-            Ok((Arc::new(Self { store, slot, file, queue, incoming }), IncomingWrites(receiver)))
+            Ok((Arc::new(Self { store, feed, slot, file, queue, incoming }), IncomingWrites(receiver)))
         };
         blocking::run(open).await?
     }

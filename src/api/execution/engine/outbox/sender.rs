@@ -88,7 +88,14 @@ impl LogOutbox {
         if let Err(error) = if is_all { file.clear() } else { file.remove(ended.iter().map(|(address, ..)| address)) } {
             tracing::warn!(%error, "local writes that were passed on stay in their file until the outbox is empty");
         }
-        ended.iter().for_each(|((shard, key), version, _)| self.store.remove_local_write(shard, key, *version));
+        for ((shard, key), version, is_taken) in &ended {
+            // No later write has come to this node that would correct its watchers.
+            let is_dropped = !is_taken && self.store.shard(shard).local_write_version(key) == Some(*version);
+            self.store.remove_local_write(shard, key, *version);
+            if is_dropped {
+                self.feed.invalidate_key(shard, key);
+            }
+        }
         self.queue.send_modify(|queue| ended.iter().for_each(|(address, _, is_taken)| queue.end(address, *is_taken)));
     }
 }
