@@ -3,7 +3,6 @@
 import os
 import signal
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -34,6 +33,10 @@ def restart_alone(node: Node, by: signal.Signals) -> None:
     until(lambda: accepts_clients(node))
 
 
+def wait_for_copy(node: Node) -> None:
+    assert node.http("GET", "/v1/kv/_/default").status == 200
+
+
 def file_of(node: Node) -> Path:
     return node.directory / "data" / "_" / "default.db"
 
@@ -48,7 +51,8 @@ def test_local_reads_show_own_writes_after_a_flush_and_a_crash_without_a_majorit
     first = leader(installation)
     node = installation.pods[0] if role == "pod" else next(voter for voter in installation.voters if voter is not first)
     client, elements = local(node), [os.urandom(100) for _ in range(500)]
-    assert client.set("flushed", 1) and client.keys() == [b"flushed"] and client.flushdb()
+    wait_for_copy(node)
+    assert client.set("flushed", 1) and client.flushdb()
     for count in range(1, 30):
         assert (client.incr("n"), client.get("n")) == (count, b"%d" % count)
     client.rpush("paged", *elements)
@@ -72,7 +76,7 @@ def test_a_pod_fetches_a_copy_whose_file_is_lost(install: Callable[..., Installa
     installation = install(PATIENT, voters=PATIENT).start()
     (pod,), writer = installation.pods, installation.voters[0].redis()
     writer.mset({"kept": 1, "gone": 1})
-    assert local(pod).dbsize() == 2
+    wait_for_copy(pod)
     pod.stop(signal.SIGTERM)
     file_of(pod).unlink()
     writer.delete("gone")
@@ -108,13 +112,14 @@ def test_each_voter_gets_its_lost_file_back(install: Callable[..., Installation]
 
 def test_a_read_that_falls_back_passes_no_write_of_its_connection(install: Callable[..., Installation]) -> None:
     installation = install(PATIENT, voters=PATIENT).start()
-    client = local(installation.pods[0])
-    assert client.set("k", "old") and client.keys() == [b"k"]
-    with ThreadPoolExecutor() as pool:
+    (pod,) = installation.pods
+    pod.redis().set("k", "old")
+    wait_for_copy(pod)
+    with pod.connect() as connection, connection.makefile("rb") as lines:
         with paused(*installation.voters):
-            replies = pool.submit(client.pipeline(transaction=False).set("k", "new").get("k").execute)
-            until(lambda: installation.pods[0].http("GET", "/v1/kv/_/default/k").headers["Outrigger-Stale"])
-        assert replies.result() == [True, b"new"]
+            connection.sendall(b"AUTH default~local any\r\nSET k new\r\nGET k\r\n")
+            assert pod.http("GET", "/v1/kv/_/default/k").headers["Outrigger-Stale"]
+        assert [lines.readline().strip() for _ in range(4)] == [b"+OK", b"+OK", b"$3", b"new"]
 
 
 def test_a_cache_that_was_filled_in_an_outage_is_dropped_after_it(install: Callable[..., Installation]) -> None:

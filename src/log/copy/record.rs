@@ -6,7 +6,7 @@ use outrigger_types::{Ballot, ShardId};
 use serde::{Deserialize, Serialize};
 
 use crate::change::Row;
-use crate::journal::{Record, Role};
+use crate::journal::{Journalled, Role};
 use crate::subscription::Position;
 
 /// Those of each entry and shard, in the order of the log.
@@ -31,7 +31,7 @@ pub(super) enum CopyRecord {
     Snapshot(u64, BTreeMap<ShardId, u64>),
 }
 
-impl Record for CopyRecord {
+impl Journalled for CopyRecord {
     fn role(&self) -> Role<'_> {
         match self {
             Self::Rows(number, _) => Role::Numbered(*number),

@@ -54,11 +54,11 @@ pub struct OpenedJournal {
 }
 
 /// What a journal holds.
-pub(crate) trait Record: Serialize + DeserializeOwned + Send + Sync + 'static {
+pub(crate) trait Journalled: Serialize + DeserializeOwned + Send + Sync + 'static {
     fn role(&self) -> Role<'_>;
 }
 
-/// What a [`Record`] means to the writer.
+/// What a [`Journalled`] means to the writer.
 pub(crate) enum Role<'a> {
     /// It is kept until its number is purged.
     Numbered(u64),
@@ -157,7 +157,7 @@ struct RecordWriter<R> {
 }
 
 /// Passes the stored records to `replay`, and starts the writer.
-pub(crate) fn start<R: Record>(opened: OpenedJournal, mut replay: impl FnMut(R)) -> io::Result<JournalQueue<R>> {
+pub(crate) fn start<R: Journalled>(opened: OpenedJournal, mut replay: impl FnMut(R)) -> io::Result<JournalQueue<R>> {
     let unreadable = |_| io::Error::other("the journal is of another version; start the version that wrote it");
     let read = |bytes: &Bytes| decode::<Batch>(bytes).map_err(unreadable);
     let last = opened.batches.last().map(|(_, bytes)| read(bytes)).transpose()?;
@@ -195,7 +195,7 @@ pub(crate) fn start<R: Record>(opened: OpenedJournal, mut replay: impl FnMut(R))
     Ok(JournalQueue { records, phase, snapshot_bytes, is_stalled })
 }
 
-impl<R: Record> RecordWriter<R> {
+impl<R: Journalled> RecordWriter<R> {
     async fn run(mut self) {
         let (mut result, mut submissions) = (Ok(()), Vec::new());
         loop {

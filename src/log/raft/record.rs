@@ -6,7 +6,7 @@ use outrigger_types::ShardId;
 use serde::{Deserialize, Serialize};
 
 use super::types::{Checkpoint, Entry, LogId, Vote};
-use crate::journal::{self, Role};
+use crate::journal::{Journalled, Role};
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Record {
@@ -33,7 +33,7 @@ pub(super) struct Marks {
     pub(super) required: Option<u64>,
 }
 
-impl journal::Record for Record {
+impl Journalled for Record {
     fn role(&self) -> Role<'_> {
         match self {
             Self::Entry(entry) => Role::Numbered(entry.log_id.index),

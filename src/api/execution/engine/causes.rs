@@ -62,7 +62,8 @@ impl Causes {
             let cause = match (&op, stored) {
                 (Op::Put(_), _) if key.is_internal() && key == flush_marker() => Cause::Flush,
                 _ if key.is_internal() => Cause::Internal,
-                (Op::Del, Some(StoredValue::Hidden(_))) => Cause::Internal,
+                // A local deletion may outrank a local write that another node's watchers know.
+                (Op::Del, Some(StoredValue::Hidden(_))) if !local_writes.contains_key(&key) => Cause::Internal,
                 (Op::Del, _) if has_expired => Cause::Expired,
                 (Op::Del, _) => of_deletions,
                 (Op::Put(_), _) => Cause::Client,

@@ -74,10 +74,12 @@ impl Engine {
     /// A command that needs the leader is refused at once, unless the voters are there and may elect a leader.
     fn check_reach(&self, command: &QueuedCommand) -> Result<(), ApiError> {
         let (service, shard) = (command.caller.service(), &command.shard);
-        let is_refused = self.origin.is_cut_off()
-            && !command.is_beside_worker
-            && !(self.may_fall_back(command) && self.copies.has_copy(shard))
-            && !service.reaches_majority(shard);
+        let may_go_on = || {
+            command.is_beside_worker
+                || (self.may_fall_back(command) && self.copies.has_copy(shard))
+                || service.reaches_majority(shard)
+        };
+        let is_refused = self.origin.is_cut_off() && !may_go_on();
         if is_refused { Err(error_of(Failure::NoLeader, command)) } else { Ok(()) }
     }
 

@@ -12,7 +12,7 @@ use crate::api::execution::engine::messages::{LeaderCommand, LocalVerdict, Passe
 use crate::blocking;
 use crate::store::{Error, Rejection};
 use crate::timers::OUTBOX_RETRY;
-use crate::types::{Ballot, Key, ShardId};
+use crate::types::{Key, ShardId};
 
 impl Engine {
     /// Never ends.
@@ -36,7 +36,7 @@ impl Engine {
                 for (address, sent, verdict) in answers.into_iter().flatten() {
                     match verdict {
                         LocalVerdict::Wait(wait) => queue.postpone(&address, &sent, now + wait),
-                        verdict => ended.push((address, sent.write.version, verdict == LocalVerdict::Taken)),
+                        verdict => ended.push((address, sent, verdict == LocalVerdict::Taken)),
                     }
                 }
             });
@@ -77,10 +77,10 @@ impl Engine {
 }
 
 impl LogOutbox {
-    /// Removes the writes of these versions, each with whether the leader has taken it. Blocking.
-    fn remove(&self, mut ended: Vec<(KeyInShard, Ballot, bool)>) {
+    /// Removes the writes that were sent, each with whether the leader has taken it. Blocking.
+    fn remove(&self, mut ended: Vec<(KeyInShard, OutboxEntry, bool)>) {
         let mut file = self.file.lock();
-        ended.retain(|(address, version, _)| self.queue.borrow().has(address, *version));
+        ended.retain(|(address, sent, _)| self.queue.borrow().has(address, sent.write.version));
         if ended.is_empty() {
             return;
         }
@@ -88,9 +88,10 @@ impl LogOutbox {
         if let Err(error) = if is_all { file.clear() } else { file.remove(ended.iter().map(|(address, ..)| address)) } {
             tracing::warn!(%error, "local writes that were passed on stay in their file until the outbox is empty");
         }
-        for ((shard, key), version, is_taken) in &ended {
-            // No later write has come to this node that would correct its watchers.
-            let is_dropped = !is_taken && self.store.shard(shard).local_write_version(key) == Some(*version);
+        for ((shard, key), OutboxEntry { write: WaitingWrite { version, .. }, is_awaited, .. }, is_taken) in &ended {
+            // The log may not have it with this version, and no later write has come that would correct the watchers.
+            let is_dropped =
+                (!is_taken || *is_awaited) && self.store.shard(shard).local_write_version(key) == Some(*version);
             self.store.remove_local_write(shard, key, *version);
             if is_dropped {
                 self.feed.invalidate_key(shard, key);

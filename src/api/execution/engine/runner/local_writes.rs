@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::WithChanges;
-use crate::api::execution::engine::causes::{Causes, StoredValue};
+use crate::api::execution::engine::causes::Causes;
 use crate::api::execution::engine::messages::{LocalVerdict, PassedWrite};
 use crate::api::execution::engine::rows::LeaderRows;
 use crate::store::update::{Change, Op};
@@ -73,10 +73,6 @@ pub(super) fn decide(
                 verdicts.push(LocalVerdict::Wait(OUTBOX_RETRY));
                 continue;
             }
-        }
-        // A deletion leaves a tombstone even then, because an earlier local write may yet come.
-        if row.is_none_or(|row| row.op == Op::Del) {
-            causes.note(&key, StoredValue::Hidden(version));
         }
         causes.note_local_write(&key, version.min(causes.version));
         rows.note_deletion(Some(&key));

@@ -1,6 +1,7 @@
 //! What a watcher has been told, and so which changes are news to it, and which ids they get. Pure.
 //!
-//! A local write has no place in the log yet. It is told under the id that the watcher has, and its commit then moves that id silently.
+//! A local write has no place in the log yet. It is told at once, and not again at its commit. Until then no id can say what the watcher
+//! has, so it gets ids from which no watch resumes.
 
 use outrigger_log::WatchPosition;
 
@@ -17,16 +18,19 @@ pub(super) struct Cursor {
     position: WatchPosition,
     /// The versions of those that were told, until the log has caught up with their keys.
     local_writes: KeyMap<Key, Ballot>,
+    /// More were told since the last snapshot than it could remember.
+    has_forgotten: bool,
 }
 
 impl Cursor {
     pub(super) fn new(ids: EventIds, position: WatchPosition) -> Self {
-        Self { ids, position, local_writes: KeyMap::default() }
+        Self { ids, position, local_writes: KeyMap::default(), has_forgotten: false }
     }
 
     /// For a snapshot, which has the log up to this version, and these local writes.
     pub(super) fn restart(&mut self, version: Ballot, local_writes: Vec<(Key, Ballot)>) {
         self.position = WatchPosition::after(version);
+        self.has_forgotten = local_writes.len() > LOCAL_WRITES_MAX;
         self.local_writes = local_writes.into_iter().take(LOCAL_WRITES_MAX).collect();
     }
 
@@ -35,11 +39,15 @@ impl Cursor {
     }
 
     pub(super) fn id(&self) -> EventId {
-        self.ids.of(self.position)
+        if self.has_local_writes() {
+            self.ids.without_position(self.position.version)
+        } else {
+            self.ids.of(self.position)
+        }
     }
 
     pub(super) fn has_local_writes(&self) -> bool {
-        !self.local_writes.is_empty()
+        self.has_forgotten || !self.local_writes.is_empty()
     }
 
     /// Takes events that leave out no change after the position.
@@ -77,6 +85,8 @@ impl Cursor {
         let is_news = *upd > self.position.version;
         if is_news && (self.local_writes.len() < LOCAL_WRITES_MAX || self.local_writes.contains_key(key)) {
             self.local_writes.insert(key.clone(), *upd);
+        } else {
+            self.has_forgotten |= is_news;
         }
         is_news
     }
@@ -111,12 +121,12 @@ mod tests {
         LogEvents { events: events.iter().map(event).collect(), upto: Ballot(upto) }
     }
 
-    /// Each event's `upd`, and the version and count of its id.
-    fn read(events: Vec<WatchEvent>) -> Vec<(i64, i64, u32)> {
+    /// Each event's `upd`, and the version and count of its id. Both are -1 if no watch resumes from that.
+    fn read(events: Vec<WatchEvent>) -> Vec<(i64, i64, i64)> {
         let read = |event| {
             let WatchEvent::Del { upd, id, .. } = event else { panic!("{event:?}") };
-            let WatchPosition { version, count } = cursor_after(0).ids.position(id).unwrap();
-            (upd.0, version.0, count)
+            let position = cursor_after(0).ids.position(id);
+            position.map_or((upd.0, -1, -1), |WatchPosition { version, count }| (upd.0, version.0, count.into()))
         };
         events.into_iter().map(read).collect()
     }
@@ -131,14 +141,14 @@ mod tests {
     }
 
     #[test]
-    fn a_local_write_moves_no_id_and_is_not_undone_or_repeated_by_the_log() {
+    fn a_local_write_has_no_position_and_is_not_undone_or_repeated_by_the_log() {
         let mut cursor = cursor_after(4);
         let mut fed =
             batch(&[("a", 4, Some(4)), ("b", 2, None), ("a", 10, None), ("a", 8, Some(8)), ("c", 20, None)], 8);
-        assert_eq!(read(cursor.take_local_writes(&mut fed)), [(10, 4, 0)]);
-        assert_eq!(read(cursor.advance(&mut fed)), [(20, 8, 0)]);
+        assert_eq!(read(cursor.take_local_writes(&mut fed)), [(10, -1, -1)]);
+        assert_eq!(read(cursor.advance(&mut fed)), [(20, -1, -1)]);
         let mut commits = batch(&[("b", 2, Some(22)), ("a", 10, Some(24)), ("c", 26, Some(26))], 26);
-        assert_eq!(read(cursor.advance(&mut commits)), [(2, 22, 0), (26, 26, 0)]);
+        assert_eq!(read(cursor.advance(&mut commits)), [(2, -1, -1), (26, 26, 0)]);
         assert!(!cursor.has_local_writes());
     }
 }

@@ -30,6 +30,11 @@ impl EventIds {
         EventId { storage_id: StorageId(first_half), number: version.0.cast_unsigned() }
     }
 
+    /// A watch that is given this one begins with a snapshot.
+    pub(super) fn without_position(self, version: Ballot) -> EventId {
+        self.of(WatchPosition { version, count: COUNT_MAX })
+    }
+
     /// `None` unless this watch could have given out the id.
     pub(super) fn position(
         self,

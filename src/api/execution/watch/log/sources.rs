@@ -45,25 +45,31 @@ impl WatchedKeys {
         let copied = engine.copy_version(shard).filter(|version| !is_remote && *version >= version_min);
         let (version, query) = (Arc::new(AtomicI64::default()), ListQuery::prefix(prefix));
         fed.skip_to_latest();
-        let (local_writes, mut rows) = if let Some(copied) = copied {
+        let local_writes = || {
+            let mut all = copied.map(|_| service.store().shard(shard).local_write_versions()).unwrap_or_default();
+            all.retain(|(key, _)| key.as_str().starts_with(prefix));
+            all
+        };
+        let earlier_writes = local_writes();
+        let mut rows = if let Some(copied) = copied {
             version.store(copied.0, Ordering::SeqCst);
             let (copy, version, fed) = (service.store().shard(shard), Arc::clone(&version), Arc::clone(fed));
-            let mut local_writes = copy.local_write_versions();
-            local_writes.retain(|(key, _)| key.as_str().starts_with(prefix));
             let on_snapshot = move || {
                 version.fetch_max(copy.last_frame_version().0, Ordering::SeqCst);
                 fed.skip_to_latest();
             };
-            (local_writes, service.open_snapshot(shard, query, on_snapshot).await?)
+            service.open_snapshot(shard, query, on_snapshot).await?
         } else {
             let (of_leader, rows) = service.remote_rows(shard, query, None).await?;
             version.store(of_leader.cast_signed(), Ordering::SeqCst);
             self.bring_copy_to(Ballot(of_leader.cast_signed())).await?;
-            (Vec::new(), Some(SnapshotRows::Remote(Box::new(rows.of_watch()))))
+            Some(SnapshotRows::Remote(Box::new(rows.of_watch())))
         };
         // The snapshot has been taken by the time that its first rows come.
         let first_rows = OptionFuture::from(rows.as_mut().map(SnapshotRows::next)).await.transpose()?.flatten();
         let (version, other_rows) = (Ballot(version.load(Ordering::SeqCst)), rows.filter(|_| first_rows.is_some()));
+        // Those from before and after its moment. The feed tells of the ones that it lacks.
+        let local_writes = [earlier_writes, local_writes()].concat();
         Ok(WatchSnapshot { version, local_writes, first_rows: first_rows.unwrap_or_default(), other_rows })
     }
 
