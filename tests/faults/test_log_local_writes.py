@@ -84,17 +84,16 @@ def test_the_later_write_wins_and_an_expiry_is_none(install: Callable[..., Insta
 
 
 @pytest.mark.skipif(not FAKETIME, reason="needs libfaketime")
-def test_a_write_from_the_future_waits_until_a_normal_one_replaces_it(install: Callable[..., Installation]) -> None:
+def test_a_write_from_the_future_waits_and_holds_up_only_its_key(install: Callable[..., Installation]) -> None:
     installation = install("", voters=PATIENT).start()
     (pod,), reader = installation.pods, installation.voters[0].redis()
     pod.stop()
     with installation.cut_off(pod):
         start_with_clock(pod, 3_600)
         until(lambda: pod.run("status").returncode == 0)
-        for key in ("waits", "set", "deleted"):
-            assert pod.http("PUT", KEYS + key + "?consistency=local", b"local").status < 300
+        assert pod.http("PUT", KEYS + "waits?consistency=local", b"local").status < 300
     until(pod.is_ready)
-    assert pod.redis().set("set", "normal") and pod.http("DELETE", KEYS + "deleted").status < 300
-    assert local(pod).set("now", 1)
+    assert pod.http("PUT", KEYS + "waits?timeout=200ms", b"normal").status == 503
+    assert pod.redis().set("other", "normal") and local(pod).set("now", 1)
     until(lambda: outbox(pod)["entries"] == 1)
-    assert reader.mget("waits", "set", "deleted", "now") == [None, b"normal", None, b"1"]
+    assert reader.mget("waits", "other", "now") == [None, b"normal", b"1"]

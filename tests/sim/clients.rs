@@ -442,7 +442,7 @@ impl Watcher {
             // Refused while a restart left keys open, or while the node stops.
             if let Ok(watching) = self.service.watch(&self.shard, "", since).await {
                 self.log.with(|log| {
-                    log.watched.begins(&self.node, self.boot, &self.shard, watching.is_resumed(), log.uses_log)
+                    log.watched.begins(&self.node, self.boot, &self.shard, watching.is_resumed(), log.uses_log);
                 });
                 self.listen(watching).await;
             }

@@ -43,7 +43,7 @@ pub(super) struct PassedWrite {
     /// Its node is a voter that has applied the log up to this version, and has found no later write of the key. Such a voter
     /// still has the tombstones that the leader may have dropped.
     pub(super) latest_up_to: Option<Ballot>,
-    /// A normal write of the key waits for it. So if it is from the future, it is taken with the present version.
+    /// A normal write of the key waits for it.
     pub(super) is_awaited: bool,
 }
 

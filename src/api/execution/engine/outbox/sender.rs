@@ -88,10 +88,9 @@ impl LogOutbox {
         if let Err(error) = if is_all { file.clear() } else { file.remove(ended.iter().map(|(address, ..)| address)) } {
             tracing::warn!(%error, "local writes that were passed on stay in their file until the outbox is empty");
         }
-        for ((shard, key), OutboxEntry { write: WaitingWrite { version, .. }, is_awaited, .. }, is_taken) in &ended {
-            // The log may not have it with this version, and no later write has come that would correct the watchers.
-            let is_dropped =
-                (!is_taken || *is_awaited) && self.store.shard(shard).local_write_version(key) == Some(*version);
+        for ((shard, key), OutboxEntry { write: WaitingWrite { version, .. }, .. }, is_taken) in &ended {
+            // No later write has come to this node that would correct its watchers.
+            let is_dropped = !is_taken && self.store.shard(shard).local_write_version(key) == Some(*version);
             self.store.remove_local_write(shard, key, *version);
             if is_dropped {
                 self.feed.invalidate_key(shard, key);

@@ -6,7 +6,7 @@ use super::WithChanges;
 use crate::api::execution::engine::causes::Causes;
 use crate::api::execution::engine::messages::{LocalVerdict, PassedWrite};
 use crate::api::execution::engine::rows::LeaderRows;
-use crate::store::update::{Change, Op};
+use crate::store::update::Change;
 use crate::store::{Error, Shard, WritePriority, flush_marker};
 use crate::timers::OUTBOX_RETRY;
 use crate::types::Ballot;
@@ -40,7 +40,7 @@ fn verdict_without_writing(write: &PassedWrite, history: KeyHistory, now: Ballot
     }
     // Taking it now would move the log's time by one node's clock. That time may also jump, so the node asks again soon.
     let ahead = Duration::from_nanos(write.version.0.abs_diff(now.0));
-    (write.version > now && !write.is_awaited).then_some(LocalVerdict::Wait(ahead.min(2 * OUTBOX_RETRY)))
+    (write.version > now).then_some(LocalVerdict::Wait(ahead.min(2 * OUTBOX_RETRY)))
 }
 
 /// No key comes twice among the `writes`. Blocking.
@@ -74,7 +74,7 @@ pub(super) fn decide(
                 continue;
             }
         }
-        causes.note_local_write(&key, version.min(causes.version));
+        causes.note_local_write(&key, version);
         rows.note_deletion(Some(&key));
         verdicts.push(LocalVerdict::Taken);
         changes.push((key, op));
@@ -87,6 +87,7 @@ mod tests {
     use LocalVerdict::{Superseded, Taken, Wait};
 
     use super::*;
+    use crate::store::update::Op;
     use crate::types::Key;
 
     #[test]
@@ -106,6 +107,5 @@ mod tests {
         assert_eq!(of_voter.map(|write| verdict(&write, None, 0, 20, 50)), [Some(Wait(OUTBOX_RETRY)), None]);
 
         assert_eq!(verdict(&write, None, 0, 0, 4), Some(Wait(Duration::from_nanos(6))));
-        assert_eq!(verdict(&PassedWrite { is_awaited: true, ..write }, None, 0, 0, 4), None);
     }
 }
