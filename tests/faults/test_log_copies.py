@@ -105,7 +105,7 @@ def test_each_voter_gets_its_lost_file_back(install: Callable[..., Installation]
         voter.stop(signal.SIGTERM)
         file_of(voter).write_bytes(os.urandom(8192))
         installation.start(voter)
-        until(lambda voter=voter: "the rows of a lost file are back" in voter.log.read_text())
+        until(lambda voter=voter: "the lost file of this shard is restored" in voter.log.read_text())
         assert client.incr("count") == count
     assert client.mget("flushed", *keys) == [None] + [b"1"] * len(keys)
 

@@ -26,7 +26,7 @@ pub(super) async fn restore(machine: Machine, others: Vec<NodeId>, network: Arc<
             for voter in &others {
                 match fetch(&machine, &shard, voter, &*network).await {
                     Ok(()) => {
-                        tracing::info!(%shard, %voter, "the rows of a lost file are back");
+                        tracing::info!(%shard, %voter, "the lost file of this shard is restored");
                         break;
                     }
                     Err(error) => tracing::debug!(%shard, %voter, %error, "no rows for a lost file"),
