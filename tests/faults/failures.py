@@ -98,6 +98,10 @@ class Node:
         connection.sock = self.connect()
         return request(connection, method, path, body, headers)
 
+    def wait_for_copy(self, namespace: str = "default") -> None:
+        """A command is answered while the copy is on its way, but a list over HTTP is not."""
+        until(lambda: self.http("GET", f"/v1/kv/_/{namespace}").status == 200)
+
     def admin(self, path: str) -> Answer:
         return request(HTTPConnection(self.address("admin"), timeout=PATIENCE_SECONDS), "GET", path)
 

@@ -33,10 +33,6 @@ def restart_alone(node: Node, by: signal.Signals) -> None:
     until(lambda: accepts_clients(node))
 
 
-def wait_for_copy(node: Node) -> None:
-    assert node.http("GET", "/v1/kv/_/default").status == 200
-
-
 def file_of(node: Node) -> Path:
     return node.directory / "data" / "_" / "default.db"
 
@@ -51,7 +47,7 @@ def test_local_reads_show_own_writes_after_a_flush_and_a_crash_without_a_majorit
     first = leader(installation)
     node = installation.pods[0] if role == "pod" else next(voter for voter in installation.voters if voter is not first)
     client, elements = local(node), [os.urandom(100) for _ in range(500)]
-    wait_for_copy(node)
+    node.wait_for_copy()
     assert client.set("flushed", 1) and client.flushdb()
     for count in range(1, 30):
         assert (client.incr("n"), client.get("n")) == (count, b"%d" % count)
@@ -76,7 +72,7 @@ def test_a_pod_fetches_a_copy_whose_file_is_lost(install: Callable[..., Installa
     installation = install(PATIENT, voters=PATIENT).start()
     (pod,), writer = installation.pods, installation.voters[0].redis()
     writer.mset({"kept": 1, "gone": 1})
-    wait_for_copy(pod)
+    pod.wait_for_copy()
     pod.stop(signal.SIGTERM)
     file_of(pod).unlink()
     writer.delete("gone")
@@ -114,7 +110,7 @@ def test_a_read_that_falls_back_passes_no_write_of_its_connection(install: Calla
     installation = install(PATIENT, voters=PATIENT).start()
     (pod,) = installation.pods
     pod.redis().set("k", "old")
-    wait_for_copy(pod)
+    pod.wait_for_copy()
     with pod.connect() as connection, connection.makefile("rb") as lines:
         with paused(*installation.voters):
             connection.sendall(b"AUTH default~local any\r\nSET k new\r\nGET k\r\n")

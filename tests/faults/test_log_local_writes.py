@@ -85,7 +85,7 @@ def test_the_later_write_wins_and_an_expiry_is_none(install: Callable[..., Insta
 
 @pytest.mark.skipif(not FAKETIME, reason="needs libfaketime")
 def test_a_write_from_the_future_waits_and_holds_up_only_its_key(install: Callable[..., Installation]) -> None:
-    installation = install("", voters=PATIENT).start()
+    installation = install(PATIENT, voters=PATIENT).start()
     (pod,), reader = installation.pods, installation.voters[0].redis()
     pod.stop()
     with installation.cut_off(pod):

@@ -61,7 +61,8 @@ def test_a_node_that_is_cut_off_serves_no_deleted_session(install):
     flags = with_copy.redis()
     flags.execute_command("SELECT", 1)
     flags.set("flag", "on")
-    assert flags.keys() == [b"flag"]
+    with_copy.wait_for_copy("default")
+    with_copy.wait_for_copy("default.1")
     clients = [node.redis() for node in nodes]
     for node, client in zip(nodes, clients, strict=True):
         assert not any(isinstance(reply, Exception) for reply in replies(client, *READS))
