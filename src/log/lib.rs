@@ -33,6 +33,7 @@ mod suite;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod voters;
 
 use std::sync::Arc;
 
@@ -41,9 +42,9 @@ pub use copy::ObserverCopies;
 pub use history::{History, HistoryQuery, WatchPosition};
 pub use journal::{Journal, OpenedJournal};
 pub use leader::{Awaited, InFlight, Prepared, Queries, Ran, RowReader, Runner, Turn};
-pub use origin::{Failure, OnCommit, Origin, OriginParts, Submitted};
+pub use origin::{Failure, OnCommit, Origin, OriginParts, RoleParts, Submitted};
 pub use pop::{IsUnwanted, Popped, Source};
-pub use raft::VoterCopy;
+pub use raft::{SettledVoters, VoterCopy};
 pub use replica::{Replica, ReplicaParts};
 pub use request::{Blocking, Command};
 pub use shards::Shards;
@@ -51,6 +52,7 @@ pub use stream::{MessageSender, Network, Stream, encode};
 pub use subscription::{Committed, Copies, Position, Prefix};
 #[cfg(feature = "suite")]
 pub use suite::run_storage_suite;
+pub use voters::Voters;
 
 /// Gives the cluster's time, in Unix nanoseconds.
 pub type Time = Arc<dyn Fn() -> i64 + Send + Sync>;

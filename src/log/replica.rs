@@ -15,9 +15,10 @@ use crate::Time;
 use crate::history::{self, History, HistoryQuery};
 use crate::journal::OpenedJournal;
 use crate::leader::{self, Inbox, Runner, Settings};
-use crate::raft::{Group, VoterCopy};
+use crate::raft::{Group, SettledVoters, VoterCopy};
 use crate::shards::Shards;
 use crate::stream::{Network, Opening, Stream};
+use crate::voters::Voters;
 
 /// How many of this node's own streams wait to be accepted.
 const LOCAL_STREAMS_MAX: usize = 4;
@@ -26,8 +27,8 @@ const LOCAL_STREAMS_MAX: usize = 4;
 pub struct ReplicaParts {
     /// This voter's.
     pub name: NodeId,
-    /// The names of all voters.
-    pub voters: Vec<NodeId>,
+    /// While it leads, it makes these the log's voters.
+    pub voters: watch::Receiver<Voters>,
     /// Holds the entries and the vote.
     pub journal: OpenedJournal,
     /// Gets the committed rows.
@@ -78,8 +79,7 @@ impl Replica {
         for streams in [incoming, own_streams] {
             tasks.spawn(accept(streams, group.clone(), leadership.subscribe()));
         }
-        let others = voters.iter().filter(|voter| **voter != name).cloned().collect();
-        tasks.spawn(group.restore_lost_files(others, Arc::clone(&network)));
+        tasks.spawn(group.clone().restore_lost_files(name.clone(), Arc::clone(&network)));
         tasks.spawn(group.clone().keep_voters(name, voters, Arc::clone(&network)));
         tasks.spawn(group.clone().compact());
         tasks.spawn(group.clone().keep_leader());
@@ -140,7 +140,13 @@ impl Replica {
     /// False for a new disk until it has caught up, and has wholly taken the place of the one before.
     #[must_use]
     pub fn votes(&self) -> bool {
-        self.group.has_settled_vote()
+        self.group.settled_voters().is_some()
+    }
+
+    /// Whether the log has gone on without this disk. Its journal may be discarded then, and its id must never be used with another.
+    #[must_use]
+    pub fn is_left_out(&self, settled: &SettledVoters) -> bool {
+        self.group.is_left_out(settled)
     }
 
     /// What its entries take in memory.
@@ -182,7 +188,7 @@ async fn accept(mut streams: mpsc::Receiver<Stream>, group: Group, leadership: w
 }
 
 async fn serve(stream: Stream, group: &Group, leadership: watch::Receiver<Option<Arc<Inbox>>>) -> io::Result<()> {
-    let (writer, mut reader) = stream.split();
+    let (mut writer, mut reader) = stream.split();
     match reader.next().await? {
         Opening::Requests(origin, disk_id) => {
             leader::serve_origin((origin, disk_id), (writer, reader), group, leadership).await
@@ -191,6 +197,7 @@ async fn serve(stream: Stream, group: &Group, leadership: watch::Receiver<Option
         Opening::Rows(shard, needed) => group.send_rows(shard, needed, writer).await,
         Opening::Leases => leader::serve_holder((writer, reader), leadership).await,
         Opening::Identify => group.identify(writer).await,
+        Opening::Voters => writer.send(&group.settled_voters()).await,
         Opening::Raft(disk_id, call) => group.answer(disk_id, call, (writer, reader)).await,
     }
 }

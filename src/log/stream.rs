@@ -92,6 +92,8 @@ pub(crate) enum Opening {
     Leases,
     /// Asks a voter which disk it has.
     Identify,
+    /// Asks a voter for the settled voters, if it is one of them.
+    Voters,
     /// A call of Raft, for the voter on this disk and no other.
     Raft(u64, RaftCall),
 }

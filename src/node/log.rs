@@ -6,26 +6,25 @@
 use std::io;
 use std::sync::Arc;
 
-use outrigger_log::{Copies, Network, ObserverCopies, OpenedJournal, Origin, OriginParts, Replica, ReplicaParts, Time};
-use tokio::sync::{mpsc, watch};
+use futures_util::future::OptionFuture;
+use outrigger_log::{OpenedJournal, Origin, OriginParts, Time, Voters};
+use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
-use crate::api::{CopySettings, Engine, LogOutbox, NodeCopies};
+use super::log_role::Roles;
+use super::view::NodeView;
+use crate::api::{CopySettings, Engine, LogOutbox, LogRole, NodeCopies};
 use crate::blocking;
 use crate::clock::Clock;
-use crate::cluster::identity::FoundingId;
+use crate::cluster::membership::Membership;
 use crate::config::Setup;
 use crate::memory::MemoryBounds;
 use crate::replication::journal::{self, JournalConfig};
-use crate::replication::log::{PeerStreams, StoredShards};
-use crate::replication::quorum::{IdleTimer, free_space};
+use crate::replication::log::StoredShards;
+use crate::replication::quorum::free_space;
 use crate::store::feed::Feed;
 use crate::store::{Store, free_space_to_start};
-use crate::transport::Transport;
-use crate::types::ShardId;
-
-/// How many streams of peers wait to be accepted.
-const INCOMING_STREAMS_MAX: usize = 64;
+use crate::types::{NodeId, ShardId};
 
 /// The driver writes only the members. Its margin on the disk follows from this too.
 pub(super) const DRIVER_SEGMENT_BYTES: u64 = 256 * 1024;
@@ -34,9 +33,11 @@ pub(super) struct LogMember {
     /// The clients' shards.
     pub(super) store: Arc<Store>,
     pub(super) engine: Arc<Engine>,
-    /// `None` on an observer.
-    pub(super) replica: Option<Arc<Replica>>,
-    observer_copies: Option<Arc<ObserverCopies>>,
+    name: NodeId,
+    voters: watch::Receiver<Voters>,
+    /// Locked while it changes.
+    role: Arc<Mutex<Option<LogRole>>>,
+    failure: watch::Receiver<Option<String>>,
     _tasks: JoinSet<()>,
 }
 
@@ -52,9 +53,9 @@ pub(super) async fn open_journal(
     Setup { config, .. }: &Setup,
     mut journal: JournalConfig,
     memory: &MemoryBounds,
-) -> io::Result<OpenedJournal> {
-    if config.cluster.voters.is_empty() {
-        return Err(io::Error::other("it needs [cluster] voters"));
+) -> io::Result<(OpenedJournal, JournalConfig)> {
+    if config.cluster.replication_factor.is_some() {
+        return Err(io::Error::other("it has no cluster.replication_factor yet"));
     }
     if journal.durability != journal::Durability::Fsync {
         return Err(io::Error::other("it needs store.durability = \"fsync\""));
@@ -62,7 +63,7 @@ pub(super) async fn open_journal(
     // Memory holds the entries of two segments, and of at least two more while a snapshot takes long.
     journal.segment_bytes = journal.segment_bytes.min(memory.journal as u64 / 2);
     free_space_to_start(&*journal.disk, &config.node.data_dir);
-    blocking::run(move || journal::open_for_log(journal, rand::random())).await?
+    blocking::run(move || Ok((journal::open_for_log(journal.clone(), rand::random())?, journal))).await?
 }
 
 fn copy_settings(Setup { config, copy_size_max, copy_shards, .. }: &Setup) -> CopySettings {
@@ -72,65 +73,64 @@ fn copy_settings(Setup { config, copy_size_max, copy_shards, .. }: &Setup) -> Co
     CopySettings { bytes_max: *copy_size_max, is_named, unused_drop_after: config.store.unused_drop_after }
 }
 
+fn voters_of(membership: &Membership) -> Voters {
+    let [old, new] = [membership.old_voters(), membership.new_voters()].map(|slots| membership.names_of(slots));
+    Voters { epoch: membership.epoch(), old: old.into_iter().collect(), new: new.into_iter().collect() }
+}
+
+/// Keeps the sender even if the driver ends.
+async fn pass_on_voters(mut memberships: watch::Receiver<Membership>, voters: watch::Sender<Voters>) {
+    while memberships.changed().await.is_ok() {
+        let new = voters_of(&memberships.borrow_and_update());
+        voters.send_if_modified(|voters| std::mem::replace(voters, new) != *voters);
+    }
+    voters.closed().await;
+}
+
 impl LogMember {
     pub(super) async fn start(
         setup @ Setup { config, .. }: &Setup,
-        (journal, segment_bytes): (OpenedJournal, u64),
+        ((opened, journal), segment_bytes): ((OpenedJournal, JournalConfig), u64),
         store: Arc<Store>,
-        (transport, founding_id): (&Arc<dyn Transport>, watch::Receiver<Option<FoundingId>>),
+        view: &NodeView,
         (time, clock): (Time, Arc<dyn Clock>),
-        idle: &IdleTimer,
-        memory: &MemoryBounds,
+        memory: MemoryBounds,
     ) -> io::Result<Self> {
-        let (name, voters) = (config.node.name.clone(), config.cluster.voters.to_vec());
-        let mut network: Arc<dyn Network> = Arc::new(PeerStreams(Arc::clone(transport)));
-        let (lease_bytes_max, mut tasks) = (memory.lease_table(voters.contains(&name)), JoinSet::new());
+        let (name, driver, mut tasks) = (config.node.name.clone(), Arc::clone(&view.replicator), JoinSet::new());
         store.set_journalled(true);
         store.order_frames_by_ballot();
         store.track_expected_files().await.map_err(io::Error::other)?;
         free_space::reserve_margin(Arc::clone(&store), segment_bytes).await;
-        tasks.spawn(free_space::monitor(Arc::clone(&store), idle.clone()));
-        tasks.spawn(free_space::shrink(Arc::clone(&store), idle.clone()));
-        let (shards, settings) = (Arc::new(StoredShards::new(Arc::clone(&store))), copy_settings(setup));
-        let (mut replica, mut observer_copies) = (None, None);
-        let (copies, node_copies): (Arc<dyn Copies>, _) = if voters.contains(&name) {
-            let (accepted, incoming) = mpsc::channel(INCOMING_STREAMS_MAX);
-            transport.accept_streams(accepted);
-            let (voters, time, clock) = (voters.clone(), Arc::clone(&time), Arc::clone(&clock));
-            let (shards, log_bytes_max) = (shards.clone(), memory.journal + memory.undecided);
-            let parts = ReplicaParts {
-                name,
-                voters,
-                journal,
-                shards,
-                network,
-                incoming,
-                time,
-                clock,
-                lease_bytes_max,
-                log_bytes_max,
-            };
-            let started = replica.insert(Arc::new(Replica::start(parts).await?));
-            network = Arc::clone(started.network());
-            (started.copy().clone(), NodeCopies::of_voter(started.copy().clone(), Arc::clone(&store), settings))
-        } else {
-            let copies = observer_copies.insert(Arc::new(ObserverCopies::open(journal, shards.clone()).await?));
-            (copies.clone(), NodeCopies::of_observer(copies.clone(), Arc::clone(&store), settings))
+        tasks.spawn(free_space::monitor(Arc::clone(&store), driver.idle.clone()));
+        tasks.spawn(free_space::shrink(Arc::clone(&store), driver.idle.clone()));
+        let mut memberships = driver.membership();
+        let (sender, voters) = watch::channel(voters_of(&memberships.borrow_and_update()));
+        tasks.spawn(pass_on_voters(memberships, sender));
+        let shards = Arc::new(StoredShards::new(Arc::clone(&store)));
+        let roles = Roles {
+            name: name.clone(),
+            voters: voters.clone(),
+            journal,
+            store: Arc::clone(&store),
+            shards: Arc::clone(&shards),
+            transport: Arc::clone(&view.transport),
+            time: Arc::clone(&time),
+            clock: Arc::clone(&clock),
+            memory,
         };
+        let role = roles.open(opened).await?;
         let feed = Feed::new(store.clock(), memory.feed);
         let fed = Arc::clone(&feed);
         let on_commit = Box::new(move |committed| fed.push_committed(committed));
         let origin = Origin::start(OriginParts {
             id: rand::random(),
-            voters,
-            network,
+            voters: voters.clone(),
+            role: role.parts(),
             time,
             clock,
-            lease_bytes_max,
+            lease_bytes_max: memory.lease_table(matches!(role, LogRole::Voter(_))),
             on_commit,
-            copies,
         });
-        let of_engine = replica.as_ref().map(Arc::downgrade).unwrap_or_default();
         let (outbox, incoming) = LogOutbox::open(
             Arc::clone(&store),
             Arc::clone(&feed),
@@ -138,23 +138,21 @@ impl LogMember {
             config.store.outbox_size_max,
         )
         .await?;
-        let engine = Arc::new(Engine::new(
-            origin,
-            of_engine,
-            (shards, node_copies),
-            feed,
-            outbox,
-            founding_id,
-            config.timeouts.propose,
-        ));
+        let copies = (shards, NodeCopies::new(&role, Arc::clone(&store), copy_settings(setup)));
+        let founding_id = view.handshake.watch_founding_id();
+        let engine = Arc::new(Engine::new(origin, copies, feed, outbox, founding_id, config.timeouts.propose));
         store.attach(engine.clone());
-        tasks.spawn(engine.clone().keep_copies());
+        let (role, (failed, failure)) = (Arc::new(Mutex::new(Some(role))), watch::channel(None));
+        let (current, of_role) = (Arc::clone(&role), Arc::clone(&engine));
+        tasks.spawn(async move { drop(failed.send(Some(roles.follow(&current, &of_role, &driver).await))) });
         tasks.spawn(engine.clone().run_outbox(incoming));
-        Ok(Self { store, engine, replica, observer_copies, _tasks: tasks })
+        Ok(Self { store, engine, name, voters, role, failure, _tasks: tasks })
     }
 
     pub(super) fn health(&self) -> Result<(), String> {
-        if self.replica.as_ref().is_some_and(|replica| !replica.votes()) {
+        // A node that gains or loses its vote serves like an observer meanwhile.
+        let stays_voter = |voters: &Voters| voters.old.contains(&self.name) && voters.new.contains(&self.name);
+        if stays_voter(&self.voters.borrow()) && !self.engine.replica().is_some_and(|replica| replica.votes()) {
             return Err("this voter's disk has no vote in the log yet".to_owned());
         }
         if !self.engine.has_leader() {
@@ -163,13 +161,22 @@ impl LogMember {
         if self.engine.has_caught_up_once() { Ok(()) } else { Err("this voter is catching up with the log".to_owned()) }
     }
 
+    /// Waits until this node can take no further part, and says why.
+    pub(super) async fn failed(&self) -> String {
+        let why = self.failure.clone().wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
+        why.unwrap_or_else(|| "the log's task has ended; its panic is in the log above".to_owned())
+    }
+
+    /// Prepares to stop.
+    pub(super) async fn hand_over(&self) {
+        if let Some(replica) = self.engine.replica() {
+            replica.hand_over().await;
+        }
+    }
+
     pub(super) async fn close(&self) {
-        if let Some(replica) = &self.replica {
-            replica.close().await;
-        }
-        if let Some(copies) = &self.observer_copies {
-            copies.close().await;
-        }
+        let role = self.role.lock().await.take();
+        OptionFuture::from(role.as_ref().map(LogRole::close)).await;
         if let Err(error) = self.store.close().await {
             tracing::warn!(%error, "closing the shards; the next start replays the log");
         }

@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use outrigger_log::Replica;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
@@ -181,7 +180,8 @@ impl Member {
         let copy_limit =
             CopyLimit::new(*copy_size_max, move |shard| named.iter().any(|pattern| pattern.matches(shard)));
         let replicator =
-            QuorumReplicator::start_with_copy_limit(driver_config(config), driver_parts, copy_limit).await?;
+            QuorumReplicator::start_with_copy_limit(driver_config(config, setup.uses_log), driver_parts, copy_limit)
+                .await?;
 
         // 4. The view, from which the status is built, and gossip.
         let advertise = if is_in_process || config.is_alone() {
@@ -210,9 +210,7 @@ impl Member {
             let journal = (journal, segment_bytes);
             let of_driver = view.store.clone();
             let clocks = (Arc::new(move || of_driver.time()) as _, clock);
-            let peers = (&view.transport, view.handshake.watch_founding_id());
-            let log = LogMember::start(setup, journal, store, peers, clocks, &view.replicator.idle, &memory).await;
-            let log = log.map_err(Error::Log)?;
+            let log = LogMember::start(setup, journal, store, &view, clocks, memory).await.map_err(Error::Log)?;
             view.log.get_or_init(|| log);
         }
 
@@ -334,12 +332,8 @@ impl Member {
         tokio::select! {
             biased;
             _ = self.wait_for_status(|_| false) => "the replication driver ended; its panic is in the log above".to_owned(),
-            Some(why) = OptionFuture::from(self.replica().map(Replica::failed)) => why,
+            Some(why) = OptionFuture::from(self.view.log.get().map(LogMember::failed)) => why,
         }
-    }
-
-    fn replica(&self) -> Option<&Replica> {
-        self.view.log.get()?.replica.as_deref()
     }
 
     /// False if the driver ends first. It waits in a task, because the caller may be the main thread, which each new status would wake.
@@ -379,7 +373,7 @@ impl Member {
     /// Refuses new writes, finishes what is in flight (bounded), and leaves the others. Reads go on.
     pub async fn leave(&self) {
         self.refuse_writes();
-        OptionFuture::from(self.replica().map(Replica::hand_over)).await;
+        OptionFuture::from(self.view.log.get().map(LogMember::hand_over)).await;
         let gossip = self.view.gossip.read().clone();
         let leave = async {
             if let Some(gossip) = gossip {

@@ -21,6 +21,7 @@ mod housekeeping;
 mod kubernetes;
 mod limited_disk;
 mod log;
+mod log_role;
 mod member;
 mod rules;
 mod sampler;

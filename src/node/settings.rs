@@ -16,7 +16,7 @@ use crate::store::StoreConfig;
 /// The longest time a client may name for one request.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-pub(super) fn driver_config(config: &Config) -> QuorumConfig {
+pub(super) fn driver_config(config: &Config, waits_for_log: bool) -> QuorumConfig {
     QuorumConfig {
         node: config.node.name.clone(),
         max_skew: config.cluster.max_skew,
@@ -28,6 +28,7 @@ pub(super) fn driver_config(config: &Config) -> QuorumConfig {
         scrub: ScrubConfig { every: config.store.scrub_every, rate_bytes: config.store.scrub_rate as u64 },
         unused_drop_after: config.store.unused_drop_after,
         seed: rand::random(),
+        waits_for_log,
     }
 }
 

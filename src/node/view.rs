@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use super::log::LogMember;
 use super::samples::Samples;
 use super::scaling::PodScaling;
+use crate::api::not_on_log;
 use crate::backup::BackupHealth;
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::gossip::{self, Gossip, GossipedState};
@@ -314,6 +315,9 @@ fn pin(shard: &ShardId, nodes: Vec<NodeId>) -> Pin {
 #[async_trait]
 impl ClusterAdmin for NodeView {
     fn check_change(&self, change: &VoterChange) -> Result<(), String> {
+        if self.log.get().is_some() && matches!(change, VoterChange::Factor(Some(_)) | VoterChange::Move { .. }) {
+            return Err(not_on_log("a replication factor"));
+        }
         self.scaling.iter().try_for_each(|scaling| scaling.check_change(change))
     }
 
@@ -323,6 +327,9 @@ impl ClusterAdmin for NodeView {
     }
 
     async fn recover(&self) -> Result<(), ChangeError> {
+        if self.log.get().is_some() {
+            return Err(ChangeError::Unavailable(not_on_log("a recovery")));
+        }
         self.scaling.iter().try_for_each(|scaling| scaling.check_recovery())?;
         self.replicator.recover().await
     }

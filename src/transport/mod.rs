@@ -247,7 +247,7 @@ pub trait Transport: Send + Sync + 'static {
         Err(CallError::NotConnected(to.clone()))
     }
 
-    /// Hands on the streams that peers open from now on. Until then they are refused.
+    /// Hands on the streams that peers open from now on. They are refused while there is no receiver.
     fn accept_streams(&self, _accepted: mpsc::Sender<Stream>) {}
 
     /// The established connections.

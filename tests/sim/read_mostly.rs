@@ -66,8 +66,7 @@ pub(crate) fn live(world: &mut World) {
     episodes.shuffle(&mut world.random);
     // These come first, while no holder has lost its terms for confirming slowly.
     let changes = std::iter::repeat_n(VoterReplaced, if world.first_voters == 1 { 3 } else { 1 });
-    let may_change = !world.log.with(|log| log.uses_log);
-    for (number, episode) in changes.filter(|_| may_change).chain(episodes).enumerate() {
+    for (number, episode) in changes.chain(episodes).enumerate() {
         world.log.with(|log| log.pipelines.directed_burst = Some((number / EPISODES_PER_BURST) as u64));
         pass(world, LEASED_WITHIN, &[]);
         while episode == VoterReplaced && story::now().as_millis() % POLL_MS != CHANGE_AT_MS && !story::failed() {

@@ -93,7 +93,8 @@ fn change(world: &mut World, machine: usize, random: &mut StdRng) {
     let count = world.machines.len();
     let of = world.machines[random.random_range(0..count)].host.name.clone();
     let with = world.machines[random.random_range(0..count)].host.name.clone();
-    let kind = random.random_range(0..8);
+    // The log has no replication factor.
+    let kind = random.random_range(0..if world.log.with(|log| log.uses_log) { 5 } else { 8 });
     let shard = random.random_range(0..clients::addresses().len());
     let dies_in = Duration::from_millis(random.random_range(0..DOOMED_WITHIN_MS));
     let is_doomed = random.random_ratio(1, DOOMED_ONE_IN);

@@ -189,10 +189,10 @@ impl World {
         let (count, is_usual) = (read_mostly.unwrap_or(count), read_mostly.is_none());
         sometimes!(count == 5, "five nodes");
         let has_slow_syncs = random.random_ratio(1, SLOW_SYNCS_ONE_IN) && is_usual;
-        let changes = voters::of(seed).filter(|_| !ends_ahead && is_usual && !uses_log);
+        let changes = voters::of(seed).filter(|_| !ends_ahead && is_usual);
         let others = if is_usual { changes.as_ref().map_or(0, |_| voters::NEWCOMERS) } else { read_mostly::OBSERVERS };
         let mut machines = Vec::new();
-        for n in 0..count + others + usize::from(uses_log && is_usual) {
+        for n in 0..count + others.max(usize::from(uses_log)) {
             let name = NodeId::parse(&format!("n{n}")).expect("a fine name");
             let drift_ppm = random.random_range(-DRIFT_PPM_MAX..=DRIFT_PPM_MAX);
             let host = Host::new(name, drift_ppm, Wall::off_by(random.random_range(0..1_000_000)));

@@ -32,6 +32,8 @@ pub(super) enum CopyRecord {
 }
 
 impl Journalled for CopyRecord {
+    const IS_OF_VOTER: bool = false;
+
     fn role(&self) -> Role<'_> {
         match self {
             Self::Rows(number, _) => Role::Numbered(*number),

@@ -53,8 +53,25 @@ pub struct OpenedJournal {
     pub spawn: fn(BoxFuture<'static, ()>) -> io::Result<()>,
 }
 
+impl OpenedJournal {
+    /// Whether it is for a [`Replica`](crate::Replica), or for [`ObserverCopies`](crate::ObserverCopies). `None` if it is empty.
+    pub fn is_of_voter(&self) -> io::Result<Option<bool>> {
+        Ok(self.last_batch()?.map(|Batch::Raft5 { is_of_voter, .. }| is_of_voter))
+    }
+
+    fn last_batch(&self) -> io::Result<Option<Batch>> {
+        self.batches.last().map(|(_, bytes)| read_batch(bytes)).transpose()
+    }
+}
+
+fn read_batch(bytes: &[u8]) -> io::Result<Batch> {
+    decode(bytes).map_err(|_| io::Error::other("the journal is of another version; start the version that wrote it"))
+}
+
 /// What a journal holds.
 pub(crate) trait Journalled: Serialize + DeserializeOwned + Send + Sync + 'static {
+    const IS_OF_VOTER: bool;
+
     fn role(&self) -> Role<'_>;
 }
 
@@ -73,7 +90,7 @@ pub(crate) enum Role<'a> {
 #[derive(Serialize, Deserialize)]
 enum Batch {
     /// A journal drops whole files, which may hold gigabytes of records. So a start skips the batches before the last `first_needed`.
-    Raft4 { first_needed: u64, begins_stream: bool, compressed: Bytes },
+    Raft5 { is_of_voter: bool, first_needed: u64, begins_stream: bool, compressed: Bytes },
 }
 
 /// Called once the records are durable.
@@ -158,10 +175,7 @@ struct RecordWriter<R> {
 
 /// Passes the stored records to `replay`, and starts the writer.
 pub(crate) fn start<R: Journalled>(opened: OpenedJournal, mut replay: impl FnMut(R)) -> io::Result<JournalQueue<R>> {
-    let unreadable = |_| io::Error::other("the journal is of another version; start the version that wrote it");
-    let read = |bytes: &Bytes| decode::<Batch>(bytes).map_err(unreadable);
-    let last = opened.batches.last().map(|(_, bytes)| read(bytes)).transpose()?;
-    let first_needed = last.map_or(0, |Batch::Raft4 { first_needed, .. }| first_needed);
+    let first_needed = opened.last_batch()?.map_or(0, |Batch::Raft5 { first_needed, .. }| first_needed);
     let ((records, submitted), phase) = (mpsc::unbounded_channel(), watch::Sender::new(Phase::Running));
     let snapshot_bytes = Arc::new(AtomicUsize::new(opened.journal.snapshot_bytes()));
     let mut writer = RecordWriter {
@@ -177,16 +191,13 @@ pub(crate) fn start<R: Journalled>(opened: OpenedJournal, mut replay: impl FnMut
     };
     let mut stream = None;
     for (number, bytes) in opened.batches.into_iter().filter(|(number, _)| *number >= first_needed) {
-        let Batch::Raft4 { begins_stream, compressed, .. } = read(&bytes)?;
+        let Batch::Raft5 { begins_stream, compressed, .. } = read_batch(&bytes)?;
         if begins_stream {
             stream = Some(Decompressor::new()?);
         }
         // The last batch has been followed by a `forget_before`, which has kept the end of a stream.
         let Some(stream) = &mut stream else { continue };
-        let of_other_role = |_| {
-            io::Error::other("a voter cannot use an observer's data directory, nor the reverse; give it an empty one")
-        };
-        let records: Vec<_> = decode(&stream.next(&compressed)?).map_err(of_other_role)?;
+        let records: Vec<_> = decode(&stream.next(&compressed)?)?;
         writer.note(number, begins_stream, &records);
         records.into_iter().for_each(&mut replay);
     }
@@ -229,7 +240,8 @@ impl<R: Journalled> RecordWriter<R> {
         };
         let (encoded, begins_stream) = (encode(&records)?, bytes_before == 0);
         let compressed = stream.next(&encoded)?.into();
-        let batch = encode(&Batch::Raft4 { first_needed: self.first_needed, begins_stream, compressed })?;
+        let (is_of_voter, first_needed) = (R::IS_OF_VOTER, self.first_needed);
+        let batch = encode(&Batch::Raft5 { is_of_voter, first_needed, begins_stream, compressed })?;
         self.stream = Some((stream, bytes_before + encoded.len()));
         let number = self.until_there_is_space(&batch, |journal, batch| journal.append(batch)).await?;
         self.note(number, begins_stream, records);

@@ -4,8 +4,11 @@
 
 mod leases;
 mod reach;
+mod streams;
+mod submitted;
 pub(crate) mod unanswered;
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
@@ -19,19 +22,22 @@ use futures_util::{FutureExt, StreamExt};
 use outrigger_protocol::clock::Clock;
 use outrigger_protocol::store::update::Row;
 use outrigger_types::{Ballot, Key, NodeId, ShardId};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
 
 use self::leases::HeldLeases;
-use self::reach::{ELECTION_TIME_MAX, Reach, SILENCE_MAX};
+use self::reach::Reach;
+use self::streams::VoterStream;
+pub use self::submitted::Submitted;
 use self::unanswered::{Unanswered, Voter};
 use crate::Time;
-use crate::pop::IsUnwanted;
+use crate::raft::SettledVoters;
 use crate::raft::rest::NEED_EVERY;
-use crate::request::{Answer, Answers, Attachments, Blocking, Command, FromOrigin, LeadershipId, Notice, OriginId};
+use crate::request::{Answer, Blocking, Command, OriginId};
 use crate::stream::{Network, Opening, Reader, Writer, decode};
 use crate::subscription::{Committed, Copies, Interest, Prefix, Subscription};
+use crate::voters::Voters;
 
 /// How often a stream to a voter that is out of reach is tried again.
 const REOPEN_EVERY: Duration = Duration::from_millis(50);
@@ -39,8 +45,6 @@ const REOPEN_EVERY: Duration = Duration::from_millis(50);
 const RENEW_EVERY: Duration = Duration::from_secs(60);
 /// Each takes one of a connection's streams, and Raft needs some too.
 const QUERIES_MAX: usize = 24;
-/// The messages that have arrived share one sync of the copies, up to this many bytes.
-const NOTICES_BYTES_MAX: usize = 1024 * 1024;
 
 /// Why a command has no reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -66,10 +70,10 @@ pub type OnCommit = Box<dyn Fn(Committed) + Send + Sync>;
 pub struct OriginParts {
     /// Random, and new for each start.
     pub id: u64,
-    /// The names of all voters.
-    pub voters: Vec<NodeId>,
-    /// To the voters.
-    pub network: Arc<dyn Network>,
+    /// It looks for the leader among the old and the new ones.
+    pub voters: watch::Receiver<Voters>,
+    /// For the node's first role.
+    pub role: RoleParts,
     /// Deadlines go by it.
     pub time: Time,
     /// The system's, by which leases end.
@@ -78,6 +82,12 @@ pub struct OriginParts {
     pub lease_bytes_max: usize,
     /// For its subscription.
     pub on_commit: OnCommit,
+}
+
+/// The parts that depend on whether the node is a voter or an observer.
+pub struct RoleParts {
+    /// To the voters.
+    pub network: Arc<dyn Network>,
     /// The node's own.
     pub copies: Arc<dyn Copies>,
 }
@@ -92,16 +102,13 @@ pub struct Origin {
 
 struct Shared {
     id: OriginId,
-    voters: Vec<NodeId>,
-    network: Arc<dyn Network>,
+    streams: RwLock<BTreeMap<Voter, Arc<VoterStream>>>,
+    role: watch::Sender<Option<RoleParts>>,
     on_commit: OnCommit,
-    copies: Arc<dyn Copies>,
     reach: Reach,
     /// A request has gone to the leader.
     asked: Notify,
     unanswered: Mutex<Unanswered<oneshot::Sender<Answer>>>,
-    /// For each voter: wakes the writer of its stream.
-    writers: Vec<Notify>,
     /// Something has needed a leader.
     needed: Notify,
     /// Changes when the voters are to be told so.
@@ -116,25 +123,20 @@ struct Shared {
 impl Origin {
     /// Its streams end when it is dropped.
     #[must_use]
-    pub fn start(
-        OriginParts { id, voters, network, time, clock, lease_bytes_max, on_commit, copies }: OriginParts,
-    ) -> Self {
-        let (writers, leases) =
-            (voters.iter().map(|_| Notify::new()).collect(), HeldLeases::new(Arc::clone(&clock), lease_bytes_max));
+    pub fn start(OriginParts { id, voters, role, time, clock, lease_bytes_max, on_commit }: OriginParts) -> Self {
+        let leases = HeldLeases::new(Arc::clone(&clock), lease_bytes_max);
         let (mut unanswered, (needed, needs, announcements)) = (Unanswered::default(), Default::default());
-        if let Some((shards, after)) = copies.followed() {
+        if let Some((shards, after)) = role.copies.followed() {
             unanswered.subscription = Subscription::resumed(shards, after);
         }
         let shared = Arc::new(Shared {
             id,
-            voters,
-            network,
+            streams: RwLock::default(),
+            role: watch::Sender::new(Some(role)),
             on_commit,
-            copies,
             reach: Reach::new(clock),
             asked: Notify::new(),
             unanswered: Mutex::new(unanswered),
-            writers,
             needed,
             needs,
             announcements,
@@ -143,13 +145,23 @@ impl Origin {
             reply_bytes_max: OnceLock::new(),
         });
         let mut streams = JoinSet::new();
-        for voter in 0..shared.voters.len() {
-            streams.spawn(Arc::clone(&shared).keep_stream(voter));
-        }
+        streams.spawn(Arc::clone(&shared).keep_streams(voters));
         streams.spawn(Arc::clone(&shared).keep_voters_awake());
         streams.spawn(Arc::clone(&shared).keep_leases());
         streams.spawn(Arc::clone(&shared).probe_silent_leader());
         Self { shared, time, queries: Arc::new(Semaphore::new(QUERIES_MAX)), _streams: streams }
+    }
+
+    /// For a node that becomes a voter or an observer. The new copies have to be empty. While there is no role, commands wait.
+    pub fn set_role(&self, role: Option<RoleParts>) {
+        self.shared.role.send_replace(role);
+        self.fall_behind();
+    }
+
+    /// Asks the leader. `None` if there is none in time, or it is changing the voters.
+    pub async fn settled_voters(&self, timeout: Duration) -> Option<SettledVoters> {
+        let asking = async { decode(&self.ask(Opening::Voters, timeout).await.ok()?.next().await?).ok()? };
+        tokio::time::timeout(timeout, asking).await.ok()?
     }
 
     /// While `bytes_max` gives a limit, the leader refuses every command whose reply is longer, before it takes effect. Call this once.
@@ -328,111 +340,13 @@ impl Origin {
     }
 }
 
-/// A queued command. Dropping it gives the command up, although it may still take effect.
-pub struct Submitted {
-    /// `None` once it is answered.
-    shared: Option<Arc<Shared>>,
-    number: u64,
-    timeout: Duration,
-    answer: oneshot::Receiver<Answer>,
-    is_unwanted: Option<IsUnwanted>,
-}
-
-impl Submitted {
-    /// Rises with each command of the origin.
-    #[must_use]
-    pub fn number(&self) -> u64 {
-        self.number
-    }
-
-    /// Waits for the command's timeout, which the leader may extend. If a leader may have got it by then, it waits for the outcome for the `overtime` too.
-    pub async fn reply(self, overtime: Duration) -> Result<Bytes, Failure> {
-        self.reply_unless(std::future::pending(), overtime).await
-    }
-
-    /// The same, but the command is given up if no leader has got it by the time that it is `unwanted`.
-    pub async fn reply_unless(
-        mut self,
-        unwanted: impl Future<Output = ()>,
-        overtime: Duration,
-    ) -> Result<Bytes, Failure> {
-        let (mut timed_out, mut unwanted) = (pin!(tokio::time::sleep(self.timeout)), pin!(unwanted.fuse()));
-        let answer = loop {
-            tokio::select! {
-                biased;
-                answer = self.answer() => break Ok(answer),
-                () = &mut timed_out => match self.take_extension() {
-                    Some(more) => timed_out.set(tokio::time::sleep(more)),
-                    None => break Err(()),
-                },
-                () = &mut unwanted => if self.give_up_if_unsent() { return Err(Failure::NoLeader) },
-            }
-        };
-        let answer = match answer {
-            Ok(answer) => answer,
-            Err(()) if self.give_up_if_unsent() => return Err(Failure::NoLeader),
-            Err(()) => tokio::time::timeout(overtime, self.answer()).await.map_err(|_| Failure::Unknown)?,
-        };
-        self.outcome(answer)
-    }
-
-    /// Whether a pop is wanted is asked as late as can be, since a client that leaves after that loses its job. Cancel-safe.
-    async fn answer(&mut self) -> Option<Answer> {
-        loop {
-            let (answer, shared) = ((&mut self.answer).await.ok()?, self.shared.as_ref()?);
-            if answer.popped().is_none() {
-                return Some(answer);
-            }
-            if !self.is_unwanted.as_ref().is_some_and(|is_unwanted| is_unwanted()) {
-                shared.change(|unanswered| unanswered.keep(self.number, &answer));
-                return Some(answer);
-            }
-            let (waiter, next) = oneshot::channel();
-            if !shared.change(|unanswered| unanswered.give_back(self.number, waiter)) {
-                return Some(answer);
-            }
-            self.answer = next;
-        }
-    }
-
-    fn outcome(mut self, answer: Option<Answer>) -> Result<Bytes, Failure> {
-        self.shared = None;
-        match answer {
-            Some(Answer::Reply(reply)) => Ok(reply),
-            Some(Answer::Popped(popped)) => Ok(popped.reply),
-            Some(Answer::Late) => Err(Failure::Late),
-            Some(Answer::NoRoom) => Err(Failure::NoRoom),
-            Some(Answer::Forgotten | Answer::SendAgain | Answer::Extended(_)) | None => Err(Failure::Unknown),
-        }
-    }
-
-    fn take_extension(&self) -> Option<Duration> {
-        self.shared.as_ref()?.unanswered.lock().take_extension(self.number)
-    }
-
-    fn give_up_if_unsent(&self) -> bool {
-        self.shared.as_ref().is_some_and(|shared| {
-            let mut unanswered = shared.unanswered.lock();
-            !unanswered.was_sent(self.number) && unanswered.give_up(self.number)
-        })
-    }
-}
-
-impl Drop for Submitted {
-    fn drop(&mut self) {
-        if let Some(shared) = &self.shared {
-            shared.change(|unanswered| unanswered.give_up(self.number));
-        }
-    }
-}
-
 impl Shared {
     /// Wakes the writer of the leader's stream, if the change has made a message due.
     fn change<T>(&self, change: impl FnOnce(&mut Unanswered<oneshot::Sender<Answer>>) -> T) -> T {
         let mut unanswered = self.unanswered.lock();
         let result = change(&mut unanswered);
-        let writer = unanswered.recipient().and_then(|voter| self.writers.get(voter));
-        if writer.inspect(|writer| writer.notify_one()).is_some() || unanswered.leader().is_none() {
+        let wake = |voter| self.streams.read().get(&voter).map(|stream| stream.woken.notify_one());
+        if unanswered.recipient().and_then(wake).is_some() || unanswered.leader().is_none() {
             self.needed.notify_one();
         }
         result
@@ -471,131 +385,13 @@ impl Shared {
         self.unanswered.lock().leader()
     }
 
+    fn route(&self, voter: Voter) -> Option<(Arc<dyn Network>, NodeId)> {
+        let name = self.streams.read().get(&voter)?.name.clone();
+        Some((Arc::clone(&self.role.borrow().as_ref()?.network), name))
+    }
+
     async fn open(&self, voter: Voter, opening: &Opening) -> io::Result<(Writer, Reader)> {
-        self.network.open(self.voters.get(voter).ok_or(io::ErrorKind::NotFound)?).await?.begin(opening).await
-    }
-
-    async fn keep_stream(self: Arc<Self>, voter: Voter) -> Infallible {
-        loop {
-            let Err(error) = self.converse(voter).await;
-            tracing::trace!(voter, %error, "no stream for commands");
-            self.on_leads(voter, None);
-            tokio::time::sleep(REOPEN_EVERY).await;
-        }
-    }
-
-    async fn converse(&self, voter: Voter) -> io::Result<Infallible> {
-        let (writer, reader) = self.open(voter, &Opening::Requests(self.id, self.copies.disk_id())).await?;
-        // That wakes this voter, which must not find the leader at rest.
-        self.needed.notify_one();
-        tokio::select! {
-            biased;
-            broken = self.read_notices(voter, reader) => broken,
-            broken = self.write_requests(voter, writer) => broken,
-        }
-    }
-
-    async fn probe_silent_leader(self: Arc<Self>) -> Infallible {
-        loop {
-            let is_awaited = || self.unanswered.lock().needs_leader() || self.reach.is_cut_off();
-            if self.leader().is_none() || !is_awaited() {
-                self.asked.notified().await;
-            }
-            let signs = self.reach.signs();
-            tokio::time::sleep(SILENCE_MAX).await;
-            let Some(leader) = self.leader().filter(|_| self.reach.signs() == signs && is_awaited()) else { continue };
-            let round_trip = self.voters.get(leader).map(|name| self.network.round_trip(name)).unwrap_or_default();
-            let asking = async { self.open(leader, &Opening::Identify).await.ok()?.1.0.next().await };
-            let has_answered =
-                matches!(tokio::time::timeout(ELECTION_TIME_MAX + 2 * round_trip, asking).await, Ok(Some(_)));
-            let unanswered = self.unanswered.lock();
-            match unanswered.leader() == Some(leader) && self.reach.signs() == signs {
-                true if has_answered => self.reach.on_sign_of_leader(),
-                true => self.reach.cut_off_in(Duration::ZERO),
-                false => {}
-            }
-        }
-    }
-
-    fn on_leads(&self, voter: Voter, leadership: Option<LeadershipId>) {
-        self.change(|unanswered| {
-            unanswered.on_leads(voter, leadership);
-            match unanswered.leader() {
-                None => self.reach.cut_off_in(ELECTION_TIME_MAX),
-                Some(leader) if leader == voter => self.reach.on_sign_of_leader(),
-                Some(_) => {}
-            }
-        });
-        self.announcements.send_if_modified(|()| leadership.is_some());
-    }
-
-    async fn read_notices(&self, voter: Voter, Reader(messages): Reader) -> io::Result<Infallible> {
-        let (mut messages, mut gathered) = (messages.fuse(), Vec::new());
-        loop {
-            let (mut next, mut bytes) = (Some(messages.next().await.ok_or(io::ErrorKind::UnexpectedEof)?), 0);
-            while let Some(message) = next {
-                bytes += message.len();
-                match decode(&message)? {
-                    Notice::Leads(leadership) => {
-                        self.deliver(&mut gathered).await;
-                        self.on_leads(voter, leadership);
-                    }
-                    Notice::Ping(leadership, ping) => self.change(|unanswered| unanswered.on_ping(leadership, ping)),
-                    Notice::Answers(answers, version) => {
-                        self.last_version.fetch_max(version.0, Ordering::Relaxed);
-                        gathered.push(answers);
-                    }
-                }
-                next = (bytes < NOTICES_BYTES_MAX).then(|| messages.next().now_or_never()).flatten().flatten();
-            }
-            self.deliver(&mut gathered).await;
-        }
-    }
-
-    /// The node's copies get the changes first, then its watchers, and then its clients get the answers.
-    async fn deliver(&self, messages: &mut Vec<Answers>) {
-        let is_kept = {
-            let unanswered = self.unanswered.lock();
-            let is_kept = unanswered.screen(messages);
-            if !messages.is_empty() && unanswered.leader().is_some() {
-                self.reach.on_sign_of_leader();
-            }
-            is_kept
-        };
-        if let Some(last) = messages.last().filter(|_| is_kept) {
-            let committed: Vec<_> = messages.iter().filter_map(|message| message.committed.as_ref()).collect();
-            self.copies.keep(last.applied, &committed).await;
-        }
-        for mut message in messages.drain(..) {
-            self.change(|unanswered| {
-                unanswered.on_committed(&mut message, is_kept).into_iter().for_each(&self.on_commit);
-                for (number, answer) in message.answers {
-                    if let Some(waiter) = unanswered.on_answer(message.leadership, number, &answer) {
-                        let _ = waiter.send(answer);
-                    }
-                }
-            });
-        }
-    }
-
-    async fn write_requests(&self, voter: Voter, mut writer: Writer) -> io::Result<Infallible> {
-        let (mut attachments, woken) =
-            (Attachments::default(), self.writers.get(voter).ok_or(io::ErrorKind::NotFound)?);
-        let mut needs = self.needs.subscribe();
-        loop {
-            let Some((mut progress, requests)) = self.unanswered.lock().take_unsent(voter) else {
-                tokio::select! {
-                    biased;
-                    // All clients whose commands have arrived get their turn first, and so share one message.
-                    () = woken.notified() => tokio::task::yield_now().await,
-                    Ok(()) = needs.changed() => writer.send(&FromOrigin::Need).await?,
-                }
-                continue;
-            };
-            self.asked.notify_one();
-            progress.reply_bytes_max = self.reply_bytes_max.get().and_then(|bytes_max| bytes_max());
-            let requests = requests.into_iter().map(|request| attachments.pack(request)).collect();
-            writer.send(&FromOrigin::Requests(progress, requests)).await?;
-        }
+        let (network, name) = self.route(voter).ok_or(io::ErrorKind::NotConnected)?;
+        network.open(&name).await?.begin(opening).await
     }
 }

@@ -13,7 +13,7 @@ const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 /// The leader holds answers until they are confirmed, which the next request does. From this many bytes on, that does not wait for one.
 const UNCONFIRMED_BYTES_MAX: usize = 1024 * 1024;
 
-/// A voter's position among the origin's voters.
+/// The number that the origin has given a voter.
 pub(crate) type Voter = usize;
 
 /// `W` is what waits for a request's answer.

@@ -14,7 +14,7 @@ use openraft::raft::{
     VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
-use openraft::{BasicNode, Raft, RaftNetworkFactory, RaftNetworkV2, Snapshot};
+use openraft::{Raft, RaftNetworkFactory, RaftNetworkV2, Snapshot};
 use outrigger_types::NodeId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -23,7 +23,7 @@ use super::appends::{self, Acknowledged, Follower, Hurry};
 use super::elections::Elections;
 use super::machine::Machine;
 use super::snapshot;
-use super::types::{Checkpoint, Remembered, Types, Vote};
+use super::types::{Checkpoint, Member, Remembered, Types, Vote};
 use crate::stream::{Network, Opening, RaftCall, Reader, Writer};
 
 /// A call with one answer is given up after this, so that those to a silent voter do not pile up.
@@ -39,14 +39,14 @@ pub(super) struct Callers {
 impl RaftNetworkFactory<Types> for Callers {
     type Network = Caller;
 
-    async fn new_client(&mut self, disk_id: u64, node: &BasicNode) -> Caller {
+    async fn new_client(&mut self, disk_id: u64, member: &Member) -> Caller {
         let follower = Follower {
             disk_id,
             acknowledged: Arc::clone(&self.acknowledged),
             machine: self.machine.clone(),
             hurry: Arc::clone(&self.hurry),
         };
-        Caller { network: Arc::clone(&self.network), follower, name: node.addr.clone() }
+        Caller { network: Arc::clone(&self.network), follower, name: member.name.clone() }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Lets another voter lead, when this one stops or has trouble with its disk.
+//! Lets another voter lead, when this one stops, loses its vote, or has trouble with its disk.
 
 use std::time::Duration;
 
@@ -18,9 +18,16 @@ impl Group {
         self.hand_over_to(|_, _| true).await;
     }
 
+    /// For a leader that has lost its vote. Raft would let it go on leading.
+    pub(super) async fn step_down(&self) {
+        self.hand_over_to(|_, _| true).await;
+        // It fails only once Raft has ended.
+        let _ = self.raft.trigger().refresh_server_state(None, None).await;
+    }
+
     /// If this leader is not healthy, and one of the `others` is, and has all entries up to `applied`.
-    pub(super) async fn hand_over_if_unhealthy(&self, others: &[Option<Identity>], applied: Option<LogId>) {
-        let is_healthy = |id| others.iter().flatten().any(|other| other.disk_id == id && other.is_healthy);
+    pub(super) async fn hand_over_if_unhealthy(&self, others: Vec<&Identity>, applied: Option<LogId>) {
+        let is_healthy = |id| others.iter().any(|other| other.disk_id == id && other.is_healthy);
         let may_succeed = |id, last| is_healthy(id) && last >= applied;
         if !self.machine.shards.is_healthy() && self.successor(may_succeed).is_some() {
             tracing::warn!("this voter cannot write its files, and lets another lead");

@@ -2,8 +2,8 @@
 //!
 //! The new file takes the later entries meanwhile. The journal says that it lacks rows, until they are all back.
 
+use std::collections::BTreeSet;
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_types::{Ballot, NodeId, ShardId};
@@ -17,14 +17,14 @@ use crate::transfer;
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Never ends.
-pub(super) async fn restore(machine: Machine, others: Vec<NodeId>, network: Arc<dyn Network>) {
+pub(super) async fn restore(machine: &Machine, others: impl Fn() -> BTreeSet<NodeId>, network: &dyn Network) {
     loop {
         if let Err(error) = machine.replace_failed_files().await {
             tracing::error!(%error, "a file that has failed cannot be set aside");
         }
         for shard in machine.storage.lost() {
-            for voter in &others {
-                match fetch(&machine, &shard, voter, &*network).await {
+            for voter in &others() {
+                match fetch(machine, &shard, voter, network).await {
                     Ok(()) => {
                         tracing::info!(%shard, %voter, "the lost file of this shard is restored");
                         break;

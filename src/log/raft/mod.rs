@@ -7,6 +7,7 @@ mod elections;
 mod handover;
 mod lost_files;
 mod machine;
+mod membership;
 mod record;
 pub(crate) mod rest;
 mod shown;
@@ -33,7 +34,7 @@ pub(crate) use self::machine::Machine;
 pub(crate) use self::storage::Storage;
 pub(crate) use self::term::{Deposed, Proposal, Term};
 pub(crate) use self::types::Types;
-use self::voters::Identity;
+pub use self::voters::SettledVoters;
 use crate::entry::{Effects, EncodedEffects};
 use crate::journal::OpenedJournal;
 use crate::kept::KeptReplies;
@@ -113,12 +114,9 @@ impl Group {
         self.storage.position(index)
     }
 
-    pub(crate) fn restore_lost_files(
-        &self,
-        others: Vec<NodeId>,
-        network: Arc<dyn Network>,
-    ) -> impl Future<Output = ()> + use<> {
-        lost_files::restore(self.machine.clone(), others, network)
+    /// Never ends. `name` is this voter's.
+    pub(crate) async fn restore_lost_files(self, name: NodeId, network: Arc<dyn Network>) {
+        lost_files::restore(&self.machine, || self.other_voters(&name), &*network).await;
     }
 
     pub(crate) async fn send_rows(&self, shard: ShardId, needed: u64, writer: Writer) -> io::Result<()> {
@@ -192,16 +190,6 @@ impl Group {
         self.storage.snapshot_bytes()
     }
 
-    /// Founds the log if that falls to this voter, and then looks after the voters' disks.
-    pub(crate) async fn keep_voters(self, name: NodeId, voters: Vec<NodeId>, network: Arc<dyn Network>) {
-        if voters.iter().min() == Some(&name)
-            && let Err(error) = voters::found(&self.raft, &*network, &voters).await
-        {
-            tracing::warn!(%error, "this voter has not founded the log");
-        }
-        voters::check_disks(&self, &*network, &voters).await;
-    }
-
     /// Takes snapshots. The log reaches back to the one before the last, so a voter that is a little behind needs none.
     /// A full log reaches back only to the last.
     pub(crate) async fn compact(self) {
@@ -221,17 +209,6 @@ impl Group {
                 let _ = self.raft.trigger().snapshot().await;
             }
         }
-    }
-
-    /// Whether this disk votes, and no change of voters is under way.
-    pub(crate) fn has_settled_vote(&self) -> bool {
-        let stored = self.raft.server_metrics().borrow_watched().committed_membership_config.clone();
-        matches!(stored.membership().get_joint_config().as_slice(), [voters] if voters.contains(self.raft.node_id()))
-    }
-
-    pub(crate) async fn identify(&self, mut writer: Writer) -> io::Result<()> {
-        let (has_entries, is_healthy) = (self.storage.last().is_some(), self.machine.shards.is_healthy());
-        writer.send(&Identity { disk_id: *self.raft.node_id(), has_entries, is_healthy }).await
     }
 
     pub(crate) async fn answer(&self, disk_id: u64, call: RaftCall, stream: (Writer, Reader)) -> io::Result<()> {

@@ -34,6 +34,8 @@ pub(super) struct Marks {
 }
 
 impl Journalled for Record {
+    const IS_OF_VOTER: bool = true;
+
     fn role(&self) -> Role<'_> {
         match self {
             Self::Entry(entry) => Role::Numbered(entry.log_id.index),

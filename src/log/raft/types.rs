@@ -1,21 +1,28 @@
 //! The types with which openraft is used. A Raft node's id is that of its disk, so a voter that has lost its disk is another node.
 
+use openraft::StoredMembership;
 use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, VoteOf};
-use openraft::{BasicNode, Membership, StoredMembership};
 use outrigger_types::Ballot;
 use serde::{Deserialize, Serialize};
 
 use crate::entry::EncodedEffects;
 use crate::kept::KeptReplies;
 
-openraft::declare_raft_types!(
-    /// A node's `addr` is its voter's name.
-    pub(crate) Types: D = EncodedEffects, R = (), Node = BasicNode
-);
+openraft::declare_raft_types!(pub(crate) Types: D = EncodedEffects, R = (), Node = Member);
+
+/// What the membership says of a disk.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Member {
+    /// That of its node.
+    pub(super) name: String,
+    /// That of the last change of [voters](crate::Voters).
+    pub(super) epoch: u64,
+}
 
 pub(super) type Entry = EntryOf<Types>;
 pub(super) type Payload = openraft::type_config::alias::EntryPayloadOf<Types>;
 pub(super) type LogId = LogIdOf<Types>;
+pub(super) type Membership = openraft::Membership<u64, Member>;
 pub(super) type Vote = VoteOf<Types>;
 
 /// What the applied entries have left beside the shards' rows.
@@ -39,7 +46,7 @@ impl Checkpoint {
         &mut self,
         entry: LogId,
         written: Option<(Ballot, KeptReplies)>,
-        members: Option<Membership<u64, BasicNode>>,
+        members: Option<Membership>,
     ) {
         if let Some((version, replies)) = written {
             self.remembered.version = self.remembered.version.max(version);

@@ -1,108 +1,165 @@
-//! Founds the log, and puts a voter's new disk in the place of its old one.
+//! Founds the log, and has its leader keep the membership in line with the wanted voters and their disks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
-use openraft::{BasicNode, ChangeMembers, Raft};
+use openraft::{ChangeMembers, Precondition};
 use outrigger_types::NodeId;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use super::Group;
 use super::calls::CALL_TIMEOUT;
-use super::machine::Machine;
-use super::types::Types;
-use crate::stream::{Network, Opening};
+use super::membership::{Presence, aim, logged_voters, next_change};
+use super::types::{LogId, Member};
+use crate::stream::{Network, Opening, Writer};
+use crate::voters::Voters;
 
-/// How often the founder asks whether all voters are there.
-const FOUND_EVERY: Duration = Duration::from_millis(50);
 /// How often the leader asks the voters for their disks.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// The same while a founding or a change of voters waits for them.
+const AWAITED_CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// A voter's answer to [`Opening::Identify`].
 #[derive(Serialize, Deserialize)]
 pub(super) struct Identity {
     pub(super) disk_id: u64,
-    pub(super) has_entries: bool,
+    has_entries: bool,
     /// See [`Shards::is_healthy`](crate::Shards::is_healthy).
     pub(super) is_healthy: bool,
 }
 
-async fn identify(network: &dyn Network, voter: &NodeId) -> Option<Identity> {
-    let asking = async { network.open(voter).await?.begin(&Opening::Identify).await?.1.next().await };
-    tokio::time::timeout(CALL_TIMEOUT, asking).await.ok()?.ok()
+/// A committed membership in which no change is under way, as one of its voters reports it.
+#[derive(Serialize, Deserialize)]
+pub struct SettledVoters {
+    /// That of the last change of [`Voters`] that it includes.
+    pub epoch: u64,
+    entry: Option<LogId>,
+    /// Those of learners too.
+    disks: BTreeSet<u64>,
 }
 
-/// For the voter whose name sorts lowest: founds the log once all voters answer, unless any of them has entries.
-pub(super) async fn found(raft: &Raft<Types, Machine>, network: &dyn Network, voters: &[NodeId]) -> io::Result<()> {
-    loop {
-        let identities = join_all(voters.iter().map(|voter| identify(network, voter))).await;
-        if identities.iter().flatten().any(|identity| identity.has_entries) {
+async fn identify(network: &dyn Network, voter: &NodeId) -> Result<Identity, Presence> {
+    let asking = async {
+        let stream = network.open(voter).await.map_err(|_| Presence::Away)?;
+        async { stream.begin(&Opening::Identify).await?.1.next().await }.await.map_err(|_| Presence::Starting)
+    };
+    tokio::time::timeout(CALL_TIMEOUT, asking).await.unwrap_or(Err(Presence::Starting))
+}
+
+impl Group {
+    /// Never ends.
+    pub(crate) async fn keep_voters(
+        self,
+        name: NodeId,
+        mut wanted: watch::Receiver<Voters>,
+        network: Arc<dyn Network>,
+    ) {
+        if let Err(error) = self.found(&name, &wanted, &*network).await {
+            tracing::warn!(%error, "this voter has not founded the log");
+        }
+        loop {
+            let voters = wanted.borrow_and_update().clone();
+            if self.raft.is_leader()
+                && self.elections.is_awake()
+                && let Err(error) = self.check_voters(&voters, &*network).await
+            {
+                tracing::warn!(%error, "the log's voters are changed later");
+            }
+            tokio::select! {
+                biased;
+                Ok(()) = wanted.changed() => {}
+                () = tokio::time::sleep(if voters.is_changing() { AWAITED_CHECK_EVERY } else { CHECK_EVERY }) => {}
+            }
+        }
+    }
+
+    /// The voter whose name sorts lowest founds the log once all voters answer, unless any of them has entries.
+    async fn found(&self, name: &NodeId, wanted: &watch::Receiver<Voters>, network: &dyn Network) -> io::Result<()> {
+        loop {
+            let voters = wanted.borrow().old.clone();
+            if voters.first() != Some(name) {
+                return Ok(());
+            }
+            let identities = join_all(voters.iter().map(|voter| identify(network, voter))).await;
+            if identities.iter().flatten().any(|identity| identity.has_entries) {
+                return Ok(());
+            }
+            let member = |(voter, identity): (&NodeId, Result<Identity, _>)| {
+                Some((identity.ok()?.disk_id, Member { name: voter.to_string(), epoch: 0 }))
+            };
+            if let Some(members) = voters.iter().zip(identities).map(member).collect::<Option<BTreeMap<_, _>>>() {
+                return self.raft.initialize(members).await.map_err(io::Error::other);
+            }
+            tokio::time::sleep(AWAITED_CHECK_EVERY).await;
+        }
+    }
+
+    /// For a leader: takes one step.
+    async fn check_voters(&self, wanted: &Voters, network: &dyn Network) -> io::Result<()> {
+        if self.is_removed() {
+            self.step_down().await;
             return Ok(());
         }
-        let member = |(voter, identity): (_, Option<Identity>)| Some((identity?.disk_id, BasicNode::new(voter)));
-        if let Some(members) = voters.iter().zip(identities).map(member).collect::<Option<BTreeMap<_, _>>>() {
-            return raft.initialize(members).await.map_err(io::Error::other);
+        let stored = self.raft.server_metrics().borrow_watched().membership_config.clone();
+        let ((epoch, names), applied) = (aim(stored.membership(), wanted), self.machine.last_applied());
+        let identities = join_all(names.iter().map(|voter| identify(network, voter))).await;
+        self.hand_over_if_unhealthy(identities.iter().flatten().collect(), applied).await;
+        let presence =
+            |found: Result<Identity, _>| found.map_or_else(|lack| lack, |found| Presence::Disk(found.disk_id));
+        let found = names.into_iter().zip(identities.into_iter().map(presence)).collect();
+        let Some(progress) = self.raft.metrics().borrow_watched().replication.clone() else { return Ok(()) };
+        let has_caught_up = |disk| progress.get(&disk).is_some_and(|matched| matched >= stored.log_id());
+        let Some(change) = next_change(stored.membership(), epoch, &found, has_caught_up) else { return Ok(()) };
+        if let ChangeMembers::AddNodes(learners) = &change {
+            for Member { name: voter, .. } in learners.values() {
+                tracing::warn!(%voter, "this voter has a new disk, which votes once it has caught up");
+            }
         }
-        tokio::time::sleep(FOUND_EVERY).await;
+        self.elections.on_need();
+        let (keeps_learners, last_membership_log_id) = (false, *stored.log_id());
+        let unchanged = [Precondition::LastMembershipLogId { last_membership_log_id }];
+        self.raft.change_membership_if(change, keeps_learners, unchanged).await.map(drop).map_err(io::Error::other)
     }
-}
 
-/// Never ends.
-pub(super) async fn check_disks(group: &Group, network: &dyn Network, voters: &[NodeId]) {
-    loop {
-        tokio::time::sleep(CHECK_EVERY).await;
-        if !group.raft.is_leader() || !group.elections.is_awake() {
-            continue;
-        }
-        let applied = group.machine.last_applied();
-        let identities = join_all(voters.iter().map(|voter| identify(network, voter))).await;
-        group.hand_over_if_unhealthy(&identities, applied).await;
-        if group.raft.is_leader()
-            && let Err(error) = replace_lost_disks(group, voters, identities).await
-        {
-            tracing::warn!(%error, "a voter's new disk has no vote yet");
-        }
+    /// Whether a committed change has taken this leader's vote.
+    fn is_removed(&self) -> bool {
+        let metrics = self.raft.server_metrics().borrow_watched().clone();
+        metrics.membership_config == metrics.committed_membership_config
+            && metrics.membership_config.membership().get_node(&metrics.id).is_none()
     }
-}
 
-async fn replace_lost_disks(
-    Group { raft, elections, .. }: &Group,
-    voters: &[NodeId],
-    identities: Vec<Option<Identity>>,
-) -> io::Result<()> {
-    let stored = raft.server_metrics().borrow_watched().membership_config.clone();
-    let (membership, configs) = (stored.membership(), stored.membership().get_joint_config());
-    let progress = raft.metrics().borrow_watched().replication.clone().unwrap_or_default();
-    // During a change, the last configuration is its aim.
-    let mut wanted: BTreeSet<u64> = configs.last().cloned().unwrap_or_default();
-    for (voter, identity) in voters.iter().zip(identities) {
-        let Some(Identity { disk_id, .. }) = identity.filter(|identity| !wanted.contains(&identity.disk_id)) else {
-            continue;
-        };
-        elections.on_need();
-        let node = BasicNode::new(voter);
-        let is_of_voter = |id: &u64| membership.get_node(id) == Some(&node);
-        let lost: BTreeSet<_> =
-            membership.non_write_voter_ids().filter(|id| *id != disk_id && is_of_voter(id)).collect();
-        if !lost.is_empty() {
-            raft.change_membership(ChangeMembers::RemoveNodes(lost), false).await.map_err(io::Error::other)?;
-        }
-        if !is_of_voter(&disk_id) {
-            tracing::warn!(%voter, "this voter has a new disk, which votes once it has caught up");
-            // That wait would never end if this disk were lost too.
-            let waits_until_caught_up = false;
-            raft.add_learner(disk_id, node, waits_until_caught_up).await.map_err(io::Error::other)?;
-        } else if progress.get(&disk_id).is_some_and(|matched| matched >= stored.log_id()) {
-            wanted.retain(|id| !is_of_voter(id));
-            wanted.insert(disk_id);
-        }
+    /// The names of the other voters.
+    pub(super) fn other_voters(&self, name: &NodeId) -> BTreeSet<NodeId> {
+        let (_, mut names) = logged_voters(self.raft.server_metrics().borrow_watched().membership_config.membership());
+        names.remove(name);
+        names
     }
-    if configs.iter().any(|config| *config != wanted) {
-        let keeps_old_as_learners = false;
-        raft.change_membership(wanted, keeps_old_as_learners).await.map_err(io::Error::other)?;
+
+    /// `None` unless this disk votes, and no change of voters is under way.
+    pub(crate) fn settled_voters(&self) -> Option<SettledVoters> {
+        let stored = self.raft.server_metrics().borrow_watched().committed_membership_config.clone();
+        let membership = stored.membership();
+        matches!(membership.get_joint_config().as_slice(), [voters] if voters.contains(self.raft.node_id())).then(
+            || {
+                let disks = membership.nodes().map(|(disk, _)| *disk).collect();
+                SettledVoters { epoch: logged_voters(membership).0, entry: *stored.log_id(), disks }
+            },
+        )
     }
-    Ok(())
+
+    /// Whether they have no place for this disk, which knows of no later ones.
+    pub(crate) fn is_left_out(&self, settled: &SettledVoters) -> bool {
+        let known = *self.raft.server_metrics().borrow_watched().membership_config.log_id();
+        settled.entry >= known && !settled.disks.contains(self.raft.node_id())
+    }
+
+    pub(crate) async fn identify(&self, mut writer: Writer) -> io::Result<()> {
+        let (has_entries, is_healthy) = (self.storage.last().is_some(), self.machine.shards.is_healthy());
+        writer.send(&Identity { disk_id: *self.raft.node_id(), has_entries, is_healthy }).await
+    }
 }

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use outrigger_log::OpenedJournal;
 
-use super::{FoundJournal, Journal, JournalConfig, JournalError, Replay, segment};
+use super::{FoundJournal, Header, Journal, JournalConfig, JournalError, Replay, segment};
 use crate::blocking::{Worker, run_then_delay};
 use crate::types::Ballot;
 
@@ -30,6 +30,20 @@ pub(crate) fn open_for_log(config: JournalConfig, fresh_storage_id: u64) -> io::
     let journal = journal.map_err(io::Error::other)?;
     let spawn = |writer| Worker::start("journal", writer).map(Worker::detach);
     Ok(OpenedJournal { disk_id: journal.header.storage_id().0, batches, journal: Box::new(journal), spawn })
+}
+
+/// Deletes a journal that is closed, so that the next has another disk id.
+pub(crate) fn discard_for_log(config: &JournalConfig) -> io::Result<()> {
+    let FoundJournal::<Bytes> { directory, lock: _lock, mut header, .. } =
+        FoundJournal::read(config, 0).map_err(io::Error::other)?;
+    // After a crash, what is left must not pass for the whole.
+    header.fence("its node was changing between voter and observer").map_err(io::Error::other)?;
+    for (_, path) in segment::find(&*config.disk, &directory).map_err(io::Error::other)? {
+        config.disk.remove(&path)?;
+    }
+    config.disk.sync_directory(&directory)?;
+    config.disk.remove(&directory.join(Header::NAME))?;
+    config.disk.sync_directory(&directory)
 }
 
 impl Journal {

@@ -27,6 +27,8 @@ pub struct QuorumConfig {
     pub scrub: ScrubConfig,
     /// Seeds the back-off's randomness.
     pub seed: u64,
+    /// A change of voters ends only once the Raft log has made it too.
+    pub waits_for_log: bool,
 }
 
 /// How this node scrubs.

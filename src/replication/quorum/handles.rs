@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -62,6 +62,8 @@ pub(super) struct Handles {
     pub(super) caught_up_with: Arc<Mutex<CaughtUpWith>>,
     /// The status of the change of voters that this node drives.
     pub(super) change_status: watch::Sender<Option<ChangeStatus>>,
+    /// The Raft log has made the changes of voters up to this epoch.
+    pub(super) logged_epoch: Arc<AtomicU64>,
     /// The queue of each shard's fetches.
     pub(super) turns: Arc<Turns>,
     /// This node has not caught up with a majority of the peers that are connected now.
@@ -115,6 +117,7 @@ impl Handles {
             change_status: watch::Sender::default(),
             observer_comparisons: Arc::new(Semaphore::new(OBSERVER_COMPARISONS_MAX)),
             snapshot_permits: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
+            logged_epoch: Arc::default(),
             turns: Arc::default(),
             expiry_awaited_until: Arc::default(),
             is_catching_up: Arc::new(AtomicBool::new(true)),

@@ -119,6 +119,7 @@ pub struct QuorumReplicator {
     membership: watch::Receiver<Membership>,
     /// The status of the current or last change of voters.
     change_status: watch::Receiver<Option<ChangeStatus>>,
+    logged_epoch: Arc<std::sync::atomic::AtomicU64>,
     /// The shards whose files have failed here, and that are being restored from other replicas.
     lost_shards: watch::Receiver<BTreeSet<ShardId>>,
     /// Requests to catch up with a majority. This and the other senders below lead to helper tasks.
@@ -296,6 +297,11 @@ impl QuorumReplicator {
     /// [`QuorumReplicator::change_status`] reports its progress. An error says why nothing was changed.
     pub async fn change(&self, change: VoterChange) -> Result<(), ChangeError> {
         self.request_voter_change(|reply| changes::VoterRequest::Change(change, reply)).await
+    }
+
+    /// See [`QuorumConfig::waits_for_log`].
+    pub(crate) fn on_voters_logged(&self, epoch: u64) {
+        self.logged_epoch.fetch_max(epoch, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Stops voting until the next start: the journal's files are gone.

@@ -124,6 +124,9 @@ impl QuorumReplicator {
         let (membership, clocks) = (installed.membership.clone(), (system_clock, clock));
         let handles =
             Handles::new(clocks, handshake, store, transport, (inputs, first_copy_tx), membership, copy_limit);
+        handles
+            .logged_epoch
+            .store(if config.waits_for_log { 0 } else { u64::MAX }, std::sync::atomic::Ordering::Relaxed);
         let (replicator, channels) = Self::new(&handles, status, lag_watch, config.scrub, first_copy_rx);
         handles.store.with_replicator(replicator.clone());
         used_shards::load_at_start(&handles).await;
@@ -179,6 +182,7 @@ impl QuorumReplicator {
             fresh: handles.fresh.clone(),
             membership: handles.membership.subscribe(),
             change_status: handles.change_status.subscribe(),
+            logged_epoch: Arc::clone(&handles.logged_epoch),
             lost_shards: handles.lost_shards.subscribe(),
             catch_up_tx,
             voter_change_tx,

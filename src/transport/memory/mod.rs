@@ -15,7 +15,7 @@ mod streams;
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -92,7 +92,7 @@ struct MemoryNode {
     refusals: Refusals,
     inbox: InboxSender,
     /// Takes the streams that peers open.
-    streams: OnceLock<mpsc::Sender<Stream>>,
+    streams: Mutex<Option<mpsc::Sender<Stream>>>,
 }
 
 impl Network {
@@ -129,7 +129,7 @@ impl Network {
             dialer: Dialer::new(BACKOFF_MAX),
             refusals: Refusals::new(),
             inbox: to_inbox,
-            streams: OnceLock::new(),
+            streams: Mutex::default(),
         });
         topology.nodes.insert(addr, Arc::downgrade(&shared));
         (Arc::new(MemoryTransport { shared }), inbox)
@@ -407,7 +407,7 @@ impl Transport for MemoryTransport {
     }
 
     fn accept_streams(&self, accepted: mpsc::Sender<Stream>) {
-        let _ = self.shared.streams.set(accepted);
+        *self.shared.streams.lock() = Some(accepted);
     }
 
     fn links(&self) -> Vec<Link> {

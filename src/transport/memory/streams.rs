@@ -37,7 +37,8 @@ pub(super) fn open(local: &Arc<MemoryNode>, link: Arc<MemoryLink>, permit: Owned
         peer.handle.clone().spawn(async move {
             let accepting = async {
                 deliver_packet(peer.model(), &opener, &peer.node).await;
-                peer.streams.get()?.send(end(&peer, Arc::clone(&opposite), far)).await.ok()
+                let accepted = peer.streams.lock().clone()?;
+                accepted.send(end(&peer, Arc::clone(&opposite), far)).await.ok()
             };
             opposite.wire.cut_signal.run_until_set(accepting).await;
         });

@@ -89,7 +89,8 @@ pub(super) async fn serve(link: Arc<QuicLink>, shared: Arc<QuicState>) {
 
 async fn accept(link: Arc<QuicLink>, shared: Arc<QuicState>, mut send: SendStream, recv: RecvStream) {
     let mut messages = Messages::new(recv, REQUEST_BYTES_MAX);
-    match (timeout(CALL_REQUEST_TIMEOUT, messages.next()).await, shared.streams.get()) {
+    let (first, accepted) = (timeout(CALL_REQUEST_TIMEOUT, messages.next()).await, shared.streams.lock().clone());
+    match (first, accepted) {
         (Ok(Ok(Some(request))), _) if request != streams::OPENING => {
             drop(messages);
             answer(link, Answering { send, complete: false }, request, &shared.inbox.calls).await;

@@ -94,7 +94,7 @@ impl QuicTransport {
             identity_reloads: AtomicU64::new(0),
             reload_error: Mutex::default(),
             inbox: to_inbox,
-            streams: std::sync::OnceLock::new(),
+            streams: parking_lot::Mutex::default(),
             metrics: QuicMetrics::new(),
             queue_bytes_max,
         });
@@ -177,7 +177,7 @@ impl Transport for QuicTransport {
     }
 
     fn accept_streams(&self, accepted: mpsc::Sender<Stream>) {
-        let _ = self.shared.streams.set(accepted);
+        *self.shared.streams.lock() = Some(accepted);
     }
 
     fn links(&self) -> Vec<Link> {

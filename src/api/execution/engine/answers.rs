@@ -75,12 +75,12 @@ impl Service {
     }
 
     fn applied_version(&self) -> Ballot {
-        let replica = self.engine.get().and_then(|engine| engine.replica.upgrade());
+        let replica = self.engine.get().and_then(|engine| engine.replica());
         replica.map_or(Ballot::ZERO, |replica| replica.applied_version())
     }
 
     async fn read_history(&self, query: HistoryQuery) -> Result<Bytes, ApiError> {
-        let (replica, org) = (self.engine.get().and_then(|engine| engine.replica.upgrade()), query.shard.org.clone());
+        let (replica, org) = (self.engine.get().and_then(|engine| engine.replica()), query.shard.org.clone());
         let replica = replica.ok_or_else(|| ApiError::Busy("it is shutting down".to_owned()))?;
         let _permit = self.permits.history_reads.take(Some(&org)).await;
         let read = move |_: &_| Ok(part(&replica.history(&query).ok_or_else(|| replica.applied_version())));

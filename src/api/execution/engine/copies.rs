@@ -1,15 +1,17 @@
 //! A node's copies of shards, and when they may be read. A voter has one of every shard, and an observer of some that it uses.
 
-use std::sync::Arc;
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outrigger_log::{Failure, ObserverCopies, VoterCopy};
+use outrigger_log::{Failure, Replica, VoterCopy};
+use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
 
-use super::Engine;
 use super::used_shards::{CopySettings, Surroundings, UsedShards};
+use super::{Engine, LogRole};
 use crate::replication::register::{FreshReads, ReadVersion};
 use crate::store::{Rejection, Store};
 use crate::types::{Ballot, ShardId};
@@ -18,7 +20,7 @@ use crate::types::{Ballot, ShardId};
 const CATCH_UP_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 pub(crate) struct NodeCopies {
-    role: CopyRole,
+    role: RwLock<CopyRole>,
     store: Arc<Store>,
     settings: Arc<CopySettings>,
     /// Cancelled once a voter has caught up after its start. An observer need not.
@@ -27,83 +29,92 @@ pub(crate) struct NodeCopies {
     announced: AtomicI64,
 }
 
+#[derive(Clone)]
 enum CopyRole {
-    Voter(Arc<VoterCopy>),
-    Observer(Box<UsedShards>),
+    /// The replica is weak, because it holds the service, which holds this.
+    Voter(Arc<VoterCopy>, Weak<Replica>),
+    Observer(Arc<UsedShards>),
+}
+
+impl CopyRole {
+    fn new(role: &LogRole, store: &Arc<Store>, settings: &Arc<CopySettings>) -> Self {
+        match role {
+            LogRole::Voter(replica) => Self::Voter(Arc::clone(replica.copy()), Arc::downgrade(replica)),
+            LogRole::Observer(copies, _) => {
+                Self::Observer(Arc::new(UsedShards::new(Arc::clone(copies), Arc::clone(store), Arc::clone(settings))))
+            }
+        }
+    }
 }
 
 impl NodeCopies {
-    pub(crate) fn of_voter(copy: Arc<VoterCopy>, store: Arc<Store>, settings: CopySettings) -> Self {
-        Self {
-            role: CopyRole::Voter(copy),
-            store,
-            settings: Arc::new(settings),
-            caught_up: CancellationToken::new(),
-            announced: AtomicI64::default(),
-        }
+    pub(crate) fn new(role: &LogRole, store: Arc<Store>, settings: CopySettings) -> Self {
+        let (settings, (caught_up, announced)) = (Arc::new(settings), Default::default());
+        Self { role: RwLock::new(CopyRole::new(role, &store, &settings)), store, settings, caught_up, announced }
     }
 
-    pub(crate) fn of_observer(copies: Arc<ObserverCopies>, store: Arc<Store>, settings: CopySettings) -> Self {
-        let settings = Arc::new(settings);
-        let used = UsedShards::new(copies, Arc::clone(&store), Arc::clone(&settings));
-        Self {
-            role: CopyRole::Observer(Box::new(used)),
-            store,
-            settings,
-            caught_up: CancellationToken::new(),
-            announced: AtomicI64::default(),
-        }
+    pub(super) fn set_role(&self, role: &LogRole) {
+        *self.role.write() = CopyRole::new(role, &self.store, &self.settings);
+    }
+
+    fn role(&self) -> CopyRole {
+        self.role.read().clone()
+    }
+
+    pub(super) fn replica(&self) -> Option<Arc<Replica>> {
+        if let CopyRole::Voter(_, replica) = &*self.role.read() { replica.upgrade() } else { None }
     }
 
     /// Returns whether this use has begun a copy.
     pub(super) fn note_use(&self, shard: &ShardId) -> bool {
-        matches!(&self.role, CopyRole::Observer(used) if used.note_use(shard))
+        matches!(&*self.role.read(), CopyRole::Observer(used) if used.note_use(shard))
     }
 
     pub(super) fn has_copy(&self, shard: &ShardId) -> bool {
-        match &self.role {
-            CopyRole::Voter(copy) => copy.is_complete() && !self.store.is_missing_rows(shard),
+        match &*self.role.read() {
+            CopyRole::Voter(copy, _) => copy.is_complete() && !self.store.is_missing_rows(shard),
             CopyRole::Observer(used) => used.has_copy(shard),
         }
     }
 
     /// Whether this node has a copy, or may soon have one.
     pub(super) fn is_held(&self, shard: &ShardId) -> bool {
-        match &self.role {
-            CopyRole::Voter(_) => true,
+        match &*self.role.read() {
+            CopyRole::Voter(..) => true,
             CopyRole::Observer(used) => used.is_held(shard),
         }
     }
 
     /// A voter that lags uses its shards like a node without copies, so that its clients do not wait for it.
     pub(super) fn is_remote(&self, shard: &ShardId) -> bool {
-        match &self.role {
-            CopyRole::Voter(copy) => !self.has_copy(shard) && !copy.is_replaying(),
+        match self.role() {
+            CopyRole::Voter(copy, _) => !self.has_copy(shard) && !copy.is_replaying(),
             CopyRole::Observer(used) => used.is_remote(shard),
         }
     }
 
     fn version(&self) -> Ballot {
-        match &self.role {
-            CopyRole::Voter(copy) => copy.version(),
+        match &*self.role.read() {
+            CopyRole::Voter(copy, _) => copy.version(),
             CopyRole::Observer(used) => used.copies.version(),
         }
     }
 
     pub(super) fn remote_shards(&self) -> Vec<ShardId> {
-        if let CopyRole::Observer(used) = &self.role { used.remote_shards() } else { Vec::new() }
+        if let CopyRole::Observer(used) = &*self.role.read() { used.remote_shards() } else { Vec::new() }
     }
 
     pub(super) fn has_every_shard(&self) -> bool {
-        matches!(&self.role, CopyRole::Voter(copy) if copy.is_complete()) && self.store.shards_missing_rows().is_empty()
+        matches!(&*self.role.read(), CopyRole::Voter(copy, _) if copy.is_complete())
+            && self.store.shards_missing_rows().is_empty()
     }
 
     /// Up to which version the shard's tombstones may go, beside their grace.
     pub(super) fn snapshot_version(&self, shard: &ShardId) -> Ballot {
-        match &self.role {
+        match &*self.role.read() {
             // A floor would keep out the old rows that have yet to come back.
             _ if self.store.is_missing_rows(shard) => Ballot::ZERO,
-            CopyRole::Voter(copy) => copy.snapshot_version(),
+            CopyRole::Voter(copy, _) => copy.snapshot_version(),
             CopyRole::Observer(used) if used.copies.is_complete(shard) => used.copies.snapshot_version(),
             CopyRole::Observer(_) => Ballot::ZERO,
         }
@@ -132,15 +143,15 @@ impl Engine {
 
     /// Whether a local read that begins now has to go to the leader. Its answer brings the copies up to date.
     pub(super) fn is_copy_behind(&self) -> bool {
-        let is_durable = !matches!(&self.copies.role, CopyRole::Voter(copy) if !copy.begin_read());
+        let is_durable = !matches!(&*self.copies.role.read(), CopyRole::Voter(copy, _) if !copy.begin_read());
         // A client that tracks its keys must hear of the next write. Until the subscription holds, only a read behind it ensures that.
         !(is_durable && self.origin.is_current() && !self.is_subscribing() || self.origin.is_cut_off())
     }
 
     /// Waits until it is decided whether the shard has a copy. An error says why it has none.
     pub(super) async fn wait_for_copy(&self, shard: &ShardId) -> Result<(), Rejection> {
-        match &self.copies.role {
-            CopyRole::Voter(copy) => copy.replayed().await,
+        match self.copies.role() {
+            CopyRole::Voter(copy, _) => copy.replayed().await,
             CopyRole::Observer(used) => tokio::select! {
                 biased;
                 () = used.decide(shard) => {}
@@ -178,11 +189,11 @@ impl Engine {
         self.copies.caught_up.cancelled().await;
     }
 
-    /// Never ends on an observer.
-    pub(crate) async fn keep_copies(self: Arc<Self>) {
-        match &self.copies.role {
+    /// Call it once for each role.
+    pub(crate) async fn keep_copies(&self) -> Infallible {
+        match self.copies.role() {
             // A new disk is not read before it has caught up once. That must not wait for the first read, which may come in an outage.
-            CopyRole::Voter(copy) => {
+            CopyRole::Voter(copy, _) => {
                 while self.catch_up_copies().await.is_err() {
                     tokio::time::sleep(CATCH_UP_AGAIN_AFTER).await;
                 }
@@ -193,6 +204,14 @@ impl Engine {
                 self.copies.caught_up.cancel();
                 used.run(Surroundings { origin: &self.origin, feed: &self.feed, timeout: self.timeout_default }).await;
             }
+        }
+        std::future::pending().await
+    }
+
+    /// For an observer that becomes a voter, and has dropped [`Self::keep_copies`]. Raft takes a new disk to be empty.
+    pub(crate) async fn remove_copies(&self) {
+        if let CopyRole::Observer(used) = self.copies.role() {
+            used.remove_all(&self.origin).await;
         }
     }
 }

@@ -7,6 +7,7 @@
 //! - `undo.rs` notes the key from which a pop has taken, and restores its expiry when the pop is undone.
 //! - `reads.rs` answers reads without the leader: under the leases of `leases.rs`, or from the node's copy.
 //! - `copies.rs` says which copies may be read. `used_shards.rs` decides which an observer keeps.
+//! - `role.rs` makes the node a voter or an observer.
 //! - `outbox/` keeps this node's local writes until the leader has decided on them.
 //! - `subscriptions.rs` brings those changes to the node's watchers.
 //! - `queries.rs` has the leader list and count keys, which `answers.rs` does beside its commands.
@@ -25,6 +26,7 @@ mod outbox;
 pub(super) mod queries;
 mod reads;
 mod replicator;
+mod role;
 pub(super) mod rows;
 mod runner;
 mod subscriptions;
@@ -32,14 +34,17 @@ mod tombstones;
 mod undo;
 mod used_shards;
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_log::{Failure, Origin, Replica};
+use outrigger_log::{Failure, Origin};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub(crate) use self::copies::NodeCopies;
 pub(crate) use self::outbox::LogOutbox;
+pub(crate) use self::role::LogRole;
+use self::role::RunnerParts;
 use self::subscriptions::SubscribedPrefixes;
 pub(crate) use self::used_shards::CopySettings;
 use crate::cluster::identity::FoundingId;
@@ -49,8 +54,7 @@ use crate::store::feed::Feed;
 /// A node's way to the log.
 pub(crate) struct Engine {
     origin: Origin,
-    /// An observer has none. Weak, because it holds the service, which holds this.
-    replica: Weak<Replica>,
+    runner_parts: Mutex<Option<RunnerParts>>,
     shards: Arc<StoredShards>,
     copies: NodeCopies,
     /// Has the changes that the origin brings. The store's own feed has no watchers.
@@ -64,7 +68,6 @@ pub(crate) struct Engine {
 impl Engine {
     pub(crate) fn new(
         origin: Origin,
-        replica: Weak<Replica>,
         (shards, copies): (Arc<StoredShards>, NodeCopies),
         feed: Arc<Feed>,
         outbox: Arc<LogOutbox>,
@@ -73,7 +76,7 @@ impl Engine {
     ) -> Self {
         Self {
             origin,
-            replica,
+            runner_parts: Mutex::default(),
             shards,
             copies,
             feed,
@@ -104,11 +107,11 @@ impl Engine {
     }
 
     pub(in crate::api) fn leads(&self) -> bool {
-        self.replica.upgrade().is_some_and(|replica| replica.leads())
+        self.replica().is_some_and(|replica| replica.leads())
     }
 }
 
 /// The reason for refusing what the log cannot do.
-pub(in crate::api) fn not_on_log(what: &str) -> String {
+pub(crate) fn not_on_log(what: &str) -> String {
     format!("{what} is not available with OUTRIGGER_REPLICATION=log")
 }

@@ -71,6 +71,6 @@ impl Engine {
     /// Waits until this voter has every write that was acknowledged before the call. `None` if it cannot tell.
     pub(in crate::api) async fn catch_up_with_leader(&self) -> Option<()> {
         let (version, _) = self.ask(&LeaderQuery::AppliedVersion).await.ok()?;
-        self.replica.upgrade()?.wait_until_applied(version).await.then_some(())
+        self.replica()?.wait_until_applied(version).await.then_some(())
     }
 }

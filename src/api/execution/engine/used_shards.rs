@@ -2,6 +2,7 @@
 //!
 //! A shard is copied if it fits the disk, and is within `store.copy_size_max` or named in `store.copy_shards`. Otherwise it is *remote*.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use futures_util::{FutureExt, StreamExt};
 use outrigger_log::{ObserverCopies, Origin};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio_util::task::TaskTracker;
 
 use super::queries::{LeaderQuery, ask};
 use crate::blocking;
@@ -46,6 +48,8 @@ pub(super) struct UsedShards {
     /// A shard has got its copy, or has become remote.
     decided: Notify,
     fetches: Semaphore,
+    /// The work on files that is under way. It is closed once this node is to have no copies any more.
+    file_work: TaskTracker,
 }
 
 struct ShardUse {
@@ -76,7 +80,7 @@ impl UsedShards {
     pub(super) fn new(copies: Arc<ObserverCopies>, store: Arc<Store>, settings: Arc<CopySettings>) -> Self {
         let ((sender, receiver), (used, decided)) = (mpsc::unbounded_channel(), Default::default());
         let (new, fetches) = ((sender, Mutex::new(Some(receiver))), Semaphore::new(FETCHES_MAX));
-        Self { copies, store, settings, used, new, decided, fetches }
+        Self { copies, store, settings, used, new, decided, fetches, file_work: TaskTracker::new() }
     }
 
     /// Returns whether this use has begun a copy.
@@ -155,6 +159,25 @@ impl UsedShards {
         tokio::join!(biased; tasks, self.copies.compact(), self.report_changes());
     }
 
+    /// Makes all shards remote for good, and waits until their files are gone. [`Self::run`] must have been dropped.
+    pub(super) async fn remove_all(&self, origin: &Origin) {
+        self.file_work.close();
+        self.file_work.wait().await;
+        loop {
+            let files = self.off_thread(Store::all_shards_with_lost).await;
+            let (mut is_empty, mut shards) = (files.is_ok(), BTreeSet::from_iter(files.unwrap_or_default()));
+            shards.extend(self.used.lock().keys().cloned());
+            for shard in shards {
+                // A file that has failed is set aside later.
+                is_empty &= self.give_up(&shard, origin).await || self.store.is_missing_rows(&shard);
+            }
+            if is_empty {
+                return;
+            }
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+    }
+
     async fn report_changes(&self) {
         loop {
             for shard in self.copies.changed().await {
@@ -179,7 +202,7 @@ impl UsedShards {
                 () = self.keep(&shard, around).boxed() => {}
                 () = self.until_unused(&shard, around.feed) => {}
             }
-            let (is_gone, mut used) = (self.give_up(&shard, around).await, self.used.lock());
+            let (is_gone, mut used) = (self.give_up(&shard, around.origin).await, self.used.lock());
             if is_gone && used.get(&shard).is_some_and(|known| !known.is_recent) {
                 return drop(used.remove(&shard));
             }
@@ -214,7 +237,7 @@ impl UsedShards {
             match why {
                 NoCopy::TooLarge => {
                     (factor, retry_after) = (RETURN_FACTOR, RETRY_AFTER_MAX);
-                    if self.give_up(shard, around).await && self.bytes_max(shard) == 0 {
+                    if self.give_up(shard, around.origin).await && self.bytes_max(shard) == 0 {
                         return std::future::pending().await;
                     }
                 }
@@ -279,7 +302,7 @@ impl UsedShards {
     }
 
     /// Returns whether the shard's file is gone. One that is being read stays for now.
-    async fn give_up(&self, shard: &ShardId, around: Surroundings<'_>) -> bool {
+    async fn give_up(&self, shard: &ShardId, origin: &Origin) -> bool {
         self.set_remote(shard, true);
         let id = shard.clone();
         let discard = move |store: &Store| {
@@ -290,7 +313,7 @@ impl UsedShards {
             let _ = store.shard(&id).flush();
             store.discard_file(&id, || true, |_| false)
         };
-        self.copies.give_up(around.origin, shard).await && self.off_thread(discard).await.unwrap_or(false)
+        self.copies.give_up(origin, shard).await && self.off_thread(discard).await.unwrap_or(false)
     }
 
     fn set_remote(&self, shard: &ShardId, is_remote: bool) {
@@ -299,6 +322,9 @@ impl UsedShards {
     }
 
     fn bytes_max(&self, shard: &ShardId) -> u64 {
+        if self.file_work.is_closed() {
+            return 0;
+        }
         self.settings.bytes_max.filter(|_| !(self.settings.is_named)(shard)).unwrap_or(u64::MAX)
     }
 
@@ -310,8 +336,8 @@ impl UsedShards {
         &self,
         work: impl FnOnce(&Store) -> Result<T, store::Error> + Send + 'static,
     ) -> Result<T, store::Error> {
-        let store = Arc::clone(&self.store);
-        blocking::run(move || work(&store)).await.unwrap_or(Err(store::Error::Closed))
+        let (store, token) = (Arc::clone(&self.store), self.file_work.token());
+        blocking::run(move || (work(&store), drop(token)).0).await.unwrap_or(Err(store::Error::Closed))
     }
 }
 

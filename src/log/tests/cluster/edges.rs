@@ -21,10 +21,12 @@ impl Network for Brittle {
 fn brittle_pod(Cluster { wires, .. }: &Cluster) -> (Origin, impl Fn(usize) + use<>) {
     let named = watch::Sender::new(None);
     let pod = Origin::start(OriginParts {
-        copies: std::sync::Arc::new(super::NoCopies),
         id: 4,
-        voters: [0, 1, 2].map(name).into(),
-        network: Arc::new(Brittle(Port(wires.clone(), Some(name(3))), named.clone())),
+        voters: wires.voters.subscribe(),
+        role: crate::RoleParts {
+            network: Arc::new(Brittle(Port(wires.clone(), Some(name(3))), named.clone())),
+            copies: Arc::new(super::NoCopies),
+        },
         time: wires.time(),
         clock: wires.clock.clone(),
         lease_bytes_max: 0,

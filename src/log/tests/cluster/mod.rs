@@ -4,6 +4,7 @@ mod copies;
 mod edges;
 mod jobs;
 mod memory;
+mod voters;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,12 +23,18 @@ use tokio::sync::{mpsc, watch};
 
 use super::fakes::{Counters, FakeClock, FakeDisk, FakeShards, command, number_in, shard};
 use crate::{
-    Change, Committed, Copies, Failure, Network, OnCommit, Origin, OriginParts, Prefix, Replica, ReplicaParts, Shards,
-    Stream, Time,
+    Change, Committed, Copies, Failure, Network, OnCommit, Origin, OriginParts, Prefix, Replica, ReplicaParts,
+    RoleParts, Shards, Stream, Time, Voters,
 };
 
 const LOG_BYTES_MAX: usize = 64 * 1024;
 const PATIENCE: Duration = Duration::from_secs(60);
+const FIRST: &[usize] = &[0, 1, 2];
+
+fn wanted(epoch: u64, old: &[usize], new: &[usize]) -> Voters {
+    let [old, new] = [old, new].map(|nodes| nodes.iter().copied().map(name).collect());
+    Voters { epoch, old, new }
+}
 
 fn name(node: usize) -> NodeId {
     NodeId::parse(&format!("n{node}")).unwrap()
@@ -38,6 +45,7 @@ fn prefix(text: &str, with_values: bool) -> Prefix {
 }
 
 struct Wires {
+    voters: watch::Sender<Voters>,
     listeners: Mutex<BTreeMap<NodeId, mpsc::Sender<Stream>>>,
     /// Messages between this node and the voters are held up.
     cut_off: watch::Sender<Option<NodeId>>,
@@ -54,7 +62,7 @@ impl Wires {
         Arc::new(move || nanos(clock.monotonic()))
     }
 
-    /// One that has a name can be cut off.
+    /// One that has a name can be cut off. One that reaches all first voters follows their changes.
     fn origin(self: &Arc<Self>, id: u64, own_name: Option<NodeId>, voters: &[usize], on_commit: OnCommit) -> Origin {
         self.origin_with(Arc::new(NoCopies), id, own_name, voters, on_commit)
     }
@@ -67,9 +75,11 @@ impl Wires {
         voters: &[usize],
         on_commit: OnCommit,
     ) -> Origin {
-        let (voters, network) = (voters.iter().copied().map(name).collect(), Arc::new(Port(self.clone(), own_name)));
+        let voters =
+            if voters == FIRST { self.voters.subscribe() } else { watch::channel(wanted(1, voters, voters)).1 };
+        let role = RoleParts { network: Arc::new(Port(self.clone(), own_name)), copies };
         let (time, clock) = (self.time(), self.clock.clone());
-        Origin::start(OriginParts { id, voters, network, time, clock, lease_bytes_max: 1 << 20, on_commit, copies })
+        Origin::start(OriginParts { id, voters, role, time, clock, lease_bytes_max: 1 << 20, on_commit })
     }
 }
 
@@ -126,14 +136,15 @@ struct Cluster {
 impl Cluster {
     async fn new() -> Self {
         let (listeners, cut_off, frozen, messages) = Default::default();
-        let wires = Arc::new(Wires { listeners, cut_off, frozen, messages, clock: Arc::new(FakeClock::new()) });
+        let (voters, clock) = (watch::Sender::new(wanted(1, FIRST, FIRST)), Arc::new(FakeClock::new()));
+        let wires = Arc::new(Wires { voters, listeners, cut_off, frozen, messages, clock });
         let changes = Arc::<Mutex<Vec<_>>>::default();
         let heard = changes.clone();
         let on_commit = move |Committed { has_gap, changes, .. }| {
             let changes = changes.into_iter().flat_map(|(_, changes)| changes).map(Some);
             heard.lock().extend(has_gap.then_some(None).into_iter().chain(changes));
         };
-        let pod = Arc::new(wires.origin(1, None, &[0, 1, 2], Box::new(on_commit)));
+        let pod = Arc::new(wires.origin(1, None, FIRST, Box::new(on_commit)));
         let disks = (10..13).map(FakeDisk::new).collect();
         let mut cluster = Self { wires, disks, voters: BTreeMap::new(), pod, changes, log_bytes_max: LOG_BYTES_MAX };
         for voter in 0..3 {
@@ -143,11 +154,15 @@ impl Cluster {
     }
 
     async fn start(&mut self, voter: usize) {
+        self.start_with(voter, self.wires.voters.subscribe()).await;
+    }
+
+    async fn start_with(&mut self, voter: usize, voters: watch::Receiver<Voters>) {
         let ((journal, shards), (listener, incoming)) = (self.disks[voter].open(), mpsc::channel(16));
         self.wires.listeners.lock().insert(name(voter), listener);
         let parts = ReplicaParts {
             name: name(voter),
-            voters: [0, 1, 2].map(name).into(),
+            voters,
             journal,
             shards: shards.clone(),
             network: Arc::new(Port(self.wires.clone(), Some(name(voter)))),
@@ -181,7 +196,7 @@ impl Cluster {
     }
 
     fn other_pod(&self) -> Origin {
-        self.wires.origin(3, None, &[0, 1, 2], Box::new(drop))
+        self.wires.origin(3, None, FIRST, Box::new(drop))
     }
 
     /// Node 3, with a lease on the key `a`, which holds 1. It reaches only the leader.

@@ -270,6 +270,7 @@ impl Node {
         let handshake = Arc::new(handshake);
         let (transport, inbox) = network.join(node(name), handshake.clone());
         let config = QuorumConfig {
+            waits_for_log: false,
             node: node(name),
             max_skew: Duration::from_secs(10),
             ceiling_lead: Duration::from_millis(100),

@@ -4,6 +4,7 @@
 //! for. Every voter sees the same task, so they wait for different times, by their slots: usually only the first one acts.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::joining::{found_cluster, request_slot};
@@ -139,6 +140,15 @@ fn could_not_finish(membership: &Membership, change: &VoterChange, connected: &B
 /// Reports the progress of the joint epoch, and ends it if its new voters know what the old ones chose.
 async fn finish_joint_epoch(handles: &Handles, joint: &Membership) -> Result<(), ChangeError> {
     let epoch = joint.epoch();
+    // Keep the name under which this node has reported the change so far, if any. But not that of a recovery: these steps are those
+    // of an ordinary change, and must not pass for the recovery's own.
+    let reported_name = handles.change_status.borrow().as_ref().map(|status| status.change.clone());
+    let name = reported_name.filter(|name| name != RECOVER).unwrap_or_else(|| "change of voters".to_owned());
+    let has_other_names = joint.old_voter_names() != joint.names_of(joint.new_voters());
+    if has_other_names && handles.logged_epoch.load(Ordering::Relaxed) < epoch {
+        report_step(handles, &name, format!("epoch {epoch}: waiting until the new voters have caught up with the log"));
+        return Ok(());
+    }
     let progress = scan::ask_progress(handles, joint).await;
     // Whether a new voter has compared its rows with an old one, both given by their slots.
     let has_compared = |new, old| scan::has_compared(&progress, epoch, new, old);
@@ -149,10 +159,6 @@ async fn finish_joint_epoch(handles: &Handles, joint: &Membership) -> Result<(),
         "epoch {epoch}: {caught_up_count} of {} new voters have compared their rows with a majority of the old ones",
         new_voters.len()
     );
-    // Keep the name under which this node has reported the change so far, if any. But not that of a recovery: these steps are those
-    // of an ordinary change, and must not pass for the recovery's own.
-    let reported_name = handles.change_status.borrow().as_ref().map(|status| status.change.clone());
-    let name = reported_name.filter(|name| name != RECOVER).unwrap_or_else(|| "change of voters".to_owned());
     report_step(handles, &name, step);
 
     let enough_have_compared = joint.is_catch_up_complete(has_compared);

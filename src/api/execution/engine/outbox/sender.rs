@@ -51,7 +51,7 @@ impl Engine {
         entries: Vec<(Key, OutboxEntry)>,
     ) -> Vec<(KeyInShard, OutboxEntry, LocalVerdict)> {
         // This is read first. The store stops showing a write when it gets a later one.
-        let applied = self.replica.upgrade().map(|replica| replica.applied_version());
+        let applied = self.replica().map(|replica| replica.applied_version());
         let stored = self.outbox.store.shard(&shard);
         let passed = |(key, entry): &(Key, OutboxEntry)| {
             let WaitingWrite { version, op } = entry.write.clone();

@@ -1,0 +1,137 @@
+//! The voters change.
+
+use std::time::Duration;
+
+use outrigger_protocol::clock::Clock;
+use tokio::sync::watch;
+
+use super::{Cluster, FIRST, PATIENCE, name, pipeline, until, wanted};
+use crate::SettledVoters;
+use crate::tests::fakes::FakeDisk;
+
+impl Cluster {
+    async fn start_new(&mut self, voter: usize) {
+        self.disks.extend((self.disks.len()..=voter).map(|disk| FakeDisk::new(10 + disk as u64)));
+        self.start(voter).await;
+    }
+
+    fn begin_change(&self, new: &[usize]) {
+        self.wires.voters.send_modify(|voters| {
+            (voters.epoch, voters.new) = (voters.epoch + 1, new.iter().copied().map(name).collect());
+        });
+    }
+
+    /// `None` if the log has not followed in that time.
+    async fn end_change(&self, within: Duration) -> Option<SettledVoters> {
+        let epoch = self.wires.voters.borrow().epoch;
+        let settling = async {
+            loop {
+                match self.pod.settled_voters(PATIENCE).await {
+                    Some(settled) if settled.epoch >= epoch => return settled,
+                    _ => tokio::time::sleep(Duration::from_millis(20)).await,
+                }
+            }
+        };
+        let settled = tokio::time::timeout(within, settling).await.ok()?;
+        self.wires.voters.send_modify(|voters| (voters.epoch, voters.old) = (epoch + 1, voters.new.clone()));
+        Some(settled)
+    }
+
+    async fn change(&self, new: &[usize]) -> SettledVoters {
+        self.begin_change(new);
+        self.end_change(PATIENCE).await.unwrap()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_go_on_exactly_while_every_leader_is_replaced() {
+    let mut cluster = Cluster::new().await;
+    let (pod, (progress, rounds)) = (cluster.pod.clone(), watch::channel(0));
+    let clock = cluster.wires.clock.clone();
+    cluster.ask("?a").await;
+    let counting = tokio::spawn(async move {
+        for count in 1.. {
+            let began = clock.monotonic();
+            assert_eq!(pipeline(&pod, &["+a"]).await, [count]);
+            // An election would take longer.
+            assert!(clock.monotonic() - began < Duration::from_millis(150));
+            if progress.send(count).is_err() {
+                return;
+            }
+        }
+    });
+    for (new, count) in (3..).zip([3, 3, 2, 1, 1, 2]) {
+        let leader = cluster.leader().await;
+        let staying = cluster.voters.keys().copied().filter(|voter| *voter != leader);
+        let voters: Vec<_> = staying.take(count - 1).chain([new]).collect();
+        cluster.start_new(new).await;
+        let settled = cluster.change(&voters).await;
+        for voter in cluster.voters.keys().copied().collect::<Vec<_>>() {
+            assert_eq!(cluster.voters[&voter].0.is_left_out(&settled), !voters.contains(&voter));
+            if !voters.contains(&voter) {
+                cluster.kill(voter).await;
+            }
+        }
+    }
+    assert!(*rounds.borrow() > 100);
+    drop(rounds);
+    counting.await.unwrap();
+    cluster.all_have_the_same_rows().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_waits_for_a_new_voter_to_catch_up_but_not_for_one_that_is_away() {
+    let mut cluster = Cluster::new().await;
+    cluster.ask("+a").await;
+    cluster.start_new(3).await;
+    cluster.disks[3].1.lock().sync_millis = 5_000;
+    cluster.begin_change(&[0, 1, 2, 3]);
+    assert!(cluster.end_change(Duration::from_secs(4)).await.is_none());
+    cluster.disks[3].1.lock().sync_millis = 1;
+    cluster.end_change(PATIENCE).await.unwrap();
+
+    cluster.change(&[0, 1, 2, 3, 4]).await;
+    cluster.start_new(4).await;
+    while !cluster.voters[&4].0.votes() {
+        cluster.ask("?a").await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    for voter in [0, 1] {
+        cluster.kill(voter).await;
+    }
+    assert_eq!(cluster.ask("+a").await, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_change_leaves_the_log_without_a_majority() {
+    let mut cluster = Cluster::new().await;
+    cluster.ask("+a").await;
+    let leader = cluster.leader().await;
+    let [gone, other] = [1, 2].map(|offset| (leader + offset) % 3);
+    cluster.kill(gone).await;
+    cluster.begin_change(&[leader, gone]);
+    assert!(cluster.end_change(Duration::from_secs(10)).await.is_none());
+    assert_eq!(cluster.ask("+a").await, 2);
+    cluster.start(gone).await;
+    assert!(cluster.voters[&other].0.is_left_out(&cluster.end_change(PATIENCE).await.unwrap()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_has_not_heard_of_a_change_does_not_undo_it() {
+    let mut cluster = Cluster::new().await;
+    cluster.ask("+a").await;
+    let before = cluster.pod.settled_voters(PATIENCE).await.unwrap();
+    cluster.start_new(3).await;
+    cluster.change(&[0, 1, 2, 3]).await;
+    assert!(!cluster.voters[&3].0.is_left_out(&before));
+    for voter in 0..4 {
+        cluster.kill(voter).await;
+        cluster.start_with(voter, watch::channel(wanted(1, FIRST, FIRST)).1).await;
+    }
+    for _ in 0..10 {
+        cluster.ask("+a").await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    assert!(!cluster.voters[&3].0.is_left_out(&cluster.pod.settled_voters(PATIENCE).await.unwrap()));
+    until(|| cluster.voters[&3].0.votes().then_some(())).await;
+}
