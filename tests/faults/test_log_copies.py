@@ -134,3 +134,16 @@ def test_a_cache_that_was_filled_in_an_outage_is_dropped_after_it(install: Calla
         heard = heard.partition(b"old")[2]
         while b"invalidate" not in heard:
             heard += connection.recv(4096)
+
+
+def test_tombstones_go_after_their_grace_and_a_crash_brings_no_key_back(install: Callable[..., Installation]) -> None:
+    settings = PATIENT + '[store]\ntombstone_grace = "1s"\n'
+    installation = install(settings, voters=settings).start()
+    installation.pods[0].wait_for_copy()
+    client = installation.pods[0].redis()
+    assert client.mset({"deleted": 1, "kept": 1}) and client.delete("deleted")
+    until(lambda: all(b"outrigger_tombstones_dropped_total 1" in node.admin("/metrics").body for node in installation.nodes))
+    for node in installation.nodes:
+        node.stop()
+    for node in installation.start().nodes:
+        assert local(node).mget("deleted", "kept") == [None, b"1"]

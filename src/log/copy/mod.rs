@@ -47,8 +47,6 @@ struct CopyState {
     fetching: BTreeMap<ShardId, u64>,
     complete: BTreeMap<ShardId, u64>,
     reached: Reached,
-    /// The version that was reached at the last snapshot.
-    snapshot_version: Ballot,
     /// Fetches and records with rows are numbered together.
     last_number: u64,
     /// Of the records since a snapshot was last due.
@@ -95,12 +93,6 @@ impl ObserverCopies {
     #[must_use]
     pub fn version(&self) -> Ballot {
         self.state.lock().reached.version
-    }
-
-    /// They may drop their tombstones up to this version, because no write up to it is applied again.
-    #[must_use]
-    pub fn snapshot_version(&self) -> Ballot {
-        self.state.lock().snapshot_version
     }
 
     /// Waits until some copies were written, or have ceased to be complete, and returns their shards. Cancel-safe.
@@ -157,9 +149,9 @@ impl ObserverCopies {
     pub async fn compact(&self) {
         loop {
             self.snapshot_due.notified().await;
-            let (upto, version) = {
+            let upto = {
                 let (_writing, state) = (self.writing.lock().await, self.state.lock());
-                (state.last_number, state.reached.version)
+                state.last_number
             };
             let overdue = async {
                 for _ in 0..OVERDUE_SNAPSHOTS_MAX {
@@ -181,9 +173,7 @@ impl ObserverCopies {
                 let state = self.state.lock();
                 vec![CopyRecord::Reached(state.reached), CopyRecord::Snapshot(upto, state.complete.clone())]
             };
-            if self.journal.write_unless_stalled(snapshot).await {
-                self.state.lock().snapshot_version = version;
-            }
+            self.journal.write_unless_stalled(snapshot).await;
         }
     }
 

@@ -91,12 +91,6 @@ impl VoterCopy {
         self.machine.shown.version()
     }
 
-    /// They may drop their tombstones up to this version, because no entry up to it is applied again.
-    #[must_use]
-    pub fn snapshot_version(&self) -> Ballot {
-        self.machine.storage.snapshot().map_or(Ballot::ZERO, |snapshot| snapshot.remembered.version)
-    }
-
     async fn wait_for(&self, index: u64) {
         self.machine.storage.wait_until_durable(self.machine.shown.wait_for(index).await).await;
     }

@@ -100,6 +100,18 @@ impl NodeCopies {
         }
     }
 
+    /// The store has all of the shard's writes up to this version. Asking is no use of the shard.
+    pub(super) fn complete_upto(&self, shard: &ShardId) -> Ballot {
+        match &*self.role.read() {
+            _ if self.store.is_missing_rows(shard) => Ballot::ZERO,
+            CopyRole::Voter(copy, _) => copy.version(),
+            CopyRole::Observer(used) => {
+                let version = used.copies.version();
+                if used.copies.is_complete(shard) { version } else { Ballot::ZERO }
+            }
+        }
+    }
+
     pub(super) fn remote_shards(&self) -> Vec<ShardId> {
         if let CopyRole::Observer(used) = &*self.role.read() { used.remote_shards() } else { Vec::new() }
     }
@@ -107,17 +119,6 @@ impl NodeCopies {
     pub(super) fn has_every_shard(&self) -> bool {
         matches!(&*self.role.read(), CopyRole::Voter(copy, _) if copy.is_complete())
             && self.store.shards_missing_rows().is_empty()
-    }
-
-    /// Up to which version the shard's tombstones may go, beside their grace.
-    pub(super) fn snapshot_version(&self, shard: &ShardId) -> Ballot {
-        match &*self.role.read() {
-            // A floor would keep out the old rows that have yet to come back.
-            _ if self.store.is_missing_rows(shard) => Ballot::ZERO,
-            CopyRole::Voter(copy, _) => copy.snapshot_version(),
-            CopyRole::Observer(used) if used.copies.is_complete(shard) => used.copies.snapshot_version(),
-            CopyRole::Observer(_) => Ballot::ZERO,
-        }
     }
 }
 

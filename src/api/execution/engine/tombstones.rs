@@ -1,4 +1,6 @@
 //! Each node drops its own tombstones. Their grace bounds how long a `WATCH` notices a deletion.
+//!
+//! The file gets all rows up to its new floor first, and takes no such row afterwards. So replaying the journal brings no key back.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +22,8 @@ impl Engine {
                 // A waiting local write has to lose to this node's tombstones, even once the leader has dropped its own.
                 let before = self.outbox.oldest().map_or(before, |oldest| before.min(oldest.nanos() - 1));
                 let (engine, store) = (Arc::clone(&self), Arc::clone(service.store()));
-                let floor = move |id: &_| engine.copies.snapshot_version(id).min(Ballot::at(before, Slot::default()));
+                // A floor would keep out the old rows that an incomplete copy has yet to get.
+                let floor = move |id: &_| engine.copies.complete_upto(id).min(Ballot::at(before, Slot::default()));
                 // The floor is taken again while the file is held, since it may be another by then.
                 if summary.floor < floor(&id)
                     && let Ok(Err(error)) = blocking::run(move || store.open(&id)?.raise_floor(floor(&id), &[])).await

@@ -427,7 +427,7 @@ async fn a_snapshot_deletes_the_keys_whose_tombstones_are_gone() {
         cluster.ask("+c").await;
     }
     for (replica, shards) in cluster.voters.values() {
-        shards.rows.lock().retain(|_, row| row.op != Op::Del || row.version > replica.copy().snapshot_version());
+        shards.rows.lock().retain(|_, row| row.op != Op::Del || row.version > replica.copy().version());
         assert_eq!(shards.rows.lock().len(), 4);
     }
     cluster.start(behind).await;
