@@ -405,8 +405,9 @@ async fn read_locally(
         let get = Get { at: at.clone(), consistency: Consistency::Local, timeout: None };
         let told = log.with(|log| {
             // Only replicas are waited for: a copy is as old as what its node was told last.
-            if !log.shown.is_harmed(&node) && handle.replicates(&at.shard) {
-                log.forgotten.look(&node, &handle.manager, name, at);
+            let is_whole = if log.uses_log { handle.has_copy(&at.shard) } else { handle.replicates(&at.shard) };
+            if !log.shown.is_harmed(&node) && is_whole {
+                log.forgotten.look(&node, &handle.manager, name, at, log.uses_log);
             }
             log.shown.so_far(&node, name)
         });

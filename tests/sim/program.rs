@@ -44,7 +44,11 @@ pub(crate) struct Handle {
 impl Handle {
     /// Whether all rows of the shard are to be here: it is replicated here, or used.
     pub(crate) fn holds(&self, shard: &ShardId) -> bool {
-        self.replicates(shard) || self.manager.replicator().is_some_and(|replicator| replicator.has_copy(shard))
+        self.replicates(shard) || self.has_copy(shard)
+    }
+
+    pub(crate) fn has_copy(&self, shard: &ShardId) -> bool {
+        self.manager.replicator().is_some_and(|replicator| replicator.has_copy(shard))
     }
 
     pub(crate) fn is_remote(&self, shard: &ShardId) -> bool {
