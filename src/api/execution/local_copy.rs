@@ -175,7 +175,7 @@ impl LocalCopy {
         budget: &Budget,
     ) -> Result<KeyPage, Stop> {
         let (shard, fetched) = (self.caught_up()?, self.fetched_list((prefix, only_type))?);
-        let mut page = match shard {
+        let mut page = match &shard {
             Some(shard) => {
                 let mut charged = Ok(());
                 let page = shard.scan_keys(only_type, cursor, limit, || {
@@ -200,7 +200,7 @@ impl LocalCopy {
                         .binary_search_by_key(&(KeyPage::hash_of(key), key), |key| (KeyPage::hash_of(key), key))
                         .is_ok();
                 }
-                let row = shard.and_then(|shard| shard.read(key).ok().flatten());
+                let row = shard.as_ref().and_then(|shard| shard.read(key).ok().flatten());
                 row.is_some_and(|row| is_wanted_type(row.value.value_type()))
             };
             page.keys.extend(buffer.written_keys().filter(|key| is_listed(key) && !was_scanned(key)).cloned());
@@ -215,12 +215,14 @@ impl LocalCopy {
     }
 
     /// The shard to list, or a `Stop` if the copy has to catch up first.
-    fn caught_up(&self) -> Result<Option<&Arc<Shard>>, Stop> {
+    fn caught_up(&self) -> Result<Option<Shard>, Stop> {
         match &self.listable {
             Listable::NotYet => Err(Stop::NeedsCatchUp),
             Listable::CaughtUp(shard) => {
                 self.leader_rows.iter().for_each(LeaderRows::touch_all);
-                Ok(shard.as_ref())
+                let view =
+                    if self.leader_rows.is_some() { Shard::without_local_writes } else { Shard::clone_with_file };
+                Ok(shard.as_deref().map(view))
             }
             Listable::Remote(_) => Ok(None),
         }

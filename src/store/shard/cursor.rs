@@ -102,7 +102,7 @@ impl Shard {
         version_before_query: FileVersion,
     ) -> Result<bool, Error> {
         let overlay = &self.state.overlay;
-        match overlay.get(Visibility::Client, key) {
+        match overlay.get(self.in_overlay(Visibility::Client), key) {
             // The file and the overlay agree.
             Some(frame) if matches_in_file && filter.matches(&frame.op) => Ok(true),
             // The file has not changed since the query, so no frame of the key has moved there in between.

@@ -67,6 +67,7 @@ use self::state::ShardState;
 use super::Error;
 use super::attachment::Attachment;
 use super::config::StoreConfig;
+use super::memory::overlay::Visibility;
 use crate::clock::Clock;
 use crate::types::{Namespace, Org, ShardId};
 
@@ -79,6 +80,7 @@ pub struct Shard {
     /// Set only once. A scan must not continue in the empty file that has replaced a failed one, and take its result
     /// for complete.
     file: OnceLock<Arc<ShardFile>>,
+    shows_local_writes: bool,
 }
 
 impl fmt::Debug for Shard {
@@ -89,17 +91,31 @@ impl fmt::Debug for Shard {
 
 impl Shard {
     pub(super) fn new(id: ShardId, context: Arc<StoreContext>, has_file: bool) -> Self {
-        Self { state: Arc::new(ShardState::new(id, context, has_file)), file: OnceLock::new() }
+        Self {
+            state: Arc::new(ShardState::new(id, context, has_file)),
+            file: OnceLock::new(),
+            shows_local_writes: true,
+        }
     }
 
     /// Another handle, which has not used the file and so does not keep it open.
     pub(super) fn clone_without_file(&self) -> Self {
-        Self { state: Arc::clone(&self.state), file: OnceLock::new() }
+        Self { state: Arc::clone(&self.state), file: OnceLock::new(), ..*self }
     }
 
     /// Another handle on the very file that this one uses.
     pub(crate) fn clone_with_file(&self) -> Self {
-        Self { state: Arc::clone(&self.state), file: self.file.clone() }
+        Self { state: Arc::clone(&self.state), file: self.file.clone(), ..*self }
+    }
+
+    /// The same, for the clients of other nodes.
+    pub(crate) fn without_local_writes(&self) -> Self {
+        Self { shows_local_writes: false, ..self.clone_with_file() }
+    }
+
+    /// Which of the overlay's frames a read through this handle sees.
+    fn in_overlay(&self, visibility: Visibility) -> Visibility {
+        if self.shows_local_writes { visibility } else { Visibility::Committed }
     }
 
     /// Which shard this is.

@@ -176,7 +176,14 @@ impl Shard {
         is_selected: impl Fn(&Key) -> bool,
     ) -> Result<Vec<(Key, StoredRow)>, Error> {
         let mut rows = Vec::new();
-        for (key, _) in self.state.overlay.copy_all(visibility).frames.into_iter().filter(|(key, _)| is_selected(key)) {
+        for (key, _) in self
+            .state
+            .overlay
+            .copy_all(self.in_overlay(visibility))
+            .frames
+            .into_iter()
+            .filter(|(key, _)| is_selected(key))
+        {
             rows.extend(self.row(visibility, &key)?.map(|row| (key, row)));
         }
         Ok(rows)
@@ -202,7 +209,7 @@ impl Shard {
         read_file: impl FnOnce(FileVersion) -> Result<Option<StoredRow>, Error>,
     ) -> Result<Option<StoredRow>, Error> {
         let overlay = &self.state.overlay;
-        let (pending, file_version) = overlay.lookup(visibility, key);
+        let (pending, file_version) = overlay.lookup(self.in_overlay(visibility), key);
         let file_row = || overlay.cached_row(file_version, key).or_read(|| read_file(file_version));
         let row = match pending {
             Some(pending) => self.newest_of(&pending, file_row)?,

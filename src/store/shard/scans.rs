@@ -124,7 +124,8 @@ impl Shard {
         // Clients see no expired or flushed rows. The protocol sees them until their deletion is chosen, so it reads as of the earliest possible time.
         let time = if visibility == Visibility::Client { context.time() } else { i64::MIN };
         let reader = self.check_fatal(self.file()?.scanner())?;
-        let copy_overlay = || range.copy_overlay(visibility, &self.state.overlay, frames_max, &mut *on_snapshot);
+        let copy_overlay =
+            || range.copy_overlay(self.in_overlay(visibility), &self.state.overlay, frames_max, &mut *on_snapshot);
         self.check_fatal(reader.run(|conn| {
             let snapshot = Snapshot::open(conn, self.path(), time, copy_overlay)?;
             read(&if visibility == Visibility::Client { snapshot.after_flush(self.flush_version()) } else { snapshot })

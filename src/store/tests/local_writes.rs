@@ -60,3 +60,15 @@ fn a_local_write_is_hidden_only_if_its_version_matches() {
     // The watcher has seen a value that is now withdrawn, so the watch is ended as having lost track.
     assert_eq!(watch.take(10, 1_000), Err(WatchEnd::Lost), "the watcher must be cut off");
 }
+
+#[test]
+fn the_clients_of_other_nodes_list_no_local_write() {
+    let (_dir, store, shard) = opened();
+    show(&store, "own", 10);
+    let keys = |shard: &Shard| {
+        let listed = shard.page(&PageQuery::prefix("")).unwrap().items.len();
+        let picked = usize::from(shard.random_key(1).unwrap().is_some());
+        [listed, picked, shard.walk_keys(0, 9).unwrap().keys.len(), shard.stats().unwrap().keys as usize]
+    };
+    assert_eq!((keys(&shard), keys(&shard.without_local_writes())), ([1; 4], [0; 4]));
+}

@@ -93,7 +93,7 @@ impl Service {
         if self.store().is_missing_rows(shard) {
             return Err(ApiError::Busy(format!("it has lost its file of {shard}")));
         }
-        Ok(found)
+        Ok(found.map(|found| Arc::new(found.without_local_writes())))
     }
 
     async fn stream_snapshot(&self, shard: &ShardId, query: ListQuery) -> Result<PartStream, ApiError> {
