@@ -17,6 +17,8 @@ const DATABASE: &str = "SELECT 1";
 const THINK_MS_MAX: u64 = 400;
 /// A message waits a second for its writes. One that came sooner has not given up.
 pub(crate) const PROMISED_WITHIN: Duration = Duration::from_millis(950);
+/// A local read that has asked a silent leader for so long comes from the copy as it is.
+const FALLS_BACK_AFTER: Duration = Duration::from_millis(500);
 
 /// Raises a price of its own, for as long as its node runs.
 pub(crate) async fn publish(number: u32, node: RespInMemory, log: Log, mut random: StdRng) {
@@ -57,10 +59,12 @@ pub(crate) async fn subscribe(own: u32, node: RespInMemory) {
 /// Returns the key of a message that names one, and the time at which it was sent.
 pub(crate) async fn check_written<'a>(message: &'a str, reader: &mut Redis) -> &'a str {
     let (key, sent) = message.split_once(' ').expect("a key and a time");
-    let took = story::now() - Duration::from_millis(sent.parse().expect("a time"));
+    let heard = story::now();
+    let took = heard - Duration::from_millis(sent.parse().expect("a time"));
     let read = reader.ask(&format!("EXISTS {key}")).await;
     tell!("heard of {key} after {took:?}, and read {read:?}");
-    if took < PROMISED_WITHIN && read == Said::Words(vec!["0".to_owned()]) {
+    let has_fallen_back = story::now() - heard >= FALLS_BACK_AFTER;
+    if took < PROMISED_WITHIN && !has_fallen_back && read == Said::Words(vec!["0".to_owned()]) {
         story::fail(format!("a message has overtaken the write of {key}: it came after {took:?}"));
     }
     key

@@ -218,17 +218,20 @@ impl<'a> PeerListener<'a> {
 
 /// Waits, for a bounded time, until local reads show the commits that precede a message.
 async fn wait_for_commits(service: &Service, wait: CommitWait) -> CommitWait {
-    if let Some(engine) = service.engine.get() {
-        wait.versions.iter().for_each(|KeyVersion(.., version)| engine.on_announced(*version));
-        return wait;
-    }
-    let visible = service.messages.commits.wait_until_visible(&wait.versions, service.store(), &*service.replicator);
+    let visible = async {
+        let Some(engine) = service.engine.get() else {
+            let commits = &service.messages.commits;
+            return commits.wait_until_visible(&wait.versions, service.store(), &*service.replicator).await;
+        };
+        let last = wait.versions.iter().map(|KeyVersion(.., version)| *version).max();
+        engine.on_announced(last.unwrap_or_default()).await;
+    };
     let time_left = (wait.arrived + WAIT_MAX).saturating_sub(service.monotonic());
     if tokio::time::timeout(time_left, visible).await.is_err() {
         metrics::counter!(telemetry::PUBLISHED_EARLY).increment(1);
     }
     // A voter forwards the peer's messages to other nodes, which must wait for the same commits.
-    if service.messages.forwards() {
+    if service.messages.forwards() && service.engine.get().is_none() {
         service.messages.commits.add_from_peer(&wait.versions, service.store(), &*service.replicator);
     }
     wait

@@ -189,7 +189,7 @@ impl Origin {
         self.shared.reach.cut_off().await;
     }
 
-    /// Waits until a leader is in reach.
+    /// Waits until a leader is in reach, and has not been silent. The node is not [cut off](Self::is_cut_off) soon after that.
     pub async fn leader_found(&self) {
         self.shared.reach.leader_found().await;
     }

@@ -18,7 +18,7 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_millis(200);
 
 pub(super) struct Reach {
     clock: Arc<dyn Clock>,
-    /// When this node is cut off, on the monotonic clock. `None` while its leader answers.
+    /// When this node is cut off, on the monotonic clock. `None` while it has a leader, and need not ask that for a sign of life.
     cut_off_at: watch::Sender<Option<Duration>>,
     /// Counts the signs of life.
     signs: AtomicU64,

@@ -4,7 +4,6 @@ use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt};
 use outrigger_types::NodeId;
@@ -97,16 +96,24 @@ impl Shared {
             }
             let signs = self.reach.signs();
             tokio::time::sleep(SILENCE_MAX).await;
-            let Some(leader) = self.leader().filter(|_| self.reach.signs() == signs && is_awaited()) else { continue };
-            let round_trip = self.route(leader).map(|(network, name)| network.round_trip(&name)).unwrap_or_default();
+            if !is_awaited() {
+                continue;
+            }
+            let (leader, patience) = {
+                // The lock keeps a sign of life from coming in between.
+                let unanswered = self.unanswered.lock();
+                let Some(leader) = unanswered.leader().filter(|_| self.reach.signs() == signs) else { continue };
+                let round_trip = self.route(leader).map(|(network, name)| network.round_trip(&name));
+                let patience = ELECTION_TIME_MAX + 2 * round_trip.unwrap_or_default();
+                self.reach.cut_off_in(patience);
+                (leader, patience)
+            };
             let asking = async { self.open(leader, &Opening::Identify).await.ok()?.1.0.next().await };
-            let has_answered =
-                matches!(tokio::time::timeout(ELECTION_TIME_MAX + 2 * round_trip, asking).await, Ok(Some(_)));
-            let unanswered = self.unanswered.lock();
-            match unanswered.leader() == Some(leader) && self.reach.signs() == signs {
-                true if has_answered => self.reach.on_sign_of_leader(),
-                true => self.reach.cut_off_in(Duration::ZERO),
-                false => {}
+            if let Ok(Some(_)) = tokio::time::timeout(patience, asking).await {
+                let unanswered = self.unanswered.lock();
+                if unanswered.leader() == Some(leader) {
+                    self.reach.on_sign_of_leader();
+                }
             }
         }
     }

@@ -134,11 +134,12 @@ impl Engine {
         Ballot(self.copies.announced.load(Ordering::SeqCst)).max(self.origin.last_version()).max(self.copies.version())
     }
 
-    /// A message follows the writes up to this version. The next local read has to show them, so the message need not wait.
-    pub(in crate::api) fn on_announced(&self, version: Ballot) {
+    /// A message follows the writes up to this version. Waits until the next local read will show them: by the copy, or by the leader.
+    pub(in crate::api) async fn on_announced(&self, version: Ballot) {
         self.copies.announced.fetch_max(version.0, Ordering::SeqCst);
         if self.copies.version() < version {
             self.origin.fall_behind();
+            self.origin.leader_found().await;
         }
     }
 
