@@ -1,5 +1,6 @@
 //! A voter's replica of the log: starts its parts, and hands each incoming stream to the one that it is for.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::Time;
 use crate::history::{self, History, HistoryQuery};
 use crate::journal::OpenedJournal;
 use crate::leader::{self, Inbox, Runner, Settings};
-use crate::raft::{Group, SettledVoters, VoterCopy};
+use crate::raft::{Group, Recovery, SettledVoters, VoterCopy};
 use crate::shards::Shards;
 use crate::stream::{Network, Opening, Stream};
 use crate::voters::Voters;
@@ -45,10 +46,13 @@ pub struct ReplicaParts {
     pub lease_bytes_max: usize,
     /// For the entries in memory, beside the largest. It should be four times the journal's [`snapshot_bytes`](crate::Journal::snapshot_bytes).
     pub log_bytes_max: usize,
+    /// If this is given, it becomes the only voter as of that epoch. It keeps what it and the nodes in its reach have, and gives up the rest.
+    pub recovery_epoch: Option<u64>,
 }
 
 /// One voter's replica of the log.
 pub struct Replica {
+    voters: watch::Receiver<Voters>,
     group: Group,
     copy: Arc<VoterCopy>,
     network: Arc<dyn Network>,
@@ -71,21 +75,25 @@ impl Replica {
             clock,
             lease_bytes_max,
             log_bytes_max,
+            recovery_epoch,
         } = parts;
         let (local, own_streams) = mpsc::channel(LOCAL_STREAMS_MAX);
         let network: Arc<dyn Network> = Arc::new(WithLoopback { name: name.clone(), local, others: network });
-        let group = Group::start(journal, shards, Arc::clone(&network), Arc::clone(&clock), log_bytes_max).await?;
+        let recovery = recovery_epoch.map(|epoch| Recovery { name: &name, epoch, time: time() });
+        let group =
+            Group::start(journal, shards, Arc::clone(&network), Arc::clone(&clock), log_bytes_max, recovery).await?;
         let (leadership, mut tasks) = (watch::Sender::new(None), JoinSet::new());
         for streams in [incoming, own_streams] {
             tasks.spawn(accept(streams, group.clone(), leadership.subscribe()));
         }
         tasks.spawn(group.clone().restore_lost_files(name.clone(), Arc::clone(&network)));
-        tasks.spawn(group.clone().keep_voters(name, voters, Arc::clone(&network)));
+        tasks.spawn(group.clone().keep_voters(name, voters.clone(), Arc::clone(&network)));
         tasks.spawn(group.clone().compact());
         tasks.spawn(group.clone().keep_leader());
         let (copy, completing) = group.copy()?;
         tasks.spawn(completing);
         Ok(Self {
+            voters,
             group,
             copy: Arc::new(copy),
             network,
@@ -149,6 +157,18 @@ impl Replica {
         self.group.is_left_out(settled)
     }
 
+    /// The same for a voter that has led a log of its own, and has now heard of the cluster's voters.
+    #[must_use]
+    pub fn is_superseded(&self) -> bool {
+        self.group.is_superseded(&self.voters.borrow())
+    }
+
+    /// Whether it is the only voter, and has lost a file. Only a [recovery](ReplicaParts::recovery_epoch) ends that.
+    #[must_use]
+    pub fn has_lost_last_file(&self) -> bool {
+        self.group.has_lost_last_file()
+    }
+
     /// What its entries take in memory.
     #[cfg(test)]
     pub(crate) fn log_bytes(&self) -> usize {
@@ -198,6 +218,7 @@ async fn serve(stream: Stream, group: &Group, leadership: watch::Receiver<Option
         Opening::Leases => leader::serve_holder((writer, reader), leadership).await,
         Opening::Identify => group.identify(writer).await,
         Opening::Voters => writer.send(&group.settled_voters()).await,
+        Opening::WholeLog => group.send_whole_log((writer, reader)).await,
         Opening::Raft(disk_id, call) => group.answer(disk_id, call, (writer, reader)).await,
     }
 }
@@ -218,6 +239,10 @@ impl Network for WithLoopback {
         let (near, far) = Stream::pair();
         self.local.send(far).await.map_err(|_| io::ErrorKind::NotConnected)?;
         Ok(near)
+    }
+
+    fn peers(&self) -> BTreeSet<NodeId> {
+        self.others.peers()
     }
 
     fn round_trip(&self, to: &NodeId) -> Duration {

@@ -1,6 +1,7 @@
 //! The streams on which nodes talk. Each carries one conversation, which its first message names.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
@@ -27,6 +28,9 @@ const REUSED_BYTES_MAX: usize = 64 * 1024;
 pub trait Network: Send + Sync + 'static {
     /// Fails at once if there is no connection to that node.
     async fn open(&self, to: &NodeId) -> io::Result<Stream>;
+
+    /// The nodes to which there is a connection.
+    fn peers(&self) -> BTreeSet<NodeId>;
 
     /// How long a message to that node and its answer usually take.
     fn round_trip(&self, _to: &NodeId) -> Duration {
@@ -94,6 +98,8 @@ pub(crate) enum Opening {
     Identify,
     /// Asks a voter for the settled voters, if it is one of them.
     Voters,
+    /// All that a voter has comes back, for one that is to go on alone.
+    WholeLog,
     /// A call of Raft, for the voter on this disk and no other.
     Raft(u64, RaftCall),
 }

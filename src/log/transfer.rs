@@ -1,12 +1,11 @@
 //! Both ends of the transfer of one shard's rows from a voter, in the order of their keys. They are read while they change, and the log
-//! brings the rest. The sender may have dropped old tombstones, so an old row that it lacks has been deleted.
+//! brings the rest. The receiver begins with an empty file.
 
 use std::io;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use outrigger_protocol::store::update::Op;
 use outrigger_types::{Ballot, Key, ShardId};
 use serde::{Deserialize, Serialize};
 
@@ -54,58 +53,25 @@ pub(crate) async fn rows_to_send(shards: &dyn Shards, shard: &ShardId, after: Op
     if shards.lacks_rows(shard) { Err(io::Error::other(format!("it has lost its file of {shard}"))) } else { Ok(rows) }
 }
 
-/// The rows are durable on return. Those that the receiver had before the call have at most the version `own`, which is above the
-/// sender's if they are of another cluster.
+/// The rows are durable on return.
 pub(crate) async fn receive(
     mut parts: BoxStream<'static, Bytes>,
     shards: &dyn Shards,
     shard: &ShardId,
-    own: Ballot,
 ) -> io::Result<Extent> {
-    let (mut after, mut unsynced_bytes) = (None, 0);
+    let mut unsynced_bytes = 0;
     loop {
         let part = parts.next().await.ok_or_else(|| io::Error::other("the voter has broken off its rows"))?;
         let (extent, rows) = decode::<RowsPart>(&part)?.map_err(io::Error::other)?;
-        delete_missing(shards, shard, after, &rows, extent.version.max(own)).await?;
-        after = rows.last().map(|last| last.key.clone());
+        let is_last = rows.is_empty();
         shards.apply(shard, rows).await;
         unsynced_bytes += part.len();
-        if after.is_none() || unsynced_bytes >= UNSYNCED_BYTES_MAX {
+        if is_last || unsynced_bytes >= UNSYNCED_BYTES_MAX {
             shards.sync_shard(shard).await?;
             unsynced_bytes = 0;
         }
-        if after.is_none() {
+        if is_last {
             return Ok(extent);
-        }
-    }
-}
-
-/// Deletes the values up to this `version` that are not among the `sent` rows, from `after` up to the last of those.
-/// If there are none, it goes to the end.
-pub(crate) async fn delete_missing(
-    shards: &dyn Shards,
-    shard: &ShardId,
-    mut after: Option<Key>,
-    sent: &[Row],
-    version: Ballot,
-) -> io::Result<()> {
-    let is_in_range = |key: &Key| sent.last().is_none_or(|last| *key < last.key);
-    let is_missing =
-        |row: &Row| is_in_range(&row.key) && sent.binary_search_by_key(&&row.key, |sent| &sent.key).is_err();
-    loop {
-        let own = shards.rows_after(shard, after).await?;
-        after = own.last().map(|last| last.key.clone()).filter(is_in_range);
-        let deleted = own.into_iter().filter(|row| row.op != Op::Del && row.version <= version && is_missing(row));
-        // No write has an odd version.
-        let tombstone = |row: Row| {
-            // An expiry outranks no local write.
-            let has_expired = row.op.value().is_some_and(|value| value.has_expired(version.nanos()));
-            let backdated = has_expired.then(|| Ballot(row.upd().0 + 1));
-            Row { key: row.key, op: Op::Del, version: Ballot(version.0 + 1), backdated }
-        };
-        shards.apply(shard, deleted.map(tombstone).collect()).await;
-        if after.is_none() {
-            return Ok(());
         }
     }
 }

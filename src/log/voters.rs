@@ -7,7 +7,7 @@ use outrigger_types::NodeId;
 /// A change must stay under way until the log has [settled](crate::Origin::settled_voters) on its new voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Voters {
-    /// Rises with each change.
+    /// Rises with each change. It is 0 until these voters have agreed that they are a cluster.
     pub epoch: u64,
     /// Those before the change that is under way.
     pub old: BTreeSet<NodeId>,

@@ -8,20 +8,24 @@ use std::sync::Arc;
 
 use futures_util::future::OptionFuture;
 use outrigger_log::{OpenedJournal, Origin, OriginParts, Time, Voters};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
-use super::log_role::Roles;
+use super::log_role::{CurrentRole, Roles};
 use super::view::NodeView;
 use crate::api::{CopySettings, Engine, LogOutbox, LogRole, NodeCopies};
 use crate::blocking;
 use crate::clock::Clock;
+use crate::cluster::change::ChangeError;
+use crate::cluster::identity::FoundingId;
 use crate::cluster::membership::Membership;
 use crate::config::Setup;
 use crate::memory::MemoryBounds;
+use crate::replication::QuorumReplicator;
 use crate::replication::journal::{self, JournalConfig};
 use crate::replication::log::StoredShards;
-use crate::replication::quorum::free_space;
+use crate::replication::quorum::{RecoveryOrder, free_space, order_recovery};
 use crate::store::feed::Feed;
 use crate::store::{Store, free_space_to_start};
 use crate::types::{NodeId, ShardId};
@@ -35,8 +39,9 @@ pub(super) struct LogMember {
     pub(super) engine: Arc<Engine>,
     name: NodeId,
     voters: watch::Receiver<Voters>,
-    /// Locked while it changes.
-    role: Arc<Mutex<Option<LogRole>>>,
+    role: Arc<CurrentRole>,
+    recoveries: mpsc::Sender<RecoveryOrder>,
+    stopping: CancellationToken,
     failure: watch::Receiver<Option<String>>,
     _tasks: JoinSet<()>,
 }
@@ -75,7 +80,8 @@ fn copy_settings(Setup { config, copy_size_max, copy_shards, .. }: &Setup) -> Co
 
 fn voters_of(membership: &Membership) -> Voters {
     let [old, new] = [membership.old_voters(), membership.new_voters()].map(|slots| membership.names_of(slots));
-    Voters { epoch: membership.epoch(), old: old.into_iter().collect(), new: new.into_iter().collect() }
+    let epoch = if membership.is_stored() || old.len() == 1 { membership.epoch() } else { 0 };
+    Voters { epoch, old: old.into_iter().collect(), new: new.into_iter().collect() }
 }
 
 /// Keeps the sender even if the driver ends.
@@ -111,14 +117,14 @@ impl LogMember {
             name: name.clone(),
             voters: voters.clone(),
             journal,
-            store: Arc::clone(&store),
             shards: Arc::clone(&shards),
             transport: Arc::clone(&view.transport),
             time: Arc::clone(&time),
             clock: Arc::clone(&clock),
             memory,
+            stopping: CancellationToken::new(),
         };
-        let role = roles.open(opened).await?;
+        let role = roles.first(opened).await?;
         let feed = Feed::new(store.clock(), memory.feed);
         let fed = Arc::clone(&feed);
         let on_commit = Box::new(move |committed| fed.push_committed(committed));
@@ -139,14 +145,17 @@ impl LogMember {
         )
         .await?;
         let copies = (shards, NodeCopies::new(&role, Arc::clone(&store), copy_settings(setup)));
-        let founding_id = view.handshake.watch_founding_id();
+        let is_first = config.cluster.voters.iter().eq([&name]) && !driver.membership().borrow().is_stored();
+        let founding_id =
+            (view.handshake.watch_founding_id(), is_first.then(|| FoundingId(view.handshake.disk_id().0)));
         let engine = Arc::new(Engine::new(origin, copies, feed, outbox, founding_id, config.timeouts.propose));
         store.attach(engine.clone());
-        let (role, (failed, failure)) = (Arc::new(Mutex::new(Some(role))), watch::channel(None));
+        let (role, (failed, failure)) = (Arc::new(CurrentRole::new(Some(role))), watch::channel(None));
         let (current, of_role) = (Arc::clone(&role), Arc::clone(&engine));
-        tasks.spawn(async move { drop(failed.send(Some(roles.follow(&current, &of_role, &driver).await))) });
+        let ((recoveries, orders), stopping) = (mpsc::channel(1), roles.stopping.clone());
+        tasks.spawn(async move { drop(failed.send(Some(roles.follow(&current, (&of_role, &driver), orders).await))) });
         tasks.spawn(engine.clone().run_outbox(incoming));
-        Ok(Self { store, engine, name, voters, role, failure, _tasks: tasks })
+        Ok(Self { store, engine, name, voters, role, recoveries, stopping, failure, _tasks: tasks })
     }
 
     pub(super) fn health(&self) -> Result<(), String> {
@@ -167,6 +176,17 @@ impl LogMember {
         why.unwrap_or_else(|| "the log's task has ended; its panic is in the log above".to_owned())
     }
 
+    /// The `driver` decides whether a majority is lost. It knows nothing of the clients' files.
+    pub(super) async fn recover(&self, driver: &QuorumReplicator) -> Result<(), ChangeError> {
+        let replica = self.engine.replica().ok_or(ChangeError::NotLost("this node is an observer; ask a voter"))?;
+        let (has_lost_last_file, epoch) = ({ replica }.has_lost_last_file(), self.voters.borrow().epoch);
+        if has_lost_last_file {
+            order_recovery(&self.recoveries, epoch).await
+        } else {
+            driver.recover_with(Some(self.recoveries.clone())).await
+        }
+    }
+
     /// Prepares to stop.
     pub(super) async fn hand_over(&self) {
         if let Some(replica) = self.engine.replica() {
@@ -175,6 +195,7 @@ impl LogMember {
     }
 
     pub(super) async fn close(&self) {
+        self.stopping.cancel();
         let role = self.role.lock().await.take();
         OptionFuture::from(role.as_ref().map(LogRole::close)).await;
         if let Err(error) = self.store.close().await {

@@ -327,14 +327,17 @@ impl ClusterAdmin for NodeView {
     }
 
     async fn recover(&self) -> Result<(), ChangeError> {
-        if self.log.get().is_some() {
-            return Err(ChangeError::Unavailable(not_on_log("a recovery")));
-        }
         self.scaling.iter().try_for_each(|scaling| scaling.check_recovery())?;
-        self.replicator.recover().await
+        match self.log.get() {
+            Some(log) => log.recover(&self.replicator).await,
+            None => self.replicator.recover().await,
+        }
     }
 
     fn scrub(&self, shard: Option<ShardId>) -> Result<(), ChangeError> {
+        if self.log.get().is_some() {
+            return Err(ChangeError::Unavailable(not_on_log("a scrub")));
+        }
         self.replicator.scrub(shard).map_err(|why| ChangeError::Unavailable(why.to_string()))
     }
 }

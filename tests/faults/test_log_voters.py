@@ -1,15 +1,20 @@
 """Changes of voters with OUTRIGGER_REPLICATION=log."""
 
 import contextlib
+import itertools
+import re
 import shutil
 import signal
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+import redis
 from failures import Installation, Node, until
 from test_log import PATIENT, leader, on_log, stored_rows
-from test_log_copies import local
+from test_log_copies import file_of, local
+from test_log_watches import Watcher
 
 __all__ = ["on_log"]
 
@@ -92,8 +97,92 @@ def test_a_voter_that_was_removed_while_it_was_down_returns_as_an_observer(insta
     assert wiped.redis().incr("kept") == 2
 
 
-def test_what_the_log_cannot_change_is_refused(install: Callable[..., Installation]) -> None:
+def recover(node: Node) -> None:
+    """It is refused until the node has noticed that the others are gone."""
+    until(lambda: node.run("cluster", "recover", "--force").returncode == 0)
+
+
+def test_after_a_recovery_no_node_shows_a_write_that_was_given_up(install: Callable[..., Installation]) -> None:
+    installation = install(PATIENT, voters=PATIENT).start()
+    (pod,), (survivor, returning, lost) = installation.pods, installation.voters
+    assert "majority" in survivor.run("cluster", "recover", "--force").stderr
+    assert "observer" in pod.run("cluster", "recover", "--force").stderr
+    pod.wait_for_copy()
+    assert survivor.redis().mset({"changed": 1, "flushed": 1})
+    survivor.stop(signal.SIGTERM)
+    client = pod.redis()
+    assert client.flushdb() and client.mset({"changed": 2, "added": 2})
+    for node in returning, lost:
+        node.stop()
+    survivor.start()
+    recover(survivor)
+    assert survivor.redis().incr("changed", 10) == 11
+    installation.start(returning)
+    assert change(survivor, "add", returning.name) == [survivor.name, returning.name]
+    for node in survivor, pod, returning:
+        assert node.redis().incr(node.name) == 1
+        node.wait_for_copy()
+        assert local(node).mget("changed", "flushed", "added") == [b"11", b"1", None], node.name
+
+
+def test_a_voter_on_an_empty_disk_recovers_with_the_log_of_a_survivor(install: Callable[..., Installation]) -> None:
+    installation = install(voters=PATIENT).start()
+    empty, lost, survivor = installation.voters
+    assert survivor.redis().set("kept", 1)
+    for node in empty, lost:
+        node.stop()
+        shutil.rmtree(node.directory / "data")
+    empty.start()
+    until(lambda: "connected peer=" + survivor.name in empty.log.read_text().rpartition(" started ")[2])
+    recover(empty)
+    assert empty.redis().get("kept") == survivor.redis().get("kept") == b"1"
+
+
+def test_a_single_node_resumes_a_watch_and_gives_up_a_lost_file_only_on_command(install: Callable[..., Installation]) -> None:
+    installation = install(voters=PATIENT)
+    node = installation.voters[0]
+    alone = re.sub(r"(?m)^voters = .*", f'voters = ["{node.name}"]', node.settings.read_text())
+    node.settings.write_text(re.sub(r"(?m)^seeds = .*", "seeds = []", alone))
+    installation.start(node)
+    watcher = Watcher()
+    assert node.redis().set("k1", 1) and list(itertools.islice(watcher.events(node), 3)) == ["snapshot", "k1", "snapshot-end"]
+    node.stop()
+    installation.start(node)
+    assert node.redis().set("k2", 1) and watcher.take(node, 1) == ["k2"]
+    assert "majority" in node.run("cluster", "recover", "--force").stderr
+
+    node.stop(signal.SIGTERM)
+    file_of(node).unlink()
+    node.start()
+    until(lambda: "is lost" in node.run("status").stdout)
+    with pytest.raises(redis.ResponseError, match="lost"):
+        node.redis().get("k1")
+    recover(node)
+    assert node.redis().incr("new") == 1
+
+
+def test_a_first_voter_that_has_begun_alone_on_a_new_disk_rejoins(install: Callable[..., Installation]) -> None:
+    installation = install(voters=PATIENT)
+    first, *others = installation.voters
+    for node in installation.voters:
+        node.settings.write_text(re.sub(r"(?m)^voters = .*", f'voters = ["{first.name}"]', node.settings.read_text()))
+    installation.start()
+    assert first.redis().set("kept", 1)
+    for node in others:
+        change(first, "add", node.name)
+    first.stop()
+    shutil.rmtree(first.directory / "data")
+    with installation.cut_off(first):
+        first.start()
+        until(first.is_ready)
+        assert first.redis().set("foreign", 1) and others[0].redis().incr("kept") == 2
+    until(lambda: roles_changed(first) == 2 and first.is_ready())
+    others[0].stop()
+    assert first.redis().incr("kept") == 3 and local(first).mget("kept", "foreign") == [b"3", None]
+
+
+def test_what_the_log_lacks_is_refused(install: Callable[..., Installation]) -> None:
     voter = install().start().voters[0]
-    for words in ["cluster", "replication-factor", "2"], ["cluster", "recover", "--force"]:
+    for words in ["cluster", "replication-factor", "2"], ["scrub"]:
         refused = voter.run(*words)
         assert refused.returncode and "not available with OUTRIGGER_REPLICATION=log" in refused.stderr

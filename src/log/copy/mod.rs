@@ -101,7 +101,8 @@ impl ObserverCopies {
         std::mem::take(&mut self.state.lock().changed)
     }
 
-    /// Makes a copy complete. The `timeout` bounds each wait for a leader. After an error, its changes still come until it is given up.
+    /// Makes a copy complete. The shard must have no rows, since a recovery may have given up some of them.
+    /// The `timeout` bounds each wait for a leader. After an error, its changes still come until it is given up.
     pub async fn fetch(&self, origin: &Origin, shard: &ShardId, timeout: Duration) -> io::Result<()> {
         let number = {
             let mut state = self.state.lock();
@@ -116,9 +117,8 @@ impl ObserverCopies {
         if !self.shards.is_healthy() {
             return Err(io::Error::other("a file of this node takes no rows, or its disk is full"));
         }
-        let own = self.version();
         let parts = origin.ask(Opening::Rows(shard.clone(), 0), timeout).await.map_err(io::Error::other)?;
-        let version = transfer::receive(parts, &*self.shards, shard, own).await?.version;
+        let version = transfer::receive(parts, &*self.shards, shard).await?.version;
         // Some of them are of later entries, which the subscription has to complete.
         origin.catch_up(timeout).await.map_err(io::Error::other)?;
         let (writing, saving) = (self.writing.lock().await, {

@@ -152,7 +152,7 @@ impl Origin {
         Self { shared, time, queries: Arc::new(Semaphore::new(QUERIES_MAX)), _streams: streams }
     }
 
-    /// For a node that becomes a voter or an observer. The new copies have to be empty. While there is no role, commands wait.
+    /// For a node that becomes a voter or an observer. The new copies must follow no subscription yet. While there is no role, commands wait.
     pub fn set_role(&self, role: Option<RoleParts>) {
         self.shared.role.send_replace(role);
         self.fall_behind();

@@ -78,11 +78,15 @@ impl Caller {
         Ok(answer.map_err(unreachable)?)
     }
 
-    async fn send_snapshot(&self, vote: Vote, snapshot: Checkpoint) -> io::Result<SnapshotResponse<Types>> {
+    async fn send_snapshot(&self, vote: Vote) -> io::Result<SnapshotResponse<Types>> {
         let (mut writer, mut reader) = self.open(RaftCall::Snapshot).await?;
         tracing::info!(voter = self.name, "sending a snapshot");
         writer.send(&vote).await?;
-        snapshot::send(&self.follower.machine, (vote, snapshot), &mut writer, &mut reader).await?;
+        let state = snapshot::send(&self.follower.machine, &mut writer, &mut reader).await?;
+        if state.meta.last_log_id.is_some_and(|last| last.leader_id > vote.leader_id) {
+            return Err(io::Error::other("another voter leads now"));
+        }
+        snapshot::end(state, &mut writer).await?;
         reader.next().await
     }
 }
@@ -146,14 +150,14 @@ impl RaftNetworkV2<Types> for Caller {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        Snapshot { meta, snapshot: remembered }: SnapshotOf<Types, Remembered>,
+        _: SnapshotOf<Types, Remembered>,
         cancelled: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         tokio::select! {
             biased;
             closed = cancelled => Err(closed.into()),
-            sent = self.send_snapshot(vote, Checkpoint { meta, remembered }) => Ok(sent.map_err(unreachable)?),
+            sent = self.send_snapshot(vote) => Ok(sent.map_err(unreachable)?),
         }
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use outrigger_types::{Ballot, NodeId, ShardId};
+use outrigger_types::{NodeId, ShardId};
 
 use super::calls::CALL_TIMEOUT;
 use super::machine::Machine;
@@ -23,25 +23,36 @@ pub(super) async fn restore(machine: &Machine, others: impl Fn() -> BTreeSet<Nod
             tracing::error!(%error, "a file that has failed cannot be set aside");
         }
         for shard in machine.storage.lost() {
-            for voter in &others() {
-                match fetch(machine, &shard, voter, network).await {
-                    Ok(()) => {
-                        tracing::info!(%shard, %voter, "the lost file of this shard is restored");
-                        break;
-                    }
-                    Err(error) => tracing::debug!(%shard, %voter, %error, "no rows for a lost file"),
-                }
-            }
+            fetch_from_any(machine, &shard, &others(), network).await;
         }
         tokio::time::sleep(CHECK_EVERY).await;
     }
+}
+
+/// Returns whether the file is restored.
+pub(super) async fn fetch_from_any(
+    machine: &Machine,
+    shard: &ShardId,
+    voters: &BTreeSet<NodeId>,
+    network: &dyn Network,
+) -> bool {
+    for voter in voters {
+        match fetch(machine, shard, voter, network).await {
+            Ok(()) => {
+                tracing::info!(%shard, %voter, "the lost file of this shard is restored");
+                return true;
+            }
+            Err(error) => tracing::debug!(%shard, %voter, %error, "no rows for a lost file"),
+        }
+    }
+    false
 }
 
 async fn fetch(machine: &Machine, shard: &ShardId, voter: &NodeId, network: &dyn Network) -> io::Result<()> {
     let (replacements, needed) = (*machine.replacements.lock().await, machine.shown.last_begun());
     let opening = async { network.open(voter).await?.begin(&Opening::Rows(shard.clone(), needed)).await };
     let (_writer, Reader(parts)) = tokio::time::timeout(CALL_TIMEOUT, opening).await??;
-    let sent = transfer::receive(parts, &*machine.shards, shard, Ballot::ZERO).await?;
+    let sent = transfer::receive(parts, &*machine.shards, shard).await?;
     // Some rows are of entries that this voter has yet to show.
     machine.storage.require(sent.index).await;
     let now = machine.replacements.lock().await;

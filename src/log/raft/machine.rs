@@ -14,10 +14,11 @@ use openraft::{EntryPayload, RaftSnapshotBuilder, Snapshot};
 use outrigger_protocol::clock::Clock;
 use outrigger_types::Ballot;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::shown::Shown;
 use super::storage::Storage;
-use super::types::{Checkpoint, LogId, Payload, Remembered, Types};
+use super::types::{Checkpoint, Entry, LogId, Payload, Remembered, Types, members_of};
 use crate::change::stored_rows;
 use crate::entry::{Effects, EncodedEffects};
 use crate::in_place::{LONG_BYTES, polled_in_place_if};
@@ -33,6 +34,7 @@ pub(crate) struct Machine {
     /// Counts the files that were replaced. It is locked meanwhile, and while a snapshot arrives.
     pub(super) replacements: Arc<tokio::sync::Mutex<u64>>,
     applied: Arc<Mutex<Checkpoint>>,
+    is_closed: watch::Sender<bool>,
 }
 
 impl Machine {
@@ -41,7 +43,22 @@ impl Machine {
         shards.reach(applied.remembered.version);
         let shown = Arc::new(Shown::new(storage.clone(), clock, &applied));
         storage.lost().iter().for_each(|shard| shards.set_restoring(shard, true));
-        Self { shards, shown, replacements: Arc::default(), applied: Arc::new(Mutex::new(applied)), storage }
+        let (replacements, is_closed) = Default::default();
+        Self { shards, shown, replacements, applied: Arc::new(Mutex::new(applied)), is_closed, storage }
+    }
+
+    /// Raft's shutdown does not wait for its workers, and the shards may get another user afterwards.
+    pub(super) fn close(&self) {
+        self.is_closed.send_replace(true);
+    }
+
+    async fn unless_closed<T>(&self, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+        let mut is_closed = self.is_closed.subscribe();
+        tokio::select! {
+            biased;
+            _ = is_closed.wait_for(|is_closed| *is_closed) => Err(io::Error::other("this voter has stopped")),
+            result = work => result,
+        }
     }
 
     pub(super) fn checkpoint(&self) -> Checkpoint {
@@ -93,6 +110,22 @@ impl Machine {
         Ok(!failed.is_empty())
     }
 
+    /// Shows the entry after this state, which is not the machine's own.
+    pub(super) async fn advance(&self, state: &mut Checkpoint, entry: Entry) -> io::Result<()> {
+        let written = self.show(entry.log_id, &entry.payload).await?;
+        state.advance(entry.log_id, written, members_of(entry));
+        Ok(())
+    }
+
+    /// The shards have got its rows already.
+    pub(super) async fn install(&self, snapshot: Checkpoint) -> io::Result<()> {
+        self.save(snapshot.clone()).await?;
+        self.shards.reach(snapshot.remembered.version);
+        self.shown.end(snapshot.meta.last_log_id, snapshot.remembered.version);
+        *self.applied.lock() = snapshot;
+        Ok(())
+    }
+
     async fn save(&self, snapshot: Checkpoint) -> io::Result<()> {
         while let Err(error) = self.shards.sync().await {
             if !self.replace_failed_files().await? {
@@ -117,9 +150,8 @@ impl RaftStateMachine<Types> for Machine {
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
-            let written = self.show(entry.log_id, &entry.payload).await?;
-            let members = if let EntryPayload::Membership(members) = entry.payload { Some(members) } else { None };
-            self.applied.lock().advance(entry.log_id, written, members);
+            let written = self.unless_closed(self.show(entry.log_id, &entry.payload)).await?;
+            self.applied.lock().advance(entry.log_id, written, members_of(entry));
             if let Some(responder) = responder {
                 responder.send(());
             }
@@ -134,14 +166,8 @@ impl RaftStateMachine<Types> for Machine {
         SnapshotBuilder { machine: self.clone(), snapshot: applied.clone() }
     }
 
-    /// The shards have got its rows already.
     async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<Types>, remembered: Remembered) -> io::Result<()> {
-        let snapshot = Checkpoint { meta: meta.clone(), remembered };
-        self.save(snapshot.clone()).await?;
-        self.shards.reach(snapshot.remembered.version);
-        self.shown.end(meta.last_log_id, snapshot.remembered.version);
-        *self.applied.lock() = snapshot;
-        Ok(())
+        self.unless_closed(self.install(Checkpoint { meta: meta.clone(), remembered })).await
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<Types, Remembered>>> {
@@ -158,7 +184,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     type SnapshotData = Remembered;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, Remembered>> {
-        self.machine.save(self.snapshot.clone()).await?;
+        self.machine.unless_closed(self.machine.save(self.snapshot.clone())).await?;
         Ok(Snapshot { meta: self.snapshot.meta.clone(), snapshot: self.snapshot.remembered.clone() })
     }
 }

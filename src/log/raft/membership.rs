@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use openraft::ChangeMembers;
+use outrigger_protocol::cluster::membership::FIRST_EPOCH;
 use outrigger_types::NodeId;
 
 use super::types::{Member, Membership};
@@ -27,61 +28,94 @@ fn last_voters(membership: &Membership) -> impl Iterator<Item = (u64, &Member)> 
     disks.filter_map(|disk| Some((*disk, membership.get_node(disk)?)))
 }
 
-/// The epoch and the names of the voters that the log has, or is changing to.
-pub(super) fn logged_voters(membership: &Membership) -> (u64, BTreeSet<NodeId>) {
+fn learners(membership: &Membership) -> impl Iterator<Item = (u64, &Member)> {
+    membership.non_write_voter_ids().filter_map(|disk| Some((disk, membership.get_node(&disk)?)))
+}
+
+/// The names of some voters, and the epoch of the change that has made them so.
+type Names = (u64, BTreeSet<NodeId>);
+
+/// Those that the log has, or is changing to.
+pub(super) fn logged_voters(membership: &Membership) -> Names {
     let epoch = last_voters(membership).map(|(_, member)| member.epoch).max().unwrap_or(0);
     (epoch, last_voters(membership).filter_map(|(_, member)| NodeId::parse(&member.name).ok()).collect())
 }
 
-/// The same for those that it should have. A leader that has not heard of the last change does not undo it.
-pub(super) fn aim(membership: &Membership, wanted: &Voters) -> (u64, BTreeSet<NodeId>) {
-    let (epoch, names) = logged_voters(membership);
-    if wanted.epoch > epoch && wanted.new != names { (wanted.epoch, wanted.new.clone()) } else { (epoch, names) }
+/// Those that it should have, the best first. While a change has to wait, the present voters still get their new disks.
+/// A leader that has not heard of the last change does not undo it.
+pub(super) fn aims(membership: &Membership, wanted: &Voters) -> Vec<Names> {
+    let logged = logged_voters(membership);
+    let is_change = wanted.epoch > logged.0 && wanted.new != logged.1;
+    is_change.then(|| (wanted.epoch, wanted.new.clone())).into_iter().chain([logged]).collect()
 }
 
-/// `epoch` and the names in `found` are the [`aim`].
+/// The only voting disk, if there is but one.
+pub(super) fn sole_voter(membership: &Membership) -> Option<u64> {
+    let disks: BTreeSet<_> = membership.get_joint_config().iter().flatten().copied().collect();
+    disks.first().copied().filter(|_| disks.len() == 1)
+}
+
+/// Whether the configuration has gone on without the log of this sole voter. Such a voter has all entries, and no ordinary change ends
+/// before the log has made it.
+pub(super) fn is_superseded(membership: &Membership, wanted: &Voters, disk: u64) -> bool {
+    let (epoch, names) = logged_voters(membership);
+    sole_voter(membership) == Some(disk) && wanted.epoch > epoch.max(FIRST_EPOCH) && wanted.old != names
+}
+
+/// `found` has the names of all [`aims`].
 pub(super) fn next_change(
     membership: &Membership,
-    epoch: u64,
+    aims: &[Names],
     found: &BTreeMap<NodeId, Presence>,
     has_caught_up: impl Fn(u64) -> bool,
 ) -> Option<ChangeMembers<u64, Member>> {
-    let member = |name: &NodeId| Member { name: name.to_string(), epoch };
-    let learners = || membership.non_write_voter_ids().filter_map(|disk| Some((disk, membership.get_node(&disk)?)));
     let may_get_vote = |(disk, learner): &(u64, &Member)| {
         let found = found.iter().find(|(name, _)| name.as_str() == learner.name);
         found.is_some_and(|(_, presence)| !matches!(presence, Presence::Disk(other) if other != disk))
     };
-    let needless: BTreeSet<_> = learners().filter(|learner| !may_get_vote(learner)).map(|(disk, _)| disk).collect();
+    let needless: BTreeSet<_> =
+        learners(membership).filter(|learner| !may_get_vote(learner)).map(|(disk, _)| disk).collect();
     if !needless.is_empty() {
         return Some(ChangeMembers::RemoveNodes(needless));
     }
-    let new_disk = |(name, presence): (_, &Presence)| match *presence {
-        Presence::Disk(disk) if membership.get_node(&disk).is_none() => Some((disk, member(name))),
+    let new_disk = |(name, presence): (&NodeId, &Presence)| match *presence {
+        Presence::Disk(disk) if membership.get_node(&disk).is_none() => {
+            Some((disk, Member { name: name.to_string(), epoch: 0 }))
+        }
         _ => None,
     };
     let new: BTreeMap<_, _> = found.iter().filter_map(new_disk).collect();
     if !new.is_empty() {
         return Some(ChangeMembers::AddNodes(new));
     }
+    let voters = aims.iter().find_map(|aim| ready_voters(membership, aim, found, &has_caught_up))?;
+    let disks: BTreeSet<_> = voters.keys().copied().collect();
+    let is_reached = membership.get_joint_config().iter().all(|config| *config == disks);
+    (!is_reached)
+        .then(|| ChangeMembers::Batch(vec![ChangeMembers::SetNodes(voters), ChangeMembers::ReplaceAllVoters(disks)]))
+}
 
+/// The disks with which these names can vote now. `None` if a new voter is catching up, or they would have no majority.
+fn ready_voters(
+    membership: &Membership,
+    (epoch, names): &Names,
+    found: &BTreeMap<NodeId, Presence>,
+    has_caught_up: impl Fn(u64) -> bool,
+) -> Option<BTreeMap<u64, Member>> {
     let (mut voters, mut present) = (BTreeMap::new(), 0);
-    for (name, presence) in found {
+    for name in names {
         let of_name = |(disk, member): (u64, &Member)| (member.name == name.as_str()).then_some(disk);
-        let voting = last_voters(membership).find_map(of_name);
-        let disk = match *presence {
+        let (voting, presence) = (last_voters(membership).find_map(of_name), *found.get(name)?);
+        let disk = match presence {
             Presence::Disk(disk) if has_caught_up(disk) => disk,
             Presence::Disk(_) | Presence::Starting => voting?,
             // It may never return, and the next change has to wait for this one.
-            Presence::Away => voting.or_else(|| learners().find_map(of_name)).unwrap_or(absent_disk(name, epoch)),
+            Presence::Away => voting.or(learners(membership).find_map(of_name)).unwrap_or(absent_disk(name, *epoch)),
         };
-        present += usize::from(*presence == Presence::Disk(disk));
-        voters.insert(disk, member(name));
+        present += usize::from(presence == Presence::Disk(disk));
+        voters.insert(disk, Member { name: name.to_string(), epoch: *epoch });
     }
-    let disks: BTreeSet<_> = voters.keys().copied().collect();
-    let is_reached = membership.get_joint_config().iter().all(|config| *config == disks);
-    (!is_reached && 2 * present > disks.len())
-        .then(|| ChangeMembers::Batch(vec![ChangeMembers::SetNodes(voters), ChangeMembers::ReplaceAllVoters(disks)]))
+    (2 * present > voters.len()).then_some(voters)
 }
 
 /// Holds the place of a new voter that went away before it had named its disk. It is replaced like a lost one.

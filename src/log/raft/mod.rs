@@ -9,6 +9,7 @@ mod lost_files;
 mod machine;
 mod membership;
 mod record;
+mod recovery;
 pub(crate) mod rest;
 mod shown;
 mod snapshot;
@@ -31,6 +32,7 @@ use self::calls::Callers;
 pub use self::copy::VoterCopy;
 use self::elections::{Elections, HEARTBEAT, LEASE};
 pub(crate) use self::machine::Machine;
+pub(crate) use self::recovery::Recovery;
 pub(crate) use self::storage::Storage;
 pub(crate) use self::term::{Deposed, Proposal, Term};
 pub(crate) use self::types::Types;
@@ -63,6 +65,7 @@ impl Group {
         network: Arc<dyn Network>,
         clock: Arc<dyn Clock>,
         bytes_max: usize,
+        recovery: Option<Recovery<'_>>,
     ) -> io::Result<Self> {
         let [heartbeat, lease] = [HEARTBEAT, LEASE].map(|timer| timer.subsec_millis().into());
         let config = Config {
@@ -86,6 +89,9 @@ impl Group {
         let config = Arc::new(config.validate().map_err(io::Error::other)?);
         let (disk_id, storage) = (journal.disk_id, Storage::open(journal, bytes_max)?);
         let machine = Machine::new(shards, storage.clone(), Arc::clone(&clock));
+        if let Some(recovery) = recovery {
+            recovery.run(disk_id, &machine, &*network).await?;
+        }
         let hurry = Arc::new(Hurry::new(Arc::clone(&clock)));
         let callers =
             Callers { network, machine: machine.clone(), acknowledged: Arc::default(), hurry: Arc::clone(&hurry) };
@@ -121,6 +127,10 @@ impl Group {
 
     pub(crate) async fn send_rows(&self, shard: ShardId, needed: u64, writer: Writer) -> io::Result<()> {
         lost_files::send_rows(&self.machine, shard, needed, writer).await
+    }
+
+    pub(crate) async fn send_whole_log(&self, stream: (Writer, Reader)) -> io::Result<()> {
+        recovery::send_whole_log(&self.machine, stream).await
     }
 
     /// Ends a rest, or puts it off.
@@ -215,6 +225,10 @@ impl Group {
         if disk_id != *self.raft.node_id() {
             return Err(io::Error::other("the call is for an earlier disk of this voter"));
         }
+        // Such a call is of another log, which must not be mixed with this one.
+        if self.has_always_been_alone() {
+            return Err(io::Error::other("this voter has begun a log of its own"));
+        }
         calls::answer(&self.raft, &self.machine, &self.elections, call, stream).await
     }
 
@@ -231,5 +245,6 @@ impl Group {
         if let Err(error) = self.storage.close_after(self.raft.shutdown()).await {
             tracing::warn!(%error, "the log did not stop in order");
         }
+        self.machine.close();
     }
 }

@@ -9,15 +9,17 @@ use std::io;
 use std::time::Duration;
 
 use openraft::LogIdOptionExt;
-use outrigger_types::{Ballot, ShardId};
+use outrigger_protocol::store::update::Op;
+use outrigger_types::{Ballot, Key, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::machine::Machine;
-use super::types::{Checkpoint, Vote};
+use super::types::Checkpoint;
 use crate::change::{Row, stored_rows};
 use crate::entry::{Effects, EncodedEffects};
+use crate::shards::Shards;
 use crate::stream::{Reader, Writer, decode};
-use crate::transfer::{delete_missing, rows_to_send};
+use crate::transfer::rows_to_send;
 
 /// How often the receiver looks whether one of its files has failed.
 const FAILURE_CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -36,12 +38,9 @@ enum Part {
     End(Box<Checkpoint>),
 }
 
-pub(super) async fn send(
-    machine: &Machine,
-    (vote, snapshot): (Vote, Checkpoint),
-    writer: &mut Writer,
-    reader: &mut Reader,
-) -> io::Result<()> {
+/// Returns the state that the receiver has reached, for [`end`].
+pub(super) async fn send(machine: &Machine, writer: &mut Writer, reader: &mut Reader) -> io::Result<Checkpoint> {
+    let snapshot = machine.storage.snapshot().unwrap_or_default();
     let mut next: u64 = reader.next().await?;
     // Raft does not know that an earlier snapshot has taken the receiver further than it says.
     if next < snapshot.meta.last_log_id.next_index() && machine.storage.effects_at(next).is_none() {
@@ -61,11 +60,12 @@ pub(super) async fn send(
         }
     }
     let latest = machine.checkpoint();
-    if latest.meta.last_log_id.is_some_and(|last| last.leader_id > vote.leader_id) {
-        return Err(io::Error::other("another voter leads now"));
-    }
     send_entries(machine, &mut next, latest.meta.last_log_id.next_index(), writer).await?;
-    writer.send(&Part::End(Box::new(latest))).await
+    Ok(latest)
+}
+
+pub(super) async fn end(state: Checkpoint, writer: &mut Writer) -> io::Result<()> {
+    writer.send(&Part::End(Box::new(state))).await
 }
 
 async fn send_entries(machine: &Machine, next: &mut u64, end: u64, writer: &mut Writer) -> io::Result<()> {
@@ -134,6 +134,36 @@ async fn receive_parts(machine: &Machine, reader: &mut Reader) -> io::Result<Che
                 machine.shown.note_begun(state.meta.last_log_id);
                 return Ok(*state);
             }
+        }
+    }
+}
+
+/// Deletes the values up to this `version` that are not among the `sent` rows, from `after` up to the last of those.
+/// If there are none, it goes to the end.
+async fn delete_missing(
+    shards: &dyn Shards,
+    shard: &ShardId,
+    mut after: Option<Key>,
+    sent: &[Row],
+    version: Ballot,
+) -> io::Result<()> {
+    let is_in_range = |key: &Key| sent.last().is_none_or(|last| *key < last.key);
+    let is_missing =
+        |row: &Row| is_in_range(&row.key) && sent.binary_search_by_key(&&row.key, |sent| &sent.key).is_err();
+    loop {
+        let own = shards.rows_after(shard, after).await?;
+        after = own.last().map(|last| last.key.clone()).filter(is_in_range);
+        let deleted = own.into_iter().filter(|row| row.op != Op::Del && row.version <= version && is_missing(row));
+        // No write has an odd version.
+        let tombstone = |row: Row| {
+            // An expiry outranks no local write.
+            let has_expired = row.op.value().is_some_and(|value| value.has_expired(version.nanos()));
+            let backdated = has_expired.then(|| Ballot(row.upd().0 + 1));
+            Row { key: row.key, op: Op::Del, version: Ballot(version.0 + 1), backdated }
+        };
+        shards.apply(shard, deleted.map(tombstone).collect()).await;
+        if after.is_none() {
+            return Ok(());
         }
     }
 }

@@ -7,15 +7,17 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
+use openraft::type_config::alias::StoredMembershipOf;
 use openraft::{ChangeMembers, Precondition};
+use outrigger_protocol::cluster::membership::FIRST_EPOCH;
 use outrigger_types::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::Group;
 use super::calls::CALL_TIMEOUT;
-use super::membership::{Presence, aim, logged_voters, next_change};
-use super::types::{LogId, Member};
+use super::membership::{Presence, aims, is_superseded, logged_voters, next_change, sole_voter};
+use super::types::{LogId, Member, Types};
 use crate::stream::{Network, Opening, Writer};
 use crate::voters::Voters;
 
@@ -28,7 +30,7 @@ const AWAITED_CHECK_EVERY: Duration = Duration::from_millis(50);
 #[derive(Serialize, Deserialize)]
 pub(super) struct Identity {
     pub(super) disk_id: u64,
-    has_entries: bool,
+    pub(super) last_entry: Option<LogId>,
     /// See [`Shards::is_healthy`](crate::Shards::is_healthy).
     pub(super) is_healthy: bool,
 }
@@ -43,7 +45,7 @@ pub struct SettledVoters {
     disks: BTreeSet<u64>,
 }
 
-async fn identify(network: &dyn Network, voter: &NodeId) -> Result<Identity, Presence> {
+pub(super) async fn identify(network: &dyn Network, voter: &NodeId) -> Result<Identity, Presence> {
     let asking = async {
         let stream = network.open(voter).await.map_err(|_| Presence::Away)?;
         async { stream.begin(&Opening::Identify).await?.1.next().await }.await.map_err(|_| Presence::Starting)
@@ -59,6 +61,8 @@ impl Group {
         mut wanted: watch::Receiver<Voters>,
         network: Arc<dyn Network>,
     ) {
+        // These names may turn out to be those of a cluster that exists.
+        let _ = wanted.wait_for(|voters| voters.epoch > 0).await;
         if let Err(error) = self.found(&name, &wanted, &*network).await {
             tracing::warn!(%error, "this voter has not founded the log");
         }
@@ -66,6 +70,7 @@ impl Group {
             let voters = wanted.borrow_and_update().clone();
             if self.raft.is_leader()
                 && self.elections.is_awake()
+                && !self.is_superseded(&voters)
                 && let Err(error) = self.check_voters(&voters, &*network).await
             {
                 tracing::warn!(%error, "the log's voters are changed later");
@@ -86,7 +91,7 @@ impl Group {
                 return Ok(());
             }
             let identities = join_all(voters.iter().map(|voter| identify(network, voter))).await;
-            if identities.iter().flatten().any(|identity| identity.has_entries) {
+            if identities.iter().flatten().any(|identity| identity.last_entry.is_some()) {
                 return Ok(());
             }
             let member = |(voter, identity): (&NodeId, Result<Identity, _>)| {
@@ -105,8 +110,9 @@ impl Group {
             self.step_down().await;
             return Ok(());
         }
-        let stored = self.raft.server_metrics().borrow_watched().membership_config.clone();
-        let ((epoch, names), applied) = (aim(stored.membership(), wanted), self.machine.last_applied());
+        let stored = self.membership();
+        let (aims, applied) = (aims(stored.membership(), wanted), self.machine.last_applied());
+        let names: BTreeSet<_> = aims.iter().flat_map(|(_, names)| names.clone()).collect();
         let identities = join_all(names.iter().map(|voter| identify(network, voter))).await;
         self.hand_over_if_unhealthy(identities.iter().flatten().collect(), applied).await;
         let presence =
@@ -114,7 +120,7 @@ impl Group {
         let found = names.into_iter().zip(identities.into_iter().map(presence)).collect();
         let Some(progress) = self.raft.metrics().borrow_watched().replication.clone() else { return Ok(()) };
         let has_caught_up = |disk| progress.get(&disk).is_some_and(|matched| matched >= stored.log_id());
-        let Some(change) = next_change(stored.membership(), epoch, &found, has_caught_up) else { return Ok(()) };
+        let Some(change) = next_change(stored.membership(), &aims, &found, has_caught_up) else { return Ok(()) };
         if let ChangeMembers::AddNodes(learners) = &change {
             for Member { name: voter, .. } in learners.values() {
                 tracing::warn!(%voter, "this voter has a new disk, which votes once it has caught up");
@@ -133,9 +139,30 @@ impl Group {
             && metrics.membership_config.membership().get_node(&metrics.id).is_none()
     }
 
+    pub(crate) fn is_superseded(&self, wanted: &Voters) -> bool {
+        is_superseded(self.membership().membership(), wanted, *self.raft.node_id())
+    }
+
+    pub(crate) fn has_lost_last_file(&self) -> bool {
+        self.is_sole_voter() && !(self.storage.lost().is_empty() && self.machine.shards.failed().is_empty())
+    }
+
+    pub(super) fn has_always_been_alone(&self) -> bool {
+        self.is_sole_voter() && logged_voters(self.membership().membership()).0 <= FIRST_EPOCH
+    }
+
+    fn is_sole_voter(&self) -> bool {
+        sole_voter(self.membership().membership()) == Some(*self.raft.node_id())
+    }
+
+    /// The last one in the log, be it committed or not.
+    fn membership(&self) -> Arc<StoredMembershipOf<Types>> {
+        self.raft.server_metrics().borrow_watched().membership_config.clone()
+    }
+
     /// The names of the other voters.
     pub(super) fn other_voters(&self, name: &NodeId) -> BTreeSet<NodeId> {
-        let (_, mut names) = logged_voters(self.raft.server_metrics().borrow_watched().membership_config.membership());
+        let (_, mut names) = logged_voters(self.membership().membership());
         names.remove(name);
         names
     }
@@ -154,12 +181,12 @@ impl Group {
 
     /// Whether they have no place for this disk, which knows of no later ones.
     pub(crate) fn is_left_out(&self, settled: &SettledVoters) -> bool {
-        let known = *self.raft.server_metrics().borrow_watched().membership_config.log_id();
+        let known = *self.membership().log_id();
         settled.entry >= known && !settled.disks.contains(self.raft.node_id())
     }
 
     pub(crate) async fn identify(&self, mut writer: Writer) -> io::Result<()> {
-        let (has_entries, is_healthy) = (self.storage.last().is_some(), self.machine.shards.is_healthy());
-        writer.send(&Identity { disk_id: *self.raft.node_id(), has_entries, is_healthy }).await
+        let (last_entry, is_healthy) = (self.storage.last(), self.machine.shards.is_healthy());
+        writer.send(&Identity { disk_id: *self.raft.node_id(), last_entry, is_healthy }).await
     }
 }

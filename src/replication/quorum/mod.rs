@@ -93,6 +93,7 @@ pub use self::startup::DriverParts;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub use self::voters::installed::{InstalledMembership, StartError};
 pub(crate) use self::voters::reconcile::{ReadFailure, ReadFailureCause, Reconciler};
+pub(crate) use self::voters::recovery::{RecoveryOrder, order_recovery};
 use self::voters::{changes, protocol_level};
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
@@ -313,7 +314,12 @@ impl QuorumReplicator {
     /// Continues without the disks and files that are permanently lost. If they make up a majority of the voters, this node decides
     /// alone. Data that only they had is lost: [`QuorumReplicator::change_status`] says what may be affected.
     pub async fn recover(&self) -> Result<(), ChangeError> {
-        self.request_voter_change(changes::VoterRequest::Recover).await
+        self.recover_with(None).await
+    }
+
+    /// The same, where the Raft `log` may have the shards.
+    pub(crate) async fn recover_with(&self, log: Option<mpsc::Sender<RecoveryOrder>>) -> Result<(), ChangeError> {
+        self.request_voter_change(|reply| changes::VoterRequest::Recover(log, reply)).await
     }
 
     async fn request_voter_change(

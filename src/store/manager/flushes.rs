@@ -15,6 +15,12 @@ impl Store {
         self.context.feed.reset_watchers(id);
     }
 
+    /// For a shard whose file is discarded. On the log, the next file has its own flush.
+    pub(crate) fn reset_flush_version(&self, id: &ShardId) {
+        self.context.flush_versions.lock().remove(id);
+        self.loaded_shard(id).iter().for_each(|shard| shard.reset_flush_version());
+    }
+
     /// Forgets the flushes whose rows are deleted. A loaded shard remembers its own, since those deletions may not all be here yet.
     pub(crate) fn retain_flushes(&self, is_in_force: impl Fn(&ShardId) -> bool) {
         self.context.flush_versions.lock().retain(|id, _| is_in_force(id));

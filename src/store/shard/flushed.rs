@@ -27,6 +27,10 @@ impl Shard {
         self.state.flush_version.fetch_max(version.0, Ordering::SeqCst);
     }
 
+    pub(in crate::store) fn reset_flush_version(&self) {
+        self.state.flush_version.store(0, Ordering::SeqCst);
+    }
+
     /// [`Stored::after_flush`] for a row of this shard.
     pub(crate) fn after_flush(&self, key: &Key, stored: Stored) -> Stored {
         stored.after_flush(flushed_up_to(key, self.flush_version()))

@@ -55,6 +55,10 @@ impl NodeCopies {
 
     pub(super) fn set_role(&self, role: &LogRole) {
         *self.role.write() = CopyRole::new(role, &self.store, &self.settings);
+        if matches!(role, LogRole::Observer(..)) {
+            // None of its files is a complete copy yet, be it half restored or not.
+            self.store.shards_missing_rows().iter().for_each(|shard| self.store.end_restoring(shard));
+        }
     }
 
     fn role(&self) -> CopyRole {
@@ -210,10 +214,19 @@ impl Engine {
         std::future::pending().await
     }
 
-    /// For an observer that becomes a voter, and has dropped [`Self::keep_copies`]. Raft takes a new disk to be empty.
+    /// Comes before the journal is closed, and after [`Self::keep_copies`] is dropped. No reply may pass a copy that has no journal
+    /// to note it. So an observer gives up its copies, and a voter's commands wait until the next role begins.
+    pub(crate) async fn end_role(&self) {
+        match self.copies.role() {
+            CopyRole::Voter(..) => self.origin.set_role(None),
+            CopyRole::Observer(used) => used.give_up_all(&self.origin).await,
+        }
+    }
+
+    /// Comes after an observer's journal is discarded, since Raft takes a new disk to be empty. A voter's files stay.
     pub(crate) async fn remove_copies(&self) {
         if let CopyRole::Observer(used) = self.copies.role() {
-            used.remove_all(&self.origin).await;
+            used.remove_files().await;
         }
     }
 }

@@ -62,6 +62,8 @@ pub(crate) struct Engine {
     pub(crate) outbox: Arc<LogOutbox>,
     subscriptions: SubscribedPrefixes,
     founding_id: watch::Receiver<Option<FoundingId>>,
+    /// Stands in for that on a node that has begun alone, and gets none until another joins it.
+    own_founding_id: Option<FoundingId>,
     timeout_default: Duration,
 }
 
@@ -71,7 +73,7 @@ impl Engine {
         (shards, copies): (Arc<StoredShards>, NodeCopies),
         feed: Arc<Feed>,
         outbox: Arc<LogOutbox>,
-        founding_id: watch::Receiver<Option<FoundingId>>,
+        (founding_id, own_founding_id): (watch::Receiver<Option<FoundingId>>, Option<FoundingId>),
         timeout_default: Duration,
     ) -> Self {
         Self {
@@ -83,6 +85,7 @@ impl Engine {
             outbox,
             subscriptions: SubscribedPrefixes::default(),
             founding_id,
+            own_founding_id,
             timeout_default,
         }
     }
@@ -94,7 +97,8 @@ impl Engine {
     /// A new node or cluster gets it a moment after it has a majority. `None` if that takes too long.
     pub(in crate::api) async fn founding_id(&self) -> Option<FoundingId> {
         let mut id = self.founding_id.clone();
-        *tokio::time::timeout(self.timeout_default, id.wait_for(Option::is_some)).await.ok()?.ok()?
+        let known = id.wait_for(|id| id.or(self.own_founding_id).is_some());
+        tokio::time::timeout(self.timeout_default, known).await.ok()?.ok()?.or(self.own_founding_id)
     }
 
     /// A read has no outcome that could be unknown. If its leader has gone without a successor, that is why it has failed.

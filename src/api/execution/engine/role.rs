@@ -62,12 +62,6 @@ impl Engine {
         self.origin.settled_voters(self.timeout_default).await
     }
 
-    /// Commands wait from now until the next role begins, so no reply passes while there is no journal to note it.
-    pub(crate) fn end_role(&self) {
-        self.origin.set_role(None);
-    }
-
-    /// Its journal has to be empty.
     pub(crate) fn begin_role(&self, role: &LogRole) {
         // The lock keeps `start` from giving the same replica a second runner.
         let runner_parts = self.runner_parts.lock();

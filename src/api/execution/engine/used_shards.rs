@@ -2,7 +2,6 @@
 //!
 //! A shard is copied if it fits the disk, and is within `store.copy_size_max` or named in `store.copy_shards`. Otherwise it is *remote*.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -159,21 +158,30 @@ impl UsedShards {
         tokio::join!(biased; tasks, self.copies.compact(), self.report_changes());
     }
 
-    /// Makes all shards remote for good, and waits until their files are gone. [`Self::run`] must have been dropped.
-    pub(super) async fn remove_all(&self, origin: &Origin) {
+    /// Makes all shards remote for good. [`Self::run`] must have been dropped.
+    pub(super) async fn give_up_all(&self, origin: &Origin) {
         self.file_work.close();
         self.file_work.wait().await;
+        let used: Vec<_> = self.used.lock().keys().cloned().collect();
+        for shard in used.iter().chain(&self.copies.complete()) {
+            self.set_remote(shard, true);
+            self.copies.give_up(origin, shard).await;
+        }
+    }
+
+    /// Waits until their files are gone. No journal may say any more that they are complete.
+    pub(super) async fn remove_files(&self) {
         loop {
-            let files = self.off_thread(Store::all_shards_with_lost).await;
-            let (mut is_empty, mut shards) = (files.is_ok(), BTreeSet::from_iter(files.unwrap_or_default()));
-            shards.extend(self.used.lock().keys().cloned());
-            for shard in shards {
+            let shards = self.off_thread(Store::all_shards_with_lost).await;
+            let mut obstacle = shards.as_ref().err().map(ToString::to_string);
+            for shard in shards.unwrap_or_default() {
                 // A file that has failed is set aside later.
-                is_empty &= self.give_up(&shard, origin).await || self.store.is_missing_rows(&shard);
+                if !self.discard(&shard).await && !self.store.is_missing_rows(&shard) {
+                    obstacle = Some(format!("the file of {shard} is in use"));
+                }
             }
-            if is_empty {
-                return;
-            }
+            let Some(why) = obstacle else { return };
+            tracing::warn!(why, "this node becomes a voter once its copies are removed");
             tokio::time::sleep(CHECK_EVERY).await;
         }
     }
@@ -241,7 +249,6 @@ impl UsedShards {
                         return std::future::pending().await;
                     }
                 }
-                // What has been fetched stays, and is compared with the next rows.
                 NoCopy::Failed(why) => {
                     self.copies.give_up(around.origin, shard).await;
                     tracing::info!(%shard, why, "this node has no copy of the shard for now");
@@ -274,6 +281,9 @@ impl UsedShards {
         if bytes.saturating_mul(factor) > bytes_max || !self.store.has_room_for_copy(bytes.saturating_mul(factor)) {
             return Err(NoCopy::TooLarge);
         }
+        if !self.discard(shard).await {
+            return Err(failed("the file of its earlier copy is still in use"));
+        }
         self.set_remote(shard, false);
         self.copies.fetch(around.origin, shard, around.timeout).await.map_err(failed)
     }
@@ -304,16 +314,23 @@ impl UsedShards {
     /// Returns whether the shard's file is gone. One that is being read stays for now.
     async fn give_up(&self, shard: &ShardId, origin: &Origin) -> bool {
         self.set_remote(shard, true);
+        self.copies.give_up(origin, shard).await && self.discard(shard).await
+    }
+
+    async fn discard(&self, shard: &ShardId) -> bool {
         let id = shard.clone();
         let discard = move |store: &Store| {
-            if !store.exists(&id) {
-                return Ok(true);
+            if store.exists(&id) {
+                // A file that waits for space is discarded with its waiting rows.
+                let _ = store.shard(&id).flush();
+                if !store.discard_file(&id, || true, |_| false)? {
+                    return Ok(false);
+                }
             }
-            // A file that waits for space is discarded with its waiting rows.
-            let _ = store.shard(&id).flush();
-            store.discard_file(&id, || true, |_| false)
+            store.reset_flush_version(&id);
+            Ok(true)
         };
-        self.copies.give_up(origin, shard).await && self.off_thread(discard).await.unwrap_or(false)
+        self.off_thread(discard).await.unwrap_or(false)
     }
 
     fn set_remote(&self, shard: &ShardId, is_remote: bool) {

@@ -32,6 +32,7 @@ impl Observer {
     }
 
     async fn fetch(&self) {
+        self.shards.rows.lock().clear();
         self.copies.fetch(&self.origin, &shard(), PATIENCE).await.unwrap();
     }
 

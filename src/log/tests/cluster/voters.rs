@@ -65,6 +65,8 @@ async fn writes_go_on_exactly_while_every_leader_is_replaced() {
         let staying = cluster.voters.keys().copied().filter(|voter| *voter != leader);
         let voters: Vec<_> = staying.take(count - 1).chain([new]).collect();
         cluster.start_new(new).await;
+        // A voter does not lead while leases from before its start may run.
+        tokio::time::sleep(crate::lease::GRANTOR_TERM).await;
         let settled = cluster.change(&voters).await;
         for voter in cluster.voters.keys().copied().collect::<Vec<_>>() {
             assert_eq!(cluster.voters[&voter].0.is_left_out(&settled), !voters.contains(&voter));
@@ -86,7 +88,11 @@ async fn a_change_waits_for_a_new_voter_to_catch_up_but_not_for_one_that_is_away
     cluster.start_new(3).await;
     cluster.disks[3].1.lock().sync_millis = 5_000;
     cluster.begin_change(&[0, 1, 2, 3]);
-    assert!(cluster.end_change(Duration::from_secs(4)).await.is_none());
+    let lost = (cluster.leader().await + 1) % 3;
+    cluster.kill(lost).await;
+    cluster.disks[lost] = FakeDisk::new(20);
+    cluster.start(lost).await;
+    assert!(cluster.end_change(Duration::from_secs(4)).await.is_none() && cluster.voters[&lost].0.votes());
     cluster.disks[3].1.lock().sync_millis = 1;
     cluster.end_change(PATIENCE).await.unwrap();
 
@@ -126,7 +132,7 @@ async fn a_leader_that_has_not_heard_of_a_change_does_not_undo_it() {
     assert!(!cluster.voters[&3].0.is_left_out(&before));
     for voter in 0..4 {
         cluster.kill(voter).await;
-        cluster.start_with(voter, watch::channel(wanted(1, FIRST, FIRST)).1).await;
+        cluster.start_with(voter, watch::channel(wanted(1, FIRST, FIRST)).1, None).await;
     }
     for _ in 0..10 {
         cluster.ask("+a").await;
@@ -134,4 +140,69 @@ async fn a_leader_that_has_not_heard_of_a_change_does_not_undo_it() {
     }
     assert!(!cluster.voters[&3].0.is_left_out(&cluster.pod.settled_voters(PATIENCE).await.unwrap()));
     until(|| cluster.voters[&3].0.votes().then_some(())).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recovery_keeps_all_that_a_survivor_has_and_new_voters_get_it() {
+    // The survivor's own log, another's that reaches back far enough, and another's snapshot.
+    for (recovering, writes) in [(1, 1), (2, 1), (2, 200)] {
+        let mut cluster = Cluster::new().await;
+        cluster.ask("+a").await;
+        cluster.kill(2).await;
+        for _ in 0..writes {
+            cluster.ask("+b").await;
+        }
+        // So it does not know that its last entry is committed.
+        drop(cluster.disks[1].open());
+        for voter in [0, 1] {
+            cluster.kill(voter).await;
+        }
+        for voter in 1..=recovering {
+            cluster
+                .start_with(voter, cluster.wires.voters.subscribe(), (voter == recovering).then_some(1_000_001))
+                .await;
+        }
+        cluster.wires.voters.send_replace(wanted(1_000_001, &[recovering], &[recovering]));
+        assert_eq!(pipeline(&cluster.pod, &["+a", "?b"]).await, [2, writes]);
+
+        cluster.start(0).await;
+        let settled = cluster.pod.settled_voters(PATIENCE).await.unwrap();
+        for voter in (0..3).filter(|voter| *voter != recovering) {
+            if let Some((replica, _)) = cluster.voters.get(&voter) {
+                assert!(replica.is_left_out(&settled));
+                cluster.kill(voter).await;
+            }
+        }
+        cluster.kill(recovering).await;
+        cluster.start(recovering).await;
+        cluster.start_new(3).await;
+        cluster.change(&[3]).await;
+        assert_eq!(pipeline(&cluster.pod, &["+a", "?b"]).await, [3, writes]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_log_that_a_new_disk_has_begun_alone_is_never_mixed_with_that_of_its_cluster() {
+    let mut cluster = Cluster::new().await;
+    cluster.ask("+a").await;
+    cluster.start_new(3).await;
+    cluster.change(&[0, 1, 2, 3]).await;
+    cluster.kill(3).await;
+    cluster.disks[3] = FakeDisk::new(20);
+    let (heard, voters) = watch::channel(wanted(1, &[3], &[3]));
+    cluster.wires.frozen.lock().replace(name(3));
+    cluster.start_with(3, voters, None).await;
+    until(|| cluster.voters[&3].0.leads().then_some(())).await;
+    cluster.wires.frozen.lock().take();
+    for _ in 0..10 {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        cluster.ask("+a").await;
+    }
+    let (replica, shards) = &cluster.voters[&3];
+    assert!(replica.leads() && !replica.is_superseded() && shards.count("a") == Some(0));
+    heard.send_replace(cluster.wires.voters.borrow().clone());
+    let before = cluster.leader().await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(replica.is_superseded());
+    assert_eq!((cluster.ask("+a").await, cluster.leader().await), (12, before));
 }

@@ -20,7 +20,7 @@ use tokio::time::Interval;
 
 use super::maintenance::Maintenance;
 use super::progress::{report_failure, report_step};
-use super::recovery::recover;
+use super::recovery::{RecoveryOrder, recover};
 use super::register::{read_membership, refused, unavailable, update_membership};
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::{Membership, names};
@@ -42,7 +42,7 @@ pub(in crate::replication::quorum) enum VoterRequest {
     /// A change of voters; answered when it is begun, or with why it cannot be.
     Change(VoterChange, oneshot::Sender<Result<(), ChangeError>>),
     /// A recovery: the cluster is to continue without the voters that are lost for good.
-    Recover(oneshot::Sender<Result<(), ChangeError>>),
+    Recover(Option<mpsc::Sender<RecoveryOrder>>, oneshot::Sender<Result<(), ChangeError>>),
 }
 
 /// Serves requests, and does the work that is due without one. Ends with the driver.
@@ -71,12 +71,12 @@ pub(in crate::replication::quorum) async fn serve(mut requests: mpsc::Receiver<V
             },
             request = requests.recv() => match request {
                 None => return,
-                Some(VoterRequest::Recover(reply) | VoterRequest::Change(_, reply)) if !recovering.is_empty() => {
+                Some(VoterRequest::Recover(_, reply) | VoterRequest::Change(_, reply)) if !recovering.is_empty() => {
                     let _ = reply.send(Err(unavailable("this node is recovering; `status --json` has the step under `change`")));
                 }
-                Some(VoterRequest::Recover(reply)) => {
+                Some(VoterRequest::Recover(log, reply)) => {
                     let handles = handles.clone();
-                    recovering.spawn(async move { (reply, recover(&handles).await) });
+                    recovering.spawn(async move { (reply, recover(&handles, log).await) });
                 }
                 Some(VoterRequest::Change(change, reply)) => {
                     let _ = reply.send(start_change(&handles, change, &mut preparing).await);

@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::sync::{mpsc, oneshot};
 
 use super::progress::report_step;
 use super::register::{install_without_vote, unavailable, update_membership};
@@ -51,6 +52,16 @@ const SEEN_BY_OTHERS: &str = "a voter that this node does not reach is connected
 const FENCED: &str = "this node's disk must not vote any more; restart the node, which makes it another disk with the same rows, \
     and ask it again";
 
+/// Has the Raft log go on with this node alone, as of that epoch, and gets a message once it has.
+pub(crate) type RecoveryOrder = (u64, oneshot::Sender<()>);
+
+/// Waits until the log has carried it out.
+pub(crate) async fn order_recovery(log: &mpsc::Sender<RecoveryOrder>, epoch: u64) -> Result<(), ChangeError> {
+    let (on_done, done) = oneshot::channel();
+    let _ = log.send((epoch, on_done)).await;
+    done.await.map_err(|_| unavailable("the recovery broke off; the node's log says why"))
+}
+
 /// Tells the local driver that in this joint epoch the old voters with these slots will never answer.
 pub(in crate::replication::quorum) async fn note_lost_voters(
     handles: &Handles,
@@ -72,8 +83,8 @@ fn refusal(why: &'static str) -> ChangeError {
 }
 
 /// Runs the kind of recovery that loses least, and reports what may be lost.
-pub(super) async fn recover(handles: &Handles) -> Result<(), ChangeError> {
-    let mut recovery = Recovery { handles, losses: Vec::new() };
+pub(super) async fn recover(handles: &Handles, log: Option<mpsc::Sender<RecoveryOrder>>) -> Result<(), ChangeError> {
+    let mut recovery = Recovery { handles, log, losses: Vec::new() };
     let recovered = recovery.run().await;
     let has_begun = handles.change_status.borrow().as_ref().is_some_and(|status| status.change == RECOVER);
     let losses = recovery.losses.join(". ");
@@ -96,6 +107,8 @@ enum RecoveryPlan {
 
 struct Recovery<'a> {
     handles: &'a Handles,
+    /// Set if the shards are on the Raft log.
+    log: Option<mpsc::Sender<RecoveryOrder>>,
     /// The possible losses so far, as sentences for the operator.
     losses: Vec<String>,
 }
@@ -206,6 +219,11 @@ impl Recovery<'_> {
             if let Err(error) = fetch_all(handles, peer, |shard| !shard.is_system()).await {
                 self.record_loss(format!("Not all that {peer} has could be fetched ({error}): restore its backup"));
             }
+        }
+        // This comes first, because the new configuration ends the connections to the survivors.
+        if let Some(log) = &self.log {
+            self.report("taking over the longest log in reach".to_owned());
+            order_recovery(log, sole_voter_membership.epoch()).await?;
         }
         // Install the configuration without a vote: the operator's decision takes its place.
         install_without_vote(handles, &sole_voter_membership, handles.clock.now().wall).await?;
