@@ -44,7 +44,7 @@ pub use journal::{Journal, OpenedJournal};
 pub use leader::{Awaited, InFlight, Prepared, Queries, Ran, RowReader, Runner, Turn};
 pub use origin::{Failure, OnCommit, Origin, OriginParts, RoleParts, Submitted};
 pub use pop::{IsUnwanted, Popped, Source};
-pub use raft::{SettledVoters, VoterCopy};
+pub use raft::{Recovery, SettledVoters, VoterCopy};
 pub use replica::{Replica, ReplicaParts};
 pub use request::{Blocking, Command};
 pub use shards::Shards;

@@ -1,6 +1,5 @@
 //! A voter's replica of the log: starts its parts, and hands each incoming stream to the one that it is for.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +15,7 @@ use crate::Time;
 use crate::history::{self, History, HistoryQuery};
 use crate::journal::OpenedJournal;
 use crate::leader::{self, Inbox, Runner, Settings};
-use crate::raft::{Group, Recovery, SettledVoters, VoterCopy};
+use crate::raft::{Group, SettledVoters, VoterCopy};
 use crate::shards::Shards;
 use crate::stream::{Network, Opening, Stream};
 use crate::voters::Voters;
@@ -46,8 +45,6 @@ pub struct ReplicaParts {
     pub lease_bytes_max: usize,
     /// For the entries in memory, beside the largest. It should be four times the journal's [`snapshot_bytes`](crate::Journal::snapshot_bytes).
     pub log_bytes_max: usize,
-    /// If this is given, it becomes the only voter as of that epoch. It keeps what it and the nodes in its reach have, and gives up the rest.
-    pub recovery_epoch: Option<u64>,
 }
 
 /// One voter's replica of the log.
@@ -75,13 +72,10 @@ impl Replica {
             clock,
             lease_bytes_max,
             log_bytes_max,
-            recovery_epoch,
         } = parts;
         let (local, own_streams) = mpsc::channel(LOCAL_STREAMS_MAX);
         let network: Arc<dyn Network> = Arc::new(WithLoopback { name: name.clone(), local, others: network });
-        let recovery = recovery_epoch.map(|epoch| Recovery { name: &name, epoch, time: time() });
-        let group =
-            Group::start(journal, shards, Arc::clone(&network), Arc::clone(&clock), log_bytes_max, recovery).await?;
+        let group = Group::start(journal, shards, Arc::clone(&network), Arc::clone(&clock), log_bytes_max).await?;
         let (leadership, mut tasks) = (watch::Sender::new(None), JoinSet::new());
         for streams in [incoming, own_streams] {
             tasks.spawn(accept(streams, group.clone(), leadership.subscribe()));
@@ -157,13 +151,13 @@ impl Replica {
         self.group.is_left_out(settled)
     }
 
-    /// The same for a voter that has led a log of its own, and has now heard of the cluster's voters.
+    /// The same if the wanted voters show that the cluster has another log. Its shards' files must not be used with that one either.
     #[must_use]
     pub fn is_superseded(&self) -> bool {
         self.group.is_superseded(&self.voters.borrow())
     }
 
-    /// Whether it is the only voter, and has lost a file. Only a [recovery](ReplicaParts::recovery_epoch) ends that.
+    /// Whether it is the only voter, and has lost a file. Only a [recovery](crate::Recovery) ends that.
     #[must_use]
     pub fn has_lost_last_file(&self) -> bool {
         self.group.has_lost_last_file()
@@ -239,10 +233,6 @@ impl Network for WithLoopback {
         let (near, far) = Stream::pair();
         self.local.send(far).await.map_err(|_| io::ErrorKind::NotConnected)?;
         Ok(near)
-    }
-
-    fn peers(&self) -> BTreeSet<NodeId> {
-        self.others.peers()
     }
 
     fn round_trip(&self, to: &NodeId) -> Duration {

@@ -1,7 +1,6 @@
 //! The streams on which nodes talk. Each carries one conversation, which its first message names.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
@@ -28,9 +27,6 @@ const REUSED_BYTES_MAX: usize = 64 * 1024;
 pub trait Network: Send + Sync + 'static {
     /// Fails at once if there is no connection to that node.
     async fn open(&self, to: &NodeId) -> io::Result<Stream>;
-
-    /// The nodes to which there is a connection.
-    fn peers(&self) -> BTreeSet<NodeId>;
 
     /// How long a message to that node and its answer usually take.
     fn round_trip(&self, _to: &NodeId) -> Duration {

@@ -25,7 +25,7 @@ use crate::memory::MemoryBounds;
 use crate::replication::QuorumReplicator;
 use crate::replication::journal::{self, JournalConfig};
 use crate::replication::log::StoredShards;
-use crate::replication::quorum::{RecoveryOrder, free_space, order_recovery};
+use crate::replication::quorum::{LogRecovery, RecoveryOrder, free_space};
 use crate::store::feed::Feed;
 use crate::store::{Store, free_space_to_start};
 use crate::types::{NodeId, ShardId};
@@ -179,12 +179,8 @@ impl LogMember {
     /// The `driver` decides whether a majority is lost. It knows nothing of the clients' files.
     pub(super) async fn recover(&self, driver: &QuorumReplicator) -> Result<(), ChangeError> {
         let replica = self.engine.replica().ok_or(ChangeError::NotLost("this node is an observer; ask a voter"))?;
-        let (has_lost_last_file, epoch) = ({ replica }.has_lost_last_file(), self.voters.borrow().epoch);
-        if has_lost_last_file {
-            order_recovery(&self.recoveries, epoch).await
-        } else {
-            driver.recover_with(Some(self.recoveries.clone())).await
-        }
+        let log = LogRecovery { orders: self.recoveries.clone(), has_lost_last_file: { replica }.has_lost_last_file() };
+        driver.recover_with(Some(log)).await
     }
 
     /// Prepares to stop.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use outrigger_log::{ObserverCopies, OpenedJournal, Replica, ReplicaParts, Time, Voters};
+use outrigger_log::{ObserverCopies, OpenedJournal, Recovery, Replica, ReplicaParts, Time, Voters};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -44,23 +44,23 @@ pub(super) struct Roles {
     pub(super) stopping: CancellationToken,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RoleStart {
-    Observer,
-    Voter,
-    Recovery { epoch: u64 },
+enum RoleChange {
+    ToObserver,
+    ToVoter,
+    Recovery(RecoveryOrder),
 }
 
 impl Roles {
     /// A journal that has records decides, since the configuration that a node starts with may be outdated.
     pub(super) async fn first(&self, journal: OpenedJournal) -> io::Result<LogRole> {
-        let is_voter = journal.is_of_voter()?.unwrap_or_else(|| self.voters.borrow().contains(&self.name));
-        self.open(journal, if is_voter { RoleStart::Voter } else { RoleStart::Observer }).await
+        let may_vote = self.voters.borrow().contains(&self.name) && !journal::has_leftover_files(&self.journal)?;
+        let is_voter = journal.is_of_voter()?.unwrap_or(may_vote);
+        self.open(journal, is_voter).await
     }
 
-    async fn open(&self, journal: OpenedJournal, start: RoleStart) -> io::Result<LogRole> {
+    async fn open(&self, journal: OpenedJournal, is_voter: bool) -> io::Result<LogRole> {
         let (shards, network) = (self.shards.clone(), Arc::new(PeerStreams(Arc::clone(&self.transport))));
-        if start == RoleStart::Observer {
+        if !is_voter {
             return Ok(LogRole::Observer(Arc::new(ObserverCopies::open(journal, shards).await?), network));
         }
         let (accepted, incoming) = mpsc::channel(INCOMING_STREAMS_MAX);
@@ -76,7 +76,6 @@ impl Roles {
             clock: Arc::clone(&self.clock),
             lease_bytes_max: self.memory.lease_table(true),
             log_bytes_max: self.memory.journal + self.memory.undecided,
-            recovery_epoch: if let RoleStart::Recovery { epoch } = start { Some(epoch) } else { None },
         };
         Ok(LogRole::Voter(Arc::new(Replica::start(parts).await?)))
     }
@@ -90,39 +89,50 @@ impl Roles {
     ) -> String {
         loop {
             let replica = engine.replica();
-            let (next, on_done) = tokio::select! {
+            let change = tokio::select! {
                 biased;
                 Some(why) = OptionFuture::from(replica.as_deref().map(Replica::failed)) => return why,
                 never = engine.keep_copies() => match never {},
-                Some((epoch, on_done)) = recoveries.recv(), if replica.is_some() => (RoleStart::Recovery { epoch }, Some(on_done)),
+                Some(order) = recoveries.recv(), if replica.is_some() => RoleChange::Recovery(order),
                 () = self.until_other_role_is_due(replica.as_deref(), engine, driver) => {
-                    (if replica.is_some() { RoleStart::Observer } else { RoleStart::Voter }, None)
+                    if replica.is_some() { RoleChange::ToObserver } else { RoleChange::ToVoter }
                 }
             };
-            if let Err(error) = self.change(current, engine, next).await {
-                return format!("this node cannot change its role in the log: {error}");
+            engine.end_role().await;
+            let mut current = current.lock().await;
+            OptionFuture::from(current.take().as_ref().map(LogRole::close)).await;
+            match self.stopping.run_until_cancelled(self.next(change, engine)).await {
+                Some(Ok(next)) => engine.begin_role(current.insert(next)),
+                Some(Err(error)) => return format!("this node cannot change its role in the log: {error}"),
+                None => return "this node has stopped".to_owned(),
             }
-            tracing::info!(?next, "this node has changed its role in the log");
-            on_done.into_iter().for_each(|on_done| _ = on_done.send(()));
+            tracing::info!(is_voter = engine.replica().is_some(), "this node has changed its role in the log");
         }
     }
 
-    async fn change(&self, current: &CurrentRole, engine: &Engine, next: RoleStart) -> io::Result<()> {
-        let stopped = || io::Error::other("it has stopped");
-        engine.end_role().await;
-        let mut current = current.lock().await;
-        current.take().ok_or_else(stopped)?.close().await;
-        let (discarded, config) = (self.journal.clone(), self.journal.clone());
-        if !matches!(next, RoleStart::Recovery { .. }) {
-            blocking::run(move || journal::discard_for_log(&discarded)).await??;
+    /// The last role is closed.
+    async fn next(&self, change: RoleChange, engine: &Engine) -> io::Result<LogRole> {
+        let open_journal = || self.on_journal(|config| journal::open_for_log(config.clone(), rand::random()));
+        let is_voter = !matches!(change, RoleChange::ToObserver);
+        match change {
+            RoleChange::ToObserver => self.on_journal(journal::discard_for_log).await?,
+            RoleChange::ToVoter => {
+                self.on_journal(journal::discard_for_log).await?;
+                engine.remove_copies().await;
+                self.on_journal(journal::on_leftover_files_removed).await?;
+            }
+            RoleChange::Recovery(RecoveryOrder { epoch, survivors, on_done }) => {
+                let recovery = Recovery { name: self.name.clone(), epoch, survivors, time: (self.time)() };
+                let (network, clock) = (PeerStreams(Arc::clone(&self.transport)), Arc::clone(&self.clock));
+                let _ = on_done.send(recovery.run(open_journal().await?, self.shards.clone(), &network, clock).await);
+            }
         }
-        let opening = async {
-            engine.remove_copies().await;
-            self.open(blocking::run(move || journal::open_for_log(config, rand::random())).await??, next).await
-        };
-        let new = self.stopping.run_until_cancelled(opening).await.ok_or_else(stopped)??;
-        engine.begin_role(current.insert(new));
-        Ok(())
+        self.open(open_journal().await?, is_voter).await
+    }
+
+    async fn on_journal<T: Send + 'static>(&self, work: fn(&JournalConfig) -> io::Result<T>) -> io::Result<T> {
+        let config = self.journal.clone();
+        blocking::run(move || work(&config)).await?
     }
 
     /// A voter keeps its journal until the log has gone on without it. Meanwhile, this tells the driver when a change of voters may end.

@@ -174,10 +174,6 @@ impl Network for PeerStreams {
         self.0.open_stream(to).await.map_err(io::Error::other)
     }
 
-    fn peers(&self) -> BTreeSet<NodeId> {
-        self.0.links().into_iter().map(|link| link.node).collect()
-    }
-
     fn round_trip(&self, to: &NodeId) -> Duration {
         self.0.links().into_iter().find(|link| link.node == *to).map(|link| link.round_trip).unwrap_or_default()
     }

@@ -157,7 +157,8 @@ def test_a_single_node_resumes_a_watch_and_gives_up_a_lost_file_only_on_command(
     until(lambda: "is lost" in node.run("status").stdout)
     with pytest.raises(redis.ResponseError, match="lost"):
         node.redis().get("k1")
-    recover(node)
+    recovered = node.run("cluster", "recover", "--force")
+    assert "The files of _/default failed here" in recovered.stdout + recovered.stderr
     assert node.redis().incr("new") == 1
 
 

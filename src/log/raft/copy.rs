@@ -59,7 +59,9 @@ impl VoterCopy {
     #[must_use]
     pub fn is_complete(&self) -> bool {
         let (required, shown) = (self.machine.storage.marks().required, *self.machine.shown.upto.borrow());
-        shown >= self.committed && required.zip(shown).is_some_and(|(required, shown)| shown.index >= required)
+        !self.machine.is_closed()
+            && shown >= self.committed
+            && required.zip(shown).is_some_and(|(required, shown)| shown.index >= required)
     }
 
     /// Waits for that.

@@ -11,7 +11,7 @@ use outrigger_types::{NodeId, ShardId};
 use super::calls::CALL_TIMEOUT;
 use super::machine::Machine;
 use crate::stream::{Network, Opening, Reader, Writer};
-use crate::transfer;
+use crate::transfer::{self, Extent};
 
 /// How often a voter looks for files that have failed, and tries again to restore them.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -23,14 +23,14 @@ pub(super) async fn restore(machine: &Machine, others: impl Fn() -> BTreeSet<Nod
             tracing::error!(%error, "a file that has failed cannot be set aside");
         }
         for shard in machine.storage.lost() {
-            fetch_from_any(machine, &shard, &others(), network).await;
+            restore_from(machine, &shard, &others(), network).await;
         }
         tokio::time::sleep(CHECK_EVERY).await;
     }
 }
 
 /// Returns whether the file is restored.
-pub(super) async fn fetch_from_any(
+pub(super) async fn restore_from(
     machine: &Machine,
     shard: &ShardId,
     voters: &BTreeSet<NodeId>,
@@ -48,11 +48,21 @@ pub(super) async fn fetch_from_any(
     false
 }
 
-async fn fetch(machine: &Machine, shard: &ShardId, voter: &NodeId, network: &dyn Network) -> io::Result<()> {
-    let (replacements, needed) = (*machine.replacements.lock().await, machine.shown.last_begun());
+/// Gets the rows of a voter that has the entry of this index.
+pub(super) async fn fetch_rows(
+    machine: &Machine,
+    shard: &ShardId,
+    (voter, needed): (&NodeId, u64),
+    network: &dyn Network,
+) -> io::Result<Extent> {
     let opening = async { network.open(voter).await?.begin(&Opening::Rows(shard.clone(), needed)).await };
     let (_writer, Reader(parts)) = tokio::time::timeout(CALL_TIMEOUT, opening).await??;
-    let sent = transfer::receive(parts, &*machine.shards, shard).await?;
+    transfer::receive(parts, &*machine.shards, shard).await
+}
+
+async fn fetch(machine: &Machine, shard: &ShardId, voter: &NodeId, network: &dyn Network) -> io::Result<()> {
+    let (replacements, needed) = (*machine.replacements.lock().await, machine.shown.last_begun());
+    let sent = fetch_rows(machine, shard, (voter, needed), network).await?;
     // Some rows are of entries that this voter has yet to show.
     machine.storage.require(sent.index).await;
     let now = machine.replacements.lock().await;

@@ -52,6 +52,10 @@ impl Machine {
         self.is_closed.send_replace(true);
     }
 
+    pub(super) fn is_closed(&self) -> bool {
+        *self.is_closed.borrow()
+    }
+
     async fn unless_closed<T>(&self, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let mut is_closed = self.is_closed.subscribe();
         tokio::select! {

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use openraft::ChangeMembers;
+use outrigger_protocol::cluster::change::EPOCHS_FORCED;
 use outrigger_protocol::cluster::membership::FIRST_EPOCH;
 use outrigger_types::NodeId;
 
@@ -55,11 +56,17 @@ pub(super) fn sole_voter(membership: &Membership) -> Option<u64> {
     disks.first().copied().filter(|_| disks.len() == 1)
 }
 
-/// Whether the configuration has gone on without the log of this sole voter. Such a voter has all entries, and no ordinary change ends
-/// before the log has made it.
+/// Whether this disk has founded its log by itself, and has never had another voter.
+pub(super) fn has_always_been_alone(membership: &Membership, disk: u64) -> bool {
+    sole_voter(membership) == Some(disk) && logged_voters(membership).0 <= FIRST_EPOCH
+}
+
+/// Whether the cluster has another log: one of which this disk knew nothing at its founding, or one that a recovery has made since.
+/// No ordinary change ends before the log has made it.
 pub(super) fn is_superseded(membership: &Membership, wanted: &Voters, disk: u64) -> bool {
     let (epoch, names) = logged_voters(membership);
-    sole_voter(membership) == Some(disk) && wanted.epoch > epoch.max(FIRST_EPOCH) && wanted.old != names
+    let is_foreign = has_always_been_alone(membership, disk) && wanted.epoch > FIRST_EPOCH && wanted.old != names;
+    is_foreign || (!names.is_empty() && wanted.epoch / EPOCHS_FORCED > epoch / EPOCHS_FORCED)
 }
 
 /// `found` has the names of all [`aims`].

@@ -32,7 +32,7 @@ use self::calls::Callers;
 pub use self::copy::VoterCopy;
 use self::elections::{Elections, HEARTBEAT, LEASE};
 pub(crate) use self::machine::Machine;
-pub(crate) use self::recovery::Recovery;
+pub use self::recovery::Recovery;
 pub(crate) use self::storage::Storage;
 pub(crate) use self::term::{Deposed, Proposal, Term};
 pub(crate) use self::types::Types;
@@ -65,7 +65,6 @@ impl Group {
         network: Arc<dyn Network>,
         clock: Arc<dyn Clock>,
         bytes_max: usize,
-        recovery: Option<Recovery<'_>>,
     ) -> io::Result<Self> {
         let [heartbeat, lease] = [HEARTBEAT, LEASE].map(|timer| timer.subsec_millis().into());
         let config = Config {
@@ -89,9 +88,6 @@ impl Group {
         let config = Arc::new(config.validate().map_err(io::Error::other)?);
         let (disk_id, storage) = (journal.disk_id, Storage::open(journal, bytes_max)?);
         let machine = Machine::new(shards, storage.clone(), Arc::clone(&clock));
-        if let Some(recovery) = recovery {
-            recovery.run(disk_id, &machine, &*network).await?;
-        }
         let hurry = Arc::new(Hurry::new(Arc::clone(&clock)));
         let callers =
             Callers { network, machine: machine.clone(), acknowledged: Arc::default(), hurry: Arc::clone(&hurry) };

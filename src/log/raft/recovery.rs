@@ -1,86 +1,121 @@
-//! Makes one voter the only one, without a majority's consent. It runs before Raft starts.
+//! Makes one voter the only one, without a majority's consent. It runs on the journal of a replica that is closed.
 //!
-//! The voter takes the longest log in its reach, applies all of it, and replaces its own by a snapshot. That has a far higher term and
-//! index than any other log. So every other node has to fetch all rows again, and none keeps a write that was given up.
+//! The voter takes the longest log among the survivors, applies all of it, and replaces its own by a snapshot. That has a far higher term
+//! and index than any other log. So every other node has to fetch all rows again, and none keeps a write that was given up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 
-use futures_util::future::join_all;
+use futures_util::future::try_join_all;
 use openraft::storage::RaftLogStorage;
 use openraft::{LogIdOptionExt, RaftLogReader};
-use outrigger_types::{Ballot, NodeId, Slot};
+use outrigger_protocol::clock::Clock;
+use outrigger_types::{Ballot, NodeId, ShardId, Slot};
 
 use super::machine::Machine;
-use super::types::{Checkpoint, LogId, Member, Membership, Vote};
+use super::membership::logged_voters;
+use super::storage::Storage;
+use super::types::{Checkpoint, Entry, LogId, Member, Membership, Vote};
 use super::voters::identify;
 use super::{lost_files, snapshot};
+use crate::journal::OpenedJournal;
 use crate::kept::KeptReplies;
+use crate::shards::Shards;
 use crate::stream::{Network, Opening, Reader, Writer};
 
-/// What a recovery needs to know.
-pub(crate) struct Recovery<'a> {
-    pub(crate) name: &'a NodeId,
-    /// That of the configuration which is to name this voter alone.
-    pub(crate) epoch: u64,
+/// An operator's order to go on without the disks and files that are lost.
+pub struct Recovery {
+    /// That of the voter which goes on.
+    pub name: NodeId,
+    /// That of the configuration which is to name it alone. `None` if it is the only voter already.
+    pub epoch: Option<u64>,
+    /// The other voters that run. All of them have to answer.
+    pub survivors: BTreeSet<NodeId>,
     /// The cluster's, in Unix nanoseconds.
-    pub(crate) time: i64,
+    pub time: i64,
 }
 
-impl Recovery<'_> {
-    pub(super) async fn run(&self, disk_id: u64, machine: &Machine, network: &dyn Network) -> io::Result<()> {
+impl Recovery {
+    /// Returns the shards whose lost files no survivor could make up for. It closes the journal, on which a replica can start even after an error.
+    pub async fn run(
+        &self,
+        journal: OpenedJournal,
+        shards: Arc<dyn Shards>,
+        network: &dyn Network,
+        clock: Arc<dyn Clock>,
+    ) -> io::Result<BTreeSet<ShardId>> {
+        let (disk_id, storage) = (journal.disk_id, Storage::open(journal, usize::MAX)?);
+        let given_up = self.take_over(disk_id, &Machine::new(shards, storage.clone(), clock), network).await;
+        storage.close_after(async {}).await;
+        given_up
+    }
+
+    async fn take_over(&self, disk_id: u64, machine: &Machine, network: &dyn Network) -> io::Result<BTreeSet<ShardId>> {
+        let last_entry = async |voter| match identify(network, voter).await {
+            Ok(identity) => Ok((identity.last_entry, voter)),
+            Err(_) => Err(io::Error::other(format!("{voter} does not say what it has; try again once it has started"))),
+        };
+        let longest = try_join_all(self.survivors.iter().map(last_entry)).await?.into_iter().max();
+        // This voter's entries go on from its snapshot. A survivor that is behind that has most of the rows at least.
         machine.replace_failed_files().await?;
-        let peers = network.peers();
-        let mut state = apply_longest_log(machine, &peers, network).await?;
         for shard in machine.storage.lost() {
-            if !lost_files::fetch_from_any(machine, &shard, &peers, network).await {
-                tracing::warn!(%shard, "the rows of this shard's lost file are given up: restore a backup");
-                machine.storage.set_lost(&shard, false).await?;
-                machine.shards.set_restoring(&shard, false);
+            if !lost_files::restore_from(machine, &shard, &self.survivors, network).await {
+                for voter in &self.survivors {
+                    let _ = lost_files::fetch_rows(machine, &shard, (voter, 0), network).await;
+                }
             }
         }
+        let mut state = machine.checkpoint();
+        let mut entries = machine.storage.entries_after(state.meta.last_log_id);
+        if let Some((_, voter)) = longest.filter(|(last, _)| *last > machine.storage.last()) {
+            (state, entries) = fetch_whole_log(machine, voter, network).await.map_err(|error| {
+                io::Error::other(format!("the longer log of {voter} could not be fetched ({error}); recover there"))
+            })?;
+        }
+        // Any of them may have been committed.
+        for entry in entries {
+            machine.advance(&mut state, entry).await?;
+        }
+        self.replace_log(disk_id, machine, state).await?;
+        let given_up = machine.storage.lost();
+        for shard in &given_up {
+            machine.storage.set_lost(shard, false).await?;
+            machine.shards.set_restoring(shard, false);
+        }
+        Ok(given_up)
+    }
 
+    async fn replace_log(&self, disk_id: u64, machine: &Machine, mut state: Checkpoint) -> io::Result<()> {
         let (mut storage, last) = (machine.storage.clone(), state.meta.last_log_id);
+        let epoch = self.epoch.unwrap_or(logged_voters(state.meta.last_membership.membership()).0);
         let known_term = storage.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
         // A forced configuration skips a million epochs, and no log gets an entry each microsecond.
-        let term = self.epoch.max(1 + known_term.max(last.map_or(0, |last| last.leader_id.term)));
+        let vote = Vote::new(epoch.max(1 + known_term.max(last.map_or(0, |last| last.leader_id.term))), disk_id);
         let index = last.next_index().max(self.time.unsigned_abs() / 1_000);
-        let vote = Vote::new(term, disk_id);
-        let member = Member { name: self.name.to_string(), epoch: self.epoch };
+        let member = Member { name: self.name.to_string(), epoch };
         let members = Membership::new(vec![BTreeSet::from([disk_id])], BTreeMap::from([(disk_id, member)]));
         // The writes that are given up have lower versions too.
         let written = (Ballot::at(self.time, Slot::default()), KeptReplies::default());
         state.advance(LogId::new(vote.leader_id, index), Some(written), Some(members.map_err(io::Error::other)?));
         storage.save_vote(&vote).await?;
         // Raft drops the entries before a snapshot when it starts.
-        machine.install(state).await?;
-        tracing::warn!(epoch = self.epoch, "this voter goes on alone; the writes that only other disks had are lost");
-        Ok(())
+        machine.install(state).await
     }
 }
 
-/// Returns the state after all of its entries, since any may have been committed.
-async fn apply_longest_log(
+/// Returns the state that the shards have reached, and the voter's entries after that.
+async fn fetch_whole_log(
     machine: &Machine,
-    peers: &BTreeSet<NodeId>,
+    voter: &NodeId,
     network: &dyn Network,
-) -> io::Result<Checkpoint> {
-    let last_entry = async |peer| (identify(network, peer).await.ok().and_then(|found| found.last_entry), peer);
-    let longest = join_all(peers.iter().map(last_entry)).await.into_iter().max();
-    let Some((_, peer)) = longest.filter(|(last, _)| *last > machine.storage.last()) else {
-        let mut state = machine.checkpoint();
-        for entry in machine.storage.entries_after(state.meta.last_log_id) {
-            machine.advance(&mut state, entry).await?;
-        }
-        return Ok(state);
-    };
-    tracing::info!(%peer, "fetching the longer log of this voter");
-    let (mut writer, mut reader) = network.open(peer).await?.begin(&Opening::WholeLog).await?;
-    let mut state = snapshot::receive(machine, &mut writer, &mut reader).await?;
+) -> io::Result<(Checkpoint, Vec<Entry>)> {
+    let (mut writer, mut reader) = network.open(voter).await?.begin(&Opening::WholeLog).await?;
+    let (state, mut entries) = (snapshot::receive(machine, &mut writer, &mut reader).await?, Vec::new());
     while let Some(entry) = reader.next().await? {
-        machine.advance(&mut state, entry).await?;
+        entries.push(entry);
     }
-    Ok(state)
+    Ok((state, entries))
 }
 
 /// The other end: a snapshot, and then the entries that it does not cover.

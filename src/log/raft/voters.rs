@@ -9,14 +9,13 @@ use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::alias::StoredMembershipOf;
 use openraft::{ChangeMembers, Precondition};
-use outrigger_protocol::cluster::membership::FIRST_EPOCH;
 use outrigger_types::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::Group;
 use super::calls::CALL_TIMEOUT;
-use super::membership::{Presence, aims, is_superseded, logged_voters, next_change, sole_voter};
+use super::membership::{Presence, aims, has_always_been_alone, is_superseded, logged_voters, next_change, sole_voter};
 use super::types::{LogId, Member, Types};
 use crate::stream::{Network, Opening, Writer};
 use crate::voters::Voters;
@@ -86,7 +85,9 @@ impl Group {
     /// The voter whose name sorts lowest founds the log once all voters answer, unless any of them has entries.
     async fn found(&self, name: &NodeId, wanted: &watch::Receiver<Voters>, network: &dyn Network) -> io::Result<()> {
         loop {
-            let voters = wanted.borrow().old.clone();
+            let Voters { epoch, old: voters, new } = wanted.borrow().clone();
+            // A change that is under way has yet to be made.
+            let epoch = epoch.saturating_sub((voters != new).into());
             if voters.first() != Some(name) {
                 return Ok(());
             }
@@ -95,7 +96,7 @@ impl Group {
                 return Ok(());
             }
             let member = |(voter, identity): (&NodeId, Result<Identity, _>)| {
-                Some((identity.ok()?.disk_id, Member { name: voter.to_string(), epoch: 0 }))
+                Some((identity.ok()?.disk_id, Member { name: voter.to_string(), epoch }))
             };
             if let Some(members) = voters.iter().zip(identities).map(member).collect::<Option<BTreeMap<_, _>>>() {
                 return self.raft.initialize(members).await.map_err(io::Error::other);
@@ -144,15 +145,12 @@ impl Group {
     }
 
     pub(crate) fn has_lost_last_file(&self) -> bool {
-        self.is_sole_voter() && !(self.storage.lost().is_empty() && self.machine.shards.failed().is_empty())
+        sole_voter(self.membership().membership()) == Some(*self.raft.node_id())
+            && !(self.storage.lost().is_empty() && self.machine.shards.failed().is_empty())
     }
 
     pub(super) fn has_always_been_alone(&self) -> bool {
-        self.is_sole_voter() && logged_voters(self.membership().membership()).0 <= FIRST_EPOCH
-    }
-
-    fn is_sole_voter(&self) -> bool {
-        sole_voter(self.membership().membership()) == Some(*self.raft.node_id())
+        has_always_been_alone(self.membership().membership(), *self.raft.node_id())
     }
 
     /// The last one in the log, be it committed or not.

@@ -25,7 +25,7 @@ use crate::types::{NodeId, ShardId, Slot, StorageId};
 
 /// How many epochs are skipped when one node forces a configuration on its own. A node that still uses the old configuration, or
 /// a successor of it, then has a lower epoch, even if its clients flush all the time.
-const EPOCHS_FORCED: u64 = 1_000_000;
+pub const EPOCHS_FORCED: u64 = 1_000_000;
 
 /// A change of the voters, or of the shards that they replicate.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,12 +1,13 @@
 //! The journal as the Raft log uses it: each batch is one string of bytes.
 
 use std::io;
+use std::path::PathBuf;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use outrigger_log::OpenedJournal;
 
-use super::{FoundJournal, Header, Journal, JournalConfig, JournalError, Replay, segment};
+use super::{DIRECTORY, FoundJournal, Header, Journal, JournalConfig, JournalError, Replay, segment};
 use crate::blocking::{Worker, run_then_delay};
 use crate::types::Ballot;
 
@@ -32,10 +33,26 @@ pub(crate) fn open_for_log(config: JournalConfig, fresh_storage_id: u64) -> io::
     Ok(OpenedJournal { disk_id: journal.header.storage_id().0, batches, journal: Box::new(journal), spawn })
 }
 
+/// While this file exists, the shards' files are those of a discarded journal, and no voter may begin on them.
+fn leftover_mark(config: &JournalConfig) -> PathBuf {
+    config.data_dir.join(DIRECTORY).join("files-of-another-role")
+}
+
+pub(crate) fn has_leftover_files(config: &JournalConfig) -> io::Result<bool> {
+    Ok(config.disk.kind(&leftover_mark(config))?.is_some())
+}
+
+pub(crate) fn on_leftover_files_removed(config: &JournalConfig) -> io::Result<()> {
+    config.disk.remove(&leftover_mark(config))?;
+    config.disk.sync_directory(&config.data_dir.join(DIRECTORY))
+}
+
 /// Deletes a journal that is closed, so that the next has another disk id.
 pub(crate) fn discard_for_log(config: &JournalConfig) -> io::Result<()> {
     let FoundJournal::<Bytes> { directory, lock: _lock, mut header, .. } =
         FoundJournal::read(config, 0).map_err(io::Error::other)?;
+    config.disk.create(&leftover_mark(config))?;
+    config.disk.sync_directory(&directory)?;
     // After a crash, what is left must not pass for the whole.
     header.fence("its node was changing between voter and observer").map_err(io::Error::other)?;
     for (_, path) in segment::find(&*config.disk, &directory).map_err(io::Error::other)? {

@@ -93,7 +93,7 @@ pub use self::startup::DriverParts;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub use self::voters::installed::{InstalledMembership, StartError};
 pub(crate) use self::voters::reconcile::{ReadFailure, ReadFailureCause, Reconciler};
-pub(crate) use self::voters::recovery::{RecoveryOrder, order_recovery};
+pub(crate) use self::voters::recovery::{LogRecovery, RecoveryOrder};
 use self::voters::{changes, protocol_level};
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
@@ -318,7 +318,7 @@ impl QuorumReplicator {
     }
 
     /// The same, where the Raft `log` may have the shards.
-    pub(crate) async fn recover_with(&self, log: Option<mpsc::Sender<RecoveryOrder>>) -> Result<(), ChangeError> {
+    pub(crate) async fn recover_with(&self, log: Option<LogRecovery>) -> Result<(), ChangeError> {
         self.request_voter_change(|reply| changes::VoterRequest::Recover(log, reply)).await
     }
 

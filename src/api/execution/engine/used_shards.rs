@@ -281,8 +281,8 @@ impl UsedShards {
         if bytes.saturating_mul(factor) > bytes_max || !self.store.has_room_for_copy(bytes.saturating_mul(factor)) {
             return Err(NoCopy::TooLarge);
         }
-        if !self.discard(shard).await {
-            return Err(failed("the file of its earlier copy is still in use"));
+        if !(self.copies.give_up(around.origin, shard).await && self.discard(shard).await) {
+            return Err(failed("its earlier file is in use, or the disk is full"));
         }
         self.set_remote(shard, false);
         self.copies.fetch(around.origin, shard, around.timeout).await.map_err(failed)

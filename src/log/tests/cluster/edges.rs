@@ -10,10 +10,6 @@ struct Brittle(Port, watch::Sender<Option<NodeId>>);
 
 #[async_trait]
 impl Network for Brittle {
-    fn peers(&self) -> std::collections::BTreeSet<NodeId> {
-        self.0.peers()
-    }
-
     async fn open(&self, to: &NodeId) -> io::Result<Stream> {
         let (Stream { sender, receiver }, mut named, to) = (self.0.open(to).await?, self.1.subscribe(), to.clone());
         let broken = async move { while named.changed().await.is_ok() && named.borrow().as_ref() != Some(&to) {} };

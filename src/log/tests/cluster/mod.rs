@@ -6,7 +6,7 @@ mod jobs;
 mod memory;
 mod voters;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -120,10 +120,6 @@ impl Network for Port {
             .map_err(|_| io::ErrorKind::NotConnected)?;
         Ok(held_up(near))
     }
-
-    fn peers(&self) -> BTreeSet<NodeId> {
-        self.0.listeners.lock().keys().filter(|node| Some(*node) != self.1.as_ref()).cloned().collect()
-    }
 }
 
 struct Cluster {
@@ -158,10 +154,10 @@ impl Cluster {
     }
 
     async fn start(&mut self, voter: usize) {
-        self.start_with(voter, self.wires.voters.subscribe(), None).await;
+        self.start_with(voter, self.wires.voters.subscribe()).await;
     }
 
-    async fn start_with(&mut self, voter: usize, voters: watch::Receiver<Voters>, recovery_epoch: Option<u64>) {
+    async fn start_with(&mut self, voter: usize, voters: watch::Receiver<Voters>) {
         let ((journal, shards), (listener, incoming)) = (self.disks[voter].open(), mpsc::channel(16));
         self.wires.listeners.lock().insert(name(voter), listener);
         let parts = ReplicaParts {
@@ -175,7 +171,6 @@ impl Cluster {
             clock: self.wires.clock.clone(),
             lease_bytes_max: 1 << 20,
             log_bytes_max: self.log_bytes_max,
-            recovery_epoch,
         };
         let replica = Replica::start(parts).await.unwrap();
         replica.run_commands(Box::new(Counters(shards.clone())));

@@ -1,13 +1,16 @@
 //! The voters change.
 
+use std::collections::BTreeSet;
+use std::io;
 use std::time::Duration;
 
 use outrigger_protocol::clock::Clock;
+use outrigger_types::ShardId;
 use tokio::sync::watch;
 
-use super::{Cluster, FIRST, PATIENCE, name, pipeline, until, wanted};
-use crate::SettledVoters;
+use super::{Cluster, FIRST, PATIENCE, Port, name, pipeline, until, wanted};
 use crate::tests::fakes::FakeDisk;
+use crate::{Recovery, SettledVoters};
 
 impl Cluster {
     async fn start_new(&mut self, voter: usize) {
@@ -35,6 +38,13 @@ impl Cluster {
         let settled = tokio::time::timeout(within, settling).await.ok()?;
         self.wires.voters.send_modify(|voters| (voters.epoch, voters.old) = (epoch + 1, voters.new.clone()));
         Some(settled)
+    }
+
+    async fn recover(&self, voter: usize, survivors: &[usize]) -> io::Result<BTreeSet<ShardId>> {
+        let (survivors, time) = (survivors.iter().copied().map(name).collect(), self.wires.time()());
+        let recovery = Recovery { name: name(voter), epoch: Some(1_000_001), survivors, time };
+        let ((journal, shards), network) = (self.disks[voter].open(), Port(self.wires.clone(), Some(name(voter))));
+        recovery.run(journal, shards, &network, self.wires.clock.clone()).await
     }
 
     async fn change(&self, new: &[usize]) -> SettledVoters {
@@ -132,7 +142,7 @@ async fn a_leader_that_has_not_heard_of_a_change_does_not_undo_it() {
     assert!(!cluster.voters[&3].0.is_left_out(&before));
     for voter in 0..4 {
         cluster.kill(voter).await;
-        cluster.start_with(voter, watch::channel(wanted(1, FIRST, FIRST)).1, None).await;
+        cluster.start_with(voter, watch::channel(wanted(1, FIRST, FIRST)).1).await;
     }
     for _ in 0..10 {
         cluster.ask("+a").await;
@@ -157,11 +167,13 @@ async fn a_recovery_keeps_all_that_a_survivor_has_and_new_voters_get_it() {
         for voter in [0, 1] {
             cluster.kill(voter).await;
         }
-        for voter in 1..=recovering {
-            cluster
-                .start_with(voter, cluster.wires.voters.subscribe(), (voter == recovering).then_some(1_000_001))
-                .await;
+        let survivors: Vec<_> = (1..recovering).collect();
+        for survivor in &survivors {
+            assert!(cluster.recover(recovering, &survivors).await.is_err(), "it has not started");
+            cluster.start(*survivor).await;
         }
+        assert!(cluster.recover(recovering, &survivors).await.unwrap().is_empty());
+        cluster.start(recovering).await;
         cluster.wires.voters.send_replace(wanted(1_000_001, &[recovering], &[recovering]));
         assert_eq!(pipeline(&cluster.pod, &["+a", "?b"]).await, [2, writes]);
 
@@ -169,7 +181,7 @@ async fn a_recovery_keeps_all_that_a_survivor_has_and_new_voters_get_it() {
         let settled = cluster.pod.settled_voters(PATIENCE).await.unwrap();
         for voter in (0..3).filter(|voter| *voter != recovering) {
             if let Some((replica, _)) = cluster.voters.get(&voter) {
-                assert!(replica.is_left_out(&settled));
+                assert!(replica.is_left_out(&settled) && replica.is_superseded());
                 cluster.kill(voter).await;
             }
         }
@@ -191,7 +203,7 @@ async fn the_log_that_a_new_disk_has_begun_alone_is_never_mixed_with_that_of_its
     cluster.disks[3] = FakeDisk::new(20);
     let (heard, voters) = watch::channel(wanted(1, &[3], &[3]));
     cluster.wires.frozen.lock().replace(name(3));
-    cluster.start_with(3, voters, None).await;
+    cluster.start_with(3, voters).await;
     until(|| cluster.voters[&3].0.leads().then_some(())).await;
     cluster.wires.frozen.lock().take();
     for _ in 0..10 {
@@ -205,4 +217,33 @@ async fn the_log_that_a_new_disk_has_begun_alone_is_never_mixed_with_that_of_its
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(replica.is_superseded());
     assert_eq!((cluster.ask("+a").await, cluster.leader().await), (12, before));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recovery_gives_up_a_lost_file_only_if_no_survivor_has_it() {
+    for survivors in [&[1][..], &[]] {
+        let mut cluster = Cluster::new().await;
+        cluster.ask("+old").await;
+        for _ in 0..200 {
+            cluster.ask("+new").await;
+        }
+        drop(cluster.disks[1].open());
+        for voter in 0..3 {
+            cluster.kill(voter).await;
+        }
+        cluster.start(1).await;
+        cluster.disks[2].1.lock().is_damaged = true;
+        assert_eq!(cluster.recover(2, survivors).await.unwrap().is_empty(), !survivors.is_empty());
+        cluster.start(2).await;
+        assert_eq!(cluster.ask("?old").await, survivors.len() as u64);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_log_that_is_founded_anew_after_a_recovery_is_that_of_its_cluster() {
+    let mut cluster = Cluster::new().await;
+    cluster.wires.voters.send_replace(wanted(1_000_001, &[3], &[3]));
+    cluster.start_new(3).await;
+    until(|| cluster.voters[&3].0.leads().then_some(())).await;
+    assert!(!cluster.voters[&3].0.is_superseded());
 }

@@ -20,7 +20,7 @@ use tokio::time::Interval;
 
 use super::maintenance::Maintenance;
 use super::progress::{report_failure, report_step};
-use super::recovery::{RecoveryOrder, recover};
+use super::recovery::{LogRecovery, recover};
 use super::register::{read_membership, refused, unavailable, update_membership};
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::{Membership, names};
@@ -42,7 +42,7 @@ pub(in crate::replication::quorum) enum VoterRequest {
     /// A change of voters; answered when it is begun, or with why it cannot be.
     Change(VoterChange, oneshot::Sender<Result<(), ChangeError>>),
     /// A recovery: the cluster is to continue without the voters that are lost for good.
-    Recover(Option<mpsc::Sender<RecoveryOrder>>, oneshot::Sender<Result<(), ChangeError>>),
+    Recover(Option<LogRecovery>, oneshot::Sender<Result<(), ChangeError>>),
 }
 
 /// Serves requests, and does the work that is due without one. Ends with the driver.

@@ -52,14 +52,19 @@ const SEEN_BY_OTHERS: &str = "a voter that this node does not reach is connected
 const FENCED: &str = "this node's disk must not vote any more; restart the node, which makes it another disk with the same rows, \
     and ask it again";
 
-/// Has the Raft log go on with this node alone, as of that epoch, and gets a message once it has.
-pub(crate) type RecoveryOrder = (u64, oneshot::Sender<()>);
+/// The way to the Raft log, if that has the shards.
+#[derive(Debug)]
+pub(crate) struct LogRecovery {
+    pub(crate) orders: mpsc::Sender<RecoveryOrder>,
+    /// This node is its only voter, and has lost a file.
+    pub(crate) has_lost_last_file: bool,
+}
 
-/// Waits until the log has carried it out.
-pub(crate) async fn order_recovery(log: &mpsc::Sender<RecoveryOrder>, epoch: u64) -> Result<(), ChangeError> {
-    let (on_done, done) = oneshot::channel();
-    let _ = log.send((epoch, on_done)).await;
-    done.await.map_err(|_| unavailable("the recovery broke off; the node's log says why"))
+/// See [`outrigger_log::Recovery`].
+pub(crate) struct RecoveryOrder {
+    pub(crate) epoch: Option<u64>,
+    pub(crate) survivors: BTreeSet<NodeId>,
+    pub(crate) on_done: oneshot::Sender<std::io::Result<BTreeSet<ShardId>>>,
 }
 
 /// Tells the local driver that in this joint epoch the old voters with these slots will never answer.
@@ -83,7 +88,7 @@ fn refusal(why: &'static str) -> ChangeError {
 }
 
 /// Runs the kind of recovery that loses least, and reports what may be lost.
-pub(super) async fn recover(handles: &Handles, log: Option<mpsc::Sender<RecoveryOrder>>) -> Result<(), ChangeError> {
+pub(super) async fn recover(handles: &Handles, log: Option<LogRecovery>) -> Result<(), ChangeError> {
     let mut recovery = Recovery { handles, log, losses: Vec::new() };
     let recovered = recovery.run().await;
     let has_begun = handles.change_status.borrow().as_ref().is_some_and(|status| status.change == RECOVER);
@@ -107,14 +112,16 @@ enum RecoveryPlan {
 
 struct Recovery<'a> {
     handles: &'a Handles,
-    /// Set if the shards are on the Raft log.
-    log: Option<mpsc::Sender<RecoveryOrder>>,
+    log: Option<LogRecovery>,
     /// The possible losses so far, as sentences for the operator.
     losses: Vec<String>,
 }
 
 impl Recovery<'_> {
     async fn run(&mut self) -> Result<(), ChangeError> {
+        if self.log.as_ref().is_some_and(|log| log.has_lost_last_file) {
+            return self.recover_log(None, BTreeSet::new()).await;
+        }
         // Refuse early if no recovery is needed, before the slow check of all files.
         self.choose_plan(&self.voters().await?).await?;
         self.find_damage().await?;
@@ -221,10 +228,7 @@ impl Recovery<'_> {
             }
         }
         // This comes first, because the new configuration ends the connections to the survivors.
-        if let Some(log) = &self.log {
-            self.report("taking over the longest log in reach".to_owned());
-            order_recovery(log, sole_voter_membership.epoch()).await?;
-        }
+        self.recover_log(Some(sole_voter_membership.epoch()), self.survivors(voters)).await?;
         // Install the configuration without a vote: the operator's decision takes its place.
         install_without_vote(handles, &sole_voter_membership, handles.clock.now().wall).await?;
         let mut away = voters.membership.names_of(&voters.unavailable());
@@ -234,6 +238,26 @@ impl Recovery<'_> {
             "This node decides alone. Writes that were only on other disks (away: {away}) are lost, and so may be parts of transactions"
         ));
         self.resume_lost_shards(&self.voters().await?).await
+    }
+
+    async fn recover_log(&mut self, epoch: Option<u64>, survivors: BTreeSet<NodeId>) -> Result<(), ChangeError> {
+        let Some(LogRecovery { orders, .. }) = &self.log else { return Ok(()) };
+        self.report("taking over the longest log in reach".to_owned());
+        let (on_done, done) = oneshot::channel();
+        let _ = orders.send(RecoveryOrder { epoch, survivors, on_done }).await;
+        let lost_shards = done.await.map_err(|_| unavailable(HelperError::Stopping))?.map_err(unavailable)?;
+        if !lost_shards.is_empty() {
+            self.record_lost_files(lost_shards);
+        }
+        Ok(())
+    }
+
+    fn record_lost_files(&mut self, lost_shards: BTreeSet<ShardId>) {
+        self.record_loss(format!(
+            "The files of {} failed here. Rows that were only in them are missing: restore a backup with --if-absent, or see \
+             <namespace>.db.lost",
+            format_names(lost_shards)
+        ));
     }
 
     /// Removes the unreachable voters, even though some shards have no majority without them.
@@ -352,11 +376,7 @@ impl Recovery<'_> {
             .await
             .map_err(unavailable)?;
         accepted.ok_or_else(|| unavailable(HelperError::Stopping))?;
-        self.record_loss(format!(
-            "The files of {} failed here. Rows that were only in them are missing: restore a backup with --if-absent, or see \
-             <namespace>.db.lost",
-            format_names(lost_shards)
-        ));
+        self.record_lost_files(lost_shards);
         Ok(())
     }
 
