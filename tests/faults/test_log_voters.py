@@ -120,6 +120,7 @@ def test_after_a_recovery_no_node_shows_a_write_that_was_given_up(install: Calla
     installation.start(returning)
     assert change(survivor, "add", returning.name) == [survivor.name, returning.name]
     for node in survivor, pod, returning:
+        until(node.is_ready)
         assert node.redis().incr(node.name) == 1
         node.wait_for_copy()
         assert local(node).mget("changed", "flushed", "added") == [b"11", b"1", None], node.name
@@ -135,7 +136,9 @@ def test_a_voter_on_an_empty_disk_recovers_with_the_log_of_a_survivor(install: C
     empty.start()
     until(lambda: "connected peer=" + survivor.name in empty.log.read_text().rpartition(" started ")[2])
     recover(empty)
-    assert empty.redis().get("kept") == survivor.redis().get("kept") == b"1"
+    assert empty.redis().get("kept") == b"1"
+    until(lambda: roles_changed(survivor) and survivor.is_ready())
+    assert survivor.redis().get("kept") == b"1"
 
 
 def test_a_single_node_resumes_a_watch_and_gives_up_a_lost_file_only_on_command(install: Callable[..., Installation]) -> None:

@@ -154,7 +154,11 @@ impl RaftStateMachine<Types> for Machine {
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
-            let written = self.unless_closed(self.show(entry.log_id, &entry.payload)).await?;
+            let written = match self.unless_closed(self.show(entry.log_id, &entry.payload)).await {
+                // Raft would log an error, although it has ended in order.
+                Err(_) if self.is_closed() => break,
+                written => written?,
+            };
             self.applied.lock().advance(entry.log_id, written, members_of(entry));
             if let Some(responder) = responder {
                 responder.send(());

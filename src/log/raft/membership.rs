@@ -18,8 +18,8 @@ use crate::voters::Voters;
 pub(super) enum Presence {
     /// There is no connection.
     Away,
-    /// The node is connected, but no replica answers there yet.
-    Starting,
+    /// The node is connected, but no replica answers there yet. Or it is a new voter that cannot write its files.
+    Unready,
     Disk(u64),
 }
 
@@ -115,7 +115,7 @@ fn ready_voters(
         let (voting, presence) = (last_voters(membership).find_map(of_name), *found.get(name)?);
         let disk = match presence {
             Presence::Disk(disk) if has_caught_up(disk) => disk,
-            Presence::Disk(_) | Presence::Starting => voting?,
+            Presence::Disk(_) | Presence::Unready => voting?,
             // It may never return, and the next change has to wait for this one.
             Presence::Away => voting.or(learners(membership).find_map(of_name)).unwrap_or(absent_disk(name, *epoch)),
         };

@@ -47,9 +47,9 @@ pub struct SettledVoters {
 pub(super) async fn identify(network: &dyn Network, voter: &NodeId) -> Result<Identity, Presence> {
     let asking = async {
         let stream = network.open(voter).await.map_err(|_| Presence::Away)?;
-        async { stream.begin(&Opening::Identify).await?.1.next().await }.await.map_err(|_| Presence::Starting)
+        async { stream.begin(&Opening::Identify).await?.1.next().await }.await.map_err(|_| Presence::Unready)
     };
-    tokio::time::timeout(CALL_TIMEOUT, asking).await.unwrap_or(Err(Presence::Starting))
+    tokio::time::timeout(CALL_TIMEOUT, asking).await.unwrap_or(Err(Presence::Unready))
 }
 
 impl Group {
@@ -116,9 +116,13 @@ impl Group {
         let names: BTreeSet<_> = aims.iter().flat_map(|(_, names)| names.clone()).collect();
         let identities = join_all(names.iter().map(|voter| identify(network, voter))).await;
         self.hand_over_if_unhealthy(identities.iter().flatten().collect(), applied).await;
-        let presence =
-            |found: Result<Identity, _>| found.map_or_else(|lack| lack, |found| Presence::Disk(found.disk_id));
-        let found = names.into_iter().zip(identities.into_iter().map(presence)).collect();
+        let (_, logged) = logged_voters(stored.membership());
+        let presence = |(name, found): (NodeId, Result<Identity, _>)| match found {
+            Ok(identity) if identity.is_healthy || logged.contains(&name) => (name, Presence::Disk(identity.disk_id)),
+            Ok(_) => (name, Presence::Unready),
+            Err(presence) => (name, presence),
+        };
+        let found = names.into_iter().zip(identities).map(presence).collect();
         let Some(progress) = self.raft.metrics().borrow_watched().replication.clone() else { return Ok(()) };
         let has_caught_up = |disk| progress.get(&disk).is_some_and(|matched| matched >= stored.log_id());
         let Some(change) = next_change(stored.membership(), &aims, &found, has_caught_up) else { return Ok(()) };

@@ -103,7 +103,10 @@ async fn a_change_waits_for_a_new_voter_to_catch_up_but_not_for_one_that_is_away
     cluster.disks[lost] = FakeDisk::new(20);
     cluster.start(lost).await;
     assert!(cluster.end_change(Duration::from_secs(4)).await.is_none() && cluster.voters[&lost].0.votes());
+    cluster.disks[3].1.lock().is_stuck = true;
     cluster.disks[3].1.lock().sync_millis = 1;
+    assert!(cluster.end_change(Duration::from_secs(20)).await.is_none());
+    cluster.disks[3].1.lock().is_stuck = false;
     cluster.end_change(PATIENCE).await.unwrap();
 
     cluster.change(&[0, 1, 2, 3, 4]).await;
