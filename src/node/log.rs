@@ -13,7 +13,6 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::log_role::{CurrentRole, Roles};
-use super::view::NodeView;
 use crate::api::{CopySettings, Engine, LogOutbox, LogRole, NodeCopies};
 use crate::blocking;
 use crate::clock::Clock;
@@ -25,9 +24,10 @@ use crate::memory::MemoryBounds;
 use crate::replication::QuorumReplicator;
 use crate::replication::journal::{self, JournalConfig};
 use crate::replication::log::StoredShards;
-use crate::replication::quorum::{LogRecovery, RecoveryOrder, free_space};
+use crate::replication::quorum::{LogRecovery, NodeHandshake, RecoveryOrder, free_space};
 use crate::store::feed::Feed;
 use crate::store::{Store, free_space_to_start};
+use crate::transport::Transport;
 use crate::types::{NodeId, ShardId};
 
 /// The driver writes only the members. Its margin on the disk follows from this too.
@@ -98,11 +98,11 @@ impl LogMember {
         setup @ Setup { config, .. }: &Setup,
         ((opened, journal), segment_bytes): ((OpenedJournal, JournalConfig), u64),
         store: Arc<Store>,
-        view: &NodeView,
+        (driver, transport, handshake): (Arc<QuorumReplicator>, Arc<dyn Transport>, &NodeHandshake),
         (time, clock): (Time, Arc<dyn Clock>),
         memory: MemoryBounds,
     ) -> io::Result<Self> {
-        let (name, driver, mut tasks) = (config.node.name.clone(), Arc::clone(&view.replicator), JoinSet::new());
+        let (name, mut tasks) = (config.node.name.clone(), JoinSet::new());
         store.set_journalled(true);
         store.order_frames_by_ballot();
         store.track_expected_files().await.map_err(io::Error::other)?;
@@ -118,7 +118,7 @@ impl LogMember {
             voters: voters.clone(),
             journal,
             shards: Arc::clone(&shards),
-            transport: Arc::clone(&view.transport),
+            transport,
             time: Arc::clone(&time),
             clock: Arc::clone(&clock),
             memory,
@@ -146,8 +146,7 @@ impl LogMember {
         .await?;
         let copies = (shards, NodeCopies::new(&role, Arc::clone(&store), copy_settings(setup)));
         let is_first = config.cluster.voters.iter().eq([&name]) && !driver.membership().borrow().is_stored();
-        let founding_id =
-            (view.handshake.watch_founding_id(), is_first.then(|| FoundingId(view.handshake.disk_id().0)));
+        let founding_id = (handshake.watch_founding_id(), is_first.then(|| FoundingId(handshake.disk_id().0)));
         let engine = Arc::new(Engine::new(origin, copies, feed, outbox, founding_id, config.timeouts.propose));
         store.attach(engine.clone());
         let (role, (failed, failure)) = (Arc::new(CurrentRole::new(Some(role))), watch::channel(None));

@@ -210,7 +210,8 @@ impl Member {
             let journal = (journal, segment_bytes);
             let of_driver = view.store.clone();
             let clocks = (Arc::new(move || of_driver.time()) as _, clock);
-            let log = LogMember::start(setup, journal, store, &view, clocks, memory).await.map_err(Error::Log)?;
+            let peers = (view.replicator.clone(), view.transport.clone(), &*view.handshake);
+            let log = LogMember::start(setup, journal, store, peers, clocks, memory).await.map_err(Error::Log)?;
             view.log.get_or_init(|| log);
         }
 

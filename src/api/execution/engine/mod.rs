@@ -44,7 +44,7 @@ use tokio::sync::watch;
 pub(crate) use self::copies::NodeCopies;
 pub(crate) use self::outbox::LogOutbox;
 pub(crate) use self::role::LogRole;
-use self::role::RunnerParts;
+use self::role::RunnerFactory;
 use self::subscriptions::SubscribedPrefixes;
 pub(crate) use self::used_shards::CopySettings;
 use crate::cluster::identity::FoundingId;
@@ -54,7 +54,7 @@ use crate::store::feed::Feed;
 /// A node's way to the log.
 pub(crate) struct Engine {
     origin: Origin,
-    runner_parts: Mutex<Option<RunnerParts>>,
+    runner_factory: Mutex<Option<RunnerFactory>>,
     shards: Arc<StoredShards>,
     copies: NodeCopies,
     /// Has the changes that the origin brings. The store's own feed has no watchers.
@@ -78,7 +78,7 @@ impl Engine {
     ) -> Self {
         Self {
             origin,
-            runner_parts: Mutex::default(),
+            runner_factory: Mutex::default(),
             shards,
             copies,
             feed,

@@ -1,13 +1,10 @@
 //! A node's role in the log, and its change while the node serves.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
-use outrigger_log::{Network, ObserverCopies, Replica, RoleParts, SettledVoters};
+use outrigger_log::{Network, ObserverCopies, Replica, RoleParts, Runner, SettledVoters};
 
 use super::Engine;
-use super::runner::CommandRunner;
-use crate::api::execution::executor::DialectHooks;
-use crate::api::execution::service::Service;
 
 /// What a node keeps in its journal.
 #[derive(Clone)]
@@ -17,8 +14,8 @@ pub(crate) enum LogRole {
     Observer(Arc<ObserverCopies>, Arc<dyn Network>),
 }
 
-/// What a voter needs to run commands. Weak, because the service holds the engine.
-pub(super) type RunnerParts = (Weak<Service>, Weak<dyn DialectHooks>);
+/// Makes the runner of each replica. It gives none once the service is gone.
+pub(super) type RunnerFactory = Box<dyn Fn() -> Option<Box<dyn Runner>> + Send + Sync>;
 
 impl LogRole {
     pub(crate) fn parts(&self) -> RoleParts {
@@ -39,16 +36,15 @@ impl LogRole {
 }
 
 impl Engine {
-    /// From now on, this node runs all nodes' commands whenever it leads.
-    pub(in crate::api) fn start(&self, service: &Arc<Service>, dialect: Weak<dyn DialectHooks>) {
-        let replies = Arc::clone(&service.pools.large_responses);
-        self.origin.limit_replies(move || replies.is_exhausted().then(|| replies.allowance()));
-        self.run_commands(self.runner_parts.lock().insert((Arc::downgrade(service), dialect)));
+    pub(super) fn set_runner_factory(&self, factory: RunnerFactory) {
+        self.run_commands(self.runner_factory.lock().insert(factory));
     }
 
-    fn run_commands(&self, (service, dialect): &RunnerParts) {
-        if let Some((replica, service)) = self.replica().zip(service.upgrade()) {
-            replica.run_commands(Box::new(CommandRunner::new(service, Weak::clone(dialect))));
+    fn run_commands(&self, factory: &RunnerFactory) {
+        if let Some(replica) = self.replica()
+            && let Some(runner) = factory()
+        {
+            replica.run_commands(runner);
         }
     }
 
@@ -63,10 +59,10 @@ impl Engine {
     }
 
     pub(crate) fn begin_role(&self, role: &LogRole) {
-        // The lock keeps `start` from giving the same replica a second runner.
-        let runner_parts = self.runner_parts.lock();
+        // The lock keeps the same replica from getting a second runner.
+        let factory = self.runner_factory.lock();
         self.copies.set_role(role);
-        runner_parts.iter().for_each(|parts| self.run_commands(parts));
+        factory.iter().for_each(|factory| self.run_commands(factory));
         self.origin.set_role(Some(role.parts()));
     }
 }

@@ -20,7 +20,7 @@ use super::causes::Causes;
 use super::collector::GarbageTask;
 use super::messages::{KeyVersions, LeaderCommand, encode};
 use super::rows::LeaderRows;
-use super::{answers, garbage, leases, undo};
+use super::{Engine, answers, garbage, leases, undo};
 use crate::api::access::authorizer::Authorizer;
 use crate::api::access::caller::Caller;
 use crate::api::admission::budget::{ITEM_STEPS, READ_STEPS, TimeSlice};
@@ -42,7 +42,7 @@ const TIME_CHECK_EVERY: Duration = Duration::from_millis(5);
 /// A reply, and the changes that go with it.
 type WithChanges<T> = (T, Vec<(Key, Op)>);
 
-pub(super) struct CommandRunner {
+struct CommandRunner {
     service: Arc<Service>,
     dialect: Weak<dyn DialectHooks>,
     /// It has all rights, because each origin has checked those of its clients.
@@ -159,8 +159,19 @@ impl Runner for CommandRunner {
     }
 }
 
+impl Engine {
+    /// From now on, this node runs all nodes' commands whenever it leads.
+    pub(in crate::api) fn start(&self, service: &Arc<Service>, dialect: Weak<dyn DialectHooks>) {
+        let (replies, service) = (Arc::clone(&service.pools.large_responses), Arc::downgrade(service));
+        self.origin.limit_replies(move || replies.is_exhausted().then(|| replies.allowance()));
+        self.set_runner_factory(Box::new(move || {
+            Some(Box::new(CommandRunner::new(service.upgrade()?, Weak::clone(&dialect))))
+        }));
+    }
+}
+
 impl CommandRunner {
-    pub(super) fn new(service: Arc<Service>, dialect: Weak<dyn DialectHooks>) -> Self {
+    fn new(service: Arc<Service>, dialect: Weak<dyn DialectHooks>) -> Self {
         let caller = Caller::new(Arc::clone(&service), Authorizer::open(), None, ClientProbe::InMemory);
         Self { service, dialect, caller, time_slice: TimeSlice::default() }
     }
