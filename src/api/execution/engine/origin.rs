@@ -71,13 +71,13 @@ impl Engine {
         }
     }
 
-    /// A command that needs the leader is refused at once, unless the voters are there and may elect a leader.
+    /// A command that needs the leader is refused at once, unless the voters are there and may elect a leader. A single node always may.
     fn check_reach(&self, command: &QueuedCommand) -> Result<(), ApiError> {
         let (service, shard) = (command.caller.service(), &command.shard);
         let may_go_on = || {
             command.is_beside_worker
                 || (self.may_fall_back(command) && self.copies.has_copy(shard))
-                || service.reaches_majority(shard)
+                || service.nodes.get().is_none_or(|peers| peers.reaches_majority(shard))
         };
         let is_refused = self.origin.is_cut_off() && !may_go_on();
         if is_refused { Err(error_of(Failure::NoLeader, command)) } else { Ok(()) }
