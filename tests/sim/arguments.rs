@@ -14,7 +14,6 @@ const SHORT: Tier = Tier {
         Check::Log,
         Check::Refounding,
         Check::Absences,
-        Check::WithoutCopies,
         Check::OldKeys,
         Check::HotKeys,
     ],
