@@ -200,7 +200,7 @@ pub(crate) fn start(
         let number = log.with(Inner::next_client);
         clients.push(tokio::spawn(after(late, prices::publish(number, node.clone(), log.clone(), stream()))));
         clients.push(tokio::spawn(after(late, events::run(node.clone(), log.clone(), stream()))));
-        clients.push(tokio::spawn(after(late, prices::subscribe(number, node))));
+        clients.push(tokio::spawn(after(late, prices::subscribe(number, node, log.with(|log| log.uses_log)))));
     }
     let reader = read_locally(node.clone(), boot, service.clone(), handle.clone(), log.clone(), addresses, stream());
     clients.push(tokio::spawn(after(late, reader)));

@@ -335,7 +335,7 @@ impl Application {
         reader.read_locally().await;
         subscriber.ask("SUBSCRIBE keys").await;
         while let Said::Words(message) = subscriber.hear("a message").await {
-            let key = crate::prices::check_written(&message[2], &mut reader).await;
+            let key = crate::prices::check_written(&message[2], &mut reader, false).await;
             let (pod, number) = key.split_once(':').expect("a pod and a number");
             let number: u64 = number.parse().expect("a number");
             if pod.starts_with("web")

@@ -17,7 +17,7 @@ const DATABASE: &str = "SELECT 1";
 const THINK_MS_MAX: u64 = 400;
 /// A message waits a second for its writes. One that came sooner has not given up.
 pub(crate) const PROMISED_WITHIN: Duration = Duration::from_millis(950);
-/// A local read that has asked a silent leader for so long comes from the copy as it is.
+/// On the log, a local read that has asked a silent leader for so long comes from the copy as it is.
 const FALLS_BACK_AFTER: Duration = Duration::from_millis(500);
 
 /// Raises a price of its own, for as long as its node runs.
@@ -40,7 +40,7 @@ pub(crate) async fn publish(number: u32, node: RespInMemory, log: Log, mut rando
     }
 }
 
-pub(crate) async fn subscribe(own: u32, node: RespInMemory) {
+pub(crate) async fn subscribe(own: u32, node: RespInMemory, uses_log: bool) {
     let mut reader = Redis::connect(node.clone());
     reader.ask(DATABASE).await;
     reader.read_locally().await;
@@ -50,20 +50,20 @@ pub(crate) async fn subscribe(own: u32, node: RespInMemory) {
         subscriber.hear_unless_closed("SUBSCRIBE").await;
         while let Some(said) = subscriber.hear_unless_closed("a message").await {
             let Said::Words(message) = said else { return };
-            let key = check_written(&message[2], &mut reader).await;
+            let key = check_written(&message[2], &mut reader, uses_log).await;
             sometimes!(!key.starts_with(&format!("price:{own}:")), "a message was heard on another node");
         }
     }
 }
 
 /// Returns the key of a message that names one, and the time at which it was sent.
-pub(crate) async fn check_written<'a>(message: &'a str, reader: &mut Redis) -> &'a str {
+pub(crate) async fn check_written<'a>(message: &'a str, reader: &mut Redis, uses_log: bool) -> &'a str {
     let (key, sent) = message.split_once(' ').expect("a key and a time");
     let heard = story::now();
     let took = heard - Duration::from_millis(sent.parse().expect("a time"));
     let read = reader.ask(&format!("EXISTS {key}")).await;
     tell!("heard of {key} after {took:?}, and read {read:?}");
-    let has_fallen_back = story::now() - heard >= FALLS_BACK_AFTER;
+    let has_fallen_back = uses_log && story::now() - heard >= FALLS_BACK_AFTER;
     if took < PROMISED_WITHIN && !has_fallen_back && read == Said::Words(vec!["0".to_owned()]) {
         story::fail(format!("a message has overtaken the write of {key}: it came after {took:?}"));
     }
