@@ -1,7 +1,9 @@
 """Copies of shards, and reads of them, with OUTRIGGER_REPLICATION=log."""
 
+import contextlib
 import os
 import signal
+import sqlite3
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,6 +14,8 @@ from failures import Installation, Node, paused, until
 from test_log import PATIENT, leader, on_log, stored_rows
 
 __all__ = ["on_log"]
+
+FLUSH_MARKER = "\0f"
 
 
 def local(node: Node) -> redis.Redis:
@@ -37,13 +41,21 @@ def file_of(node: Node) -> Path:
     return node.directory / "data" / "_" / "default.db"
 
 
+def stored_keys(node: Node) -> set[str]:
+    """With the internal ones. Empty until the file has its table."""
+    uri = f"file:{file_of(node)}?mode=ro"
+    with contextlib.suppress(sqlite3.OperationalError), contextlib.closing(sqlite3.connect(uri, uri=True)) as file:
+        return {key for (key,) in file.execute("SELECT key FROM kv")}
+    return set()
+
+
 def test_a_node_that_is_cut_off_serves_no_deleted_session(install: Callable[..., Installation]) -> None:
     test_reads.test_a_node_that_is_cut_off_serves_no_deleted_session(install)
 
 
 @pytest.mark.parametrize("role", ["pod", "follower"])
 def test_local_reads_show_own_writes_after_a_flush_and_a_crash_without_a_majority(install: Callable[..., Installation], role: str) -> None:
-    installation = install("").start()
+    installation = install(PATIENT, voters=PATIENT).start()
     first = leader(installation)
     node = installation.pods[0] if role == "pod" else next(voter for voter in installation.voters if voter is not first)
     client, elements = local(node), [os.urandom(100) for _ in range(500)]
@@ -53,6 +65,9 @@ def test_local_reads_show_own_writes_after_a_flush_and_a_crash_without_a_majorit
         assert (client.incr("n"), client.get("n")) == (count, b"%d" % count)
     client.rpush("paged", *elements)
     client.set("last", "mine")
+    if role == "follower":
+        # A voter that lags gets its replies first, and is not read until it has their entries. The flush's garbage takes further ones.
+        until(lambda: stored_keys(node) & {"last", "flushed", FLUSH_MARKER} == {"last"})
     for other in installation.nodes:
         if other is not node:
             other.stop()
@@ -98,6 +113,7 @@ def test_each_voter_gets_its_lost_file_back(install: Callable[..., Installation]
     client, keys = installation.pods[0].redis(), [f"k{number}" for number in range(100)]
     assert client.set("flushed", 1) and client.flushdb() and client.mset(dict.fromkeys(keys, 1))
     for count, voter in enumerate(installation.voters, 1):
+        until(lambda voter=voter: stored_rows(voter) >= len(keys))
         voter.stop(signal.SIGTERM)
         file_of(voter).write_bytes(os.urandom(8192))
         installation.start(voter)
@@ -123,6 +139,7 @@ def test_a_cache_that_was_filled_in_an_outage_is_dropped_after_it(install: Calla
     first = leader(installation)
     node = next(voter for voter in installation.voters if voter is not first)
     assert node.redis().set("k", "old")
+    until(lambda: stored_rows(node) == 1)
     with node.connect() as connection:
         with installation.cut_off(node):
             until(lambda: not node.is_ready())
