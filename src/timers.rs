@@ -46,9 +46,12 @@ pub(crate) const REDIAL_MIN: Duration = millis(100);
 pub(crate) const REDIAL_MAX: Duration = secs(5);
 /// A node that has met no majority this long after its start answers from its copy.
 pub(crate) const CONNECT_WITHIN: Duration = secs(2);
+/// How long a recovery waits for a peer that answers, but is not connected. That peer may still be connected to this node's last process.
+pub(crate) const MEET_WITHIN: Duration = secs(10);
 
 shorter!(KEEP_ALIVE < IDLE_TIMEOUT);
 shorter!(KEEP_ALIVE + IDLE_TIMEOUT < DISCONNECT_NOTICED_WITHIN);
+shorter!(KEEP_ALIVE + IDLE_TIMEOUT + REDIAL_MAX < MEET_WITHIN);
 shorter!(REDIAL_MIN < CONNECT_WITHIN);
 shorter!(REDIAL_MIN < REDIAL_MAX);
 

@@ -39,6 +39,7 @@ use crate::config::Setup;
 use crate::replication::quorum::{NodeHandshake, PeerStatus, QuorumStatus};
 use crate::replication::{QuorumReplicator, Replicator};
 use crate::store::Store;
+use crate::timers::MEET_WITHIN;
 use crate::transport::{self, Transport};
 use crate::types::{NodeId, ShardId, Slot};
 
@@ -245,6 +246,23 @@ impl NodeView {
         }
     }
 
+    /// A node that has just started may not have met the voters that run, and a recovery would give up what they have.
+    async fn wait_for_running_voters(&self) {
+        const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+        let is_meeting_peers = || {
+            self.gossip.read().as_ref().is_some_and(|gossip| !gossip.has_looked_up_seeds())
+                || self.transport.awaits_connection()
+                || self.transport.links().iter().any(|link| self.handshake.connected_disk(&link.node).is_none())
+        };
+        let meeting = async {
+            while self.replicator.status().health().is_err() && is_meeting_peers() {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+        };
+        // A node that goes on refusing this one has nothing that it could fetch.
+        let _ = tokio::time::timeout(MEET_WITHIN, meeting).await;
+    }
+
     /// The entries of all nodes in the cluster's status, sorted by name.
     fn node_statuses(&self, status: &QuorumStatus, membership: &Membership) -> Vec<NodeStatus> {
         let links = self.transport.links();
@@ -328,6 +346,7 @@ impl ClusterAdmin for NodeView {
 
     async fn recover(&self) -> Result<(), ChangeError> {
         self.scaling.iter().try_for_each(|scaling| scaling.check_recovery())?;
+        self.wait_for_running_voters().await;
         match self.log.get() {
             Some(log) => log.recover(&self.replicator).await,
             None => self.replicator.recover().await,

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -48,7 +49,8 @@ pub(super) struct Dialer {
 
 #[derive(Default)]
 struct Tasks {
-    by_addr: HashMap<SocketAddr, AbortHandle>,
+    /// The flag is set until the address has been connected or silent, and again once it refuses.
+    by_addr: HashMap<SocketAddr, (AbortHandle, Arc<AtomicBool>)>,
     closed: bool,
 }
 
@@ -68,9 +70,18 @@ impl Dialer {
             tracing::warn!(%addr, "not dialled: {DIALS_MAX} addresses are being dialled already");
             return;
         }
-        let task =
-            tokio::spawn(keep_dialling(connector, addr, self.backoff_max, Arc::clone(&self.redial))).abort_handle();
-        tasks.by_addr.insert(addr, task);
+        let (redial, is_awaited) = (Arc::clone(&self.redial), Arc::new(AtomicBool::new(true)));
+        let task = tokio::spawn(keep_dialling(connector, addr, self.backoff_max, redial, Arc::clone(&is_awaited)));
+        tasks.by_addr.insert(addr, (task.abort_handle(), is_awaited));
+    }
+
+    /// See [`Transport::awaits_connection`](super::Transport::awaits_connection).
+    pub(super) fn awaits_connection<L: LiveConnection>(&self, registry: &Registry<L>) -> bool {
+        let tasks = self.tasks.lock();
+        tasks
+            .by_addr
+            .iter()
+            .any(|(addr, (_, is_awaited))| is_awaited.load(Ordering::Relaxed) && registry.at(*addr).is_none())
     }
 
     /// Ends the pauses after failed and refused attempts.
@@ -80,7 +91,7 @@ impl Dialer {
 
     /// Dials `addr` no more.
     pub(super) fn forget(&self, addr: SocketAddr) {
-        if let Some(task) = self.tasks.lock().by_addr.remove(&addr) {
+        if let Some((task, _)) = self.tasks.lock().by_addr.remove(&addr) {
             task.abort();
         }
     }
@@ -89,18 +100,27 @@ impl Dialer {
     pub(super) fn close(&self) {
         let mut tasks = self.tasks.lock();
         tasks.closed = true;
-        tasks.by_addr.drain().for_each(|(_, task)| task.abort());
+        tasks.by_addr.drain().for_each(|(_, (task, _))| task.abort());
     }
 }
 
 /// The task of one address: dials whenever no connection serves it, and pauses according to the outcome.
-async fn keep_dialling<C: Connector>(connector: Arc<C>, addr: SocketAddr, backoff_max: Duration, redial: Arc<Notify>) {
+async fn keep_dialling<C: Connector>(
+    connector: Arc<C>,
+    addr: SocketAddr,
+    backoff_max: Duration,
+    redial: Arc<Notify>,
+    is_awaited: Arc<AtomicBool>,
+) {
     let mut backoff = REDIAL_MIN;
     loop {
+        is_awaited.fetch_and(connector.registry().at(addr).is_none(), Ordering::Relaxed);
         wait_while_connected(connector.registry(), addr).await;
         // A request during the attempt counts too.
         let redial = redial.notified();
-        match Arc::clone(&connector).attempt(addr).await {
+        let outcome = Arc::clone(&connector).attempt(addr).await;
+        is_awaited.store(matches!(outcome, DialOutcome::Connected | DialOutcome::Refused), Ordering::Relaxed);
+        match outcome {
             DialOutcome::Connected => {
                 // Wait for the connection to show in the registry, and back off if it does not. The other end may have chosen a
                 // connection a moment before this end learns of it, or may still hold a connection that this end has lost.
@@ -156,7 +176,7 @@ fn jittered(pause: Duration) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::atomic::AtomicUsize;
 
     use super::*;
     use crate::timers::REDIAL_MAX;

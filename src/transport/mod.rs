@@ -225,6 +225,11 @@ pub trait Transport: Send + Sync + 'static {
     /// Dials the addresses without a connection now, instead of after their back-off.
     fn redial(&self) {}
 
+    /// Whether an address without a connection is being dialled for the first time, or has refused the last attempt.
+    fn awaits_connection(&self) -> bool {
+        false
+    }
+
     /// Queues a protocol message; returns at once.
     fn send(&self, to: &NodeId, message: Bytes) -> Result<(), SendError>;
 

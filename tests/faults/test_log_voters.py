@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import json
 import re
 import shutil
 import signal
@@ -109,6 +110,7 @@ def test_after_a_recovery_no_node_shows_a_write_that_was_given_up(install: Calla
     assert "observer" in pod.run("cluster", "recover", "--force").stderr
     pod.wait_for_copy()
     assert survivor.redis().mset({"changed": 1, "flushed": 1})
+    until(lambda: stored_rows(survivor) == 2)
     survivor.stop(signal.SIGTERM)
     client = pod.redis()
     assert client.flushdb() and client.mset({"changed": 2, "added": 2})
@@ -134,7 +136,7 @@ def test_a_voter_on_an_empty_disk_recovers_with_the_log_of_a_survivor(install: C
         node.stop()
         shutil.rmtree(node.directory / "data")
     empty.start()
-    until(lambda: "connected peer=" + survivor.name in empty.log.read_text().rpartition(" started ")[2])
+    # The survivor refuses it until it has noticed the end of its last process.
     recover(empty)
     assert empty.redis().get("kept") == b"1"
     until(lambda: roles_changed(survivor) and survivor.is_ready())
@@ -165,6 +167,11 @@ def test_a_single_node_resumes_a_watch_and_gives_up_a_lost_file_only_on_command(
     assert node.redis().incr("new") == 1
 
 
+def has_three_voters(node: Node) -> bool:
+    status = json.loads(node.run("status", "--json").stdout)
+    return len(status["voters"]) == 3 and not status.get("joint")
+
+
 def test_a_first_voter_that_has_begun_alone_on_a_new_disk_rejoins(install: Callable[..., Installation]) -> None:
     installation = install(voters=PATIENT)
     first, *others = installation.voters
@@ -174,6 +181,7 @@ def test_a_first_voter_that_has_begun_alone_on_a_new_disk_rejoins(install: Calla
     assert first.redis().set("kept", 1)
     for node in others:
         change(first, "add", node.name)
+    until(lambda: all(has_three_voters(node) for node in others))
     first.stop()
     shutil.rmtree(first.directory / "data")
     with installation.cut_off(first):

@@ -81,6 +81,12 @@ impl DialList {
         futures_util::future::join_all(lookups).await;
     }
 
+    /// Whether each of the seeds has been looked up once, with whatever result.
+    pub(super) fn has_looked_up(&self, seeds: &[String]) -> bool {
+        let book = self.book.lock();
+        seeds.iter().all(|seed| book.seeds.contains_key(seed) || book.failing.contains_key(seed))
+    }
+
     /// Whether another lookup may help soon: a seed has failed, or none of the addresses has answered, which DNS may have from a cache.
     pub(super) fn wants_lookup(&self) -> bool {
         !self.book.lock().failing.is_empty() || self.transport.links().is_empty()

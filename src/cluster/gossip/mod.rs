@@ -276,6 +276,11 @@ impl Gossip {
         peers.iter().filter(|peer| peer.live).filter_map(bound_of).min_by_key(|bound| bound.bytes)
     }
 
+    /// False for the first moments, in which the transport has no address to dial.
+    pub(crate) fn has_looked_up_seeds(&self) -> bool {
+        self.shared.dialer.has_looked_up(&self.shared.config.seeds)
+    }
+
     /// Follows [`Gossip::peers`].
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<Vec<Peer>>> {

@@ -372,6 +372,10 @@ impl Transport for MemoryTransport {
         self.shared.dialer.redial();
     }
 
+    fn awaits_connection(&self) -> bool {
+        self.shared.dialer.awaits_connection(&self.shared.registry)
+    }
+
     fn greet_again(&self, node: &NodeId) {
         if let Some(link) = self.shared.registry.get(node) {
             link.wire.cut("its hello is to be judged anew");

@@ -143,6 +143,10 @@ impl Transport for QuicTransport {
         self.shared.dialer.redial();
     }
 
+    fn awaits_connection(&self) -> bool {
+        self.shared.dialer.awaits_connection(&self.shared.registry)
+    }
+
     fn greet_again(&self, node: &NodeId) {
         if let Some(link) = self.shared.registry.get(node) {
             link.close(close::REPLACED, "its hello is to be judged anew");
