@@ -351,6 +351,16 @@ pub fn create_directory(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Like [`replace_file`], on a `Disk`. The bytes are first written to the same name with the extension `new`.
+pub(crate) fn replace_on(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let temp_path = path.with_extension("new");
+    let file = disk.create(&temp_path)?;
+    file.write_at(bytes, 0)?;
+    file.sync()?;
+    disk.rename(&temp_path, path)?;
+    disk.sync_directory(path.parent().ok_or(io::ErrorKind::InvalidInput)?)
+}
+
 /// Replaces the content of `path` atomically and durably: after a power failure it has either all these bytes or its old content.
 /// They are first written to `temp_path`, which is in the same directory. Only its owner may read the file.
 ///

@@ -12,6 +12,7 @@
 //! [`Shards`], a [`Network`] and a [`Runner`].
 
 mod change;
+pub mod conversion;
 mod copy;
 mod entry;
 mod history;

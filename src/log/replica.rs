@@ -2,9 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
-use async_trait::async_trait;
 use outrigger_protocol::clock::Clock;
 use outrigger_types::{Ballot, NodeId};
 use parking_lot::Mutex;
@@ -17,11 +15,8 @@ use crate::journal::OpenedJournal;
 use crate::leader::{self, Inbox, Runner, Settings};
 use crate::raft::{Group, SettledVoters, VoterCopy};
 use crate::shards::Shards;
-use crate::stream::{Network, Opening, Stream};
+use crate::stream::{Network, Opening, Stream, with_loopback};
 use crate::voters::Voters;
-
-/// How many of this node's own streams wait to be accepted.
-const LOCAL_STREAMS_MAX: usize = 4;
 
 /// What a [`Replica`] is made of.
 pub struct ReplicaParts {
@@ -73,8 +68,7 @@ impl Replica {
             lease_bytes_max,
             log_bytes_max,
         } = parts;
-        let (local, own_streams) = mpsc::channel(LOCAL_STREAMS_MAX);
-        let network: Arc<dyn Network> = Arc::new(WithLoopback { name: name.clone(), local, others: network });
+        let (network, own_streams) = with_loopback(name.clone(), network);
         let group = Group::start(journal, shards, Arc::clone(&network), Arc::clone(&clock), log_bytes_max).await?;
         let (leadership, mut tasks) = (watch::Sender::new(None), JoinSet::new());
         for streams in [incoming, own_streams] {
@@ -213,29 +207,7 @@ async fn serve(stream: Stream, group: &Group, leadership: watch::Receiver<Option
         Opening::Identify => group.identify(writer).await,
         Opening::Voters => writer.send(&group.settled_voters()).await,
         Opening::WholeLog => group.send_whole_log((writer, reader)).await,
+        Opening::Conversion => Ok(()),
         Opening::Raft(disk_id, call) => group.answer(disk_id, call, (writer, reader)).await,
-    }
-}
-
-/// A voter reaches itself as it does the others, but without the network.
-struct WithLoopback {
-    name: NodeId,
-    local: mpsc::Sender<Stream>,
-    others: Arc<dyn Network>,
-}
-
-#[async_trait]
-impl Network for WithLoopback {
-    async fn open(&self, to: &NodeId) -> io::Result<Stream> {
-        if *to != self.name {
-            return self.others.open(to).await;
-        }
-        let (near, far) = Stream::pair();
-        self.local.send(far).await.map_err(|_| io::ErrorKind::NotConnected)?;
-        Ok(near)
-    }
-
-    fn round_trip(&self, to: &NodeId) -> Duration {
-        self.others.round_trip(to)
     }
 }

@@ -10,8 +10,8 @@ use crate::change::{Change, Row};
 /// A node's rows.
 #[async_trait]
 pub trait Shards: Send + Sync + 'static {
-    /// Shows these rows at one moment, except those of which it has a later version. Waits while its files are too far behind,
-    /// and has done nothing until then.
+    /// Shows these rows at one moment, except those of which it has a later version. A key without a row counts as deleted at
+    /// its shard's GC floor. Waits while its files are too far behind, and has done nothing until then.
     async fn apply(&self, shard: &ShardId, rows: Vec<Row>);
 
     /// The log has got to this version. The cluster's [time](crate::Time) must not stay behind it, or every request would be late.

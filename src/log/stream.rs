@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -19,6 +20,10 @@ use crate::request::OriginId;
 
 /// How many messages wait in each direction of a stream within one process.
 const LOCAL_MESSAGES_MAX: usize = 4;
+/// How many of a node's streams to itself wait to be accepted.
+const LOCAL_STREAMS_MAX: usize = 4;
+/// See [`Writer::send_in_parts`].
+const PART_BYTES_MAX: usize = 1024 * 1024;
 /// A thread keeps its buffer for encoding after a message of at most this size.
 const REUSED_BYTES_MAX: usize = 64 * 1024;
 
@@ -31,6 +36,34 @@ pub trait Network: Send + Sync + 'static {
     /// How long a message to that node and its answer usually take.
     fn round_trip(&self, _to: &NodeId) -> Duration {
         Duration::ZERO
+    }
+}
+
+/// A voter reaches itself as it does the others, but without the network. The receiver gets those streams.
+pub(crate) fn with_loopback(name: NodeId, others: Arc<dyn Network>) -> (Arc<dyn Network>, mpsc::Receiver<Stream>) {
+    let (local, own_streams) = mpsc::channel(LOCAL_STREAMS_MAX);
+    (Arc::new(WithLoopback { name, local, others }), own_streams)
+}
+
+struct WithLoopback {
+    name: NodeId,
+    local: mpsc::Sender<Stream>,
+    others: Arc<dyn Network>,
+}
+
+#[async_trait]
+impl Network for WithLoopback {
+    async fn open(&self, to: &NodeId) -> io::Result<Stream> {
+        if *to != self.name {
+            return self.others.open(to).await;
+        }
+        let (near, far) = Stream::pair();
+        self.local.send(far).await.map_err(|_| io::ErrorKind::NotConnected)?;
+        Ok(near)
+    }
+
+    fn round_trip(&self, to: &NodeId) -> Duration {
+        self.others.round_trip(to)
     }
 }
 
@@ -96,6 +129,8 @@ pub(crate) enum Opening {
     Voters,
     /// All that a voter has comes back, for one that is to go on alone.
     WholeLog,
+    /// Only a node that has yet to [convert](crate::conversion) its data answers.
+    Conversion,
     /// A call of Raft, for the voter on this disk and no other.
     Raft(u64, RaftCall),
 }
@@ -119,6 +154,16 @@ impl Writer {
         }
     }
 
+    /// For what may exceed the bound on a message.
+    pub(crate) async fn send_in_parts(&mut self, message: &(impl Serialize + Sync)) -> io::Result<()> {
+        let bytes = encode(message)?;
+        self.send(&bytes.len()).await?;
+        for part in bytes.chunks(PART_BYTES_MAX) {
+            self.send_bytes(bytes.slice_ref(part)).await?;
+        }
+        Ok(())
+    }
+
     pub(crate) async fn send_bytes(&mut self, message: Bytes) -> io::Result<()> {
         self.0.send(message).await
     }
@@ -130,6 +175,15 @@ impl Reader {
     /// The end of the stream is an error. Cancel-safe.
     pub(crate) async fn next<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         decode(&self.0.next().await.ok_or(io::ErrorKind::UnexpectedEof)?)
+    }
+
+    /// See [`Writer::send_in_parts`].
+    pub(crate) async fn next_in_parts<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        let (length, mut bytes) = (self.next::<usize>().await?, Vec::new());
+        while bytes.len() < length {
+            bytes.extend_from_slice(&self.0.next().await.ok_or(io::ErrorKind::UnexpectedEof)?);
+        }
+        decode(&bytes)
     }
 }
 

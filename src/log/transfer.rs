@@ -1,11 +1,12 @@
 //! Both ends of the transfer of one shard's rows from a voter, in the order of their keys. They are read while they change, and the log
-//! brings the rest. The receiver begins with an empty file.
+//! brings the rest. The receiver begins with an empty file. One that does not has to [delete what the sender lacks](delete_missing).
 
 use std::io;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use outrigger_protocol::store::update::Op;
 use outrigger_types::{Ballot, Key, ShardId};
 use serde::{Deserialize, Serialize};
 
@@ -72,6 +73,39 @@ pub(crate) async fn receive(
         }
         if is_last {
             return Ok(extent);
+        }
+    }
+}
+
+/// The `rows` are in the order of their keys.
+pub(crate) fn has_key(rows: &[Row], key: &Key) -> bool {
+    rows.binary_search_by_key(&key, |row| &row.key).is_ok()
+}
+
+/// Deletes the values up to this `version` whose keys the sender lacks, after the first key and up to the `last`.
+pub(crate) async fn delete_missing(
+    shards: &dyn Shards,
+    shard: &ShardId,
+    (mut after, last): (Option<Key>, Option<&Key>),
+    sender_has: impl Fn(&Key) -> bool,
+    version: Ballot,
+) -> io::Result<()> {
+    let is_in_range = |key: &Key| last.is_none_or(|last| key < last);
+    let is_missing = |row: &Row| is_in_range(&row.key) && !sender_has(&row.key);
+    loop {
+        let own = shards.rows_after(shard, after).await?;
+        after = own.last().map(|last| last.key.clone()).filter(is_in_range);
+        let deleted = own.into_iter().filter(|row| row.op != Op::Del && row.version <= version && is_missing(row));
+        // No write has an odd version.
+        let tombstone = |row: Row| {
+            // An expiry outranks no local write.
+            let has_expired = row.op.value().is_some_and(|value| value.has_expired(version.nanos()));
+            let backdated = has_expired.then(|| Ballot(row.upd().0 + 1));
+            Row { key: row.key, op: Op::Del, version: Ballot(version.0 + 1), backdated }
+        };
+        shards.apply(shard, deleted.map(tombstone).collect()).await;
+        if after.is_none() {
+            return Ok(());
         }
     }
 }

@@ -127,7 +127,7 @@ fn move_files(disk: &dyn Disk, from: &Path, to: &Path, is_moved: fn(&str) -> boo
     disk.sync_directory(from)
 }
 
-fn remove_tree(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+pub(super) fn remove_tree(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     if !is_directory(disk, path) {
         return disk
             .remove(path)

@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::conversion::{self, EarlierData};
 use super::log_role::{CurrentRole, Roles};
 use crate::api::{CopySettings, Engine, LogOutbox, LogRole, NodeCopies};
 use crate::blocking;
@@ -22,7 +23,7 @@ use crate::cluster::membership::Membership;
 use crate::config::Setup;
 use crate::memory::MemoryBounds;
 use crate::replication::QuorumReplicator;
-use crate::replication::journal::{self, JournalConfig};
+use crate::replication::journal::{self, JournalConfig, Recovered, UnconvertedJournal};
 use crate::replication::log::StoredShards;
 use crate::replication::quorum::{LogRecovery, NodeHandshake, RecoveryOrder, free_space};
 use crate::store::feed::Feed;
@@ -43,7 +44,15 @@ pub(super) struct LogMember {
     recoveries: mpsc::Sender<RecoveryOrder>,
     stopping: CancellationToken,
     failure: watch::Receiver<Option<String>>,
+    /// What the conversion of an earlier release's data does. It is closed once there is none.
+    conversion: watch::Receiver<String>,
     _tasks: JoinSet<()>,
+}
+
+/// What a start finds in the data directory. `T` is what an earlier release has left.
+pub(super) enum LogData<T> {
+    Journal(OpenedJournal),
+    Unconverted(Box<T>),
 }
 
 /// The same, with the driver's own directory.
@@ -58,7 +67,7 @@ pub(super) async fn open_journal(
     Setup { config, .. }: &Setup,
     mut journal: JournalConfig,
     memory: &MemoryBounds,
-) -> io::Result<(OpenedJournal, JournalConfig)> {
+) -> io::Result<(LogData<(UnconvertedJournal, Recovered)>, JournalConfig)> {
     if config.cluster.replication_factor.is_some() {
         return Err(io::Error::other("it has no cluster.replication_factor yet"));
     }
@@ -68,7 +77,11 @@ pub(super) async fn open_journal(
     // Memory holds the entries of two segments, and of at least two more while a snapshot takes long.
     journal.segment_bytes = journal.segment_bytes.min(memory.journal as u64 / 2);
     free_space_to_start(&*journal.disk, &config.node.data_dir);
-    blocking::run(move || Ok((journal::open_for_log(journal.clone(), rand::random())?, journal))).await?
+    let open = move || match UnconvertedJournal::open(&journal).map_err(io::Error::other)? {
+        Some(found) => Ok((LogData::Unconverted(Box::new(found)), journal)),
+        None => Ok((LogData::Journal(journal::open_for_log(journal.clone(), rand::random())?), journal)),
+    };
+    blocking::run(open).await?
 }
 
 fn copy_settings(Setup { config, copy_size_max, copy_shards, .. }: &Setup) -> CopySettings {
@@ -96,9 +109,9 @@ async fn pass_on_voters(mut memberships: watch::Receiver<Membership>, voters: wa
 impl LogMember {
     pub(super) async fn start(
         setup @ Setup { config, .. }: &Setup,
-        ((opened, journal), segment_bytes): ((OpenedJournal, JournalConfig), u64),
+        ((data, journal), segment_bytes): ((LogData<EarlierData>, JournalConfig), u64),
         store: Arc<Store>,
-        (driver, transport, handshake): (Arc<QuorumReplicator>, Arc<dyn Transport>, &NodeHandshake),
+        (driver, transport, handshake): (Arc<QuorumReplicator>, Arc<dyn Transport>, Arc<NodeHandshake>),
         (time, clock): (Time, Arc<dyn Clock>),
         memory: MemoryBounds,
     ) -> io::Result<Self> {
@@ -124,17 +137,21 @@ impl LogMember {
             memory,
             stopping: CancellationToken::new(),
         };
-        let role = roles.first(opened).await?;
+        let (role, earlier) = match data {
+            LogData::Journal(opened) => (Some(roles.first(conversion::finish(&roles, opened).await?).await?), None),
+            LogData::Unconverted(earlier) => (None, Some(earlier)),
+        };
+        let is_voter = role.as_ref().map_or(voters.borrow().contains(&name), |role| matches!(role, LogRole::Voter(_)));
         let feed = Feed::new(store.clock(), memory.feed);
         let fed = Arc::clone(&feed);
         let on_commit = Box::new(move |committed| fed.push_committed(committed));
         let origin = Origin::start(OriginParts {
             id: rand::random(),
             voters: voters.clone(),
-            role: role.parts(),
+            role: role.as_ref().map(LogRole::parts),
             time,
             clock,
-            lease_bytes_max: memory.lease_table(matches!(role, LogRole::Voter(_))),
+            lease_bytes_max: memory.lease_table(is_voter),
             on_commit,
         });
         let (outbox, incoming) = LogOutbox::open(
@@ -144,17 +161,47 @@ impl LogMember {
             config.store.outbox_size_max,
         )
         .await?;
-        let copies = (shards, NodeCopies::new(&role, Arc::clone(&store), copy_settings(setup)));
+        let copies = (shards, NodeCopies::new(role.as_ref(), Arc::clone(&store), copy_settings(setup)));
         let is_first = config.cluster.voters.iter().eq([&name]) && !driver.membership().borrow().is_stored();
         let founding_id = (handshake.watch_founding_id(), is_first.then(|| FoundingId(handshake.disk_id().0)));
         let engine = Arc::new(Engine::new(origin, copies, feed, outbox, founding_id, config.timeouts.propose));
         store.attach(engine.clone());
-        let (role, (failed, failure)) = (Arc::new(CurrentRole::new(Some(role))), watch::channel(None));
+        let (role, (failed, failure)) = (Arc::new(CurrentRole::new(role)), watch::channel(None));
         let (current, of_role) = (Arc::clone(&role), Arc::clone(&engine));
-        let ((recoveries, orders), stopping) = (mpsc::channel(1), roles.stopping.clone());
-        tasks.spawn(async move { drop(failed.send(Some(roles.follow(&current, (&of_role, &driver), orders).await))) });
+        let ((recoveries, mut orders), stopping) = (mpsc::channel(1), roles.stopping.clone());
+        let (progress, conversion) = watch::channel(String::new());
+        let converting = earlier.map(|earlier| (earlier, progress, recoveries.clone()));
+        tasks.spawn(async move {
+            let running = async {
+                if let Some((earlier, progress, recoveries)) = converting {
+                    let first_role = Box::pin(earlier.convert(
+                        &roles,
+                        (&of_role, handshake),
+                        progress.clone(),
+                        (&recoveries, &mut orders),
+                    ));
+                    roles.begin(current.lock().await, &of_role, first_role).await?;
+                }
+                roles.follow(&current, (&of_role, &driver), orders).await
+            };
+            let Err(why) = running.await;
+            failed.send_replace(Some(why));
+        });
         tasks.spawn(engine.clone().run_outbox(incoming));
-        Ok(Self { store, engine, name, voters, role, recoveries, stopping, failure, _tasks: tasks })
+        Ok(Self { store, engine, name, voters, role, recoveries, stopping, failure, conversion, _tasks: tasks })
+    }
+
+    /// Fails while the data of an earlier release is being converted.
+    pub(super) fn check_converted(&self) -> Result<(), String> {
+        if self.engine.is_converting() {
+            return Err(format!("this node converts the data of the earlier release: {}", *self.conversion.borrow()));
+        }
+        Ok(())
+    }
+
+    /// Waits until that is over.
+    pub(super) async fn converted(&self) {
+        let _ = self.conversion.clone().wait_for(|_| false).await;
     }
 
     pub(super) fn health(&self) -> Result<(), String> {
@@ -177,8 +224,12 @@ impl LogMember {
 
     /// The `driver` decides whether a majority is lost. It knows nothing of the clients' files.
     pub(super) async fn recover(&self, driver: &QuorumReplicator) -> Result<(), ChangeError> {
-        let replica = self.engine.replica().ok_or(ChangeError::NotLost("this node is an observer; ask a voter"))?;
-        let log = LogRecovery { orders: self.recoveries.clone(), has_lost_last_file: { replica }.has_lost_last_file() };
+        let has_lost_last_file = match self.engine.replica() {
+            Some(replica) => replica.has_lost_last_file(),
+            None if self.engine.is_converting() && self.voters.borrow().contains(&self.name) => false,
+            None => return Err(ChangeError::NotLost("this node is an observer; ask a voter")),
+        };
+        let log = LogRecovery { orders: self.recoveries.clone(), has_lost_last_file };
         driver.recover_with(Some(log)).await
     }
 

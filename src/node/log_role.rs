@@ -3,13 +3,14 @@
 //! Each role begins with an empty journal, and so with a new disk id. A recovery starts the voter again on the journal that it has.
 //! The node's clients stay connected through both.
 
+use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use outrigger_log::{ObserverCopies, OpenedJournal, Recovery, Replica, ReplicaParts, Time, Voters};
-use tokio::sync::{Mutex, mpsc, watch};
+use outrigger_log::{ObserverCopies, OpenedJournal, Recovery, Replica, ReplicaParts, Stream, Time, Voters};
+use tokio::sync::{Mutex, MutexGuard, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{Engine, LogRole};
@@ -63,15 +64,13 @@ impl Roles {
         if !is_voter {
             return Ok(LogRole::Observer(Arc::new(ObserverCopies::open(journal, shards).await?), network));
         }
-        let (accepted, incoming) = mpsc::channel(INCOMING_STREAMS_MAX);
-        self.transport.accept_streams(accepted);
         let parts = ReplicaParts {
             name: self.name.clone(),
             voters: self.voters.clone(),
             journal,
             shards,
             network,
-            incoming,
+            incoming: self.accept_streams(),
             time: Arc::clone(&self.time),
             clock: Arc::clone(&self.clock),
             lease_bytes_max: self.memory.lease_table(true),
@@ -80,18 +79,25 @@ impl Roles {
         Ok(LogRole::Voter(Arc::new(Replica::start(parts).await?)))
     }
 
+    /// The streams that peers open from now on.
+    pub(super) fn accept_streams(&self) -> mpsc::Receiver<Stream> {
+        let (accepted, incoming) = mpsc::channel(INCOMING_STREAMS_MAX);
+        self.transport.accept_streams(accepted);
+        incoming
+    }
+
     /// Ends once the node can take no further part, and says why.
     pub(super) async fn follow(
         &self,
         current: &CurrentRole,
         (engine, driver): (&Engine, &QuorumReplicator),
         mut recoveries: mpsc::Receiver<RecoveryOrder>,
-    ) -> String {
+    ) -> Result<Infallible, String> {
         loop {
             let replica = engine.replica();
             let change = tokio::select! {
                 biased;
-                Some(why) = OptionFuture::from(replica.as_deref().map(Replica::failed)) => return why,
+                Some(why) = OptionFuture::from(replica.as_deref().map(Replica::failed)) => return Err(why),
                 never = engine.keep_copies() => match never {},
                 Some(order) = recoveries.recv(), if replica.is_some() => RoleChange::Recovery(order),
                 () = self.until_other_role_is_due(replica.as_deref(), engine, driver) => {
@@ -101,18 +107,26 @@ impl Roles {
             engine.end_role().await;
             let mut current = current.lock().await;
             OptionFuture::from(current.take().as_ref().map(LogRole::close)).await;
-            match self.stopping.run_until_cancelled(self.next(change, engine)).await {
-                Some(Ok(next)) => engine.begin_role(current.insert(next)),
-                Some(Err(error)) => return format!("this node cannot change its role in the log: {error}"),
-                None => return "this node has stopped".to_owned(),
-            }
+            self.begin(current, engine, self.next(change, engine)).await?;
             tracing::info!(is_voter = engine.replica().is_some(), "this node has changed its role in the log");
         }
     }
 
+    /// For a node without a role.
+    pub(super) async fn begin(
+        &self,
+        mut current: MutexGuard<'_, Option<LogRole>>,
+        engine: &Engine,
+        next: impl Future<Output = io::Result<LogRole>>,
+    ) -> Result<(), String> {
+        let next = self.stopping.run_until_cancelled(next).await.ok_or("this node has stopped")?;
+        let next = next.map_err(|error| format!("this node cannot take its role in the log: {error}"))?;
+        engine.begin_role(current.insert(next));
+        Ok(())
+    }
+
     /// The last role is closed.
     async fn next(&self, change: RoleChange, engine: &Engine) -> io::Result<LogRole> {
-        let open_journal = || self.on_journal(|config| journal::open_for_log(config.clone(), rand::random()));
         let is_voter = !matches!(change, RoleChange::ToObserver);
         match change {
             RoleChange::ToObserver => self.on_journal(journal::discard_for_log).await?,
@@ -124,13 +138,21 @@ impl Roles {
             RoleChange::Recovery(RecoveryOrder { epoch, survivors, on_done }) => {
                 let recovery = Recovery { name: self.name.clone(), epoch, survivors, time: (self.time)() };
                 let (network, clock) = (PeerStreams(Arc::clone(&self.transport)), Arc::clone(&self.clock));
-                let _ = on_done.send(recovery.run(open_journal().await?, self.shards.clone(), &network, clock).await);
+                let _ =
+                    on_done.send(recovery.run(self.open_journal().await?, self.shards.clone(), &network, clock).await);
             }
         }
-        self.open(open_journal().await?, is_voter).await
+        self.open(self.open_journal().await?, is_voter).await
     }
 
-    async fn on_journal<T: Send + 'static>(&self, work: fn(&JournalConfig) -> io::Result<T>) -> io::Result<T> {
+    pub(super) async fn open_journal(&self) -> io::Result<OpenedJournal> {
+        self.on_journal(|config| journal::open_for_log(config.clone(), rand::random())).await
+    }
+
+    pub(super) async fn on_journal<T: Send + 'static>(
+        &self,
+        work: fn(&JournalConfig) -> io::Result<T>,
+    ) -> io::Result<T> {
         let config = self.journal.clone();
         blocking::run(move || work(&config)).await?
     }

@@ -8,19 +8,21 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Error;
+use super::conversion::EarlierData;
 use super::directory::{has_owner_file, reset_key, write_owner_file};
 use super::files::{self, FileBudget};
 use super::former;
 use super::housekeeping;
 use super::kubernetes::PodResolver;
 use super::limited_disk::LimitedDisk;
-use super::log::{self, LogMember};
+use super::log::{self, LogData, LogMember};
 use super::scaling::PodScaling;
 use super::settings::{driver_config, gossip_config, service_config, store_config};
 use super::view::NodeView;
@@ -29,7 +31,7 @@ use crate::backup::{BackupConfig, BackupScheduler, SchedulerContext};
 use crate::blocking;
 use crate::clock::{Clock, OsClock};
 use crate::cluster::gossip::Gossip;
-use crate::cluster::hello::{LocalNode, PROTOCOL_VERSIONS};
+use crate::cluster::hello::{LOG_VERSIONS, LocalNode, PROTOCOL_VERSIONS};
 use crate::cluster::membership::Membership;
 use crate::cluster::status::{ClusterAdmin, StatusSource};
 use crate::config::{Config, Setup};
@@ -139,12 +141,23 @@ impl Member {
         let of_log = setup
             .uses_log
             .then(|| log::open_journal(setup, journal_config(whole_config, &disk, segment_bytes), &memory));
-        let journal_of_log = OptionFuture::from(of_log).await.transpose().map_err(Error::Log)?;
+        let of_driver = if setup.uses_log { segment_bytes.min(log::DRIVER_SEGMENT_BYTES) } else { segment_bytes };
+        let journal_of_log = match OptionFuture::from(of_log).await.transpose().map_err(Error::Log)? {
+            Some((LogData::Unconverted(found), journal)) => {
+                has_owner_file(&*disk, &journal.data_dir, node)?;
+                let store =
+                    Store::without_evictor(store_config(whole_config, &disk, open_shards_max), clock.clone(), memory)?;
+                let of_driver = journal_config(config, &disk, of_driver);
+                let earlier = EarlierData::new(*found, store, initial_membership.clone(), of_driver).await;
+                Some((LogData::Unconverted(Box::new(earlier.map_err(Error::Log)?)), journal))
+            }
+            Some((LogData::Journal(opened), journal)) => Some((LogData::Journal(opened), journal)),
+            None => None,
+        };
         free_space_to_start(&*disk, data_dir);
         let former_files_note = set_former_files_aside(config, &disk).await?;
         // The journal has not vanished then.
         let start_kind = if former_files_note.is_some() { StartKind::First } else { start_kind };
-        let of_driver = if setup.uses_log { segment_bytes.min(log::DRIVER_SEGMENT_BYTES) } else { segment_bytes };
         let (journal, recovered) = open_journal(start_kind, config, &disk, of_driver).await?;
         // This fails if the directory belongs to another node.
         let has_owner_file = has_owner_file(&*disk, data_dir, node)?;
@@ -153,7 +166,7 @@ impl Member {
         let installed = InstalledMembership::read(&store, &recovered, initial_membership).await?;
 
         // 2. The transport.
-        let handshake = new_handshake(config, &installed.membership, &journal, &recovered, clock.clone());
+        let handshake = new_handshake(setup, &installed.membership, &journal, &recovered, clock.clone());
         handshake.set_founding_id(installed.founding);
         let is_in_process = matches!(network, Network::Memory(_));
         let (transport, inbox) = connect(config, &memory, network, &handshake)?;
@@ -210,7 +223,7 @@ impl Member {
             let journal = (journal, segment_bytes);
             let of_driver = view.store.clone();
             let clocks = (Arc::new(move || of_driver.time()) as _, clock);
-            let peers = (view.replicator.clone(), view.transport.clone(), &*view.handshake);
+            let peers = (view.replicator.clone(), view.transport.clone(), view.handshake.clone());
             let log = LogMember::start(setup, journal, store, peers, clocks, memory).await.map_err(Error::Log)?;
             view.log.get_or_init(|| log);
         }
@@ -356,7 +369,9 @@ impl Member {
             let has_vote = view.handshake.membership().has_vote(&view.node);
             let takes_writes =
                 |status: &QuorumStatus| status.health().is_ok() && (has_vote || status.not_compared.is_none());
-            drop(tokio::time::timeout(config.timeout_default, status.wait_for(takes_writes)).await);
+            let converted = OptionFuture::from(view.log.get().map(LogMember::converted));
+            let warming_up = converted.then(|_| status.wait_for(takes_writes).map(drop));
+            let _ = tokio::time::timeout(config.timeout_default, warming_up).await;
             let _ = tokio::time::timeout(config.timeout_max, view.wait_replayed()).await;
         }
     }
@@ -476,14 +491,14 @@ fn initial_membership(config: &Config) -> Result<Membership, Error> {
 }
 
 fn new_handshake(
-    config: &Config,
+    Setup { config, uses_log, .. }: &Setup,
     membership: &Membership,
     journal: &Journal,
     recovered: &journal::Recovered,
     clock: Arc<dyn Clock>,
 ) -> Arc<NodeHandshake> {
     let local = LocalNode {
-        versions: PROTOCOL_VERSIONS,
+        versions: if *uses_log { LOG_VERSIONS } else { PROTOCOL_VERSIONS },
         cluster: config.cluster.id.clone(),
         node: config.node.name.clone(),
         membership: membership.clone(),

@@ -14,6 +14,7 @@
 //! 5. It closes the admin port last, so that probes are answered throughout.
 
 mod builder;
+mod conversion;
 mod directory;
 mod files;
 mod former;

@@ -246,6 +246,10 @@ impl NodeView {
         }
     }
 
+    fn check_converted(&self, status: &QuorumStatus) -> Result<(), String> {
+        self.log.get().map_or(Ok(()), LogMember::check_converted).map_err(|why| self.add_connection_hint(status, why))
+    }
+
     /// A node that has just started may not have met the voters that run, and a recovery would give up what they have.
     async fn wait_for_running_voters(&self) {
         const CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -450,6 +454,7 @@ impl StatusSource for NodeView {
             Some(why) => Err(why.clone()),
             None => Ok(()),
         };
+        self.check_converted(&status)?;
         status
             .health()
             .and(no_pending_replacement)
@@ -467,6 +472,7 @@ impl StatusSource for NodeView {
             return Err(why);
         }
         let status = self.replicator.status();
+        self.check_converted(&status)?;
         status
             .ready()
             .map_err(|why| self.add_connection_hint(&status, why))

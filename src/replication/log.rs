@@ -25,7 +25,7 @@ const OVERLOAD_CHECK_EVERY: Duration = Duration::from_millis(5);
 const STUCK_CHECK_EVERY: Duration = Duration::from_millis(200);
 
 pub(crate) struct StoredShards {
-    store: Arc<Store>,
+    pub(crate) store: Arc<Store>,
     /// The number of the last frame.
     seq: AtomicU64,
     /// Beside the store.
@@ -42,7 +42,7 @@ impl StoredShards {
         self.subscribers.write().push(subscriber);
     }
 
-    async fn off_thread<T: Send + 'static>(
+    pub(crate) async fn off_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Store) -> Result<T, store::Error> + Send + 'static,
     ) -> io::Result<T> {
@@ -60,7 +60,7 @@ impl Shards for StoredShards {
         let (marker, others) = (flush_marker(), self.subscribers.read());
         let subscribers = || [&*self.store as &dyn Subscriber].into_iter().chain(others.iter().map(Arc::as_ref));
         if let Some(flush) = rows.iter().find(|row| row.key == marker && row.op != Op::Del) {
-            subscribers().for_each(|subscriber| subscriber.on_flush(shard, flush.version));
+            subscribers().for_each(|subscriber| subscriber.on_flush(shard, flush.upd()));
         }
         let first = self.seq.fetch_add(rows.len() as u64, Ordering::Relaxed) + 1;
         let frame = |(seq, row): (_, Row)| Frame {

@@ -50,6 +50,7 @@ pub use error::Error;
 pub use keys::{CANONICAL_KINDS, CROSS_NAMESPACE_KINDS, is_cross_namespace_prefix, ns_from_key, split_prefix};
 pub(crate) use manager::inconsistency::InconsistencyFlag;
 pub(crate) use manager::key_counts::StoredTotals;
+pub(crate) use manager::time::CLOCK_OFFSET_FILE;
 pub(crate) use manager::usage::StoredUsage;
 pub use manager::{Store, Store as Manager};
 pub use memory::backlog::BUFFERED_FRAMES_MAX;

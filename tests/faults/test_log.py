@@ -331,7 +331,10 @@ def test_a_flush_is_atomic_and_outlasts_restarts(install: Callable[..., Installa
     assert replies == [True, True, 1, 1, [None, None]]
     for voter in installation.voters:
         voter.stop()
+    # The pod stays ready until it notices that, and refuses a list between its old connections and its new ones.
+    until(lambda: not installation.pods[0].is_ready())
     installation.start(*installation.voters)
+    until(installation.pods[0].is_ready)
     assert (client.keys(), client.dbsize(), client.get("19999")) == ([b"a"], 1, None)
     assert installation.pods[0].http("DELETE", "/v1/shards/_/default").body.strip() == b'{"deleted":1}'
     assert client.set("b", 1) and client.keys() == [b"b"]
@@ -434,10 +437,12 @@ def test_a_restart_of_all_and_new_disks_lose_nothing(install: Callable[..., Inst
         voter.stop()
     installation.start(*installation.voters)
     for voter in installation.voters:
+        until(installation.pods[0].is_ready)
         assert client.mget(*values, "deleted") == [*values.values(), None] and len(client.hgetall("hash")) == 2_000
         voter.stop()
         shutil.rmtree(voter.directory / "data")
         installation.start(voter)
+    until(installation.pods[0].is_ready)
     assert client.mget(*values, "deleted") == [*values.values(), None] and len(client.hgetall("hash")) == 2_000
     assert any("sending a snapshot" in voter.log.read_text() for voter in installation.voters)
 
@@ -455,18 +460,14 @@ def test_without_a_majority_nothing_is_read_or_written(install: Callable[..., In
     with pytest.raises(redis.ResponseError, match="NOQUORUM"):
         pod.redis().set("k", "refused")
     installation.start(*others)
+    until(first.is_ready)
     assert first.redis().get("k") == b"old"
 
 
-@pytest.mark.parametrize("ways", [("log", ""), ("", "log")], ids=["from_log", "to_log"])
-def test_the_data_of_the_other_way_is_refused(install: Callable[..., Installation], ways: tuple[str, str]) -> None:
-    installation = install(voters=PATIENT)
-    for voter in installation.voters:
-        voter.start(OUTRIGGER_REPLICATION=ways[0])
-    until(lambda: all(voter.is_ready() for voter in installation.voters))
-    assert voter.redis().set("k", 1)
+def test_the_other_way_refuses_the_data_of_the_log(install: Callable[..., Installation]) -> None:
+    voter = install(voters=PATIENT).start().voters[0]
     voter.stop(signal.SIGTERM)
-    voter.start(OUTRIGGER_REPLICATION=ways[1])
+    voter.start(OUTRIGGER_REPLICATION="")
     assert voter.process.wait(60) != 0 and "start the version that wrote it" in voter.log.read_text()
 
 

@@ -47,6 +47,7 @@ class Node:
         self.socket = directory / "outrigger.sock"
         self.log = directory / "log"
         self.started = 0.0
+        self.variables = dict(PATIENT)
 
     def unpack(self, archive: Path) -> None:
         shutil.unpack_archive(archive, self.directory, filter="data")
@@ -61,7 +62,7 @@ class Node:
     @contextlib.contextmanager
     def serving(self, *flags: str, **settings: str) -> Iterator[subprocess.Popen[bytes]]:
         """`settings` are keys of the configuration, such as `backup__to`."""
-        variables = PATIENT | {f"OUTRIGGER__{key.upper()}": value for key, value in settings.items()}
+        variables = self.variables | {f"OUTRIGGER__{key.upper()}": value for key, value in settings.items()}
         self.started = time.time()
         with self.log.open("w") as log:
             command = [self.program, "serve", *ON_LOOPBACK, *flags]
@@ -200,7 +201,7 @@ class Member(Node):
         self.program = program
         with self.log.open("a") as log:
             command = [program, "serve", "--config=outrigger.toml", "--admin=127.0.0.1:0"]
-            self.process = subprocess.Popen(command, cwd=self.directory, env=PATIENT, stderr=log)
+            self.process = subprocess.Popen(command, cwd=self.directory, env=self.variables, stderr=log)
 
     def stop(self) -> None:
         if self.process:

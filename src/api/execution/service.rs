@@ -276,8 +276,16 @@ impl Service {
         self.lifecycle.is_restoring.store(is_restoring, Ordering::Relaxed);
     }
 
-    pub(in crate::api) fn is_restoring(&self) -> bool {
-        self.lifecycle.is_restoring.load(Ordering::Relaxed)
+    /// Why callers cannot access any shard yet, if that is so.
+    pub(in crate::api) fn loading(&self) -> Option<&'static str> {
+        if self.engine.get().is_some_and(|engine| engine.is_converting()) {
+            return Some(
+                "this node serves once the data of the earlier release is converted; `outrigger status` says more",
+            );
+        }
+        let why =
+            "this cluster is new, and serves once it has filled itself from its backups; `outrigger status` says more";
+        self.lifecycle.is_restoring.load(Ordering::Relaxed).then_some(why)
     }
 
     /// Makes Redis clients wait until the guard is dropped. They check no readiness probe, and do not retry after an error.

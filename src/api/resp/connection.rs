@@ -167,8 +167,8 @@ pub(super) struct Connection {
     pub(super) watched: SharedWatched,
     /// Counts the connection as a worker (a job queue consumer, see `workers.rs`), from its first blocking pop on.
     pub(super) worker: Option<CountGuard>,
-    /// A command was refused with `LOADING`. So is the rest of its pipeline, because clients resend the whole pipeline.
-    pub(super) is_loading: bool,
+    /// Why a command was refused with `LOADING`. So is the rest of its pipeline, because clients resend the whole pipeline.
+    pub(super) loading: Option<&'static str>,
     /// A command's outcome is unknown. The writes in the rest of its pipeline are refused, because they could overtake it.
     pub(super) is_after_unknown: bool,
 
@@ -238,7 +238,7 @@ impl Connection {
             gathers_input: false,
             lacks_input_memory: false,
             worker: None,
-            is_loading: false,
+            loading: None,
             waiting_request: None,
             script_search: ScriptSearch::default(),
             needs_input: false,

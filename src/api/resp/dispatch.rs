@@ -25,7 +25,6 @@ use super::wait::BlockingPop;
 use super::watched::Watched;
 use super::way::Way;
 use crate::api::access::Permission;
-use crate::api::access::caller::RESTORING_MESSAGE;
 use crate::api::admission::budget::{LARGE_ITEM_STEPS, READ_STEPS};
 use crate::api::admission::connection_in_flight::CommandCost;
 use crate::api::error::ApiError;
@@ -63,11 +62,10 @@ impl Connection {
         let Some(way) = way else { return StartResult::Deferred(request) };
         let needs_data = matches!(request, Request::OnKey(..) | Request::Exclusive(_));
         let lacks_voters = matches!(request, Request::Publish(_)) && self.caller.messages().is_cut_off();
-        if (needs_data || lacks_voters) && self.refuses_as_loading() {
-            self.refuse_request(
-                request,
-                &Refusal { line: format!("LOADING {RESTORING_MESSAGE}"), label: "busy", cause: None },
-            );
+        if (needs_data || lacks_voters)
+            && let Some(why) = self.refuses_as_loading()
+        {
+            self.refuse_request(request, &Refusal { line: format!("LOADING {why}"), label: "busy", cause: None });
             return StartResult::Started;
         }
         if self.is_after_unknown && request.may_have_effect() {
@@ -157,13 +155,13 @@ impl Connection {
         }
     }
 
-    /// Whether to reply with `LOADING`, because the cluster is still restoring its data. Clients know that error, and wait. An
+    /// Why to reply with `LOADING`, if the cluster is still restoring or converting its data. Clients know that error, and wait. An
     /// unauthenticated client gets the authentication error instead.
     ///
-    /// Clients resend a whole pipeline, so once one command is refused, the rest is too. The flag is cleared when the input is used up.
-    pub(super) fn refuses_as_loading(&mut self) -> bool {
-        self.is_loading |= self.caller.service().is_restoring() && !self.caller.is_unauthenticated();
-        self.is_loading
+    /// Clients resend a whole pipeline, so once one command is refused, the rest is too. The reason is cleared when the input is used up.
+    pub(super) fn refuses_as_loading(&mut self) -> Option<&'static str> {
+        self.loading = self.loading.or(self.caller.service().loading().filter(|_| !self.caller.is_unauthenticated()));
+        self.loading
     }
 
     /// Refuses a request, unless it is a job that can answer without the data.

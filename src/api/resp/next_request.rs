@@ -53,7 +53,7 @@ impl Connection {
                 Ok(Step::Incomplete) => {
                     // After `LOADING` or an unknown outcome, the rest of the client's pipeline is refused.
                     if self.is_between_pipelines() {
-                        (self.is_loading, self.is_after_unknown) = (false, false);
+                        (self.loading, self.is_after_unknown) = (None, false);
                         self.script_search.sought.clear();
                     }
                     self.needs_input = true;
@@ -96,7 +96,7 @@ impl Connection {
     ) -> Option<(Request, usize)> {
         // Workers retry after `LOADING`, so no other refusal may come first.
         let skips_time_check =
-            !self.has_quorum_writes() || (self.caller.is_time_in_doubt() && self.refuses_as_loading());
+            !self.has_quorum_writes() || (self.caller.is_time_in_doubt() && self.refuses_as_loading().is_some());
         let args = match inline_args {
             Some(inline_args) => inline_args.args(),
             None => Args::new(&self.input, self.parser.args()),

@@ -72,8 +72,8 @@ pub struct OriginParts {
     pub id: u64,
     /// It looks for the leader among the old and the new ones.
     pub voters: watch::Receiver<Voters>,
-    /// For the node's first role.
-    pub role: RoleParts,
+    /// For the node's first role, if it has one yet.
+    pub role: Option<RoleParts>,
     /// Deadlines go by it.
     pub time: Time,
     /// The system's, by which leases end.
@@ -126,13 +126,13 @@ impl Origin {
     pub fn start(OriginParts { id, voters, role, time, clock, lease_bytes_max, on_commit }: OriginParts) -> Self {
         let leases = HeldLeases::new(Arc::clone(&clock), lease_bytes_max);
         let (mut unanswered, (needed, needs, announcements)) = (Unanswered::default(), Default::default());
-        if let Some((shards, after)) = role.copies.followed() {
+        if let Some((shards, after)) = role.as_ref().and_then(|role| role.copies.followed()) {
             unanswered.subscription = Subscription::resumed(shards, after);
         }
         let shared = Arc::new(Shared {
             id,
             streams: RwLock::default(),
-            role: watch::Sender::new(Some(role)),
+            role: watch::Sender::new(role),
             on_commit,
             reach: Reach::new(clock),
             asked: Notify::new(),

@@ -27,7 +27,7 @@ use super::types::{Checkpoint, Member, Remembered, Types, Vote};
 use crate::stream::{Network, Opening, RaftCall, Reader, Writer};
 
 /// A call with one answer is given up after this, so that those to a silent voter do not pile up.
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Callers {
     pub(super) network: Arc<dyn Network>,

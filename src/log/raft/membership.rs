@@ -15,7 +15,7 @@ use crate::voters::Voters;
 
 /// What a leader finds at a voter's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Presence {
+pub(crate) enum Presence {
     /// There is no connection.
     Away,
     /// The node is connected, but no replica answers there yet. Or it is a new voter that cannot write its files.
@@ -125,7 +125,7 @@ fn ready_voters(
     (2 * present > voters.len()).then_some(voters)
 }
 
-/// Holds the place of a new voter that went away before it had named its disk. It is replaced like a lost one.
-fn absent_disk(name: &NodeId, epoch: u64) -> u64 {
+/// Holds the place of a voter that went away before it had named its disk. It is replaced like a lost one.
+pub(super) fn absent_disk(name: &NodeId, epoch: u64) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one((name.as_str(), epoch))
 }

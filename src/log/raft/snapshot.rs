@@ -9,17 +9,15 @@ use std::io;
 use std::time::Duration;
 
 use openraft::LogIdOptionExt;
-use outrigger_protocol::store::update::Op;
-use outrigger_types::{Ballot, Key, ShardId};
+use outrigger_types::{Ballot, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::machine::Machine;
 use super::types::Checkpoint;
 use crate::change::{Row, stored_rows};
 use crate::entry::{Effects, EncodedEffects};
-use crate::shards::Shards;
 use crate::stream::{Reader, Writer, decode};
-use crate::transfer::rows_to_send;
+use crate::transfer::{delete_missing, has_key, rows_to_send};
 
 /// How often the receiver looks whether one of its files has failed.
 const FAILURE_CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -117,7 +115,8 @@ async fn receive_parts(machine: &Machine, reader: &mut Reader) -> io::Result<Che
             }
             Part::Rows(shard, rows) => {
                 if let Some((after, last)) = compared.get_mut(&shard).zip(rows.last()) {
-                    delete_missing(shards, &shard, after.replace(last.key.clone()), &rows, version).await?;
+                    let range = (after.replace(last.key.clone()), Some(&last.key));
+                    delete_missing(shards, &shard, range, |key| has_key(&rows, key), version).await?;
                 }
                 apply(&shard, rows).await;
             }
@@ -129,41 +128,11 @@ async fn receive_parts(machine: &Machine, reader: &mut Reader) -> io::Result<Che
             }
             Part::End(state) => {
                 for (shard, after) in compared {
-                    delete_missing(shards, &shard, after, &[], version).await?;
+                    delete_missing(shards, &shard, (after, None), |_| false, version).await?;
                 }
                 machine.shown.note_begun(state.meta.last_log_id);
                 return Ok(*state);
             }
-        }
-    }
-}
-
-/// Deletes the values up to this `version` that are not among the `sent` rows, from `after` up to the last of those.
-/// If there are none, it goes to the end.
-async fn delete_missing(
-    shards: &dyn Shards,
-    shard: &ShardId,
-    mut after: Option<Key>,
-    sent: &[Row],
-    version: Ballot,
-) -> io::Result<()> {
-    let is_in_range = |key: &Key| sent.last().is_none_or(|last| *key < last.key);
-    let is_missing =
-        |row: &Row| is_in_range(&row.key) && sent.binary_search_by_key(&&row.key, |sent| &sent.key).is_err();
-    loop {
-        let own = shards.rows_after(shard, after).await?;
-        after = own.last().map(|last| last.key.clone()).filter(is_in_range);
-        let deleted = own.into_iter().filter(|row| row.op != Op::Del && row.version <= version && is_missing(row));
-        // No write has an odd version.
-        let tombstone = |row: Row| {
-            // An expiry outranks no local write.
-            let has_expired = row.op.value().is_some_and(|value| value.has_expired(version.nanos()));
-            let backdated = has_expired.then(|| Ballot(row.upd().0 + 1));
-            Row { key: row.key, op: Op::Del, version: Ballot(version.0 + 1), backdated }
-        };
-        shards.apply(shard, deleted.map(tombstone).collect()).await;
-        if after.is_none() {
-            return Ok(());
         }
     }
 }

@@ -27,11 +27,19 @@ const AWAITED_CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// A voter's answer to [`Opening::Identify`].
 #[derive(Serialize, Deserialize)]
-pub(super) struct Identity {
-    pub(super) disk_id: u64,
+pub(crate) struct Identity {
+    pub(crate) disk_id: u64,
+    /// The disks in its log's membership. There are none if it has founded that by itself, and may not know of the cluster.
+    pub(crate) members: BTreeSet<u64>,
     pub(super) last_entry: Option<LogId>,
     /// See [`Shards::is_healthy`](crate::Shards::is_healthy).
     pub(super) is_healthy: bool,
+}
+
+impl Identity {
+    pub(crate) fn has_entries(&self) -> bool {
+        self.last_entry.is_some()
+    }
 }
 
 /// A committed membership in which no change is under way, as one of its voters reports it.
@@ -44,7 +52,7 @@ pub struct SettledVoters {
     disks: BTreeSet<u64>,
 }
 
-pub(super) async fn identify(network: &dyn Network, voter: &NodeId) -> Result<Identity, Presence> {
+pub(crate) async fn identify(network: &dyn Network, voter: &NodeId) -> Result<Identity, Presence> {
     let asking = async {
         let stream = network.open(voter).await.map_err(|_| Presence::Away)?;
         async { stream.begin(&Opening::Identify).await?.1.next().await }.await.map_err(|_| Presence::Unready)
@@ -92,7 +100,7 @@ impl Group {
                 return Ok(());
             }
             let identities = join_all(voters.iter().map(|voter| identify(network, voter))).await;
-            if identities.iter().flatten().any(|identity| identity.last_entry.is_some()) {
+            if identities.iter().flatten().any(Identity::has_entries) {
                 return Ok(());
             }
             let member = |(voter, identity): (&NodeId, Result<Identity, _>)| {
@@ -116,6 +124,11 @@ impl Group {
         let names: BTreeSet<_> = aims.iter().flat_map(|(_, names)| names.clone()).collect();
         let identities = join_all(names.iter().map(|voter| identify(network, voter))).await;
         self.hand_over_if_unhealthy(identities.iter().flatten().collect(), applied).await;
+        // A leader at rest would not notice that a new disk has caught up.
+        let is_learner = |disk| stored.membership().non_write_voter_ids().any(|learner| learner == disk);
+        if identities.iter().flatten().any(|identity| is_learner(identity.disk_id)) {
+            self.elections.on_need();
+        }
         let (_, logged) = logged_voters(stored.membership());
         let presence = |(name, found): (NodeId, Result<Identity, _>)| match found {
             Ok(identity) if identity.is_healthy || logged.contains(&name) => (name, Presence::Disk(identity.disk_id)),
@@ -189,6 +202,8 @@ impl Group {
 
     pub(crate) async fn identify(&self, mut writer: Writer) -> io::Result<()> {
         let (last_entry, is_healthy) = (self.storage.last(), self.machine.shards.is_healthy());
-        writer.send(&Identity { disk_id: *self.raft.node_id(), last_entry, is_healthy }).await
+        let (stored, is_alone) = (self.membership(), self.has_always_been_alone());
+        let members = stored.membership().nodes().map(|(disk, _)| *disk).filter(|_| !is_alone).collect();
+        writer.send(&Identity { disk_id: *self.raft.node_id(), members, last_entry, is_healthy }).await
     }
 }

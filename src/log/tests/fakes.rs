@@ -45,6 +45,7 @@ pub(super) struct Disk {
     /// The shards' files take no rows.
     pub(super) is_stuck: bool,
     pub(super) is_damaged: bool,
+    pub(super) floor: Ballot,
     pub(super) sync_millis: u64,
     pub(super) snapshot_bytes: usize,
     pub(super) batches: BTreeMap<u64, Bytes>,
@@ -118,7 +119,7 @@ pub(super) struct FakeShards {
     pub(super) rows: Mutex<BTreeMap<Key, Row>>,
     is_restoring: AtomicBool,
     hidden: Mutex<Vec<Weak<[Key]>>>,
-    disk: Arc<Mutex<Disk>>,
+    pub(super) disk: Arc<Mutex<Disk>>,
 }
 
 impl FakeShards {
@@ -138,9 +139,10 @@ pub(crate) fn shard() -> ShardId {
 #[async_trait]
 impl Shards for FakeShards {
     async fn apply(&self, _: &ShardId, rows: Vec<Row>) {
+        let floor = self.disk.lock().floor;
         let mut stored = self.rows.lock();
         for row in rows {
-            if stored.get(&row.key).is_none_or(|old| old.version < row.version) {
+            if stored.get(&row.key).map_or(floor, |old| old.version) < row.version {
                 stored.insert(row.key.clone(), row);
             }
         }

@@ -24,6 +24,8 @@ const ROLLS_FROM: OldestRelease = OldestRelease { name: "0.5.0", version: 14 };
 pub const PROTOCOL_VERSIONS: Versions = Versions { min: ROLLS_FROM.version, max: VERSION_WITH_WRITE_PRIORITIES };
 /// From this version on, a node with a full disk says which writes it still has room for.
 pub const VERSION_WITH_WRITE_PRIORITIES: u16 = 15;
+/// Those of a node on the Raft log. It must meet no other, since it would vote on shards whose rows it keeps elsewhere.
+pub const LOG_VERSIONS: Versions = Versions { min: 16, max: 16 };
 
 struct OldestRelease {
     name: &'static str,
@@ -152,7 +154,7 @@ pub struct LocalNode {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// No protocol version that both speak.
-    #[error("{node} speaks protocol versions {theirs}, {us} speaks {ours}: {}", upgrade_advice(.node, *.theirs))]
+    #[error("{node} speaks protocol versions {theirs}, {us} speaks {ours}: {}", upgrade_advice(.node, *.theirs, *.ours))]
     NoCommonVersion {
         node: NodeId,
         us: NodeId,
@@ -238,7 +240,12 @@ pub enum Refusal {
 }
 
 /// What to do about a peer that shares no protocol version with this node.
-fn upgrade_advice(peer: &NodeId, theirs: Versions) -> String {
+fn upgrade_advice(peer: &NodeId, theirs: Versions, ours: Versions) -> String {
+    if theirs.max.max(ours.max) == LOG_VERSIONS.max {
+        return "only one of the two runs the Raft log. Either start all nodes with it, which converts their data, or go back \
+                to the earlier program on the node that has it"
+            .to_owned();
+    }
     let OldestRelease { name, version } = ROLLS_FROM;
     if theirs.max >= version {
         return "upgrade the older of the two, one release at a time".to_owned();

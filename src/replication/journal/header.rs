@@ -27,6 +27,8 @@ const FIRST_FORMAT: u16 = 1;
 /// The format of a header whose protocol level has been raised. Builds without protocol levels refuse it. Until then a header keeps
 /// `FIRST_FORMAT`, so that they can still read it.
 const FORMAT: u16 = 2;
+/// The format of a disk that belongs to the Raft log, or has promised its data to it. Releases up to 0.5.0 refuse it.
+const LOG_FORMAT: u16 = 3;
 
 /// What a copy stores. The field names are part of the file format.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -66,6 +68,15 @@ struct HeaderBody {
     peers: PeerDiskRecords,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     protocol_level: Option<ProtocolLevel>,
+    /// The journal is still that of an earlier release, although the format is the log's.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_unconverted: bool,
+}
+
+impl HeaderBody {
+    fn of_empty_journal(&self, kept_from: u64, fenced: Option<String>) -> Self {
+        Self { kept_from, position: kept_from - 1, newest_segment: 0, fenced, is_unconverted: false, ..self.clone() }
+    }
 }
 
 /// The node header of an open data directory.
@@ -99,12 +110,12 @@ impl Header {
         Self::create(disk, directory, fresh_storage_id, None)
     }
 
-    fn read(disk: &dyn Disk, path: PathBuf) -> Result<Self, JournalError> {
+    pub(super) fn read(disk: &dyn Disk, path: PathBuf) -> Result<Self, JournalError> {
         let file = disk.open(&path).map_err(io("open", &path))?;
         // Sync what a crashed process may have left unsynced, and drop the cached pages, so that the copies are read from the disk.
         sync_and_drop_cache(&*file).map_err(io("sync", &path))?;
         match [0, 1].into_iter().filter_map(|copy| read_copy(&*file, copy)).max_by_key(|(generation, _)| *generation) {
-            Some((_, body)) if body.format > FORMAT => Err(JournalError::Newer { path, what: "the node header" }),
+            Some((_, body)) if body.format > LOG_FORMAT => Err(JournalError::Newer { path, what: "the node header" }),
             Some((_, body)) if body.protocol_level > Some(ProtocolLevel::NEWEST) => {
                 Err(JournalError::Newer { path, what: "the protocol level" })
             }
@@ -143,6 +154,7 @@ impl Header {
             caught_up_epoch: Some(0),
             peers: PeerDiskRecords::default(),
             protocol_level: None,
+            is_unconverted: false,
         };
         let mut header = Self { path: unfinished, file, generation: 0, body };
         header.write()?;
@@ -285,6 +297,42 @@ impl Header {
     /// Fences this disk: records durably that it must not vote.
     pub fn fence(&mut self, why: &str) -> Result<(), JournalError> {
         self.body.fenced = Some(why.to_owned());
+        self.write()
+    }
+
+    /// Whether only the Raft log may use this disk.
+    pub(super) fn is_of_log(&self) -> bool {
+        self.body.format == LOG_FORMAT
+    }
+
+    /// It is written with the next change.
+    pub(super) fn give_to_log(&mut self) {
+        self.body.format = LOG_FORMAT;
+    }
+
+    /// Whether its journal is one of agreement on each key.
+    pub(super) fn is_unconverted(&self) -> bool {
+        self.body.is_unconverted || (!self.is_of_log() && self.body.boot > 0)
+    }
+
+    /// Durably makes earlier releases refuse this disk. Its journal stays.
+    pub(super) fn begin_conversion(&mut self) -> Result<(), JournalError> {
+        if !self.body.is_unconverted {
+            (self.body.format, self.body.is_unconverted) = (LOG_FORMAT, true);
+            self.write().inspect_err(|_| self.body.is_unconverted = false)?;
+        }
+        Ok(())
+    }
+
+    /// Durably drops all batches before this one, and makes the journal the log's.
+    pub(super) fn end_conversion(&mut self, first_batch: u64) -> Result<(), JournalError> {
+        self.body = HeaderBody { format: LOG_FORMAT, ..self.body.of_empty_journal(first_batch, None) };
+        self.write()
+    }
+
+    /// Makes this the header of the `other` disk, for a journal that begins with this batch.
+    pub(super) fn copy(&mut self, other: &Self, first_batch: u64, damage: Option<String>) -> Result<(), JournalError> {
+        self.body = HeaderBody { format: FORMAT, ..other.body.of_empty_journal(first_batch, damage) };
         self.write()
     }
 
@@ -437,7 +485,7 @@ mod tests {
     fn a_header_of_a_later_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let mut header = open(&dir).unwrap();
-        header.body.format = FORMAT + 1;
+        header.body.format = LOG_FORMAT + 1;
         header.write().unwrap();
         assert!(matches!(open(&dir), Err(JournalError::Newer { .. })));
     }

@@ -14,6 +14,10 @@ use crate::types::Ballot;
 /// Like [`Journal::open`]. A damaged journal that may not start over is an error.
 pub(crate) fn open_for_log(config: JournalConfig, fresh_storage_id: u64) -> io::Result<OpenedJournal> {
     let mut found = FoundJournal::<Bytes>::read(&config, fresh_storage_id).map_err(io::Error::other)?;
+    if found.header.is_unconverted() {
+        return Err(io::Error::other("the journal is of an earlier release, and has not been converted"));
+    }
+    found.header.give_to_log();
     let (journal, batches) = match found.damage.take() {
         Some(why) if !config.may_start_over => return Err(io::Error::other(why)),
         Some(why) => {
@@ -42,6 +46,11 @@ pub(crate) fn has_leftover_files(config: &JournalConfig) -> io::Result<bool> {
     Ok(config.disk.kind(&leftover_mark(config))?.is_some())
 }
 
+pub(super) fn mark_leftover_files(config: &JournalConfig) -> io::Result<()> {
+    config.disk.create(&leftover_mark(config))?;
+    config.disk.sync_directory(&config.data_dir.join(DIRECTORY))
+}
+
 pub(crate) fn on_leftover_files_removed(config: &JournalConfig) -> io::Result<()> {
     config.disk.remove(&leftover_mark(config))?;
     config.disk.sync_directory(&config.data_dir.join(DIRECTORY))
@@ -51,8 +60,7 @@ pub(crate) fn on_leftover_files_removed(config: &JournalConfig) -> io::Result<()
 pub(crate) fn discard_for_log(config: &JournalConfig) -> io::Result<()> {
     let FoundJournal::<Bytes> { directory, lock: _lock, mut header, .. } =
         FoundJournal::read(config, 0).map_err(io::Error::other)?;
-    config.disk.create(&leftover_mark(config))?;
-    config.disk.sync_directory(&directory)?;
+    mark_leftover_files(config)?;
     // After a crash, what is left must not pass for the whole.
     header.fence("its node was changing between voter and observer").map_err(io::Error::other)?;
     for (_, path) in segment::find(&*config.disk, &directory).map_err(io::Error::other)? {

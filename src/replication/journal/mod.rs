@@ -28,6 +28,7 @@ mod blocks;
 mod header;
 mod log;
 mod segment;
+mod unconverted;
 mod writer;
 
 #[cfg(test)]
@@ -41,6 +42,7 @@ pub use header::Header;
 pub(crate) use log::{discard_for_log, has_leftover_files, on_leftover_files_removed, open_for_log};
 pub use outrigger_protocol::replication::journal::Recovered;
 pub(super) use outrigger_protocol::replication::journal::Replay;
+pub(crate) use unconverted::UnconvertedJournal;
 pub use writer::{JournalWriter, Submission, WriterEvent};
 
 use serde::de::DeserializeOwned;
@@ -218,14 +220,24 @@ impl<B: DeserializeOwned> FoundJournal<B> {
     }
 }
 
+impl FoundJournal<Vec<Entry>> {
+    fn replay(&self) -> Replay {
+        let mut replay = Replay::default();
+        self.scanned.iter().flat_map(|segment| &segment.batches).for_each(|entries| replay.apply(entries));
+        replay
+    }
+}
+
 impl Journal {
     /// Opens the journal of a data directory, or makes it; reads everything back. `fresh_storage_id` becomes the disk's id if it is new, or
     /// has to start over.
     pub fn open(config: JournalConfig, fresh_storage_id: u64) -> Result<(Self, Recovered), JournalError> {
         let mut found = FoundJournal::<Vec<Entry>>::read(&config, fresh_storage_id)?;
+        if found.header.is_of_log() {
+            return Err(JournalError::Newer { path: found.directory.join(Header::NAME), what: "the node header" });
+        }
         // Replay all readable entries. A damaged disk then starts over under a new id if it may, and otherwise opens fenced.
-        let mut replay = Replay::default();
-        found.scanned.iter().flat_map(|segment| &segment.batches).for_each(|entries| replay.apply(entries));
+        let replay = found.replay();
         if let Some(why) = found.damage.take_if(|_| config.may_start_over) {
             drop(found.scanned);
             return Self::start_over(
@@ -272,6 +284,9 @@ impl Journal {
         tracing::error!(why, given_up = %old_header.storage_id(), "this disk must not vote: it starts over as another one");
         move_aside(&*config.disk, &directory, old_header.storage_id())?;
         let mut header = Header::create(&*config.disk, &directory, fresh_storage_id, Some(why))?;
+        if old_header.is_of_log() {
+            header.give_to_log();
+        }
         header.begin_boot(Ballot::ZERO, 0, None)?;
         let Recovered { chosen, outbox, .. } = replay.finish(Ballot::ZERO);
         let mut journal = Self::empty(config, directory, header, lock);

@@ -91,6 +91,7 @@ use self::reply::DecisionSender;
 pub(crate) use self::reply::{OnOutcomeChosen, RoundOptions, Undecided};
 pub use self::startup::DriverParts;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
+pub(crate) use self::voters::installed::{FOUNDING_KEY, newest_row};
 pub use self::voters::installed::{InstalledMembership, StartError};
 pub(crate) use self::voters::reconcile::{ReadFailure, ReadFailureCause, Reconciler};
 pub(crate) use self::voters::recovery::{LogRecovery, RecoveryOrder};

@@ -21,7 +21,7 @@ pub(super) mod inconsistency;
 pub(super) mod key_counts;
 mod lost_files;
 mod replica;
-mod time;
+pub(super) mod time;
 pub(super) mod usage;
 
 use std::fmt;

@@ -19,7 +19,7 @@ use crate::store::directory::files::OWN_DIRECTORY;
 use crate::types::{Ballot, Key, ShardId};
 
 /// The file in `.outrigger/` that holds the clock offset.
-const CLOCK_OFFSET_FILE: &str = "lead";
+pub(crate) const CLOCK_OFFSET_FILE: &str = "lead";
 /// The largest plausible clock offset: 150 years.
 const OFFSET_SECONDS_MAX: u64 = 150 * 365 * 24 * 3600;
 
@@ -106,16 +106,8 @@ impl Store {
 
     /// Durably saves the clock offset. Blocking.
     pub(crate) fn save_clock_offset(&self, clock_offset: ClockOffset) -> Result<(), Error> {
-        let (config, path) = (&self.context.config, self.clock_offset_path());
-        let temp_path = path.with_extension("new");
-        let write = || {
-            let file = config.disk.create(&temp_path)?;
-            file.write_at(format!("{}\n", clock_offset.seconds()).as_bytes(), 0)?;
-            file.sync()?;
-            config.disk.rename(&temp_path, &path)?;
-            config.disk.sync_directory(&config.root_dir.join(OWN_DIRECTORY))
-        };
-        write().map_err(|source| Error::io("writing", &path, source))
+        let (path, text) = (self.clock_offset_path(), format!("{}\n", clock_offset.seconds()));
+        disk::replace_on(self.disk(), &path, text.as_bytes()).map_err(|source| Error::io("writing", &path, source))
     }
 
     fn clock_offset_path(&self) -> PathBuf {

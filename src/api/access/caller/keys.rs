@@ -131,7 +131,7 @@ impl Caller {
     ) -> Vec<Result<Outcome, ApiError>> {
         let consistency = self.authorizer.read_consistency(&batch.shard, consistency);
         let can_be_refused =
-            !self.authorizer.is_unrestricted() || self.service.quotas.has_any() || self.service.is_restoring();
+            !self.authorizer.is_unrestricted() || self.service.quotas.has_any() || self.service.loading().is_some();
         // The fast path: no operation needs a check of its own, and only the shard's throttle applies.
         if !can_be_refused {
             if let Some(added_bytes) = growth_of_batch(&batch) {

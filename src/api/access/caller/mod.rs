@@ -233,10 +233,6 @@ impl Caller {
     }
 }
 
-/// The error message for clients while a new cluster restores itself from its backups.
-pub(crate) const RESTORING_MESSAGE: &str =
-    "this cluster is new, and serves once it has filled itself from its backups; `outrigger status` says more";
-
 /// Rights and rates.
 impl Caller {
     /// Refuses what this caller may not do, and all access to shards while the cluster restores itself.
@@ -244,10 +240,12 @@ impl Caller {
     /// Every command checks for itself; a dialect calls this to fail before it reads a large body.
     pub(crate) fn check(&self, want: Permission<'_>) -> Result<(), ApiError> {
         self.check_permission(want)?;
-        if self.service.is_restoring() && !matches!(want, Permission::Anything | Permission::Govern) {
-            return Err(ApiError::Busy(RESTORING_MESSAGE.to_owned()));
+        match self.service.loading() {
+            Some(why) if !matches!(want, Permission::Anything | Permission::Govern) => {
+                Err(ApiError::Busy(why.to_owned()))
+            }
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     /// [`Caller::check`] for pub/sub, which also works while the cluster restores itself. So does a Redis that is loading, and the

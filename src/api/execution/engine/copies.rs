@@ -34,6 +34,8 @@ enum CopyRole {
     /// The replica is weak, because it holds the service, which holds this.
     Voter(Arc<VoterCopy>, Weak<Replica>),
     Observer(Arc<UsedShards>),
+    /// The files are still those of an earlier release.
+    Converting,
 }
 
 impl CopyRole {
@@ -48,9 +50,11 @@ impl CopyRole {
 }
 
 impl NodeCopies {
-    pub(crate) fn new(role: &LogRole, store: Arc<Store>, settings: CopySettings) -> Self {
+    /// A node has no role while its data is being converted.
+    pub(crate) fn new(role: Option<&LogRole>, store: Arc<Store>, settings: CopySettings) -> Self {
         let (settings, (caught_up, announced)) = (Arc::new(settings), Default::default());
-        Self { role: RwLock::new(CopyRole::new(role, &store, &settings)), store, settings, caught_up, announced }
+        let role = role.map_or(CopyRole::Converting, |role| CopyRole::new(role, &store, &settings));
+        Self { role: RwLock::new(role), store, settings, caught_up, announced }
     }
 
     pub(super) fn set_role(&self, role: &LogRole) {
@@ -78,6 +82,7 @@ impl NodeCopies {
         match &*self.role.read() {
             CopyRole::Voter(copy, _) => copy.is_complete() && !self.store.is_missing_rows(shard),
             CopyRole::Observer(used) => used.has_copy(shard),
+            CopyRole::Converting => false,
         }
     }
 
@@ -86,6 +91,7 @@ impl NodeCopies {
         match &*self.role.read() {
             CopyRole::Voter(..) => true,
             CopyRole::Observer(used) => used.is_held(shard),
+            CopyRole::Converting => false,
         }
     }
 
@@ -94,6 +100,7 @@ impl NodeCopies {
         match self.role() {
             CopyRole::Voter(copy, _) => !self.has_copy(shard) && !copy.is_replaying(),
             CopyRole::Observer(used) => used.is_remote(shard),
+            CopyRole::Converting => true,
         }
     }
 
@@ -101,6 +108,7 @@ impl NodeCopies {
         match &*self.role.read() {
             CopyRole::Voter(copy, _) => copy.version(),
             CopyRole::Observer(used) => used.copies.version(),
+            CopyRole::Converting => Ballot::ZERO,
         }
     }
 
@@ -113,6 +121,7 @@ impl NodeCopies {
                 let version = used.copies.version();
                 if used.copies.is_complete(shard) { version } else { Ballot::ZERO }
             }
+            CopyRole::Converting => Ballot::ZERO,
         }
     }
 
@@ -165,6 +174,7 @@ impl Engine {
                     return Err(Rejection::NoQuorum(format!("this node has no copy of {shard} yet, and {}", Failure::NoLeader)));
                 }
             },
+            CopyRole::Converting => {}
         }
         self.copies.has_copy(shard).then_some(()).ok_or_else(|| Rejection::needs_copy(shard))
     }
@@ -175,6 +185,11 @@ impl Engine {
             why @ Failure::NoLeader => Rejection::NoQuorum(why.to_string()),
             why => Rejection::Busy(why.to_string()),
         })
+    }
+
+    /// No client may use a shard then.
+    pub(crate) fn is_converting(&self) -> bool {
+        matches!(*self.copies.role.read(), CopyRole::Converting)
     }
 
     /// For the node's status.
@@ -210,6 +225,7 @@ impl Engine {
                 self.copies.caught_up.cancel();
                 used.run(Surroundings { origin: &self.origin, feed: &self.feed, timeout: self.timeout_default }).await;
             }
+            CopyRole::Converting => {}
         }
         std::future::pending().await
     }
@@ -220,6 +236,7 @@ impl Engine {
         match self.copies.role() {
             CopyRole::Voter(..) => self.origin.set_role(None),
             CopyRole::Observer(used) => used.give_up_all(&self.origin).await,
+            CopyRole::Converting => {}
         }
     }
 

@@ -49,5 +49,5 @@ pub(super) fn final_answer(context: &HomeContext, result: HomeResult, has_resp_r
 /// Whether this node can serve as the shard's home now: it is a replica with a copy, and is neither stopping nor still fetching its data.
 pub(super) fn can_be_home(service: &Service, shard: &ShardId) -> bool {
     let is_replica = service.peers.get().is_some_and(|peers| peers.is_replica(shard));
-    is_replica && !service.is_draining() && !service.is_restoring() && service.replicator.has_copy(shard)
+    is_replica && !service.is_draining() && service.loading().is_none() && service.replicator.has_copy(shard)
 }

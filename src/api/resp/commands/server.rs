@@ -186,7 +186,7 @@ fn cpu() -> Vec<String> {
 
 /// Clients that see the node as loading hold back their commands.
 fn persistence(caller: &Caller) -> Vec<String> {
-    let loading = if caller.service().is_restoring() { "loading:1" } else { "loading:0" };
+    let loading = if caller.service().loading().is_some() { "loading:1" } else { "loading:0" };
     // A write is saved before it is answered.
     let saved = format!("rdb_last_save_time:{}", caller.clock_offset().date_at(caller.time()) / 1_000_000_000);
     [

@@ -23,10 +23,10 @@ fn brittle_pod(Cluster { wires, .. }: &Cluster) -> (Origin, impl Fn(usize) + use
     let pod = Origin::start(OriginParts {
         id: 4,
         voters: wires.voters.subscribe(),
-        role: crate::RoleParts {
+        role: Some(crate::RoleParts {
             network: Arc::new(Brittle(Port(wires.clone(), Some(name(3))), named.clone())),
             copies: Arc::new(super::NoCopies),
-        },
+        }),
         time: wires.time(),
         clock: wires.clock.clone(),
         lease_bytes_max: 0,

@@ -1,5 +1,6 @@
 //! Three voters and a pod in one process, with Raft, on a paused clock.
 
+mod conversion;
 mod copies;
 mod edges;
 mod jobs;
@@ -77,7 +78,7 @@ impl Wires {
     ) -> Origin {
         let voters =
             if voters == FIRST { self.voters.subscribe() } else { watch::channel(wanted(1, voters, voters)).1 };
-        let role = RoleParts { network: Arc::new(Port(self.clone(), own_name)), copies };
+        let role = Some(RoleParts { network: Arc::new(Port(self.clone(), own_name)), copies });
         let (time, clock) = (self.time(), self.clock.clone());
         Origin::start(OriginParts { id, voters, role, time, clock, lease_bytes_max: 1 << 20, on_commit })
     }
@@ -135,6 +136,14 @@ struct Cluster {
 
 impl Cluster {
     async fn new() -> Self {
+        let mut cluster = Self::stopped();
+        for voter in 0..3 {
+            cluster.start(voter).await;
+        }
+        cluster
+    }
+
+    fn stopped() -> Self {
         let (listeners, cut_off, frozen, messages) = Default::default();
         let (voters, clock) = (watch::Sender::new(wanted(1, FIRST, FIRST)), Arc::new(FakeClock::new()));
         let wires = Arc::new(Wires { voters, listeners, cut_off, frozen, messages, clock });
@@ -146,11 +155,7 @@ impl Cluster {
         };
         let pod = Arc::new(wires.origin(1, None, FIRST, Box::new(on_commit)));
         let disks = (10..13).map(FakeDisk::new).collect();
-        let mut cluster = Self { wires, disks, voters: BTreeMap::new(), pod, changes, log_bytes_max: LOG_BYTES_MAX };
-        for voter in 0..3 {
-            cluster.start(voter).await;
-        }
-        cluster
+        Self { wires, disks, voters: BTreeMap::new(), pod, changes, log_bytes_max: LOG_BYTES_MAX }
     }
 
     async fn start(&mut self, voter: usize) {

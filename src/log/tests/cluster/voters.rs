@@ -250,3 +250,18 @@ async fn a_log_that_is_founded_anew_after_a_recovery_is_that_of_its_cluster() {
     until(|| cluster.voters[&3].0.leads().then_some(())).await;
     assert!(!cluster.voters[&3].0.is_superseded());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_disk_gets_its_vote_although_no_client_keeps_the_leader_awake() {
+    let mut cluster = Cluster::new().await;
+    cluster.ask("+a").await;
+    let lost = (cluster.leader().await + 1) % 3;
+    cluster.kill(lost).await;
+    cluster.disks[lost] = FakeDisk::new(20);
+    cluster.start(lost).await;
+    cluster.disks[lost].1.lock().sync_millis = 20_000;
+    cluster.ask("+a").await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    cluster.disks[lost].1.lock().sync_millis = 1;
+    until(|| cluster.voters[&lost].0.votes().then_some(())).await;
+}

@@ -14,7 +14,7 @@ use super::acceptor::{Acceptor, Entry};
 use crate::types::{Ballot, ShardId};
 
 /// As the upper bound of a shard's refusal, this means that every ballot is refused.
-pub(in crate::replication) const ALL_BALLOTS: Ballot = Ballot(i64::MAX);
+pub const ALL_BALLOTS: Ballot = Ballot(i64::MAX);
 
 impl Acceptor {
     /// Stops voting in this shard. Other nodes may be notified once all appended entries are durable. Returns the highest ballot at

@@ -73,7 +73,7 @@ pub use gaps::{GapSet, GapTracker};
 pub use leases::{
     GRANTOR_TERM, HOLDER_TERM, HolderId, KeyHash, LeaseGrantor, LeaseHolder, LeaseMessage, LeaseNotice, LeaseRequest,
 };
-pub(super) use lost::ALL_BALLOTS;
+pub use lost::ALL_BALLOTS;
 pub use message::{Address, Body, Message, Refusal};
 pub use packed::{PackedReader, PackedWriter};
 pub use proposer::{Proposer, ProposerCounts};

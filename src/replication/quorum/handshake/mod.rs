@@ -344,6 +344,16 @@ impl NodeHandshake {
         self.state.lock().memory.vote_eligibility(peer)
     }
 
+    /// Whether this node, or a connected one, runs on that disk, and is not known to have lost anything that it has promised.
+    pub(crate) fn is_trusted(&self, node: &NodeId, disk: StorageId) -> bool {
+        let state = self.state.lock();
+        if *node == state.local.node {
+            return state.own_disk.storage_id == disk && state.slot().is_some() && state.reported_data_loss.is_none();
+        }
+        state.connected.get(node).is_some_and(|connected| connected.disk == disk)
+            && state.memory.vote_eligibility(node) == VoteEligibility::Good
+    }
+
     /// The highest known ceiling of `peer` on the given disk, or on any disk if none is given.
     pub(super) fn peer_ceiling(&self, peer: &NodeId, disk: Option<StorageId>) -> Ballot {
         let remembered = self.state.lock().memory.remembered(peer);

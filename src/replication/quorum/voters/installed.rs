@@ -10,7 +10,7 @@ use crate::store::{self, Store, StoredRow};
 use crate::types::{Key, ShardId};
 
 /// The key of the founding's id in the system shard.
-pub(in crate::replication::quorum) const FOUNDING_KEY: &str = "founding";
+pub(crate) const FOUNDING_KEY: &str = "founding";
 
 pub(in crate::replication::quorum) fn founding_id_in(op: &Op) -> Option<FoundingId> {
     FoundingId::parse(op.value()?.as_bytes())
@@ -50,7 +50,7 @@ impl InstalledMembership {
     }
 }
 
-async fn newest_row(
+pub(crate) async fn newest_row(
     store: &Store,
     recovered: &Recovered,
     shard: &ShardId,

@@ -19,9 +19,10 @@ use tokio::sync::{mpsc, watch};
 
 use self::accept::IncomingWrite;
 use self::file::OutboxFile;
-use self::queue::{KeyInShard, OutboxQueue, WaitingWrite};
+use self::queue::{KeyInShard, OutboxQueue, WaitingWrite, WritesByKey};
 use super::Engine;
 use crate::cluster::status::OutboxFigures;
+use crate::replication::register::{Address, LocalWrite};
 use crate::store::feed::Feed;
 use crate::store::{Error, Rejection, Store, Stored, StoredRow, flush_marker};
 use crate::types::{Ballot, Key, ShardId, Slot};
@@ -70,6 +71,21 @@ impl LogOutbox {
             Ok((Arc::new(Self { store, feed, slot, file, queue, incoming }), IncomingWrites(receiver)))
         };
         blocking::run(open).await?
+    }
+
+    /// Adds the local writes of an earlier release, unless their keys have one already. Blocking.
+    pub(crate) fn adopt(&self, earlier: Vec<(Address, LocalWrite)>) -> std::io::Result<()> {
+        let mut file = self.file.lock();
+        let waiting =
+            |(Address { shard, key }, LocalWrite { upd, op })| ((shard, key), WaitingWrite { version: upd, op });
+        let mut writes: WritesByKey = earlier.into_iter().map(waiting).collect();
+        writes.retain(|address, _| self.queue.borrow().get(address).is_none());
+        if !writes.is_empty() {
+            file.put(&writes).map_err(std::io::Error::other)?;
+            writes.iter().for_each(|(address, write)| show_unless_superseded(&self.store, address, write));
+            self.queue.send_modify(|queue| queue.add(writes, self.store.clock().monotonic()));
+        }
+        Ok(())
     }
 
     pub(crate) fn figures(&self) -> OutboxFigures {

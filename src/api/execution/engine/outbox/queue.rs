@@ -84,7 +84,7 @@ impl OutboxQueue {
         OutboxFigures { entries, bytes, oldest_ms: self.oldest().map(age_ms), drained, superseded, replaced }
     }
 
-    fn get(&self, (shard, key): &KeyInShard) -> Option<&OutboxEntry> {
+    pub(super) fn get(&self, (shard, key): &KeyInShard) -> Option<&OutboxEntry> {
         self.entries.get(shard)?.get(key)
     }
 
