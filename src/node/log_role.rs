@@ -107,7 +107,7 @@ impl Roles {
             engine.end_role().await;
             let mut current = current.lock().await;
             OptionFuture::from(current.take().as_ref().map(LogRole::close)).await;
-            self.begin(current, engine, self.next(change, engine)).await?;
+            self.begin(current, engine, Box::pin(self.next(change, engine))).await?;
             tracing::info!(is_voter = engine.replica().is_some(), "this node has changed its role in the log");
         }
     }

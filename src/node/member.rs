@@ -311,6 +311,7 @@ impl Member {
         let mut status = self.view.replicator.watch();
         // An error means that the driver has ended, which `failed` reports.
         let _ = status.wait_for(|status| status.ready().is_ok()).await;
+        OptionFuture::from(self.view.log.get().map(LogMember::converted)).await;
         // Then wait until the changes replayed from the journal no longer cause writes to be refused, and until backups do not keep the
         // node unready.
         self.view.wait_replayed().await;

@@ -84,8 +84,8 @@ pub(super) struct Converter {
     pub(super) undecided: UndecidedByShard,
     /// The shards whose files the earlier release was restoring.
     pub(super) lost: BTreeSet<ShardId>,
-    /// Or why the files have not been read.
-    pub(super) highest_ballot: parking_lot::Mutex<Result<Ballot, String>>,
+    /// Or why the files cannot be read. `None` before the first try has ended.
+    pub(super) highest_ballot: parking_lot::Mutex<Option<Result<Ballot, String>>>,
     pub(super) saved: tokio::sync::Mutex<SavedRound>,
     /// Each round in which this voter takes part holds a clone.
     pub(super) in_round: Arc<()>,
@@ -107,14 +107,14 @@ impl Converter {
 
     /// Reads what a round needs, unless that is done. So a damaged file is found while the earlier release can still repair it.
     pub(super) async fn check_files(&self) {
-        if self.highest_ballot.lock().is_err() {
+        if !matches!(*self.highest_ballot.lock(), Some(Ok(_))) {
             let reading = async {
                 self.disk.summaries().await?;
                 self.ballots(self.undecided.keys()).await?;
                 self.disk.highest_ballot().await
             };
             let read = reading.await.map_err(|error| error.to_string());
-            *self.highest_ballot.lock() = read;
+            *self.highest_ballot.lock() = Some(read);
         }
     }
 
@@ -126,11 +126,13 @@ impl Converter {
         if !self.disk.is_trusted(&self.name, self.disk_id) {
             return Err("its disk has no vote".to_owned());
         }
-        let highest_ballot = self.highest_ballot.lock().clone()?;
-        self.shards
-            .is_healthy()
-            .then_some(highest_ballot)
-            .ok_or_else(|| "its disk is full, or a file is stuck".to_owned())
+        match self.highest_ballot.lock().clone() {
+            None => Err("it is reading its files".to_owned()),
+            Some(_) if !self.shards.is_healthy() => {
+                Err("a file takes no rows; if its disk is full, make room or raise node.disk_max".to_owned())
+            }
+            Some(read) => read,
+        }
     }
 
     async fn ballots(&self, keys: Vec<(ShardId, Vec<Key>)>) -> io::Result<Vec<Vec<Ballot>>> {

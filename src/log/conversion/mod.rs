@@ -131,7 +131,7 @@ impl Conversion {
             lost: restored.refused.iter().filter_map(is_lost).collect(),
             undecided: UndecidedByShard::of(restored),
             saved: saved.map_or(Ok(SavedRound::default()), |saved| decode(&saved))?.into(),
-            highest_ballot: Err("it is reading its files".to_owned()).into(),
+            highest_ballot: None.into(),
             in_round: Arc::default(),
             time: self.time,
             progress: self.progress,
@@ -194,7 +194,7 @@ impl Converter {
                 looks += 1;
             } else {
                 let way_out = match self.saved.lock().await.promised {
-                    (0, _) => "The earlier release can still run on this disk",
+                    (0, _) => "The earlier release can still run on this disk, to recover from lost files or voters",
                     _ => "If they are lost for good, stop them, and see `outrigger cluster recover --help`",
                 };
                 self.report(format!(

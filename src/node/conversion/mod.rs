@@ -54,7 +54,8 @@ impl EarlierData {
         let _ = store.close().await;
         if let Some(why) = recovered.damage.as_ref().filter(|_| !of_driver.may_start_over) {
             return Err(io::Error::other(format!(
-                "{why}. Repair that with the earlier release, which can still open the data"
+                "{why}. The earlier release still reads the data: save it there with `outrigger backup DIRECTORY --consistency local`, \
+                 and restore that into an empty data directory"
             )));
         }
         let configuration = members::configuration(&registers)?.unwrap_or((Ballot::ZERO, initial));

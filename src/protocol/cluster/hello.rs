@@ -243,7 +243,7 @@ pub enum Refusal {
 fn upgrade_advice(peer: &NodeId, theirs: Versions, ours: Versions) -> String {
     if theirs.max.max(ours.max) == LOG_VERSIONS.max {
         return "only one of the two runs the Raft log. Either start all nodes with it, which converts their data, or go back \
-                to the earlier program on the node that has it"
+                to the earlier program on the node that has it, if its conversion has not begun"
             .to_owned();
     }
     let OldestRelease { name, version } = ROLLS_FROM;

@@ -65,7 +65,7 @@ impl Mortal {
         tokio::time::sleep(Duration::from_millis(3)).await;
         if self.steps_left.fetch_sub(1, Ordering::Relaxed) <= 0 {
             self.death.notify_one();
-            std::future::pending().await
+            std::future::pending::<()>().await;
         }
     }
 
