@@ -61,6 +61,8 @@ async fn without_a_majority_plain_reads_of_a_named_shard_come_from_the_copy_and_
     let node = &cluster.nodes[3];
     let mut redis = Redis::at(&node.socket()).await;
     until("the node has a copy", async || redis.ask("MSET a 1 b 2; DBSIZE").await == ["2"]).await;
+    // A copy that was fetched during the transaction is counted at once, but listed only after its repair, which needs a majority.
+    until("the copy is consistent", async || redis.ask("KEYS a").await == ["a"]).await;
     for voter in &cluster.nodes[1..3] {
         voter.stop().await;
     }
