@@ -161,8 +161,10 @@ impl Converter {
             earlier.extend(promise.accepted);
             undecided.add(promise.undecided);
             highest_ballot = highest_ballot.max(promise.highest_ballot);
-            merge::receive(self.files(), (writer, reader), |rows| self.report(format!("merging from {name}: {rows}")))
-                .await?;
+            merge::receive(self.files(), (writer, reader), None, |rows| {
+                self.report(format!("merging from {name}: {rows}"));
+            })
+            .await?;
         }
         self.report("giving all rows to the voters".to_owned());
         let merging = voters.iter_mut().map(|Participant { writer, reader, .. }| async move {
@@ -242,8 +244,8 @@ impl Converter {
         self.report("giving its rows to the voter that decides".to_owned());
         writer.send_in_parts(&Promise { accepted, undecided: self.undecided.clone(), highest_ballot }).await?;
         merge::send(self.files(), (writer, reader)).await?;
-        let report = |rows| self.report(format!("getting rows: {rows}"));
-        let disputes = merge::receive(self.files(), (writer, reader), report).await?;
+        let (mut disputes, report) = (Vec::new(), |rows| self.report(format!("getting rows: {rows}")));
+        merge::receive(self.files(), (writer, reader), Some(&mut disputes), report).await?;
         writer.send_in_parts(&disputes).await?;
         let ballots = self.ballots(reader.next_in_parts().await?).await?;
         writer.send_in_parts(&ballots).await?;

@@ -51,14 +51,15 @@ pub(super) async fn send(
     Ok(())
 }
 
-/// The rows are not synced. `report` gets a sentence on the progress.
+/// The rows are not synced. To collect `disputes` takes a scan of this node's files. `report` gets a sentence on the progress.
 pub(super) async fn receive(
     (disk, shards): (&dyn OldDisk, &dyn Shards),
     (writer, reader): (&mut Writer, &mut Reader),
+    mut disputes: Option<&mut Vec<Dispute>>,
     report: impl Fn(String),
-) -> io::Result<Vec<Dispute>> {
+) -> io::Result<()> {
     let mut theirs: BTreeMap<ShardId, Summary> = reader.next_in_parts().await?;
-    let (own, mut disputes) = (disk.summaries().await?, Vec::new());
+    let own = disk.summaries().await?;
     theirs.retain(|shard, summary| *summary != own.get(shard).copied().unwrap_or_default());
     for (number, shard) in (1..).zip(theirs.keys()) {
         let digest = disk.digest(shard).await?;
@@ -74,7 +75,11 @@ pub(super) async fn receive(
             let sender_has = |key: &Key| !buckets.contains_key(key) || has_key(&rows, key);
             if floor > digest.floor() {
                 delete_missing(shards, shard, (after, last.as_ref()), sender_has, Ballot(floor.0 - 1)).await?;
-            } else if floor == digest.floor() && floor > Ballot::ZERO && !buckets.is_empty() {
+            } else if let Some(disputes) = &mut disputes
+                && floor == digest.floor()
+                && floor > Ballot::ZERO
+                && !buckets.is_empty()
+            {
                 disputes
                     .extend(find_disputes(shards, shard, (after, last.as_ref()), (&rows, sender_has), floor).await?);
             }
@@ -87,8 +92,7 @@ pub(super) async fn receive(
         }
         disk.raise_floor(shard, floor).await?;
     }
-    writer.send(&None::<(ShardId, Digest)>).await?;
-    Ok(disputes)
+    writer.send(&None::<(ShardId, Digest)>).await
 }
 
 /// Among the keys after the first and up to the `last`.
