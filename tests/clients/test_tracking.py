@@ -121,6 +121,8 @@ OWN_WRITES = [
 def test_noloop_skips_only_the_connections_own_writes(request: pytest.FixtureRequest, nodes: str, mode: str) -> None:
     cluster: Cluster = request.getfixturevalue(nodes)
     namespace = f"noloop-{nodes}{mode}"
+    # This waits for an observer's copy. While that is on its way, the node is in doubt about a deletion, and tells of it.
+    cluster.client(namespace).dbsize()
     tracked = Tracked(cluster, namespace, f"NOLOOP {mode}")
     tracked.ask("MGET k j last", *OWN_WRITES, "MULTI", "INCR k", "INCR k", "EXEC")
     # A pipeline on this very connection.
