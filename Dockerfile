@@ -36,13 +36,15 @@ RUN if [ "$(uname -m)" = aarch64 ]; then \
 COPY Cargo.toml Cargo.lock ./
 COPY client/Cargo.toml client/
 COPY client/src/types/Cargo.toml client/src/types/
+COPY src/checksums/Cargo.toml src/checksums/
 COPY src/log/Cargo.toml src/log/
 COPY src/protocol/Cargo.toml src/protocol/
 COPY tests/features/Cargo.toml tests/features/
 RUN --mount=type=secret,id=ca --mount=type=secret,id=cargo,target=/.cargo/config.toml \
     mkdir -p src client/src benches tests/sim \
  && echo 'fn main() {}' | tee build.rs src/main.rs tests/sim/main.rs > /dev/null \
- && touch src/lib.rs client/src/lib.rs client/src/types/mod.rs src/log/lib.rs src/protocol/lib.rs tests/features/lib.rs \
+ && touch src/lib.rs client/src/lib.rs client/src/types/mod.rs \
+      src/checksums/lib.rs src/log/lib.rs src/protocol/lib.rs tests/features/lib.rs \
  && sed -n '/^\[\[bench\]\]/,/^name/s/^name = "\(.*\)"/benches\/\1.rs/p' Cargo.toml | xargs touch \
  && if [ -e /run/secrets/ca ]; then export CARGO_HTTP_CAINFO=/run/secrets/ca SSL_CERT_FILE=/run/secrets/ca; fi \
  && cargo build --locked --profile "$PROFILE" -p outrigger \

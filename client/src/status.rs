@@ -306,6 +306,9 @@ pub struct ClusterReport {
     /// The oldest version of the peers' protocol that a member may speak. Absent if the answering node predates protocol levels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protocol_level: Option<u16>,
+    /// The voter that runs the commands. Absent unless the cluster has a log, and the answering node reaches its leader.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader: Option<NodeId>,
     /// The resource usage of each node that publishes it. For an unreachable node, these are its last values.
     #[serde(default)]
     pub vitals: BTreeMap<NodeId, Vitals>,
@@ -321,7 +324,15 @@ impl ClusterReport {
     #[doc(hidden)]
     #[must_use]
     pub fn new(status: ClusterStatus, versions: BTreeMap<NodeId, String>) -> Self {
-        Self { status, versions, protocol_level: None, vitals: BTreeMap::new(), scaling: None, backups: None }
+        Self {
+            status,
+            versions,
+            protocol_level: None,
+            leader: None,
+            vitals: BTreeMap::new(),
+            scaling: None,
+            backups: None,
+        }
     }
 }
 

@@ -74,7 +74,7 @@ impl Status {
 
 /// The first lines of `status` and `top`: whether there is a quorum, and what is wrong.
 pub(super) fn render_heading(
-    ClusterReport { status, protocol_level, scaling, .. }: &ClusterReport,
+    ClusterReport { status, protocol_level, leader, scaling, .. }: &ClusterReport,
     colours: bool,
 ) -> String {
     let voting = |node: &&NodeStatus| node.live && node.role == Role::Voter && status.voters.contains(&node.node);
@@ -90,9 +90,10 @@ pub(super) fn render_heading(
     let mut out = String::new();
     let cluster = paint(&status.cluster, Tone::Strong, colours);
     let quorum = paint(quorum, tone, colours);
+    let leader = leader.as_ref().map_or_else(String::new, |leader| format!("   leader {leader}"));
     let _ = writeln!(
         out,
-        "cluster {cluster}   {quorum}: {live} of {} voters live, {needed} needed   epoch {}   seen by {} ({})",
+        "cluster {cluster}   {quorum}: {live} of {} voters live, {needed} needed{leader}   epoch {}   seen by {} ({})",
         status.voters.len(),
         status.epoch,
         status.node,

@@ -12,6 +12,7 @@
 //! [`Shards`], a [`Network`] and a [`Runner`].
 
 mod change;
+mod comparison;
 pub mod conversion;
 mod copy;
 mod entry;
@@ -39,6 +40,7 @@ mod voters;
 use std::sync::Arc;
 
 pub use change::{Cause, Change, Row};
+pub use comparison::{Compared, Comparison};
 pub use copy::ObserverCopies;
 pub use history::{History, HistoryQuery, WatchPosition};
 pub use journal::{Journal, OpenedJournal};

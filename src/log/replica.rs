@@ -10,6 +10,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::Time;
+use crate::comparison;
 use crate::history::{self, History, HistoryQuery};
 use crate::journal::OpenedJournal;
 use crate::leader::{self, Inbox, Runner, Settings};
@@ -203,6 +204,7 @@ async fn serve(stream: Stream, group: &Group, leadership: watch::Receiver<Option
         }
         Opening::Query(query) => leader::serve_query(query, writer, leadership).await,
         Opening::Rows(shard, needed) => group.send_rows(shard, needed, writer).await,
+        Opening::Compare(range) => comparison::answer(group, range, writer).await,
         Opening::Leases => leader::serve_holder((writer, reader), leadership).await,
         Opening::Identify => group.identify(writer).await,
         Opening::Voters => writer.send(&group.settled_voters()).await,

@@ -45,6 +45,6 @@ pub trait Shards: Send + Sync + 'static {
     async fn list(&self) -> io::Result<Vec<ShardId>>;
 
     /// Some of the next rows in the order of their keys, deleted ones included. There are none at the end.
-    /// It fails rather than leave out a row that was applied before the first call.
+    /// It fails rather than leave out a row that was applied before the call.
     async fn rows_after(&self, shard: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>>;
 }

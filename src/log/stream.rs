@@ -10,7 +10,8 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use outrigger_types::{NodeId, ShardId};
+use outrigger_protocol::store::digest::Fingerprint;
+use outrigger_types::{Ballot, Key, NodeId, ShardId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -121,6 +122,8 @@ pub(crate) enum Opening {
     Query(Bytes),
     /// All rows of this shard come back, from a voter that has the entry of this index.
     Rows(ShardId, u64),
+    /// A voter's answer on this range of keys comes back.
+    Compare(ComparedRange),
     /// The messages of a holder of leases follow.
     Leases,
     /// Asks a voter which disk it has.
@@ -133,6 +136,17 @@ pub(crate) enum Opening {
     Conversion,
     /// A call of Raft, for the voter on this disk and no other.
     Raft(u64, RaftCall),
+}
+
+/// What a [comparison](crate::Comparison) asks about.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct ComparedRange {
+    pub(crate) shard: ShardId,
+    pub(crate) after: Option<Key>,
+    /// `None` if the range has no end.
+    pub(crate) last: Option<Key>,
+    pub(crate) version: Ballot,
+    pub(crate) fingerprint: Fingerprint,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]

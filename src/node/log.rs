@@ -4,7 +4,7 @@
 //! directory of its own, and never sees those shards. It decides who is a member, and keeps the cluster's time.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use futures_util::future::OptionFuture;
 use outrigger_log::{OpenedJournal, Origin, OriginParts, Time, Voters};
@@ -14,6 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::conversion::{self, EarlierData};
 use super::log_role::{CurrentRole, Roles};
+use super::scrub::LogPeers;
+use super::settings::scrub_config;
 use crate::api::{CopySettings, Engine, LogOutbox, LogRole, NodeCopies};
 use crate::blocking;
 use crate::clock::Clock;
@@ -24,8 +26,9 @@ use crate::config::Setup;
 use crate::memory::MemoryBounds;
 use crate::replication::QuorumReplicator;
 use crate::replication::journal::{self, JournalConfig, Recovered, UnconvertedJournal};
-use crate::replication::log::StoredShards;
+use crate::replication::log::{PeerStreams, StoredShards};
 use crate::replication::quorum::{LogRecovery, NodeHandshake, RecoveryOrder, free_space};
+use crate::replication::scrubber::Scrubs;
 use crate::store::feed::Feed;
 use crate::store::{Store, free_space_to_start};
 use crate::transport::Transport;
@@ -38,6 +41,8 @@ pub(super) struct LogMember {
     /// The clients' shards.
     pub(super) store: Arc<Store>,
     pub(super) engine: Arc<Engine>,
+    pub(super) scrubs: Scrubs,
+    checksums_note: Arc<OnceLock<String>>,
     name: NodeId,
     voters: watch::Receiver<Voters>,
     role: Arc<CurrentRole>,
@@ -136,9 +141,12 @@ impl LogMember {
             clock: Arc::clone(&clock),
             memory,
             stopping: CancellationToken::new(),
+            checksums_note: Arc::default(),
         };
         let (role, earlier) = match data {
-            LogData::Journal(opened) => (Some(roles.first(conversion::finish(&roles, opened).await?).await?), None),
+            LogData::Journal(opened) => {
+                (Some(roles.first(conversion::finish(&roles, opened).await?, drop).await?), None)
+            }
             LogData::Unconverted(earlier) => (None, Some(earlier)),
         };
         let is_voter = role.as_ref().map_or(voters.borrow().contains(&name), |role| matches!(role, LogRole::Voter(_)));
@@ -166,6 +174,16 @@ impl LogMember {
         let founding_id = (handshake.watch_founding_id(), is_first.then(|| FoundingId(handshake.disk_id().0)));
         let engine = Arc::new(Engine::new(origin, copies, feed, outbox, founding_id, config.timeouts.propose));
         store.attach(engine.clone());
+        let peers = LogPeers {
+            name: name.clone(),
+            voters: voters.clone(),
+            engine: Arc::clone(&engine),
+            shards: Arc::clone(&roles.shards),
+            network: PeerStreams(Arc::clone(&roles.transport)),
+        };
+        let (scrubs, scrubber) = Scrubs::new(scrub_config(config), Arc::clone(&store), Box::new(peers));
+        tasks.spawn(scrubber);
+        let checksums_note = Arc::clone(&roles.checksums_note);
         let (role, (failed, failure)) = (Arc::new(CurrentRole::new(role)), watch::channel(None));
         let (current, of_role) = (Arc::clone(&role), Arc::clone(&engine));
         let ((recoveries, mut orders), stopping) = (mpsc::channel(1), roles.stopping.clone());
@@ -188,7 +206,20 @@ impl LogMember {
             failed.send_replace(Some(why));
         });
         tasks.spawn(engine.clone().run_outbox(incoming));
-        Ok(Self { store, engine, name, voters, role, recoveries, stopping, failure, conversion, _tasks: tasks })
+        Ok(Self {
+            store,
+            engine,
+            scrubs,
+            checksums_note,
+            name,
+            voters,
+            role,
+            recoveries,
+            stopping,
+            failure,
+            conversion,
+            _tasks: tasks,
+        })
     }
 
     /// Fails while the data of an earlier release is being converted.
@@ -214,6 +245,11 @@ impl LogMember {
             return Err("no leader of the log is in reach".to_owned());
         }
         if self.engine.has_caught_up_once() { Ok(()) } else { Err("this voter is catching up with the log".to_owned()) }
+    }
+
+    /// For the node's status.
+    pub(super) fn notes(&self) -> impl Iterator<Item = String> {
+        self.engine.notes().chain(self.checksums_note.get().cloned())
     }
 
     /// Waits until this node can take no further part, and says why.

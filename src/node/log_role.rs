@@ -5,7 +5,7 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -13,6 +13,7 @@ use outrigger_log::{ObserverCopies, OpenedJournal, Recovery, Replica, ReplicaPar
 use tokio::sync::{Mutex, MutexGuard, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::checksums;
 use crate::api::{Engine, LogRole};
 use crate::blocking;
 use crate::clock::Clock;
@@ -43,6 +44,8 @@ pub(super) struct Roles {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) memory: MemoryBounds,
     pub(super) stopping: CancellationToken,
+    /// Set if some files could not get checksums.
+    pub(super) checksums_note: Arc<OnceLock<String>>,
 }
 
 enum RoleChange {
@@ -53,7 +56,10 @@ enum RoleChange {
 
 impl Roles {
     /// A journal that has records decides, since the configuration that a node starts with may be outdated.
-    pub(super) async fn first(&self, journal: OpenedJournal) -> io::Result<LogRole> {
+    pub(super) async fn first(&self, journal: OpenedJournal, on_progress: impl Fn(String)) -> io::Result<LogRole> {
+        if let Some(note) = checksums::add_to_all(&self.shards, on_progress).await {
+            self.checksums_note.get_or_init(|| note);
+        }
         let may_vote = self.voters.borrow().contains(&self.name) && !journal::has_leftover_files(&self.journal)?;
         let is_voter = journal.is_of_voter()?.unwrap_or(may_vote);
         self.open(journal, is_voter).await

@@ -14,6 +14,7 @@
 //! 5. It closes the admin port last, so that probes are answered throughout.
 
 mod builder;
+mod checksums;
 mod conversion;
 mod directory;
 mod files;
@@ -30,6 +31,7 @@ mod samples;
 mod scaling;
 #[cfg(test)]
 mod scaling_tests;
+mod scrub;
 mod settings;
 mod view;
 

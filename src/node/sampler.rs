@@ -71,11 +71,12 @@ impl Sampler {
     fn sample(&self, before: Option<RunningTotals>) -> (Vitals, RunningTotals) {
         // The recorder exposes its counts only as text.
         let (recorded, status) = (self.metrics.render(), self.view.replicator.status());
+        let decisions = self.view.decisions(&status);
         let now = RunningTotals {
             at: self.view.store.clock().monotonic(),
             requests: sum_of(&recorded, telemetry::REQUESTS),
-            proposals: status.decisions.accept + status.decisions.reject + status.decisions.timeout,
-            timeouts: status.decisions.timeout,
+            proposals: decisions.accept + decisions.reject + decisions.timeout,
+            timeouts: decisions.timeout,
             cpu: telemetry::process_cpu_times().map(|(user, system)| user + system),
         };
         let before = before.unwrap_or(now);
@@ -116,7 +117,7 @@ pub(super) async fn count_stored(view: Arc<NodeView>) {
     let (clock, mut pause) = (view.store.clock(), KEY_COUNT_PAUSE_MIN);
     loop {
         tokio::time::sleep(pause).await;
-        let (store, began) = (view.store.clone(), clock.monotonic());
+        let (store, began) = (view.clients_store().clone(), clock.monotonic());
         let Ok(orgs) = blocking::run(move || store.totals_by_org()).await else { return };
         match orgs {
             Ok(orgs) => view.samples.lock().set_stored(orgs),

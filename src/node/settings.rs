@@ -25,11 +25,20 @@ pub(super) fn driver_config(config: &Config, waits_for_log: bool) -> QuorumConfi
         value_bytes_max: config.store.value_size_max,
         outbox: OutboxBounds { entries_max: config.store.outbox_entries_max, bytes_max: config.store.outbox_size_max },
         tombstone_grace: config.store.tombstone_grace,
-        scrub: ScrubConfig { every: config.store.scrub_every, rate_bytes: config.store.scrub_rate as u64 },
+        // Beside the log, it has none of the clients' shards.
+        scrub: if waits_for_log {
+            ScrubConfig { every: Duration::ZERO, ..scrub_config(config) }
+        } else {
+            scrub_config(config)
+        },
         unused_drop_after: config.store.unused_drop_after,
         seed: rand::random(),
         waits_for_log,
     }
+}
+
+pub(super) fn scrub_config(config: &Config) -> ScrubConfig {
+    ScrubConfig { every: config.store.scrub_every, rate_bytes: config.store.scrub_rate as u64 }
 }
 
 pub(super) fn service_config(config: &Config, memory: &MemoryBounds) -> ServiceConfig {

@@ -32,11 +32,12 @@ use crate::cluster::hello::PROTOCOL_VERSIONS;
 use crate::cluster::membership::Membership;
 use crate::cluster::recovery::format_names;
 use crate::cluster::status::{
-    BackupStatus, ClusterAdmin, ClusterStatus, NodeStatus, OutboxFigures, Pin, Role, Scaling, StatusSource, ValueBound,
-    Vitals,
+    BackupStatus, ClusterAdmin, ClusterStatus, DecisionCounts, NodeStatus, OutboxFigures, Pin, Role, Scaling,
+    StatusSource, ValueBound, Vitals,
 };
 use crate::config::Setup;
 use crate::replication::quorum::{NodeHandshake, PeerStatus, QuorumStatus};
+use crate::replication::scrubber::Scrubs;
 use crate::replication::{QuorumReplicator, Replicator};
 use crate::store::Store;
 use crate::timers::MEET_WITHIN;
@@ -129,6 +130,14 @@ impl NodeView {
         self.log.get().map_or_else(|| self.replicator.clone() as Arc<dyn Replicator>, |log| log.engine.clone())
     }
 
+    fn scrubs(&self) -> &Scrubs {
+        self.log.get().map_or(&self.replicator.scrubs, |log| &log.scrubs)
+    }
+
+    pub(super) fn decisions(&self, status: &QuorumStatus) -> DecisionCounts {
+        self.log.get().map_or(status.decisions, |log| log.engine.decisions.counts())
+    }
+
     pub(super) fn outbox_figures(&self, status: &QuorumStatus) -> OutboxFigures {
         if let Some(log) = self.log.get() {
             return log.engine.outbox.figures();
@@ -167,9 +176,9 @@ impl NodeView {
             position: disk.position,
             protocol: PROTOCOL_VERSIONS.max,
             boot: self.handshake.boot(),
-            open_shards: self.store.open_shard_count() as u64,
+            open_shards: self.clients_store().open_shard_count() as u64,
             pending_frames: self.replicator.status().pending as u64,
-            lag_frames: self.store.apply_backlog(),
+            lag_frames: self.clients_store().apply_backlog(),
             ready: self.ready().is_ok(),
             // One hash over all rows.
             root: self.store.root(),
@@ -193,11 +202,11 @@ impl NodeView {
             address: self.gossip.read().is_some().then(|| self.advertise.to_string()),
             round_trip_us: None,
             epoch: Some(membership.epoch()),
-            open_shards: Some(self.store.open_shard_count() as u64),
+            open_shards: Some(self.clients_store().open_shard_count() as u64),
             pending_frames: Some(status.pending as u64),
             clock_skew_us: (clock_skew_us != 0).then_some(clock_skew_us),
             in_step: status.ready().is_ok(),
-            lag_frames: Some(self.store.apply_backlog()),
+            lag_frames: Some(self.clients_store().apply_backlog()),
         }
     }
 
@@ -358,10 +367,7 @@ impl ClusterAdmin for NodeView {
     }
 
     fn scrub(&self, shard: Option<ShardId>) -> Result<(), ChangeError> {
-        if self.log.get().is_some() {
-            return Err(ChangeError::Unavailable(not_on_log("a scrub")));
-        }
-        self.replicator.scrub(shard).map_err(|why| ChangeError::Unavailable(why.to_string()))
+        self.scrubs().request(shard).map_err(|why| ChangeError::Unavailable(why.to_string()))
     }
 }
 
@@ -382,11 +388,11 @@ impl StatusSource for NodeView {
             joint: membership.is_joint(),
             change: self.replicator.change_status(),
             nodes: self.node_statuses(&status, &membership),
-            open_shards: self.store.open_shard_count() as u64,
-            decisions: status.decisions,
+            open_shards: self.clients_store().open_shard_count() as u64,
+            decisions: self.decisions(&status),
             pending_frames: status.pending as u64,
             outbox: self.outbox_figures(&status),
-            scrub: *self.replicator.scrub_status().borrow(),
+            scrub: *self.scrubs().status().borrow(),
             unready: self.ready().err(),
             notes: self.notes(),
             ahead_of_time_ms: status.ahead_of_time.map(|ahead| u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX)),
@@ -418,6 +424,10 @@ impl StatusSource for NodeView {
 
     fn protocol_level(&self) -> Option<u16> {
         Some(self.handshake.protocol_level().0)
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        self.log.get()?.engine.leader()
     }
 
     fn vitals(&self) -> BTreeMap<NodeId, Vitals> {
@@ -488,9 +498,9 @@ impl StatusSource for NodeView {
         notes.extend(self.former_files_note.get().cloned());
         notes.extend(self.replicator.lost_shards_warning().into_iter().chain(self.replicator.fallback_warning()));
         notes.extend(self.replicator.snapshot_notes());
-        notes.extend(self.log.get().into_iter().flat_map(|log| log.engine.notes()));
+        notes.extend(self.log.get().into_iter().flat_map(LogMember::notes));
         notes.extend(self.backups.notes.lock().iter().cloned());
-        notes.extend(self.missing_replicas_note(&status).into_iter().chain(self.replicator.scrub_warning()));
+        notes.extend(self.missing_replicas_note(&status).into_iter().chain(self.scrubs().warning()));
         notes.extend(self.key_mismatch_note(&status));
         if let Some(lag) = self.lag_behind_date() {
             let behind = humantime::format_duration(lag);

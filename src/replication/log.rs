@@ -141,14 +141,7 @@ impl Shards for StoredShards {
     async fn rows_after(&self, id: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>> {
         let shard = self.store.find(id).await.map_err(io::Error::other)?;
         let Some(shard) = shard else { return Ok(Vec::new()) };
-        let read = move |_: &Store| {
-            // This fails if the file is stuck, and so lacks rows.
-            if after.is_none() {
-                shard.flush()?;
-            }
-            shard.rows_after(after.as_ref(), PART_ROWS_MAX, PART_BYTES_MAX)
-        };
-        let rows = self.off_thread(read).await?;
+        let rows = self.off_thread(move |_| shard.committed_rows_after(after, PART_ROWS_MAX, PART_BYTES_MAX)).await?;
         Ok(rows.into_iter().map(|(key, row)| logged_row(key, row)).collect())
     }
 }

@@ -7,6 +7,7 @@
 //!   journal     the write-ahead log that makes votes durable
 //!   quorum      the driver of register and journal: the replicator of a cluster
 //!   log         the store and the transport as `outrigger-log` uses them
+//!   scrubber    reads all rows to find outside changes to the files
 //!   local       the replicator of a node without peers
 //!   peer_protocol  PURE: every message between nodes; `wire` has the released types that it builds on
 //!   repair      PURE: when to compare rows with a peer, and which shards
@@ -27,6 +28,7 @@ pub(crate) mod log;
 mod patch;
 pub(crate) mod peer_protocol;
 pub mod quorum;
+pub(crate) mod scrubber;
 pub(crate) mod writes;
 
 pub use local::LocalReplicator;

@@ -195,6 +195,5 @@ def test_a_first_voter_that_has_begun_alone_on_a_new_disk_rejoins(install: Calla
 
 def test_what_the_log_lacks_is_refused(install: Callable[..., Installation]) -> None:
     voter = install().start().voters[0]
-    for words in ["cluster", "replication-factor", "2"], ["scrub"]:
-        refused = voter.run(*words)
-        assert refused.returncode and "not available with OUTRIGGER_REPLICATION=log" in refused.stderr
+    refused = voter.run("cluster", "replication-factor", "2")
+    assert refused.returncode and "not available with OUTRIGGER_REPLICATION=log" in refused.stderr

@@ -46,6 +46,9 @@ def test_a_killed_node_is_converted_whole(node: Node, release: Path) -> None:
         assert int(node.run("put", "greeting", "new")) > max(int(row["upd"]) for row in rows(release)["_/default"])
     with node.serving(node.configure(release)):
         assert node.run("get", "greeting") == "new" and "converting" not in node.log.read_text()
+        assert "checksums" not in node.log.read_text() + node.run("status")
+    trailers = [file.read_bytes()[4080:4096] for file in node.directory.glob("*/[!.]*/*.db")]
+    assert trailers and all(map(any, trailers))
 
 
 @of_releases(having="stopped.tar.xz")

@@ -33,10 +33,12 @@ const PASSING: [fn(&mut World, usize); 12] =
     [kill, lose_power, cut_power_soon, lose_power_everywhere, pause, part, mend, jump, mislead, fill, slow_down, visit];
 /// What costs a disk its vote: a minority of a world's disks, at most.
 const HARMING: [fn(&mut World, usize); 6] = [fail_sync, fail_write, rot, roll_back, empty, lie];
-/// The log does not notice a changed byte of a shard's file yet, and no protocol can always notice a disk that lies.
+/// The log does not notice a changed byte in every file, and no protocol can always notice a disk that lies.
 const HARMING_ON_LOG: [fn(&mut World, usize); 4] = [fail_sync, fail_write, roll_back, empty];
 /// What another program does to a file that it opens.
 const DEEDS: [&str; 4] = ["SELECT count(*) FROM kv", "PRAGMA wal_checkpoint(TRUNCATE)", "VACUUM", "REINDEX"];
+/// To a file with checksums, a `REINDEX` is damage.
+const DEEDS_ON_LOG: [&str; 4] = [DEEDS[0], DEEDS[1], DEEDS[2], "ANALYZE"];
 /// One event in so many is a harming one.
 const HARM_ONE_IN: u32 = 15;
 
@@ -175,7 +177,8 @@ fn slow_down(world: &mut World, machine: usize) {
 fn visit(world: &mut World, machine: usize) {
     let disk = world.machines[machine].disk.mount();
     let files = databases(&*disk, Path::new(DATA_DIR));
-    let deed = DEEDS[world.random.random_range(0..DEEDS.len())];
+    let deeds = if world.log.with(|log| log.uses_log) { DEEDS_ON_LOG } else { DEEDS };
+    let deed = deeds[world.random.random_range(0..deeds.len())];
     let Some(file) = files.get(world.random.random_range(0..files.len().max(1))) else { return };
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let visited = Connection::open_with_flags_and_vfs(file, flags, disk.sqlite_vfs().unwrap())

@@ -23,6 +23,7 @@ const LAYERS: &[&[&str]] = &[
     &[
         "allocator",
         "blocking",
+        "checksums",
         "clock",
         "collections",
         "disk",
@@ -67,6 +68,7 @@ const PURE: &[&str] = &[
     "src/backup/scheduler/dates.rs",
     "src/backup/typos.rs",
     "src/collections",
+    "src/log/comparison/verdict.rs",
     "src/log/conversion/configurations.rs",
     "src/log/conversion/disputes.rs",
     "src/log/conversion/undecided.rs",

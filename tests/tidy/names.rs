@@ -21,6 +21,7 @@ fn crate_of(source: &Source) -> &'static str {
     match source.module() {
         _ if source.path.starts_with("client/") => "client",
         _ if source.is_of_log() => "log",
+        "checksums" => "checksums",
         _ if source.path.contains("/register/model/") => "model",
         _ if source.path.contains("/catch_up/model/") => "model of catching up",
         "main" | "cli" | "allocator" => "program",

@@ -18,6 +18,7 @@ fn program_client_chart_and_changelog_agree() {
     for (file, prefix) in [
         ("client/Cargo.toml", "version = "),
         ("client/src/types/Cargo.toml", "version = "),
+        ("src/checksums/Cargo.toml", "version = "),
         ("src/log/Cargo.toml", "version = "),
         ("src/protocol/Cargo.toml", "version = "),
         ("helm/Chart.yaml", "version: "),

@@ -174,6 +174,11 @@ impl Origin {
         self.shared.leader().is_some()
     }
 
+    /// That voter.
+    pub fn leader(&self) -> Option<NodeId> {
+        Some(self.shared.route(self.shared.leader()?)?.1)
+    }
+
     /// No reply so far has made or shown a write of a higher version.
     pub fn last_version(&self) -> Ballot {
         Ballot(self.shared.last_version.load(Ordering::Relaxed))

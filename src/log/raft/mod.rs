@@ -125,6 +125,10 @@ impl Group {
         lost_files::restore(&self.machine, || self.other_voters(&name), &*network).await;
     }
 
+    pub(crate) fn shards(&self) -> &dyn Shards {
+        &*self.machine.shards
+    }
+
     pub(crate) async fn send_rows(&self, shard: ShardId, needed: u64, writer: Writer) -> io::Result<()> {
         lost_files::send_rows(&self.machine, shard, needed, writer).await
     }

@@ -33,7 +33,7 @@ pub(crate) struct Identity {
     pub(crate) members: BTreeSet<u64>,
     pub(super) last_entry: Option<LogId>,
     /// See [`Shards::is_healthy`](crate::Shards::is_healthy).
-    pub(super) is_healthy: bool,
+    pub(crate) is_healthy: bool,
 }
 
 impl Identity {

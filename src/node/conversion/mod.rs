@@ -107,7 +107,8 @@ impl EarlierData {
             journal.end(converted == Converted::Voter)
         };
         blocking::run(ending).await??;
-        let role = roles.first(finish(roles, roles.open_journal().await?).await?).await?;
+        let journal = finish(roles, roles.open_journal().await?).await?;
+        let role = roles.first(journal, |step| drop(progress.send_replace(step))).await?;
         tracing::info!(is_voter = matches!(role, LogRole::Voter(_)), "the data of the earlier release is converted");
         Ok(role)
     }

@@ -8,7 +8,7 @@
 //! healthy replicas cannot contradict each other: a version stands for one value, and each replica has had every row up to its GC floor.
 //! Replicas may still differ because of writes in flight. Such differences are left to ordinary repair.
 //!
-//! Pure. `quorum/scrub/` sends the requests and makes the repairs.
+//! Pure. `quorum/scrub.rs` sends the requests and makes the repairs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

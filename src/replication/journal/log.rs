@@ -9,6 +9,8 @@ use outrigger_log::OpenedJournal;
 
 use super::{DIRECTORY, FoundJournal, Header, Journal, JournalConfig, JournalError, Replay, segment};
 use crate::blocking::{Worker, run_then_delay};
+use crate::clock::OsClock;
+use crate::telemetry;
 use crate::types::Ballot;
 
 /// Like [`Journal::open`]. A damaged journal that may not start over is an error.
@@ -87,7 +89,10 @@ impl Journal {
 #[async_trait]
 impl outrigger_log::Journal for Journal {
     async fn append(&mut self, batch: &[u8]) -> io::Result<u64> {
+        let clock = OsClock::shared();
+        let began = clock.monotonic();
         let written = run_then_delay(|| self.write(&segment::encode_bytes(self.next_number, batch)?)).await;
+        metrics::histogram!(telemetry::FSYNC_SECONDS).record(clock.monotonic().saturating_sub(began));
         written.map(|()| self.position()).map_err(|error| self.fail(error))
     }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::replication::outbox::OutboxBounds;
+use crate::replication::scrubber::ScrubConfig;
 use crate::types::NodeId;
 
 /// How the driver behaves.
@@ -29,13 +30,4 @@ pub struct QuorumConfig {
     pub seed: u64,
     /// A change of voters ends only once the Raft log has made it too.
     pub waits_for_log: bool,
-}
-
-/// How this node scrubs.
-#[derive(Debug, Clone, Copy)]
-pub struct ScrubConfig {
-    /// How often each shard is scrubbed. Zero means only on request.
-    pub every: Duration,
-    /// How many bytes are read in a second.
-    pub rate_bytes: u64,
 }

@@ -21,7 +21,7 @@
 //!   garbage        collects old tombstones, expired values and orphaned pages
 //!   free_space     measures free disk space, and shrinks files
 //!   clock_offset   saves the offset of the cluster's time from the date
-//!   scrub          reads all rows to find outside changes to the files
+//!   scrub          compares all rows with the other replicas
 //!   catch_up       fetches missed rows and first copies of shards from peers
 //!   peer_client    makes calls to a peer; `replicas` says which ones decide about a differing row
 //!   handles        shared state; beside it `input`, `copies`, `handshake`, `chunked`, `config`, `status`, `lag`, `fresh`, `idle`,
@@ -75,7 +75,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 pub(crate) use self::access::DriverAccess;
 pub(crate) use self::calls::{AnswerParts, ApiHandlers, WatchKeeper};
 use self::catch_up::on_demand;
-pub use self::config::{QuorumConfig, ScrubConfig};
+pub use self::config::QuorumConfig;
 pub(crate) use self::copies::CopyLimit;
 use self::copies::{Copies, CopyState};
 use self::fresh::FreshReadState;
@@ -96,6 +96,8 @@ pub use self::voters::installed::{InstalledMembership, StartError};
 pub(crate) use self::voters::reconcile::{ReadFailure, ReadFailureCause, Reconciler};
 pub(crate) use self::voters::recovery::{LogRecovery, RecoveryOrder};
 use self::voters::{changes, protocol_level};
+pub use super::scrubber::ScrubConfig;
+use super::scrubber::Scrubs;
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
@@ -141,9 +143,7 @@ pub struct QuorumReplicator {
     copies: Arc<Copies>,
     /// Requests to fetch a shard that this node has begun to use.
     first_copy_tx: mpsc::Sender<copy_requests::CopyRequest>,
-    scrub_tx: mpsc::Sender<scrub::ScrubRequest>,
-    scrub_status: watch::Sender<ScrubStatus>,
-    altered_files: Arc<scrub::AlteredFileCount>,
+    pub(crate) scrubs: Scrubs,
     early_gc_requests: Arc<collect::EarlyRequests>,
     gc_failures: Arc<Mutex<Failures>>,
     /// The timer with which an idle node does its periodic work rarely.
@@ -225,26 +225,13 @@ impl QuorumReplicator {
     /// Queues a scrub of one shard, or of all shards of this node. It runs after the scrubs that were requested
     /// earlier.
     pub fn scrub(&self, shard: Option<ShardId>) -> Result<(), Rejection> {
-        let request = shard.map_or(scrub::ScrubRequest::Everything, scrub::ScrubRequest::One);
-        let busy = |_| Rejection::Busy("too many scrubs wait already, or this node is shutting down".to_owned());
-        let place = self.scrub_tx.try_reserve().map_err(busy)?;
-        // Under the lock of the status, so that it says `running` from now until this request is done.
-        self.scrub_status.send_modify(|status| {
-            scrub::mark_running(status, &self.altered_files);
-            place.send(request);
-        });
-        Ok(())
+        self.scrubs.request(shard)
     }
 
     /// Subscribes to the scrub status.
     #[must_use]
     pub fn scrub_status(&self) -> watch::Receiver<ScrubStatus> {
-        self.scrub_status.subscribe()
-    }
-
-    /// A message about those findings of the last scrub that `ScrubStatus` has no field for.
-    pub(crate) fn scrub_warning(&self) -> Option<String> {
-        self.altered_files.warning()
+        self.scrubs.status()
     }
 
     /// A message that says on how many shards this node does not vote because their files failed. `None` if it votes on

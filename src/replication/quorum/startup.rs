@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
@@ -23,11 +24,11 @@ use super::{
 };
 use crate::clock::{Clock, ClockOffset, HybridClock, SteadyClock};
 use crate::cluster::placement::ReplicaLookup;
-use crate::cluster::status::ScrubStatus;
 use crate::replication::journal::{Journal, JournalWriter, Recovered};
 use crate::replication::register::{
     Acceptor, AcceptorConfig, Address, GRANTOR_TERM, LocalWrite, Proposer, ProposerConfig, Restored,
 };
+use crate::replication::scrubber::Scrubs;
 use crate::store::Store;
 use crate::transport::{Call, Event, Transport};
 use crate::types::Ballot;
@@ -61,8 +62,7 @@ struct HelperChannels {
     flush_rx: mpsc::Receiver<flush::FlushRequest>,
     leave_rx: mpsc::Receiver<oneshot::Sender<()>>,
     first_copy_rx: mpsc::Receiver<copy_requests::CopyRequest>,
-    scrub_rx: mpsc::Receiver<scrub::ScrubRequest>,
-    scrub_status_tx: watch::Sender<ScrubStatus>,
+    scrubber: BoxFuture<'static, ()>,
 }
 
 impl QuorumReplicator {
@@ -172,8 +172,8 @@ impl QuorumReplicator {
         let (protocol_raise_tx, protocol_raise_rx) = mpsc::channel(protocol_level::QUEUED_MAX);
         let (flush_tx, flush_rx) = mpsc::channel(flush::QUEUED_MAX);
         let (leave_tx, leave_rx) = mpsc::channel(1);
-        let (scrub_tx, scrub_rx) = mpsc::channel(scrub::QUEUED_MAX);
-        let scrub_status_tx = watch::Sender::new(ScrubStatus::every(scrub.every));
+        let peers = Box::new(scrub::DriverPeers { handles: handles.clone() });
+        let (scrubs, scrubber) = Scrubs::new(scrub, handles.store.clone(), peers);
         let replicator = Arc::new(Self {
             inputs: handles.inputs.clone(),
             subscribers: handles.subscribers.clone(),
@@ -195,9 +195,7 @@ impl QuorumReplicator {
             leave_tx,
             copies: handles.copies.clone(),
             first_copy_tx: handles.first_copy_tx.clone(),
-            scrub_tx,
-            scrub_status: scrub_status_tx.clone(),
-            altered_files: Arc::default(),
+            scrubs,
             early_gc_requests: Arc::default(),
             gc_failures: handles.gc_failures.clone(),
             idle: handles.idle.clone(),
@@ -211,8 +209,7 @@ impl QuorumReplicator {
                 flush_rx,
                 leave_rx,
                 first_copy_rx,
-                scrub_rx,
-                scrub_status_tx,
+                scrubber: scrubber.boxed(),
             },
         )
     }
@@ -233,8 +230,7 @@ impl QuorumReplicator {
             flush_rx,
             leave_rx,
             first_copy_rx,
-            scrub_rx,
-            scrub_status_tx,
+            scrubber,
         } = channels;
         let mut helpers = JoinSet::new();
         let (registrar, registrar_rx) = mpsc::channel(registrar::QUEUED_MAX);
@@ -258,9 +254,7 @@ impl QuorumReplicator {
         helpers.spawn(roots::compare_periodically(handles.clone()).boxed());
         // Housekeeping: detecting pauses, checking and restoring files, and deleting garbage.
         helpers.spawn(self.lag.clone().send_heartbeats().boxed());
-        helpers.spawn(
-            scrub::run(handles.clone(), config.scrub, scrub_rx, scrub_status_tx, self.altered_files.clone()).boxed(),
-        );
+        helpers.spawn(scrubber);
         helpers.spawn(expire::delete_expired(handles.clone()).boxed());
         helpers.spawn(expiry_backlog::drain_backlogs(handles.clone()).boxed());
         helpers.spawn(flushed::sweep_flushed(handles.clone()).boxed());

@@ -246,6 +246,18 @@ impl Store {
         self.context.is_journalled.store(is_journalled, Ordering::Release);
     }
 
+    /// Applies to the files that are created from now on.
+    pub(crate) fn create_files_with_checksums(&self) {
+        self.context.creates_checksums.store(true, Ordering::Release);
+    }
+
+    /// Adds checksums to the shard's file, if it lacks them. Returns false, and does nothing, while the store uses the file.
+    /// Blocking: it copies all of the file.
+    pub(crate) fn add_checksums(&self, id: &ShardId) -> Result<bool, Error> {
+        self.context.check_open()?;
+        if self.has_file(id) { self.shard(id).add_checksums() } else { Ok(true) }
+    }
+
     /// In a simulation, which has no applier threads, writes the waiting frames on this thread. Otherwise does nothing.
     fn apply_inline(&self) {
         applier::run_inline(&self.context, || self.loaded_shards());

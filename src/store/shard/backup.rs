@@ -118,8 +118,8 @@ pub(in crate::store) fn copy(shard: &Shard, should_continue: &dyn Fn() -> bool) 
         Ok((!was_inconsistent).then_some(snapshot))
     };
     let snapshot = shard.retry_until_consistent(snapshot_if_consistent)?;
-    let format =
-        write_snapshot(&snapshot, &temp, shard.context().clock_offset(), should_continue).map_err(map_disk_full)?;
+    let format = write_snapshot(&snapshot, &temp, shard.context().clock_offset(), should_continue)
+        .map_err(|error| on_failed_copy(shard, error))?;
     drop(snapshot);
     temp.into_copy(format)
 }
@@ -137,8 +137,8 @@ pub(super) fn copy_even_if_inconsistent(
     let temp = TempCopy::with_space_for(shard.config(), &[shard.path()])?;
     let from = schema::open_reader(temp.disk, shard.path())?;
     let (snapshot, was_inconsistent) = open_snapshot(shard, &from)?;
-    let format =
-        write_snapshot(&snapshot, &temp, shard.context().clock_offset(), should_continue).map_err(map_disk_full)?;
+    let format = write_snapshot(&snapshot, &temp, shard.context().clock_offset(), should_continue)
+        .map_err(|error| on_failed_copy(shard, error))?;
     Ok((temp.into_copy(format)?, was_inconsistent))
 }
 
@@ -155,6 +155,15 @@ fn open_snapshot<'a>(shard: &'a Shard, from: &'a Connection) -> Result<(Snapshot
     Ok((snapshot.after_flush(shard.flush_version()), was_inconsistent))
 }
 
+/// A copy reads the free pages too, which nothing else does. So it may be the only one to find a file damaged.
+fn on_failed_copy(shard: &Shard, error: Error) -> Error {
+    if matches!(&error, Error::Sqlite { source, .. } if source.sqlite_error_code() == Some(rusqlite::ErrorCode::DatabaseCorrupt))
+    {
+        shard.poison(&error);
+    }
+    map_disk_full(error)
+}
+
 /// Turns SQLite's "disk full" into a rejection, and leaves other errors as they are.
 pub(super) fn map_disk_full(error: Error) -> Error {
     match error {
@@ -163,7 +172,7 @@ pub(super) fn map_disk_full(error: Error) -> Error {
     }
 }
 
-fn check_free_space(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(), Error> {
+pub(super) fn check_free_space(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(), Error> {
     let bytes = files::bytes_on_disk(disk, path);
     let free = disk.free_bytes(root).map_err(|source| Error::io("looking for room in", root, source))?;
     if free >= bytes.saturating_add(COPY_FREE_BYTES_MIN) {
@@ -208,6 +217,10 @@ fn write_snapshot(
     queries::delete_flushed(&conn, from.flush_version()).map_err(to_error())?;
     convert_expiry_to_dates(&conn, clock_offset).map_err(to_error())?;
     let format = queries::required_backup_format(&conn).map_err(to_error())?;
+    // The copy has no checksums, so older builds may read it.
+    if schema::meta(&conn, "format").map_err(to_error())? == schema::FORMAT_CHECKSUMS {
+        schema::set_meta(&conn, "format", format.unwrap_or(schema::FORMAT_COLLECTIONS)).map_err(to_error())?;
+    }
     // The file may record that this node has caught up with the replicas. That is not true of a node that restores the backup.
     schema::unmark_complete(&conn).map_err(to_error())?;
     let mode: String = conn.query_row("PRAGMA journal_mode = DELETE", [], |row| row.get(0)).map_err(to_error())?;

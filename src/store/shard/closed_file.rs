@@ -81,7 +81,8 @@ impl Shard {
     /// A temporary writing connection, which does not count among the open files.
     fn temporary_writer(&self) -> Result<Writer, Error> {
         let config = self.config();
-        let (conn, meta) = schema::open_writer(&*config.disk, &config.root_dir, self.path())?;
+        let (conn, meta) =
+            schema::open_writer(&*config.disk, &config.root_dir, self.path(), self.context().creates_checksums())?;
         Ok(Writer::new(conn, meta, Arc::clone(&config.disk), self.path().to_owned()))
     }
 }

@@ -88,6 +88,8 @@ pub(in crate::store) struct StoreContext {
     pub(in crate::store) is_journalled: AtomicBool,
     /// The frames are those of a log.
     pub(in crate::store) is_on_log: AtomicBool,
+    /// New files get checksums, which earlier releases refuse.
+    pub(in crate::store) creates_checksums: AtomicBool,
     is_closed: AtomicBool,
 }
 
@@ -120,6 +122,7 @@ impl StoreContext {
             attachment: Attachment::default(),
             is_journalled: AtomicBool::new(false),
             is_on_log: AtomicBool::new(false),
+            creates_checksums: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
         }
     }
@@ -147,6 +150,10 @@ impl StoreContext {
     /// Whether an answered write must be durable in its shard file, as nothing else keeps it.
     pub(super) fn has_no_journal(&self) -> bool {
         !self.is_journalled.load(Ordering::Acquire)
+    }
+
+    pub(super) fn creates_checksums(&self) -> bool {
+        self.creates_checksums.load(Ordering::Acquire)
     }
 
     pub(in crate::store) fn frame_order(&self) -> FrameOrder {

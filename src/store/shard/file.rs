@@ -55,7 +55,8 @@ impl ShardFile {
         let disk = &context.config.disk;
         // A file that existed before and is gone now must be reported as lost, not silently created anew.
         context.expected_files.check_exists(id, path)?;
-        let (conn, mut meta) = schema::open_writer(&**disk, &context.config.root_dir, path)?;
+        let (conn, mut meta) =
+            schema::open_writer(&**disk, &context.config.root_dir, path, context.creates_checksums())?;
         shard.check_wal_not_lost(meta.last_batch_number)?;
         context.expected_files.add(id);
         // A WAL that was left at the last close and synced since needs no further sync. But a sync also saves the digest, so one is

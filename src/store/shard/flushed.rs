@@ -72,7 +72,7 @@ impl Shard {
         if is_counted()? {
             return Ok(());
         }
-        let (expected, found) = file.scanner()?.run(|conn| {
+        let counted = file.scanner()?.run(|conn| {
             let snapshot = conn.unchecked_transaction().map_err(to_error())?;
             let writer = file.writer()?;
             // SQLite takes the snapshot at the first read.
@@ -80,7 +80,8 @@ impl Shard {
             let expected = writer.unflushed();
             drop(writer);
             Ok((expected, queries::count_unflushed(&snapshot, version).map_err(to_error())?))
-        })?;
+        });
+        let (expected, found) = self.check_fatal(counted)?;
         self.check_fatal(file.writer()?.correct_unflushed(expected.filter(|expected| expected.above == version), found))
     }
 }

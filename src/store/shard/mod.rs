@@ -26,6 +26,7 @@ mod admission;
 pub(super) mod applier;
 pub(super) mod backup;
 pub(super) mod bounded_rows;
+mod checksums;
 mod closed_file;
 pub mod compare;
 pub(super) mod context;

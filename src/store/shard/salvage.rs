@@ -53,13 +53,13 @@ impl Shard {
         // Try an ordinary copy, unless the file has failed (is poisoned), or is a replacement whose rows are still being restored.
         if !self.is_restoring() && !self.is_poisoned() {
             match self.damage_on_disk() {
-                Ok(None) => {
-                    let (copy, was_inconsistent) = copy_even_if_inconsistent(self, can_repair, is_wanted)?;
-                    // The file may have been replaced during the copy.
-                    if !self.is_restoring() {
-                        return Ok((copy, was_inconsistent.then_some(Flaw::Torn)));
+                Ok(None) => match copy_even_if_inconsistent(self, can_repair, is_wanted) {
+                    // The file may have failed, or been replaced, during the copy.
+                    _ if self.is_restoring() || self.is_poisoned() => {}
+                    copied => {
+                        return copied.map(|(copy, was_inconsistent)| (copy, was_inconsistent.then_some(Flaw::Torn)));
                     }
-                }
+                },
                 Err(error) if FileFault::of(&*self.config().disk, &error) != FileFault::Fatal => return Err(error),
                 // The file is damaged.
                 Ok(Some(_)) | Err(_) => {}
@@ -102,7 +102,7 @@ impl Shard {
         let overlay = self.state.overlay.copy_all_committed();
         // The new file is temporary, so it needs no journal and no sync.
         let temp = TempCopy::with_space_for(config, sources)?;
-        let (mut target, _) = schema::open_writer(&*config.disk, &config.root_dir, &temp.path)?;
+        let (mut target, _) = schema::open_writer(&*config.disk, &config.root_dir, &temp.path, false)?;
         // Returns the file format that the copied rows need.
         let fill = move || {
             target.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; BEGIN")?;

@@ -11,6 +11,7 @@
 //! later commits supersede the row by their ballots, as usual.
 
 use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
 
 use super::Shard;
 use crate::store::Error;
@@ -172,7 +173,7 @@ impl Shard {
         let repaired = self.with_writer(|writer| match overlay.get(Visibility::Committed, &repair.key) {
             Some(_) => Ok(false),
             None => {
-                let repaired = writer.repair(repair);
+                let repaired = writer.repair(repair, context.is_on_log.load(Ordering::Acquire));
                 overlay.invalidate_cached_rows();
                 self.publish_totals(writer);
                 repaired

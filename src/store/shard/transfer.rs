@@ -3,6 +3,7 @@
 //! The receiver takes them as frames that no journal keeps. So they are durable only after `sync_snapshot`. Only the fetch that has the
 //! shard's turn for rows loads or syncs a snapshot.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use outrigger_protocol::store::old_rows::ShardFileId;
 use parking_lot::Mutex;
 
 use super::Shard;
+use crate::store::memory::overlay::Visibility;
 use crate::store::sqlite::expiry_index::{BUILD_BYTES_PER_ROW, SortPermit};
 use crate::store::sqlite::writer::Writer;
 use crate::store::sqlite::{queries, schema};
@@ -65,9 +67,56 @@ impl Shard {
         if after.is_none() && self.stuck_reason().is_none() {
             self.flush()?;
         }
+        self.file_rows_after(after, rows_max, bytes_max)
+    }
+
+    fn file_rows_after(
+        &self,
+        after: Option<&Key>,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<(Key, StoredRow)>, Error> {
         let read = |conn: &_| queries::rows_after(conn, after, rows_max, bytes_max);
         let reader = self.check_fatal(self.file()?.scanner())?;
         self.check_fatal(reader.run(|conn| read(conn).map_err(Error::sqlite("listing", self.path()))))
+    }
+
+    /// Some of the next rows in key order, within the same bounds, and none at the end. They include all earlier commits, be they in the
+    /// file or not. Blocking.
+    pub(crate) fn committed_rows_after(
+        &self,
+        mut after: Option<Key>,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<(Key, StoredRow)>, Error> {
+        self.check_usable()?;
+        // This loads the GC floor.
+        self.file()?;
+        loop {
+            // The order matters. A frame leaves the overlay once it is in the file, and the floor rises above it after that.
+            let floor = self.gc_floor();
+            let range = queries::KeyRange::between(after.as_ref(), None);
+            let overlay = range.copy_overlay(Visibility::Committed, &self.state.overlay, rows_max, || ());
+            let mut rows = BTreeMap::from_iter(self.file_rows_after(after.as_ref(), rows_max, bytes_max)?);
+            let last_frame = overlay.frames.last().filter(|_| !overlay.complete).map(|(key, _)| key);
+            let last = rows.keys().next_back().into_iter().chain(last_frame).min().cloned();
+            for (key, pending) in overlay.frames {
+                if pending.supersedes(rows.get(&key), floor) {
+                    rows.insert(key, pending.to_stored());
+                }
+            }
+            let mut bytes = 0;
+            let fits = |(key, row): &(Key, StoredRow)| {
+                let had_room = bytes < bytes_max;
+                bytes += key.as_str().len() + row.op.value_bytes();
+                had_room && last.as_ref().is_none_or(|last| key <= last)
+            };
+            let rows: Vec<_> = rows.into_iter().take(rows_max).take_while(fits).collect();
+            if !rows.is_empty() || last.is_none() {
+                return Ok(rows);
+            }
+            after = last;
+        }
     }
 
     /// How far this file's snapshot has come.

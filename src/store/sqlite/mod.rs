@@ -1,5 +1,6 @@
 //! A shard file as SQLite sees it: tables, statements, connections.
 
+pub(super) mod checksums;
 pub(super) mod deletions;
 pub(super) mod expiring_hashes;
 pub(super) mod expiry_index;

@@ -1,12 +1,13 @@
 //! The schema of a shard file, its format versions and its metadata, and how connections to it are opened.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use outrigger_checksums::{PAGE_BYTES, TRAILER_BYTES, add_checksum};
 use rusqlite::config::DbConfig;
 use rusqlite::functions::FunctionFlags;
-use rusqlite::{Connection, OpenFlags, OptionalExtension, ToSql};
+use rusqlite::{Connection, FileControl, OpenFlags, OptionalExtension, ToSql};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
@@ -28,8 +29,10 @@ pub(crate) const FORMAT_COLLECTIONS: i64 = 2;
 pub(crate) const FORMAT_PAGES: i64 = 3;
 /// The format of a file that has held a stream.
 pub(crate) const FORMAT_STREAMS: i64 = 4;
-/// The format of a file that has held a hash whose fields expire. A higher one is refused.
+/// The format of a file that has held a hash whose fields expire.
 pub(crate) const FORMAT_FIELD_EXPIRY: i64 = 5;
+/// The format of a file whose pages have had checksums, which earlier builds would not update. A higher one is refused.
+pub(crate) const FORMAT_CHECKSUMS: i64 = 6;
 /// The size to which a write-ahead log is truncated when it is reset, in bytes.
 const WAL_BYTES_KEPT: i64 = 4 * 1024 * 1024;
 /// Prepared statements that a connection keeps.
@@ -99,8 +102,13 @@ struct SavedTotals<D> {
 const DIGEST_FORMAT: u8 = 2;
 
 /// Opens the one connection that writes, creating file, directories and tables as needed. Existing tables, even another
-/// program's, are left as they are.
-pub(crate) fn open_writer(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(Connection, FileMeta), Error> {
+/// program's, are left as they are. `with_checksums` applies to a new file.
+pub(crate) fn open_writer(
+    disk: &dyn Disk,
+    root: &Path,
+    path: &Path,
+    with_checksums: bool,
+) -> Result<(Connection, FileMeta), Error> {
     let fresh = matches!(disk.kind(path), Ok(None));
     // `is_self_contained`: SQLite has left no log or other companion file with contents beside the file.
     let is_self_contained = !fresh && files::is_self_contained(disk, path);
@@ -108,7 +116,7 @@ pub(crate) fn open_writer(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(
     let directory = path.parent().unwrap_or(root);
     if fresh {
         disk.create_directories(directory).map_err(|source| Error::io("creating", directory, source))?;
-        create(disk, path)?;
+        create(disk, path, with_checksums)?;
     }
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let mut conn = connect(disk, path, flags)?;
@@ -127,13 +135,15 @@ pub(crate) fn open_writer(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(
 
 /// Creates an empty shard file. SQLite would need about twenty statements, two more files and three syncs for that, so one
 /// template is built in memory and copied.
-fn create(disk: &dyn Disk, path: &Path) -> Result<(), Error> {
-    static EMPTY: OnceLock<Vec<u8>> = OnceLock::new();
-    let empty = match EMPTY.get() {
+fn create(disk: &dyn Disk, path: &Path, with_checksums: bool) -> Result<(), Error> {
+    static PLAIN: OnceLock<Vec<u8>> = OnceLock::new();
+    static WITH_CHECKSUMS: OnceLock<Vec<u8>> = OnceLock::new();
+    let template = if with_checksums { &WITH_CHECKSUMS } else { &PLAIN };
+    let empty = match template.get() {
         Some(empty) => empty,
         None => {
-            let made = empty_file().map_err(Error::sqlite("creating the tables of", path))?;
-            EMPTY.get_or_init(|| made)
+            let made = empty_file(with_checksums).map_err(Error::sqlite("creating the tables of", path))?;
+            template.get_or_init(|| made)
         }
     };
     files::refuse_links(disk, path)?;
@@ -142,7 +152,7 @@ fn create(disk: &dyn Disk, path: &Path) -> Result<(), Error> {
         files::sync_directory(disk, path.parent().unwrap_or(path))?;
     }
     // Write and rename, so that a power failure never leaves a half-written file.
-    let new = path.with_extension("new");
+    let new = new_path(path);
     let written = disk.create(&new).and_then(|file| file.write_at(empty, 0).and_then(|()| file.sync()));
     written.and_then(|()| disk.rename(&new, path)).map_err(|source| {
         // Remove the partial file, as disk space may be what was missing. If that fails, the next try replaces it.
@@ -151,18 +161,41 @@ fn create(disk: &dyn Disk, path: &Path) -> Result<(), Error> {
     })
 }
 
-fn empty_file() -> rusqlite::Result<Vec<u8>> {
+/// Where a file is written before it gets this path.
+pub(crate) fn new_path(path: &Path) -> PathBuf {
+    path.with_extension("new")
+}
+
+fn empty_file(with_checksums: bool) -> rusqlite::Result<Vec<u8>> {
+    let mut conn = Connection::open_in_memory()?;
+    if with_checksums {
+        reserve_trailers(&conn)?;
+    }
+    // Incremental vacuum lets the file release free pages one by one, which needs almost no disk space.
+    conn.pragma_update(None, "auto_vacuum", "INCREMENTAL")?;
+    create_tables(&mut conn)?;
+    raise_format(&conn, if with_checksums { FORMAT_CHECKSUMS } else { FORMAT_STRINGS })?;
+    let mut bytes = conn.serialize("main")?.to_vec();
+    set_wal_mode(&mut bytes);
+    if with_checksums {
+        bytes.as_chunks_mut().0.iter_mut().for_each(add_checksum);
+    }
+    Ok(bytes)
+}
+
+/// Leaves room for checksums in a database without pages, or in the copy that `VACUUM INTO` makes.
+pub(super) fn reserve_trailers(conn: &Connection) -> rusqlite::Result<()> {
+    conn.pragma_update(None, "page_size", PAGE_BYTES as i64)?;
+    conn.file_control(None::<&str>, FileControl::ReserveBytes(&mut TRAILER_BYTES.into()))
+}
+
+/// Changes the first bytes of a file.
+pub(super) fn set_wal_mode(file: &mut [u8]) {
     /// The offsets of the write and read format versions in the file header, and the version that means WAL mode:
     /// <https://www.sqlite.org/fileformat.html#file_format_version_numbers>.
     const VERSIONS: std::ops::Range<usize> = 18..20;
     const WAL_MODE: u8 = 2;
-    let mut conn = Connection::open_in_memory()?;
-    // Incremental vacuum lets the file release free pages one by one, which needs almost no disk space.
-    conn.pragma_update(None, "auto_vacuum", "INCREMENTAL")?;
-    create_tables(&mut conn)?;
-    let mut bytes = conn.serialize("main")?.to_vec();
-    bytes.get_mut(VERSIONS).into_iter().for_each(|versions| versions.fill(WAL_MODE));
-    Ok(bytes)
+    file.get_mut(VERSIONS).into_iter().for_each(|versions| versions.fill(WAL_MODE));
 }
 
 /// Rewrites a file without its free pages, and enables incremental vacuum on it.
@@ -284,6 +317,7 @@ pub(crate) fn set_cache(conn: &Connection, bytes: usize) -> rusqlite::Result<()>
 }
 
 /// A connection through the disk's VFS (SQLite's file system layer, which a simulation replaces), with nothing set up.
+/// It ignores checksums, so it must not write a shard's file.
 pub(crate) fn open_on(disk: &dyn Disk, path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     match disk.sqlite_vfs() {
         Some(vfs) => Connection::open_with_flags_and_vfs(path, flags, vfs),
@@ -294,7 +328,7 @@ pub(crate) fn open_on(disk: &dyn Disk, path: &Path, flags: OpenFlags) -> rusqlit
 fn connect(disk: &dyn Disk, path: &Path, flags: OpenFlags) -> Result<Connection, Error> {
     files::refuse_links(disk, path)?;
     let open = || {
-        let conn = open_on(disk, path, flags)?;
+        let conn = outrigger_checksums::open(path, flags, disk.sqlite_vfs())?;
         conn.busy_timeout(BUSY_TIMEOUT)?;
         conn.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
         let mode: String = conn.query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0))?;
@@ -336,12 +370,17 @@ fn missing_tables(conn: &Connection) -> rusqlite::Result<Vec<&'static str>> {
     Ok(missing)
 }
 
+/// Those of `ANALYZE` count too.
+pub(super) fn has_foreign_tables(conn: &Connection) -> rusqlite::Result<bool> {
+    conn.prepare("SELECT 1 FROM sqlite_schema WHERE type = 'table' AND lower(name) NOT IN ('kv', 'tombstone') AND name NOT GLOB 'outrigger_*'")?
+        .exists([])
+}
+
 fn check_format(conn: &Connection, path: &Path) -> Result<(), Error> {
     let format = meta(conn, "format").map_err(Error::sqlite("reading the format of", path))?;
-    if format > FORMAT_FIELD_EXPIRY {
-        let why = format!(
-            "format {format} is newer than this version's {FORMAT_FIELD_EXPIRY}; use the version that wrote it"
-        );
+    if format > FORMAT_CHECKSUMS {
+        let why =
+            format!("format {format} is newer than this version's {FORMAT_CHECKSUMS}; use the version that wrote it");
         return Err(Error::UnusableFile { path: path.to_owned(), why });
     }
     Ok(())

@@ -397,7 +397,10 @@ fn the_log_is_used_anew_instead_of_growing() {
 async fn a_file_that_was_closed_is_known_to_be_synced_and_one_left_by_a_crash_is_not() {
     let is_synced = |root: &Path| {
         let path = root.join("_/a.db");
-        crate::store::sqlite::schema::open_writer(&*crate::disk::OsDisk::shared(), root, &path).unwrap().1.is_synced
+        crate::store::sqlite::schema::open_writer(&*crate::disk::OsDisk::shared(), root, &path, false)
+            .unwrap()
+            .1
+            .is_synced
     };
     let (dir, store, shard) = opened();
     commit(&store, &put(&shard_a(), "k", "v", 1));

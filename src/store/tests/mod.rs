@@ -5,6 +5,7 @@
 
 mod basics;
 mod bounded_rows;
+mod checksums;
 mod compare;
 mod copying;
 mod counts;

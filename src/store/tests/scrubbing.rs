@@ -259,3 +259,28 @@ fn live_rows_do_not_count_towards_the_limit_of_listed_deletions() {
     assert_eq!(shard.tombstones_in_range(None, None, 2).unwrap(), [(key("d"), Ballot(4)), (key("e"), Ballot(5))]);
     assert_eq!(shard.tombstones_in_range(None, Some(&key("d")), 2).unwrap(), [(key("d"), Ballot(4))]);
 }
+
+#[test]
+fn the_next_rows_come_from_the_file_and_from_memory_within_any_bounds() {
+    let (_dir, store, shard) = opened();
+    ["b", "d", "f"].into_iter().for_each(|name| commit(&store, &put(&shard_a(), name, "filed", 20)));
+    shard.wait_applied();
+    shard.raise_floor(Ballot(10), &[]).unwrap();
+    let _held = shard.hold_applier();
+    for (name, version) in [("a", 21), ("b", 15), ("c", 22), ("g", 23), ("h", 5), ("i", 6), ("j", 24)] {
+        commit(&store, &put(&shard_a(), name, "waiting", version));
+    }
+    commit(&store, &frame(&shard_a(), "d", Op::Del, 25, 25));
+    for (rows_max, bytes_max) in [(1, 99), (2, 99), (3, 9), (99, 1), (99, 99)] {
+        let mut all: Vec<(Key, StoredRow)> = Vec::new();
+        while let rows =
+            shard.committed_rows_after(all.last().map(|(key, _)| key.clone()), rows_max, bytes_max).unwrap()
+            && !rows.is_empty()
+        {
+            assert!(rows.len() <= rows_max.min(bytes_max));
+            all.extend(rows);
+        }
+        let versions: Vec<_> = all.iter().map(|(key, row)| (key.as_str(), row.upd.0)).collect();
+        assert_eq!(versions, [("a", 21), ("b", 20), ("c", 22), ("d", 25), ("f", 20), ("g", 23), ("j", 24)]);
+    }
+}

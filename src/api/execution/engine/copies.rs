@@ -142,6 +142,18 @@ impl Engine {
         self.copies.has_copy(shard).then_some(version)
     }
 
+    /// The same, without counting as a use of the shard.
+    pub(crate) fn complete_version(&self, shard: &ShardId) -> Option<Ballot> {
+        let version = self.copies.complete_upto(shard);
+        let is_behind = matches!(self.copies.role(), CopyRole::Voter(copy, _) if !copy.is_complete());
+        (version != Ballot::ZERO && !is_behind).then_some(version)
+    }
+
+    /// Whether this node has a copy of the shard, or may soon have one.
+    pub(crate) fn holds(&self, shard: &ShardId) -> bool {
+        self.copies.is_held(shard)
+    }
+
     /// No client of this node has seen a later write, or a message that follows one.
     pub(in crate::api) fn last_seen_version(&self) -> Ballot {
         Ballot(self.copies.announced.load(Ordering::SeqCst)).max(self.origin.last_version()).max(self.copies.version())
@@ -180,7 +192,7 @@ impl Engine {
     }
 
     /// Waits until the copies have every write that was acknowledged before the call, or are not read until they have.
-    pub(in crate::api) async fn catch_up_copies(&self) -> Result<(), Rejection> {
+    pub(crate) async fn catch_up_copies(&self) -> Result<(), Rejection> {
         self.origin.catch_up(self.timeout_default).await.map_err(|failure| match self.failure_of_read(failure) {
             why @ Failure::NoLeader => Rejection::NoQuorum(why.to_string()),
             why => Rejection::Busy(why.to_string()),

@@ -7,6 +7,7 @@
 //! - `undo.rs` notes the key from which a pop has taken, and restores its expiry when the pop is undone.
 //! - `reads.rs` answers reads without the leader: under the leases of `leases.rs`, or from the node's copy.
 //! - `copies.rs` says which copies may be read. `used_shards.rs` decides which an observer keeps.
+//! - `decisions.rs` counts how commands end.
 //! - `role.rs` makes the node a voter or an observer.
 //! - `outbox/` keeps this node's local writes until the leader has decided on them.
 //! - `subscriptions.rs` brings those changes to the node's watchers.
@@ -18,6 +19,7 @@ mod causes;
 mod collector;
 mod compute;
 mod copies;
+mod decisions;
 mod garbage;
 mod leases;
 mod messages;
@@ -42,6 +44,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub(crate) use self::copies::NodeCopies;
+use self::decisions::Decisions;
 pub(crate) use self::outbox::LogOutbox;
 pub(crate) use self::role::LogRole;
 use self::role::RunnerFactory;
@@ -50,6 +53,7 @@ pub(crate) use self::used_shards::CopySettings;
 use crate::cluster::identity::FoundingId;
 use crate::replication::log::StoredShards;
 use crate::store::feed::Feed;
+use crate::types::NodeId;
 
 /// A node's way to the log.
 pub(crate) struct Engine {
@@ -60,6 +64,7 @@ pub(crate) struct Engine {
     /// Has the changes that the origin brings. The store's own feed has no watchers.
     pub(in crate::api) feed: Arc<Feed>,
     pub(crate) outbox: Arc<LogOutbox>,
+    pub(crate) decisions: Decisions,
     subscriptions: SubscribedPrefixes,
     founding_id: watch::Receiver<Option<FoundingId>>,
     /// Stands in for that on a node that has begun alone, and gets none until another joins it.
@@ -78,6 +83,7 @@ impl Engine {
     ) -> Self {
         Self {
             origin,
+            decisions: Decisions::new(shards.store.clock()),
             runner_factory: Mutex::default(),
             shards,
             copies,
@@ -92,6 +98,10 @@ impl Engine {
 
     pub(crate) fn has_leader(&self) -> bool {
         self.origin.has_leader()
+    }
+
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        self.origin.leader()
     }
 
     /// A new node or cluster gets it a moment after it has a majority. `None` if that takes too long.

@@ -58,12 +58,15 @@ impl Engine {
                 Either::Right(held) => held.await.map_err(|_| missing_outcome_error())??,
             };
             let replying = pin!(submitted.reply_unless(end_of_outage_wait(&command), overtime_of(&command)));
+            let count = engine.decisions.begin(is_read(&command));
             let falling_back = fallback.map(|writes| engine.fall_back_between(writes, &command).boxed());
             let reply = tokio::select! {
                 biased;
-                reply = replying => reply.map_err(|failure| error_of(failure, &command))?,
+                reply = replying => reply,
                 Some(Some(result)) = OptionFuture::from(falling_back) => return result,
             };
+            count(&reply);
+            let reply = reply.map_err(|failure| error_of(failure, &command))?;
             if has_begun_copy && is_read(&command) {
                 command.caller.service().wait_for_first_copy(&command.shard).await;
             }

@@ -80,8 +80,10 @@ impl Engine {
     ) -> Decision<T> {
         let packed = Command { body: encode(&command), ..options };
         let is_read = { command }.is_read();
+        let count = self.decisions.begin(is_read);
         let reply =
             self.origin.submit(packed, None, timeout.unwrap_or(self.timeout_default)).reply(Duration::ZERO).await;
+        count(&reply);
         let reply = reply.map_err(|failure| if is_read { self.failure_of_read(failure) } else { failure });
         match reply.map(|reply| decode_reply(&reply)) {
             Ok(Ok(Ok(outcome))) => Decision::Accept(outcome),

@@ -47,6 +47,8 @@ impl IntegrityCheck {
     /// Takes the next step, and returns what it has found wrong.
     pub(crate) fn step(&mut self, conn: &Connection) -> rusqlite::Result<Option<String>> {
         if !std::mem::replace(&mut self.has_checked_pages, true) {
+            // Cached pages would hide what the disk has now.
+            conn.execute_batch("PRAGMA shrink_memory")?;
             return first_problem(conn, "PRAGMA quick_check(1)");
         }
         let Some(&(table, index, column)) = INDEXES.get(self.index) else { return Ok(None) };

@@ -153,7 +153,8 @@ mod tests {
     #[test]
     fn old_statistics_make_no_query_scan_a_table_for_each_row() {
         let directory = tempfile::tempdir().unwrap();
-        let (mut conn, _) = schema::open_writer(&OsDisk, directory.path(), &directory.path().join("o/n.db")).unwrap();
+        let (mut conn, _) =
+            schema::open_writer(&OsDisk, directory.path(), &directory.path().join("o/n.db"), false).unwrap();
         conn.execute_batch(
             "INSERT INTO kv VALUES('0', '', 1);
              INSERT INTO outrigger_expiry VALUES('0', 0, 0);

@@ -189,7 +189,8 @@ mod tests {
     #[test]
     fn reads_of_many_keys_agree_with_reads_of_each_and_keep_to_the_indexes() {
         let directory = tempfile::tempdir().unwrap();
-        let (conn, _) = schema::open_writer(&OsDisk, directory.path(), &directory.path().join("o/n.db")).unwrap();
+        let (conn, _) =
+            schema::open_writer(&OsDisk, directory.path(), &directory.path().join("o/n.db"), false).unwrap();
         conn.execute_batch(
             "INSERT INTO kv VALUES('g', x'01', 1);
              INSERT INTO outrigger_ballot VALUES('b', 7);

@@ -59,12 +59,13 @@ impl Writer {
     }
 
     /// Repairs one row, if the file still holds what the scrub has `seen`, under the same GC floor. Returns whether it did. See `scrub.rs`.
-    pub(crate) fn repair(&mut self, repair: &RowRepair) -> Result<bool, Error> {
+    /// On a log, no write brings a row that was missed, so any row may be replaced.
+    pub(crate) fn repair(&mut self, repair: &RowRepair, is_on_log: bool) -> Result<bool, Error> {
         if repair.floor != self.gc_floor {
             return Ok(false);
         }
         self.is_unsynced = true;
-        let repaired = self.try_repair(repair);
+        let repaired = self.try_repair(repair, is_on_log);
         let Some(change) = self.forget_digest_if_fatal(repaired)? else { return Ok(false) };
         self.digest.change(&[(bucket_of(repair.key.as_str()), change)]);
         self.is_digest_saved = false;
@@ -73,10 +74,16 @@ impl Writer {
     }
 
     /// The transaction of a repair. Returns its change to the digest, or `None` if the row has changed or may not be replaced.
-    fn try_repair(&mut self, RowRepair { key, floor, seen, to }: &RowRepair) -> rusqlite::Result<Option<Sum>> {
+    fn try_repair(
+        &mut self,
+        RowRepair { key, floor, seen, to }: &RowRepair,
+        is_on_log: bool,
+    ) -> rusqlite::Result<Option<Sum>> {
         let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let stored = queries::row_by_key(&tx, key)?;
-        if RowState::of(key, stored.as_ref(), *floor) != *seen || !is_repairable(stored.as_ref(), to.as_ref(), *floor) {
+        if RowState::of(key, stored.as_ref(), *floor) != *seen
+            || !(is_on_log || is_repairable(stored.as_ref(), to.as_ref(), *floor))
+        {
             return Ok(None);
         }
         let run = |sql: &str| tx.prepare_cached(sql)?.execute([key.as_str()]).map(drop);

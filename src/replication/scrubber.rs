@@ -4,39 +4,34 @@
 //! 1. SQLite checks the file. A damaged file is discarded if all other replicas are reachable, and its rows are fetched anew (rule 13 of
 //!    docs/protocol.md). Otherwise it is reported and left: what can be read of it is better than nothing.
 //! 2. The shard's digest is checked against its rows. If it was wrong, missed rows are fetched.
-//! 3. The rows, values included, are compared with the other replicas, and repaired if a majority has another value (`compare.rs`). A row
-//!    is *unclear* if the replicas disagree and no value has a majority.
+//! 3. The rows, values included, are [compared](ScrubPeers::compare) with the other replicas, and repaired if a majority has another value.
+//!    A row is *unclear* if the replicas disagree and no value has a majority.
 //!
 //! A shard's file records when its last scrub finished, so after a restart the shards that are due come next. An interrupted shard
 //! starts over.
 
-mod compare;
-
 use std::collections::{BTreeMap, VecDeque};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use metrics::{Counter, counter, gauge};
 use tokio::sync::{mpsc, watch};
 
-use super::catch_up::comparison::fetch_all;
-use super::catch_up::digest_check::{LOG_GROWTH_BYTES_MAX, repair_digest};
-use super::config::ScrubConfig;
-use super::handles::{Handles, HelperError, blocking};
-use super::replicas::OtherReplicas;
-use crate::clock::Clock as _;
 use crate::cluster::status::ScrubStatus;
-use crate::store::{IntegrityCheck, ROW_OVERHEAD_BYTES, Shard};
+use crate::store::{self, IntegrityCheck, ROW_OVERHEAD_BYTES, Rejection, Shard, Store};
 use crate::telemetry;
 use crate::types::{Ballot, Key, ShardId};
 
-/// Maximum number of rows in one compared chunk.
-pub(super) const CHUNK_ROWS_MAX: usize = 1024;
-/// Bytes of keys and values after which a chunk ends.
-pub(super) const CHUNK_BYTES_MAX: u64 = 1 << 20;
+/// A check that reads a whole file from one snapshot is left out once the file's write-ahead log has grown by this much.
+const LOG_GROWTH_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// A file of up to this size is taken to stay in the page cache during its scrub.
+const CACHED_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
+const PAGE_BYTES: u64 = 4_096;
 /// Maximum number of queued scrub requests.
-pub(super) const QUEUED_MAX: usize = 64;
+const QUEUED_MAX: usize = 64;
 /// Delay between the node's start and its first scheduled scrub.
 const FIRST_AFTER: Duration = Duration::from_secs(10 * 60);
 /// Bounds on the interval between checks for shards that are due.
@@ -53,10 +48,32 @@ const UNCLEAR_KEPT_MAX: usize = 1024;
 /// How often the tracked unclear rows are checked.
 const UNCLEAR_CHECK_EVERY: Duration = Duration::from_secs(2);
 
+/// How this node scrubs.
+#[derive(Debug, Clone, Copy)]
+pub struct ScrubConfig {
+    /// How often each shard is scrubbed. Zero means only on request.
+    pub every: Duration,
+    /// How many bytes are read in a second.
+    pub rate_bytes: u64,
+}
+
+/// What a scrub needs of the other replicas.
+#[async_trait]
+pub(crate) trait ScrubPeers: Send + Sync {
+    /// Leaves the shards that this node is to hold.
+    fn keep_held(&self, shards: &mut Vec<ShardId>);
+
+    /// Whether this node can discard its file of the shard, and fetch the rows again.
+    async fn can_restore(&self, shard: &ShardId) -> bool;
+
+    /// Compares all rows, and repairs them. Returns false if the shard is no longer on this node.
+    async fn compare(&self, scrubber: &Scrubber, shard: &ShardId, findings: &mut Findings) -> io::Result<bool>;
+}
+
 /// The number of files in which the current or last scrub found a wrong digest, or damage for which it discarded the file.
 /// `ScrubStatus` has no field for these, so they are reported as a note.
 #[derive(Debug, Default)]
-pub(super) struct AlteredFileCount(AtomicU64);
+struct AlteredFileCount(AtomicU64);
 
 impl AlteredFileCount {
     fn increment(&self) {
@@ -68,45 +85,81 @@ impl AlteredFileCount {
     }
 
     /// The warning for the operator, if there are such files.
-    pub(super) fn warning(&self) -> Option<String> {
+    fn warning(&self) -> Option<String> {
         let shards = self.0.load(Ordering::Relaxed);
         if shards == 0 {
             return None;
         }
         Some(format!(
             "the last scrub found rows added, deleted or renumbered, or pages damaged, in the files of {shards} shards, which the log \
-             names; what is missing comes from the other replicas, and what was added spreads to them"
+             names; what is missing comes from the other replicas"
         ))
     }
 }
 
 /// What is to be scrubbed now.
 #[derive(Debug)]
-pub(super) enum ScrubRequest {
+enum ScrubRequest {
     /// Every shard of this node.
     Everything,
     One(ShardId),
 }
 
 /// Begins a run in the status, unless one is going on.
-pub(super) fn mark_running(status: &mut ScrubStatus, altered_files: &AlteredFileCount) {
+fn mark_running(status: &mut ScrubStatus, altered_files: &AlteredFileCount) {
     if !status.running {
         (status.running, status.shards, status.done) = (true, 0, 0);
         altered_files.reset();
     }
 }
 
-/// Scrubs the shards that are due or requested, until the driver ends.
-pub(super) async fn run(
-    handles: Handles,
-    config: ScrubConfig,
-    mut requests: mpsc::Receiver<ScrubRequest>,
+/// The way to a node's scrubber.
+#[derive(Debug)]
+pub(crate) struct Scrubs {
+    requests: mpsc::Sender<ScrubRequest>,
     status: watch::Sender<ScrubStatus>,
     altered_files: Arc<AlteredFileCount>,
-) {
+}
+
+impl Scrubs {
+    /// The future is the scrubber. It ends with the other result.
+    pub(crate) fn new(
+        config: ScrubConfig,
+        store: Arc<Store>,
+        peers: Box<dyn ScrubPeers>,
+    ) -> (Self, impl Future<Output = ()> + use<>) {
+        let (requests, queued) = mpsc::channel(QUEUED_MAX);
+        let (status, altered_files) = (watch::Sender::new(ScrubStatus::every(config.every)), Arc::default());
+        let scrubber = Scrubber::new(store, peers, config, status.clone(), Arc::clone(&altered_files));
+        (Self { requests, status, altered_files }, run(scrubber, queued))
+    }
+
+    /// Queues a scrub of one shard, or of all shards of this node. It runs after the scrubs that were requested earlier.
+    pub(crate) fn request(&self, shard: Option<ShardId>) -> Result<(), Rejection> {
+        let busy = |_| Rejection::Busy("too many scrubs wait already, or this node is shutting down".to_owned());
+        let place = self.requests.try_reserve().map_err(busy)?;
+        // Under the lock of the status, so that it says `running` from now until this request is done.
+        self.status.send_modify(|status| {
+            mark_running(status, &self.altered_files);
+            place.send(shard.map_or(ScrubRequest::Everything, ScrubRequest::One));
+        });
+        Ok(())
+    }
+
+    pub(crate) fn status(&self) -> watch::Receiver<ScrubStatus> {
+        self.status.subscribe()
+    }
+
+    /// A message about those findings of the last scrub that `ScrubStatus` has no field for.
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.altered_files.warning()
+    }
+}
+
+/// Scrubs the shards that are due or requested.
+async fn run(mut scrubber: Scrubber, mut requests: mpsc::Receiver<ScrubRequest>) {
     // A period of zero turns scheduled scrubs off. Requested ones still run.
-    let every = Some(config.every).filter(|every| !every.is_zero());
-    let mut scrubber = Scrubber::new(handles, config, status, altered_files);
+    let every = Some(scrubber.every).filter(|every| !every.is_zero());
     let mut check_interval = every.map_or(CHECK_EVERY_MAX, |every| every.min(FIRST_AFTER));
     let mut check_timer = std::pin::pin!(tokio::time::sleep(check_interval));
     loop {
@@ -137,8 +190,9 @@ pub(super) async fn run(
     }
 }
 
-struct Scrubber {
-    handles: Handles,
+pub(crate) struct Scrubber {
+    store: Arc<Store>,
+    peers: Box<dyn ScrubPeers>,
     every: Duration,
     rate_bytes: u64,
     status: watch::Sender<ScrubStatus>,
@@ -167,8 +221,10 @@ struct ShardProblems {
 
 /// The result of scrubbing one shard.
 #[derive(Debug, Default)]
-struct Findings {
+pub(crate) struct Findings {
     problems: ShardProblems,
+    /// The file had rows that its digest did not count, or the reverse.
+    pub(super) was_digest_wrong: bool,
     repaired: u64,
     /// A check has given way to writes, so the scrub does not count as done.
     is_incomplete: bool,
@@ -176,20 +232,21 @@ struct Findings {
 
 impl Findings {
     /// Passes on what a check has found. One that has given way to writes has found nothing.
-    fn unless_interrupted<T: Default>(&mut self, found: Result<T, HelperError>) -> Result<T, HelperError> {
+    fn unless_interrupted<T: Default>(&mut self, found: Result<T, store::Error>) -> io::Result<T> {
         match found {
-            Err(HelperError::Store(error)) if error.is_interrupted() => {
+            Err(error) if error.is_interrupted() => {
                 self.is_incomplete = true;
                 Ok(T::default())
             }
-            found => found,
+            found => found.map_err(io::Error::other),
         }
     }
 }
 
 impl Scrubber {
     fn new(
-        handles: Handles,
+        store: Arc<Store>,
+        peers: Box<dyn ScrubPeers>,
         config: ScrubConfig,
         status: watch::Sender<ScrubStatus>,
         altered_files: Arc<AlteredFileCount>,
@@ -199,7 +256,8 @@ impl Scrubber {
             counter!(telemetry::SCRUB_FOUND, "kind" => kind).increment(0);
         }
         Self {
-            handles,
+            store,
+            peers,
             every: config.every,
             rate_bytes: config.rate_bytes.max(1),
             status,
@@ -253,13 +311,13 @@ impl Scrubber {
     }
 
     async fn read_scrubbed(&self, shard: &ShardId) -> Option<i64> {
-        let copy = self.handles.store.find(shard).await.ok()??;
+        let copy = self.store.find(shard).await.ok()??;
         blocking(move || copy.last_scrub_time()).await.ok()
     }
 
     /// The shards on this disk that this node is to hold.
     async fn held_shards(&self) -> Vec<ShardId> {
-        let store = self.handles.store.clone();
+        let store = self.store.clone();
         let shards = blocking(move || {
             let mut shards = Vec::new();
             for org in store.orgs()? {
@@ -272,8 +330,7 @@ impl Scrubber {
             self.update_status(|status| status.failed += 1);
             Vec::new()
         });
-        let holders = self.handles.shard_holders();
-        shards.retain(|shard| holders.is_held_here(shard));
+        self.peers.keep_held(&mut shards);
         shards
     }
 
@@ -306,14 +363,14 @@ impl Scrubber {
 
     /// The date, in Unix seconds.
     fn now(&self) -> i64 {
-        self.handles.clock.clock_offset().date_at(self.handles.clock.now().wall) / 1_000_000_000
+        self.store.clock_offset().date_at(self.store.time()) / 1_000_000_000
     }
 
     /// Scrubs one shard and records the result, or postpones the shard if that fails.
     async fn scrub_and_record(&mut self, shard: &ShardId) {
         let scrubbed = self.scrub(shard).await;
         match scrubbed {
-            Ok(Some(Findings { mut problems, repaired, is_incomplete })) => {
+            Ok(Some(Findings { mut problems, repaired, is_incomplete, .. })) => {
                 if is_incomplete {
                     problems.is_damaged |= self.problems.get(shard).is_some_and(|known| known.is_damaged);
                     self.postpone(shard);
@@ -354,7 +411,7 @@ impl Scrubber {
     /// Stops counting unclear rows that were rewritten: all replicas take the new version.
     async fn forget_rewritten_rows(&mut self) {
         for (shard, problems) in self.problems.iter_mut().filter(|(_, problems)| !problems.unclear_rows.is_empty()) {
-            let Ok(Some(copy)) = self.handles.store.find(shard).await else { continue };
+            let Ok(Some(copy)) = self.store.find(shard).await else { continue };
             let is_newer = move |key: &Key, upd| copy.stored(key).is_ok_and(|row| row.is_some_and(|row| row.upd > upd));
             let rows = problems.unclear_rows.clone().into_iter();
             let remaining = blocking(move || Ok(rows.filter(|(key, upd)| !is_newer(key, *upd)).collect::<Vec<_>>()));
@@ -374,72 +431,78 @@ impl Scrubber {
     }
 
     /// Scrubs one shard. Returns `None` if the shard is no longer on this node.
-    async fn scrub(&self, shard: &ShardId) -> Result<Option<Findings>, HelperError> {
+    async fn scrub(&self, shard: &ShardId) -> io::Result<Option<Findings>> {
         let mut findings = Findings::default();
-        let Some(copy) = self.handles.store.find(shard).await? else { return Ok(None) };
+        let Some(copy) = self.store.find(shard).await.map_err(io::Error::other)? else { return Ok(None) };
         let bytes = copy.bytes_on_disk();
         // Step 1: check the file's structure. A damaged file is discarded if the other replicas can restore it.
         let (damage, paced_bytes) = self.check_integrity(&copy, &mut findings).await?;
         if let Some(damage) = damage {
             counter!(telemetry::SCRUB_FOUND, "kind" => "damage").increment(1);
-            if OtherReplicas::of(&self.handles, shard)
-                .await
-                .is_ok_and(|other_replicas| other_replicas.can_do_without_this_node())
-            {
-                // This marks the file as failed, and `catch_up/lost.rs` then restores the shard.
-                self.handles.store.poison_as_damaged(shard, damage);
+            if self.peers.can_restore(shard).await {
+                // This marks the file as failed, and it is then restored like a lost one.
+                self.store.poison_as_damaged(shard, damage);
                 self.altered_files.increment();
                 return Ok(None);
             }
             findings.problems.is_damaged = true;
             tracing::error!(%shard, damage, "the file of this shard is damaged; see docs/alerts.md on OutriggerShardDamaged");
+            // Reading a damaged page would cost the whole file, which nobody can replace now.
+            return Ok(Some(findings));
         }
         // Step 2: check the digest (the checksums by which nodes compare shards) against the rows. A wrong one may have hidden missing
         // rows, so those are fetched below.
-        let digest_was_wrong = findings.unless_interrupted(repair_digest(&copy).await)?;
-        if digest_was_wrong {
+        findings.was_digest_wrong = findings.unless_interrupted(repair_digest(&copy).await)?;
+        if findings.was_digest_wrong {
             self.altered_files.increment();
         }
         drop(copy);
         self.limit_rate(bytes.saturating_sub(paced_bytes)).await;
-        let other_replicas = OtherReplicas::of(&self.handles, shard).await?;
-        if digest_was_wrong {
-            for peer in &other_replicas.peers {
-                fetch_all(&self.handles, peer, |other| other == shard).await?;
-            }
-        }
         // Step 3: compare the values with the other replicas, and repair them.
-        if !self.compare_rows(shard, &other_replicas, &mut findings).await? {
+        if !self.peers.compare(self, shard, &mut findings).await? {
             return Ok(None);
         }
-        let Some(copy) = self.handles.store.find(shard).await? else { return Ok(None) };
+        let Some(copy) = self.store.find(shard).await.map_err(io::Error::other)? else { return Ok(None) };
         if !findings.is_incomplete {
             let now = self.now();
-            blocking(move || copy.set_last_scrub_time(now)).await?;
+            blocking(move || copy.set_last_scrub_time(now)).await.map_err(io::Error::other)?;
         }
         Ok(Some(findings))
     }
 
     /// Returns the first damage found, and the bytes for which the rate limit has been kept.
-    async fn check_integrity(
-        &self,
-        copy: &Arc<Shard>,
-        findings: &mut Findings,
-    ) -> Result<(Option<String>, u64), HelperError> {
+    async fn check_integrity(&self, copy: &Arc<Shard>, findings: &mut Findings) -> io::Result<(Option<String>, u64)> {
         let (mut check, mut damage, mut paced_bytes) = (IntegrityCheck::default(), None, 0);
         while damage.is_none() && !check.is_done() {
             let copy = Arc::clone(copy);
             let step = move || Ok((copy.check_integrity_step(&mut check, Some(LOG_GROWTH_BYTES_MAX)), check));
-            let (found, next) = blocking(step).await?;
-            (damage, check) = (findings.unless_interrupted(found.map_err(HelperError::from))?, next);
+            let (found, next) = blocking(step).await.map_err(io::Error::other)?;
+            (damage, check) = (findings.unless_interrupted(found)?, next);
             let bytes = check.rows_looked_up * ROW_OVERHEAD_BYTES;
             self.limit_rate(bytes - std::mem::replace(&mut paced_bytes, bytes)).await;
         }
         Ok((damage, paced_bytes))
     }
 
+    /// Counts the rows of one chunk. Returns their bytes for the [rate limit](Self::limit_rate).
+    pub(crate) fn count_read(&self, copy: &Shard, rows: u64, bytes: u64) -> u64 {
+        self.rows_metric.increment(rows);
+        self.bytes_metric.increment(bytes);
+        self.update_status(|status| (status.rows, status.bytes) = (status.rows + rows, status.bytes + bytes));
+        bytes_read(rows, bytes, copy.bytes_on_disk())
+    }
+
     /// Reports the findings of one chunk. The log names the shard, but never keys.
-    fn report_findings(&self, shard: &ShardId, repaired: u64, unclear: u64) {
+    pub(crate) fn report(
+        &self,
+        shard: &ShardId,
+        findings: &mut Findings,
+        repaired: u64,
+        unclear_rows: Vec<(Key, Ballot)>,
+    ) {
+        let (problems, unclear) = (&mut findings.problems, unclear_rows.len() as u64);
+        problems.unclear_rows.extend(unclear_rows.into_iter().take(UNCLEAR_KEPT_MAX - problems.unclear_rows.len()));
+        (findings.repaired, problems.unclear) = (findings.repaired + repaired, problems.unclear + unclear);
         if repaired > 0 {
             counter!(telemetry::SCRUB_FOUND, "kind" => "row").increment(repaired);
             counter!(telemetry::SCRUB_MENDED).increment(repaired);
@@ -460,12 +523,51 @@ impl Scrubber {
     }
 
     /// Sleeps long enough to keep these bytes within the rate limit.
-    async fn limit_rate(&self, bytes: u64) {
+    pub(crate) async fn limit_rate(&self, bytes: u64) {
         let mut remaining = Duration::from_secs_f64(bytes as f64 / self.rate_bytes as f64);
         while !remaining.is_zero() {
             let step = remaining.min(PAUSE_MAX);
             tokio::time::sleep(step).await;
             remaining -= step;
         }
+    }
+}
+
+/// What the rate limit counts for a chunk. Rows lie in the order of their writes, so in key order each one costs a page of a large file.
+fn bytes_read(rows: u64, row_bytes: u64, file_bytes: u64) -> u64 {
+    if file_bytes > CACHED_FILE_BYTES_MAX { row_bytes.max(rows * PAGE_BYTES) } else { row_bytes }
+}
+
+/// Checks a shard's digest against its rows, and corrects it. Returns true if it was wrong.
+pub(super) async fn repair_digest(shard: &Arc<Shard>) -> Result<bool, store::Error> {
+    let copy = shard.clone();
+    let wrong_buckets = blocking(move || copy.verify_digest_within(Some(LOG_GROWTH_BYTES_MAX))).await?;
+    if !wrong_buckets.is_empty() {
+        counter!(telemetry::SCRUB_FOUND, "kind" => "digest").increment(1);
+        tracing::error!(
+            shard = %shard.id(), buckets = wrong_buckets.len(),
+            "rows of this shard were added, deleted or given other versions in its file by another program, or the disk; \
+             its digest is corrected, and the other replicas are asked"
+        );
+    }
+    Ok(!wrong_buckets.is_empty())
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, store::Error> + Send + 'static,
+) -> Result<T, store::Error> {
+    crate::blocking::run(work).await.unwrap_or(Err(store::Error::Closed))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: the scrub of ten million sessions counted a fourteenth of what it read, and took a third of a node's processor time.
+    #[test]
+    fn a_small_row_of_a_large_file_counts_as_a_page() {
+        assert_eq!(bytes_read(1_024, 300_000, 5 << 30), 4 << 20);
+        assert_eq!(bytes_read(1_024, 300_000, 5 << 20), 300_000);
+        assert_eq!(bytes_read(2, 1 << 20, 5 << 30), 1 << 20);
     }
 }

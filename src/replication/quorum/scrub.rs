@@ -1,5 +1,5 @@
 //! Compares a shard's rows, values included, with the other replicas, and repairs those that a majority contradicts. It is the last part of
-//! a *scrub* (`mod.rs`), which has checked the shard's file and its digest before.
+//! a *scrub* (`scrubber.rs`), which has checked the shard's file and its digest before.
 //!
 //! The rows are read in *chunks*. A row's *fingerprint* is a hash that covers its value. For each chunk:
 //!
@@ -19,27 +19,27 @@
 //! floor, or whose version was raised, looks like a write that others missed, and spreads as one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use futures_util::future::join_all;
 
-use super::{CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Findings, OtherReplicas, Scrubber, UNCLEAR_KEPT_MAX};
+use super::catch_up::comparison::fetch_all;
+use super::replicas::OtherReplicas;
 use crate::cluster::membership::majority;
-use crate::replication::quorum::handles::{HelperError, blocking};
+use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::peer_client::{PeerClient, ReplicaAnswer};
 use crate::replication::repair::split_into_requests;
 use crate::replication::scrub::{ReplicaReport, Verdict, judge};
+use crate::replication::scrubber::{Findings, ScrubPeers, Scrubber};
 use crate::store::{self, CommittedChunk as Chunk, RowRepair, RowState as RowFingerprint, Shard, StoredRow};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
-/// A file of up to this size is taken to stay in the page cache during its scrub.
-const CACHED_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
-const PAGE_BYTES: u64 = 4_096;
-
-/// What the rate limit counts for a chunk. Rows lie in the order of their writes, so in key order each one costs a page of a large file.
-fn bytes_read(rows: usize, row_bytes: u64, file_bytes: u64) -> u64 {
-    if file_bytes > CACHED_FILE_BYTES_MAX { row_bytes.max(rows as u64 * PAGE_BYTES) } else { row_bytes }
-}
+/// Maximum number of rows in one compared chunk.
+pub(super) const CHUNK_ROWS_MAX: usize = 1024;
+/// Bytes of keys and values after which a chunk ends.
+pub(super) const CHUNK_BYTES_MAX: u64 = 1 << 20;
 
 /// The other replicas' answers about one chunk.
 type ChunkAnswers = Vec<(NodeId, ReplicaAnswer)>;
@@ -59,46 +59,59 @@ struct PlannedRepair {
     correct: RowFingerprint,
 }
 
-impl Scrubber {
-    /// Compares all rows with the other replicas and repairs them. Returns false if the shard is no longer on this node.
-    pub(super) async fn compare_rows(
+pub(super) struct DriverPeers {
+    pub(super) handles: Handles,
+}
+
+#[async_trait]
+impl ScrubPeers for DriverPeers {
+    fn keep_held(&self, shards: &mut Vec<ShardId>) {
+        let holders = self.handles.shard_holders();
+        shards.retain(|shard| holders.is_held_here(shard));
+    }
+
+    async fn can_restore(&self, shard: &ShardId) -> bool {
+        OtherReplicas::of(&self.handles, shard).await.is_ok_and(|others| others.can_do_without_this_node())
+    }
+
+    async fn compare(&self, scrubber: &Scrubber, shard: &ShardId, findings: &mut Findings) -> io::Result<bool> {
+        self.compare_rows(scrubber, shard, findings).await.map_err(io::Error::other)
+    }
+}
+
+impl DriverPeers {
+    async fn compare_rows(
         &self,
+        scrubber: &Scrubber,
         shard: &ShardId,
-        others: &OtherReplicas,
         findings: &mut Findings,
     ) -> Result<bool, HelperError> {
+        let others = &OtherReplicas::of(&self.handles, shard).await?;
+        if findings.was_digest_wrong {
+            for peer in &others.peers {
+                fetch_all(&self.handles, peer, |other| other == shard).await?;
+            }
+        }
         // The last key of the previous chunk.
         let mut after: Option<Key> = None;
         loop {
             let Some(copy) = self.handles.store.find(shard).await? else { return Ok(false) };
             let floor = copy.gc_floor();
-            let chunk = self.read_chunk(copy.clone(), after.clone()).await?;
+            let chunk = read_chunk(copy.clone(), after.clone()).await?;
+            let bytes = scrubber.count_read(&copy, chunk.rows.len() as u64, chunk.bytes);
             let answers = self.ask_replicas(shard, others, after.as_ref(), &chunk).await?;
-            let bytes = bytes_read(chunk.rows.len(), chunk.bytes, copy.bytes_on_disk());
             after.clone_from(&chunk.next);
             let some_replica_differs = answers.iter().any(|(_, answer)| answer.rows.is_some());
             if some_replica_differs {
-                self.repair_chunk(&copy, floor, chunk, answers, others, findings).await?;
+                let (repaired, unclear) = self.repair_chunk(&copy, floor, chunk, answers, others).await?;
+                scrubber.report(shard, findings, repaired, unclear);
             }
             drop(copy);
             if after.is_none() {
                 return Ok(true);
             }
-            self.limit_rate(bytes).await;
+            scrubber.limit_rate(bytes).await;
         }
-    }
-
-    /// Reads the committed live rows that follow the key `after`. The chunk's `next` is its last key, or `None` at the end of the shard.
-    async fn read_chunk(&self, copy: Arc<Shard>, after: Option<Key>) -> Result<Chunk, HelperError> {
-        let chunk =
-            blocking(move || copy.committed_chunk(after.as_ref(), None, CHUNK_ROWS_MAX, CHUNK_BYTES_MAX)).await?;
-        self.rows_metric.increment(chunk.rows.len() as u64);
-        self.bytes_metric.increment(chunk.bytes);
-        self.update_status(|status| {
-            status.rows += chunk.rows.len() as u64;
-            status.bytes += chunk.bytes;
-        });
-        Ok(chunk)
     }
 
     /// Sends each reachable replica the chunk's key range and sum. Fails without the answers of a majority, which a verdict needs.
@@ -122,6 +135,7 @@ impl Scrubber {
     }
 
     /// Judges each row of the local `chunk`, and repairs those that a majority contradicts. `floor` is the local GC floor.
+    /// Returns how many are repaired, and those that are unclear.
     async fn repair_chunk(
         &self,
         copy: &Arc<Shard>,
@@ -129,8 +143,7 @@ impl Scrubber {
         chunk: Chunk,
         answers: ChunkAnswers,
         others: &OtherReplicas,
-        findings: &mut Findings,
-    ) -> Result<(), HelperError> {
+    ) -> Result<(u64, Vec<(Key, Ballot)>), HelperError> {
         let (shared_copy, replica_count, is_replica_here) = (copy.clone(), others.replicas, others.is_replica_here);
         let (judged, answers) = blocking(move || {
             let judged = judge_rows(&shared_copy, floor, chunk, &answers, replica_count, is_replica_here)?;
@@ -139,16 +152,11 @@ impl Scrubber {
         .await?;
 
         let mut repairs_by_source: BTreeMap<NodeId, Vec<PlannedRepair>> = BTreeMap::new();
-        let (mut removals, mut unclear) = (Vec::new(), 0);
+        let (mut removals, mut unclear) = (Vec::new(), Vec::new());
         for JudgedRow { key, local, verdict } in judged {
             match verdict {
                 Verdict::Stays => {}
-                Verdict::Unclear => {
-                    unclear += 1;
-                    if findings.problems.unclear_rows.len() < UNCLEAR_KEPT_MAX {
-                        findings.problems.unclear_rows.push((key, local.map_or(floor, |local| local.upd)));
-                    }
-                }
+                Verdict::Unclear => unclear.push((key, local.map_or(floor, |local| local.upd))),
                 // The majority has no such row.
                 Verdict::Mend(None) => removals.push(row_repair(key, floor, local, None)),
                 Verdict::Mend(Some(correct)) => {
@@ -163,10 +171,7 @@ impl Scrubber {
             let repairs = self.fetch_correct_rows(copy.id(), floor, &source, planned).await?;
             repaired += write_repairs(copy.clone(), repairs).await?;
         }
-        self.report_findings(copy.id(), repaired, unclear);
-        findings.repaired += repaired;
-        findings.problems.unclear += unclear;
-        Ok(())
+        Ok((repaired, unclear))
     }
 
     /// Fetches the correct rows from `source`, a replica that has reported them.
@@ -191,6 +196,11 @@ impl Scrubber {
         }
         Ok(repairs)
     }
+}
+
+/// Reads the committed live rows that follow the key `after`. The chunk's `next` is its last key, or `None` at the end of the shard.
+async fn read_chunk(copy: Arc<Shard>, after: Option<Key>) -> Result<Chunk, HelperError> {
+    blocking(move || copy.committed_chunk(after.as_ref(), None, CHUNK_ROWS_MAX, CHUNK_BYTES_MAX)).await
 }
 
 /// A repair that replaces the row of `key`, provided that it is still as `expected`. Without a `replacement`, it removes the row.
@@ -248,17 +258,4 @@ fn judge_rows(
         }
     }
     Ok(judged)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Regression: the scrub of ten million sessions counted a fourteenth of what it read, and took a third of a node's processor time.
-    #[test]
-    fn a_small_row_of_a_large_file_counts_as_a_page() {
-        assert_eq!(bytes_read(1_024, 300_000, 5 << 30), 4 << 20);
-        assert_eq!(bytes_read(1_024, 300_000, 5 << 20), 300_000);
-        assert_eq!(bytes_read(2, 1 << 20, 5 << 30), 1 << 20);
-    }
 }
