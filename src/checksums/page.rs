@@ -20,6 +20,7 @@ const BODY_BYTES: usize = PAGE_BYTES - TRAILER_BYTES as usize;
 /// How [the file's header](https://www.sqlite.org/fileformat.html#the_database_header) begins. No other page can.
 const MAGIC: &[u8] = b"SQLite format 3\0";
 const RESERVED_BYTES_AT: usize = 20;
+const PAGE_COUNT_WORD: usize = 28 / 4;
 /// SQLite raises the change counter whenever it writes the first page, and keeps it in both of these words.
 const COUNTER_WORDS: [usize; 2] = [24 / 4, 92 / 4];
 
@@ -74,6 +75,11 @@ pub(crate) fn remove_checksum(page: &mut Page) {
 
 pub(crate) fn is_first(page: &Page) -> bool {
     page.starts_with(MAGIC)
+}
+
+/// The length of the file that begins with this page, once its WAL is checkpointed.
+pub(crate) fn file_bytes(first: &Page) -> i64 {
+    i64::from(word(first, PAGE_COUNT_WORD).swap_bytes()) * PAGE_BYTES as i64
 }
 
 fn reserves_trailer(first: &Page) -> bool {

@@ -1,6 +1,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use rusqlite::backup::Backup;
 use rusqlite::{Connection, ErrorCode, FileControl, OpenFlags};
 
 use super::*;
@@ -180,4 +181,62 @@ fn a_file_without_trailers_keeps_every_byte() {
     ours(&path).execute_batch(fill).unwrap();
     assert!(!is_checked(&path));
     assert_eq!(all(&ours(&path)).unwrap(), all(&theirs(&path)).unwrap());
+}
+
+/// Regression: for a new table, SQLite moves a page away that it has just added to the file, and then reads its place.
+#[test]
+fn a_new_table_in_a_file_that_has_just_grown_is_no_damage() {
+    let (_directory, path, conn) = filled();
+    conn.execute_batch("DELETE FROM kv; PRAGMA auto_vacuum = INCREMENTAL; VACUUM").unwrap();
+    drop(conn);
+    ours(&path).execute_batch("BEGIN; INSERT INTO kv VALUES('k', zeroblob(20000)); CREATE TABLE t(x); COMMIT").unwrap();
+    assert!(all(&ours(&path)).is_ok() && is_checked(&path));
+}
+
+#[test]
+fn nothing_that_sqlite_does_counts_as_damage() {
+    let steps = [
+        "INSERT OR REPLACE INTO kv VALUES(# % 20, zeroblob(# * 40))",
+        "INSERT OR REPLACE INTO kv VALUES(# % 20, zeroblob(#))",
+        "DELETE FROM kv WHERE key = # % 20",
+        "CREATE TABLE IF NOT EXISTS t(x PRIMARY KEY)",
+        "DROP TABLE IF EXISTS t",
+        "CREATE INDEX IF NOT EXISTS i ON kv(length(value))",
+        "DROP INDEX IF EXISTS i",
+        "SAVEPOINT s; INSERT OR REPLACE INTO kv VALUES('s', zeroblob(# * 90)); ROLLBACK TO s; RELEASE s",
+        "PRAGMA incremental_vacuum",
+    ];
+    let ends = ["COMMIT", "COMMIT", "ROLLBACK", "COMMIT; PRAGMA wal_checkpoint(TRUNCATE)", "COMMIT; VACUUM"];
+    let (_directory, path, mut conn) = filled();
+    conn.execute_batch("PRAGMA auto_vacuum = INCREMENTAL; VACUUM").unwrap();
+    let mut state = 1_u32;
+    let mut below = |bound: usize| {
+        state = crc32c::crc32c(&state.to_le_bytes());
+        state as usize % bound
+    };
+    for _ in 0..200 {
+        let transaction: Vec<_> =
+            (0..4).map(|_| steps[below(steps.len())].replace('#', &below(999).to_string())).collect();
+        let sql = format!(
+            "PRAGMA synchronous = OFF; PRAGMA cache_size = 5; BEGIN; {}; {}",
+            transaction.join(";"),
+            ends[below(ends.len())]
+        );
+        conn.execute_batch(&sql).expect(&sql);
+        // This reads the free pages too.
+        Backup::new(&ours(&path), &mut Connection::open_in_memory().unwrap()).unwrap().step(-1).expect(&sql);
+        if below(10) == 0 {
+            drop(conn);
+            conn = ours(&path);
+        }
+    }
+    assert!(is_checked(&path));
+}
+
+#[test]
+fn a_file_that_is_cut_off_while_it_is_open_is_damage() {
+    let (_directory, path, conn) = filled();
+    conn.execute_batch("PRAGMA wal_checkpoint(TRUNCATE); UPDATE kv SET value = '1001' WHERE key = 'balance'").unwrap();
+    fs::File::options().write(true).open(&path).unwrap().set_len(4 * PAGE_BYTES as u64).unwrap();
+    assert!(is_corrupt(all(&ours(&path))));
 }

@@ -31,10 +31,12 @@ struct FileHooks {
     methods: sqlite3_io_methods,
     base: *const sqlite3_io_methods,
     name: *const c_char,
-    /// The connection's database file, which outlives its WAL. The next two fields count only in that file's hooks.
+    /// The connection's database file, which outlives its WAL. The next three fields count only in that file's hooks.
     database: *mut sqlite3_file,
     /// As the first page said when it was last read. SQLite reads that again after any other connection's commit.
     has_checksums: Cell<bool>,
+    /// As the first page said when it was last read or written.
+    file_bytes: Cell<i64>,
     /// A checkpoint may copy the pages of commits that this connection has not seen. So it leaves them as they are.
     is_in_checkpoint: Cell<bool>,
 }
@@ -106,8 +108,8 @@ unsafe extern "C" fn open_file(
             ..*base
         };
         let database = if is_wal { ffi::sqlite3_database_file_object(name) } else { file };
-        let (has_checksums, is_in_checkpoint) = Default::default();
-        hooks.write(FileHooks { methods, base, name, database, has_checksums, is_in_checkpoint });
+        let (has_checksums, file_bytes, is_in_checkpoint) = Default::default();
+        hooks.write(FileHooks { methods, base, name, database, has_checksums, file_bytes, is_in_checkpoint });
         (*file).pMethods = hooks.cast();
         code
     }
@@ -136,7 +138,8 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, buffer: *mut c_void, bytes: c
             return complete_frame(file, &mut *buffer.byte_add(FRAME_HEADER_BYTES).cast(), offset);
         }
         let is_filled = matches!(code, ffi::SQLITE_OK | ffi::SQLITE_IOERR_SHORT_READ);
-        if !is_filled || !is_cached_page(database, bytes) || verify(&mut *buffer.cast(), &database.has_checksums) {
+        let offset_in_database = (file == hooks.database).then_some(offset);
+        if !is_filled || !is_cached_page(database, bytes) || verify(&mut *buffer.cast(), offset_in_database, database) {
             return code;
         }
         let path = CStr::from_ptr(hooks.name).to_string_lossy();
@@ -145,13 +148,16 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, buffer: *mut c_void, bytes: c
     }
 }
 
-fn verify(page: &mut Page, has_checksums: &Cell<bool>) -> bool {
+fn verify(page: &mut Page, offset_in_database: Option<i64>, database: &FileHooks) -> bool {
     let is_first = page::is_first(page);
     if is_first {
-        has_checksums.set(page::has_checksums(page));
+        database.has_checksums.set(page::has_checksums(page));
+        database.file_bytes.set(page::file_bytes(page));
     }
-    let is_sound = !has_checksums.get() || page::matches_checksum(page);
-    if has_checksums.get() || is_first {
+    // For a new table, SQLite may read the place of a page that no commit has written yet. It ignores what is there.
+    let is_new = !is_first && offset_in_database.is_some_and(|offset| offset >= database.file_bytes.get());
+    let is_sound = !database.has_checksums.get() || is_new || page::matches_checksum(page);
+    if database.has_checksums.get() || is_first {
         page::remove_checksum(page);
     }
     is_sound
@@ -193,6 +199,9 @@ unsafe extern "C" fn write(file: *mut sqlite3_file, buffer: *const c_void, bytes
             return write(buffer);
         }
         let mut page = *buffer.cast::<Page>();
+        if page::is_first(&page) {
+            database.file_bytes.set(page::file_bytes(&page));
+        }
         page::add_checksum(&mut page);
         write(page.as_ptr().cast())
     }

@@ -8,12 +8,14 @@ import sqlite3
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import redis
 from failures import Installation, Node, until
-from test_log import PATIENT, leader, on_log
-from test_log_copies import file_of, local, stored_keys
+from test_log import PATIENT, on_log
+from test_log_copies import accepts_clients, file_of, local, stored_keys
+from test_log_voters import make_single
 
 __all__ = ["on_log"]
 
@@ -175,3 +177,26 @@ def test_a_file_gets_its_checksums_back_after_a_vacuum(install: Callable[..., In
     installation.start(node)
     assert has_checksums(node) and "checksum:" not in node.log.read_text()
     until(lambda: is_whole(local(node)))
+
+
+def test_a_single_node_is_rescued_as_the_manual_says(install: Callable[..., Installation], tmp_path: Path) -> None:
+    installation = install(voters=PATIENT)
+    node = installation.voters[0]
+    make_single(node)
+    installation.start(node)
+    # The first field that expires adds a table to the file, in a transaction that has made it longer.
+    node.redis().pipeline().set("a", b"y" * 20_000).hset("h", "f", "v").execute_command("HEXPIRE h 700 FIELDS 1 f").execute()
+    fill(node)
+    node.stop(signal.SIGTERM)
+    assert "checksum:" not in node.log.read_text()
+    change_bytes(node, b"key-17value-17", b"key-17value-71")
+    node.start()
+    until(lambda: accepts_clients(node))
+    assert not is_whole(node.redis())
+    until(file_of(node).with_suffix(".db.lost").exists)
+    assert "cluster recover" in node.run("status").stdout
+    rescue = str(tmp_path / "rescue")
+    assert node.run("backup", rescue, "--consistency", "local").returncode == 3
+    assert node.run("cluster", "recover", "--force").returncode == 0
+    until(lambda: node.run("restore", rescue, "--if-absent", "--yes").returncode == 0)
+    assert node.redis().exists(*ROWS) == len(ROWS)

@@ -143,11 +143,15 @@ def test_a_voter_on_an_empty_disk_recovers_with_the_log_of_a_survivor(install: C
     assert survivor.redis().get("kept") == b"1"
 
 
+def make_single(node: Node) -> None:
+    alone = re.sub(r"(?m)^voters = .*", f'voters = ["{node.name}"]', node.settings.read_text())
+    node.settings.write_text(re.sub(r"(?m)^seeds = .*", "seeds = []", alone))
+
+
 def test_a_single_node_resumes_a_watch_and_gives_up_a_lost_file_only_on_command(install: Callable[..., Installation]) -> None:
     installation = install(voters=PATIENT)
     node = installation.voters[0]
-    alone = re.sub(r"(?m)^voters = .*", f'voters = ["{node.name}"]', node.settings.read_text())
-    node.settings.write_text(re.sub(r"(?m)^seeds = .*", "seeds = []", alone))
+    make_single(node)
     installation.start(node)
     watcher = Watcher()
     assert node.redis().set("k1", 1) and list(itertools.islice(watcher.events(node), 3)) == ["snapshot", "k1", "snapshot-end"]

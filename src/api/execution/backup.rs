@@ -75,11 +75,12 @@ impl Service {
         // Try to bring this node's rows of the shard up to date, but go on if that fails. The result is then marked as `Flaw::Behind`.
         let within = if self.has_majority(shard) { REPAIR_TIMEOUT } else { self.timeout(None) };
         let is_whole = matches!(tokio::time::timeout(within, self.fetch_copy(shard)).await, Ok(Ok(())));
-        if self.replicator.is_remote(shard) {
+        let (store, id) = (Arc::clone(self.store()), shard.clone());
+        let is_lost = store.is_missing_rows(shard);
+        if self.replicator.is_remote(shard) && !is_lost {
             return Err(crate::store::Rejection::needs_copy(shard).into());
         }
-        let (store, id) = (Arc::clone(self.store()), shard.clone());
-        if !store.exists(shard) && !store.shards_missing_rows().contains(shard) {
+        if !store.exists(shard) && !is_lost {
             return Ok(None);
         }
         // True if there is a majority, and any repair of a partial transaction has finished.

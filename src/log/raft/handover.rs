@@ -30,7 +30,7 @@ impl Group {
         let is_healthy = |id| others.iter().any(|other| other.disk_id == id && other.is_healthy);
         let may_succeed = |id, last| is_healthy(id) && last >= applied;
         if !self.machine.shards.is_healthy() && self.successor(may_succeed).is_some() {
-            tracing::warn!("this voter cannot write its files, and lets another lead");
+            tracing::warn!("this voter has lost a file or cannot write one, and lets another lead");
             self.hand_over_to(may_succeed).await;
         }
     }

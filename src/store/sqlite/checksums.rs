@@ -30,6 +30,9 @@ pub(crate) fn add_to(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(), Er
         let why = "it has another program's tables, whose changes would count as damage";
         return Err(Error::io("keeping", path, io::Error::other(why)));
     }
+    // This empties the WAL into the file, and fails while another program has that open.
+    conn.execute_batch("PRAGMA journal_mode = DELETE")
+        .map_err(Error::sqlite("waiting for other programs to close", path))?;
     let new = schema::new_path(path);
     let written = write_copy(disk, conn, &new).and_then(|()| {
         files::remove_companions(disk, path)?;
@@ -43,8 +46,7 @@ pub(crate) fn add_to(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(), Er
 fn write_copy(disk: &dyn Disk, conn: Connection, new: &Path) -> Result<(), Error> {
     disk.create(new).map_err(|source| Error::io("creating", new, source))?;
     let copy = || {
-        // This empties the WAL into the file, and fails while another program has that open.
-        conn.execute_batch("PRAGMA journal_mode = DELETE; PRAGMA auto_vacuum = INCREMENTAL; PRAGMA synchronous = OFF")?;
+        conn.execute_batch("PRAGMA auto_vacuum = INCREMENTAL; PRAGMA synchronous = OFF")?;
         schema::reserve_trailers(&conn)?;
         conn.execute("VACUUM INTO CAST(?1 AS TEXT)", [new.as_os_str().as_encoded_bytes()])?;
         conn.close().map_err(|(_, error)| error)?;

@@ -208,7 +208,7 @@ impl Engine {
     pub(crate) fn notes(&self) -> impl Iterator<Item = String> {
         let lost = self.copies.store.shards_missing_rows().into_iter().filter(|shard| !shard.is_system());
         let cut_off = "no leader is in reach: fresh reads are refused, unless they may fall back to this node's copies";
-        lost.map(|shard| format!("this node's file of {shard} is lost, and is fetched from a voter that has it"))
+        lost.map(|shard| format!("this node's file of {shard} is lost, and is fetched from a voter that has it; if none does, see `outrigger cluster recover --help`"))
             .chain(self.origin.is_cut_off().then(|| cut_off.to_owned()))
     }
 
