@@ -42,8 +42,10 @@ async fn last_survivor(has_noticed: bool) {
     sees_voters(&cluster.nodes[0], 1).await;
     damage(&cluster.nodes[0]).await;
     if has_noticed {
+        // A scrub leaves a file that nobody can replace. A read that meets the damage does not.
+        fails_with(&outrigger(&cluster.nodes[0], &["scrub"]), 1, "files of 1 shards are damaged");
         until("it is set aside", async || {
-            outrigger(&cluster.nodes[0], &["scrub"]);
+            outrigger(&cluster.nodes[0], &["list", "--org", "acme", "--ns", "payments", "--consistency", "local"]);
             cluster.nodes[0].data().join("acme/payments.db.lost").exists()
         })
         .await;
