@@ -1,5 +1,6 @@
 //! What the log asks of the files that hold its rows.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use async_trait::async_trait;
@@ -47,4 +48,7 @@ pub trait Shards: Send + Sync + 'static {
     /// Some of the next rows in the order of their keys, deleted ones included. There are none at the end.
     /// It fails rather than leave out a row that was applied before the call.
     async fn rows_after(&self, shard: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>>;
+
+    /// The keys whose values span several rows, of which the shard lacks some.
+    async fn torn_keys(&self, shard: &ShardId) -> io::Result<BTreeSet<Key>>;
 }

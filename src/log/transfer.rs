@@ -1,5 +1,5 @@
 //! Both ends of the transfer of one shard's rows from a voter, in the order of their keys. They are read while they change, and the log
-//! brings the rest. The receiver begins with an empty file. One that does not has to [delete what the sender lacks](delete_missing).
+//! brings the rest. The receiver deletes what the sender lacks, because its own file may be an old one.
 
 use std::io;
 
@@ -60,11 +60,13 @@ pub(crate) async fn receive(
     shards: &dyn Shards,
     shard: &ShardId,
 ) -> io::Result<Extent> {
-    let mut unsynced_bytes = 0;
+    let (mut unsynced_bytes, mut after) = (0, None);
     loop {
         let part = parts.next().await.ok_or_else(|| io::Error::other("the voter has broken off its rows"))?;
         let (extent, rows) = decode::<RowsPart>(&part)?.map_err(io::Error::other)?;
-        let is_last = rows.is_empty();
+        let (is_last, last) = (rows.is_empty(), rows.last().map(|row| &row.key));
+        let range = (std::mem::replace(&mut after, last.cloned()), last);
+        delete_missing(shards, shard, range, |key| has_key(&rows, key), extent.version).await?;
         shards.apply(shard, rows).await;
         unsynced_bytes += part.len();
         if is_last || unsynced_bytes >= UNSYNCED_BYTES_MAX {

@@ -144,6 +144,11 @@ impl Shards for StoredShards {
         let rows = self.off_thread(move |_| shard.committed_rows_after(after, PART_ROWS_MAX, PART_BYTES_MAX)).await?;
         Ok(rows.into_iter().map(|(key, row)| logged_row(key, row)).collect())
     }
+
+    async fn torn_keys(&self, id: &ShardId) -> io::Result<BTreeSet<Key>> {
+        let Some(shard) = self.store.find(id).await.map_err(io::Error::other)? else { return Ok(BTreeSet::new()) };
+        self.off_thread(move |_| shard.torn_collections()).await
+    }
 }
 
 /// The store has a row's version in the log as its ballot.

@@ -46,6 +46,18 @@ def change_bytes(node: Node, old: bytes, new: bytes) -> None:
         file.write(content.replace(old, new))
 
 
+@pytest.fixture
+def short_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OUTRIGGER__NODE__MEMORY_MAX", "64MiB")
+
+
+def outlast_the_log(node: Node) -> None:
+    """On return, only the node's file has the earlier writes."""
+    segments = list((node.directory / "data" / ".outrigger").glob("journal-*.log"))
+    assert segments
+    until(lambda: node.redis().set("filler", random.randbytes(500_000)) and not any(segment.exists() for segment in segments))
+
+
 def scrub(node: Node) -> dict[str, int]:
     return dict(json.loads(node.run("scrub", "--json").stdout))
 
@@ -73,6 +85,33 @@ def test_a_changed_byte_is_never_read_and_costs_only_that_file(install: Callable
         until(lambda: is_whole(local(node)) and scrub(node)["last_pass"])
         assert node.log.read_text().count("does not match its checksum") > noticed
         until(lambda: all(is_whole(other.redis()) for other in installation.nodes))
+
+
+@pytest.mark.usefixtures("short_log")
+@pytest.mark.parametrize("loss", ["older copy", "changed byte in the WAL"])
+def test_a_file_that_has_lost_its_last_writes_is_never_read(install: Callable[..., Installation], loss: str) -> None:
+    installation = install(voters=PATIENT).start()
+    node = installation.voters[0]
+    fill(node)
+    node.redis().set("key-1", "old")
+    node.stop(signal.SIGTERM)
+    files = {file_of(node): file_of(node).read_bytes()}
+    installation.start(node)
+    node.wait_for_copy()
+    # A reader keeps the writes in the WAL.
+    with contextlib.closing(sqlite3.connect(file_of(node))) as reader:
+        reader.executescript("BEGIN; SELECT count(*) FROM kv")
+        node.redis().set("key-1", ROWS[b"key-1"])
+        outlast_the_log(node)
+        node.stop(signal.SIGTERM)
+        if loss != "older copy":
+            wal = file_of(node).with_suffix(".db-wal")
+            files[wal] = wal.read_bytes().replace(b"key-1value-1", b"key-1value-2")
+    for path, content in files.items():
+        path.write_bytes(content)
+    installation.start(node)
+    until(lambda: is_whole(local(node)) and "the lost file of this shard is restored" in node.log.read_text())
+    assert "lacks writes that it once had" in node.log.read_text()
 
 
 def test_a_leader_builds_on_no_changed_value(install: Callable[..., Installation]) -> None:
@@ -200,3 +239,42 @@ def test_a_single_node_is_rescued_as_the_manual_says(install: Callable[..., Inst
     assert node.run("cluster", "recover", "--force").returncode == 0
     until(lambda: node.run("restore", rescue, "--if-absent", "--yes").returncode == 0)
     assert node.redis().exists(*ROWS) == len(ROWS)
+
+
+@pytest.mark.usefixtures("short_log")
+@pytest.mark.parametrize("source", ["backup", "copy of the file"])
+def test_a_recovery_leaves_large_collections_whole_or_absent(install: Callable[..., Installation], tmp_path: Path, source: str) -> None:
+    installation = install(voters=PATIENT)
+    node, backup = installation.voters[0], str(tmp_path / "backup")
+    make_single(node)
+    installation.start(node)
+    members = {f"member-{number}": number for number in range(5_000)}
+    for key in "changed", "untouched":
+        node.redis().zadd(key, members)
+    node.redis().hset("hash", mapping=members)
+    node.redis().execute_command("HEXPIRE hash 700 FIELDS 1 member-1")
+    outlast_the_log(node)
+    assert node.run("backup", backup).returncode == 0
+    node.stop(signal.SIGTERM)
+    copy = file_of(node).read_bytes()
+    installation.start(node)
+    # The log has only this change, which rewrites the head.
+    node.redis().zadd("changed", {"last": -1})
+    node.stop()
+    for path in file_of(node).parent.glob("default.db*"):
+        path.unlink()
+    node.start()
+    until(lambda: "cluster recover" in node.run("status").stdout)
+    if source == "copy of the file":
+        node.stop()
+        for path in file_of(node).parent.glob("default.db*"):
+            path.unlink()
+        file_of(node).write_bytes(copy)
+        node.start()
+        until(lambda: "cluster recover" in node.run("status").stdout)
+    assert node.run("cluster", "recover", "--force").returncode == 0
+    if source == "backup":
+        until(lambda: node.run("restore", backup, "--if-absent", "--yes").returncode == 0)
+    until(node.is_ready)
+    assert len(node.redis().zrange("changed", 0, -1)) == len(members) + (source != "backup")
+    assert len(node.redis().zrange("untouched", 0, -1)) == len(node.redis().hgetall("hash")) == len(members)

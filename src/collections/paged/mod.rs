@@ -169,6 +169,11 @@ impl Paged {
         self.trees().map(approximate_bytes_of).fold(0, usize::saturating_add)
     }
 
+    /// Reads all of them.
+    pub fn has_all_pages(&self) -> bool {
+        self.trees().all(|tree| tree.has_all_pages_below(&tree.top))
+    }
+
     fn trees(&self) -> impl Iterator<Item = &Tree> {
         [&self.tree].into_iter().chain(&self.by_name).chain(self.expiries.as_ref().map(|index| &index.tree))
     }

@@ -171,6 +171,7 @@ fn compare_with_flat<C: Collection>(
             if round % 8 == 0 && !flat.is_empty() {
                 assert_same_elements(&flat, &paged, &context);
                 assert!(pages.has_no_leaked_pages(), "{context}: every page should be reachable");
+                assert!(paged_of(&paged).has_all_pages(), "{context}");
                 height = height.max(paged_of(&paged).tree.top.height);
             }
         }
@@ -433,7 +434,7 @@ fn fields_expire_in_both_forms_as_in_a_map() {
                 let whole = Hash::of(paged.form().flattened(ValueType::Hash, usize::MAX).unwrap());
                 [&flat, &paged, &whole].into_iter().for_each(|hash| assert_eq!(timed_fields(hash), model, "{context}"));
                 assert_same_elements(&flat, &paged, &context);
-                assert!(pages.has_no_leaked_pages(), "{context}");
+                assert!(pages.has_no_leaked_pages() && paged_of(&paged).has_all_pages(), "{context}");
                 let mut scanned = 0;
                 paged_of(&paged).scan(0, |_| {
                     scanned += 1;

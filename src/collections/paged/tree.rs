@@ -110,6 +110,12 @@ impl Tree {
         }
     }
 
+    /// Whether the source has every page below `node`, in the version that its parent names.
+    pub(super) fn has_all_pages_below(&self, node: &TreeNode) -> bool {
+        let is_whole = |child| self.load(node, child, false).is_some_and(|child| self.has_all_pages_below(&child));
+        (0..node.child_count()).all(is_whole)
+    }
+
     /// The cell at `index`, or an empty one past the end.
     pub(in crate::collections) fn get(&self, index: usize) -> &[u8] {
         if index < self.len { self.find(&self.top, index).unwrap_or_default() } else { &[] }

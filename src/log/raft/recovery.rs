@@ -23,6 +23,7 @@ use crate::journal::OpenedJournal;
 use crate::kept::KeptReplies;
 use crate::shards::Shards;
 use crate::stream::{Network, Opening, Reader, Writer};
+use crate::transfer::delete_missing;
 
 /// An operator's order to go on without the disks and files that are lost.
 pub struct Recovery {
@@ -77,8 +78,11 @@ impl Recovery {
         for entry in entries {
             machine.advance(&mut state, entry).await?;
         }
-        self.replace_log(disk_id, machine, state).await?;
         let given_up = machine.storage.lost();
+        for shard in &given_up {
+            delete_torn_keys(&*machine.shards, shard, state.remembered.version).await?;
+        }
+        self.replace_log(disk_id, machine, state).await?;
         for shard in &given_up {
             machine.storage.set_lost(shard, false).await?;
             machine.shards.set_restoring(shard, false);
@@ -102,6 +106,16 @@ impl Recovery {
         // Raft drops the entries before a snapshot when it starts.
         machine.install(state).await
     }
+}
+
+/// The log may have had only the last changes of a large collection. Nobody could read such a key, and it would keep a backup's value out.
+async fn delete_torn_keys(shards: &dyn Shards, shard: &ShardId, version: Ballot) -> io::Result<()> {
+    let torn = shards.torn_keys(shard).await?;
+    if torn.is_empty() {
+        return Ok(());
+    }
+    tracing::warn!(%shard, keys = torn.len(), "deleting the large collections of which only parts are left");
+    delete_missing(shards, shard, (None, None), |key| !torn.contains(key), version).await
 }
 
 /// Returns the state that the shards have reached, and the voter's entries after that.

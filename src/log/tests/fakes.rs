@@ -53,7 +53,7 @@ pub(super) struct Disk {
     pub(super) failures: Vec<io::ErrorKind>,
     /// Only the journal that was opened last may write.
     starts: u64,
-    synced_rows: BTreeMap<Key, Row>,
+    pub(super) synced_rows: BTreeMap<Key, Row>,
 }
 
 #[derive(Clone)]
@@ -204,6 +204,10 @@ impl Shards for FakeShards {
             return Err(io::ErrorKind::InvalidData.into());
         }
         Ok(self.rows.lock().values().filter(|row| Some(&row.key) > after.as_ref()).take(3).cloned().collect())
+    }
+
+    async fn torn_keys(&self, _: &ShardId) -> io::Result<std::collections::BTreeSet<Key>> {
+        Ok([].into())
     }
 }
 

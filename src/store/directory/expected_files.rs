@@ -1,9 +1,12 @@
 //! A durable list of the shards that have a file, to detect a file that was deleted or emptied. SQLite would treat that as a new database,
 //! and the node would vote as if it had never accepted anything (rule 13 in `docs/protocol.md`).
 //!
-//! Each entry is an empty file, `.outrigger/shards/<org>/<namespace>.db.kept`. It is created before the journal drops anything of the
+//! Each entry is a file, `.outrigger/shards/<org>/<namespace>.db.kept`. It is created before the journal drops anything of the
 //! shard, and before a snapshot's rows count, which were never in the journal. If the disk is full, a later sync creates it. It is removed
 //! before the shard's file is discarded.
+//!
+//! An entry is empty, or has the shard file's sync count (`sqlite/writer/wal.rs`) and then its complement, in 8 big-endian bytes each.
+//! The count is not synced. One that is lost, old or damaged only makes the check weaker.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,7 +16,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::files;
-use crate::disk::Disk;
+use crate::disk::{Disk, File};
 use crate::store::config::StoreConfig;
 use crate::store::error::Error;
 use crate::types::ShardId;
@@ -70,6 +73,36 @@ impl ExpectedFiles {
         }
     }
 
+    /// The last one that was recorded for the shard's file.
+    pub(crate) fn sync_count(&self, shard: &ShardId) -> Option<i64> {
+        let mut bytes = [[0; 8]; 2];
+        self.disk.open(&self.path(shard)).ok()?.read_at(bytes.as_flattened_mut(), 0).ok()?;
+        let [count, complement] = bytes.map(i64::from_be_bytes);
+        (count == !complement).then_some(count)
+    }
+
+    /// The shard's file must have this count durably.
+    pub(crate) fn record_sync_count(&self, shard: &ShardId, count: i64) -> Result<(), Error> {
+        let (_writing, path) = (self.writing.lock(), self.path(shard));
+        if !self.has(shard) {
+            return Ok(());
+        }
+        files::refuse_links(&*self.disk, &path)?;
+        let bytes = [count, !count].map(i64::to_be_bytes);
+        let written = self.open_entry(shard).and_then(|entry| entry.write_at(bytes.as_flattened(), 0));
+        written.map_err(|source| Error::io("writing", &path, source))
+    }
+
+    /// Creates it if there is none.
+    fn open_entry(&self, shard: &ShardId) -> io::Result<Box<dyn File>> {
+        let path = self.path(shard);
+        if self.disk.kind(&path)?.is_some() {
+            return self.disk.open(&path);
+        }
+        self.disk.create_directories(path.parent().unwrap_or(&path))?;
+        self.disk.create(&path)
+    }
+
     /// Makes durable what was added, for the shards whose files are durable.
     pub(crate) fn sync(&self, is_file_durable: impl Fn(&ShardId) -> bool) -> Result<(), Error> {
         let _writing = self.writing.lock();
@@ -80,9 +113,7 @@ impl ExpectedFiles {
             let Some(first) = of_org.first() else { continue };
             let directory = self.directory.join(first.org.as_str());
             files::refuse_links(&*self.disk, &directory)?;
-            let create = |shard| self.disk.create(&self.path(shard)).map(drop);
-            let created = self.disk.create_directories(&directory).and_then(|()| of_org.iter().try_for_each(create));
-            match created {
+            match of_org.iter().try_for_each(|shard| self.open_entry(shard).map(drop)) {
                 // A full disk is no error here, so that the journal can still drop old segments. That frees space for the next try.
                 Err(error) if crate::disk::is_full(&error) => return Ok(()),
                 created => created.map_err(|source| Error::io("noting shards in", &directory, source))?,

@@ -89,7 +89,9 @@ impl Store {
         let synced = synced
             .and_then(|()| self.sync_directories(&synced_wals))
             .and_then(|()| self.context.expected_files.sync(|_| true));
-        if synced.is_err() {
+        if synced.is_ok() {
+            synced_wals.iter().for_each(Shard::record_sync_of_leftover_wal);
+        } else {
             // The directory entries of these WALs may not be durable, so the next call has to sync them again.
             synced_wals.iter().for_each(mark_wal_unsynced);
         }
@@ -106,13 +108,13 @@ impl Store {
         }
         let open = shard.if_open();
         let wal = *shard.state.leftover_wal.lock();
-        if let (None, LeftoverWal::Unsynced(last_batch)) = (&open, wal) {
+        if let (None, LeftoverWal::Unsynced(end)) = (&open, wal) {
             match files::sync_wal(&*self.context.config.disk, shard.path()) {
                 // Another program has moved the WAL into the file and removed it, so sync the file itself.
                 Err(error) if error.is_not_found() => shard.sync_without_wal()?,
                 synced => {
                     synced.inspect_err(|error| shard.poison_if_fatal(error))?;
-                    *shard.state.leftover_wal.lock() = LeftoverWal::Synced(last_batch);
+                    *shard.state.leftover_wal.lock() = LeftoverWal::Synced(end);
                     synced_wals.push(shard.clone_without_file());
                 }
             }
@@ -166,8 +168,8 @@ impl Store {
 fn mark_wal_unsynced(shard: &Shard) {
     let _open_close_lock = shard.state.open_close_lock.lock();
     let mut wal = shard.state.leftover_wal.lock();
-    if let LeftoverWal::Synced(last_batch) = *wal {
-        *wal = LeftoverWal::Unsynced(last_batch);
+    if let LeftoverWal::Synced(end) = *wal {
+        *wal = LeftoverWal::Unsynced(end);
     }
 }
 

@@ -13,8 +13,6 @@
 //! To *checkpoint* is to copy the log's pages into the file. The shard's `state.leftover_wal` records whether a log was left, and whether
 //! it is synced. Its `open_close_lock` keeps other threads from opening, closing or discarding the file meanwhile.
 
-use std::sync::Arc;
-
 use super::Shard;
 use crate::disk::Kind;
 use crate::store::directory::files;
@@ -32,7 +30,6 @@ impl Shard {
         // Fail if the file was deleted, as SQLite would create an empty one.
         self.context().expected_files.check_exists(self.id(), self.path())?;
         let mut writer = self.temporary_writer()?;
-        self.check_wal_not_lost(writer.batch())?;
         let done = work(&mut writer)?;
         if *self.state.leftover_wal.lock() != LeftoverWal::None {
             writer.sync()?;
@@ -83,6 +80,7 @@ impl Shard {
         let config = self.config();
         let (conn, meta) =
             schema::open_writer(&*config.disk, &config.root_dir, self.path(), self.context().creates_checksums())?;
-        Ok(Writer::new(conn, meta, Arc::clone(&config.disk), self.path().to_owned()))
+        self.check_no_writes_lost(&meta)?;
+        Ok(self.new_writer(conn, meta))
     }
 }

@@ -57,7 +57,7 @@ impl ShardFile {
         context.expected_files.check_exists(id, path)?;
         let (conn, mut meta) =
             schema::open_writer(&**disk, &context.config.root_dir, path, context.creates_checksums())?;
-        shard.check_wal_not_lost(meta.last_batch_number)?;
+        shard.check_no_writes_lost(&meta)?;
         context.expected_files.add(id);
         // A WAL that was left at the last close and synced since needs no further sync. But a sync also saves the digest, so one is
         // still due if the file has none.
@@ -69,7 +69,7 @@ impl ShardFile {
         Self::schedule_cleanup(shard, &conn).map_err(Error::sqlite("reading", path))?;
         let gc_floor = meta.gc_floor;
         let has_snapshot = schema::snapshot_position(&conn).map_err(Error::sqlite("reading", path))?.is_some();
-        let mut writer = Writer::new(conn, meta, Arc::clone(disk), path.to_owned());
+        let mut writer = shard.new_writer(conn, meta);
         // A killed process leaves rows of a snapshot that are neither synced nor in the journal, and a comparison would count them.
         if has_snapshot {
             writer.sync()?;

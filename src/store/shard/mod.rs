@@ -12,10 +12,11 @@
 //! | --- | --- |
 //! | `state`, `file`, `context` | the two parts above, and what all shards of a store have in common |
 //! | `open_files`, `closed_file` | open and close files within their bound; work on a file that stays closed |
+//! | `rollback` | notices a file that has lost writes |
 //! | `admission`, `frames`, `queue`, `applier` | a write: disk space for it, its frame in memory, its row in the file |
 //! | `reads`, `bounded_rows`, `value_size`, `scans`, `list`, `cursor`, `portable_scan` | read keys and ranges |
 //! | `compare`, `recent_changes`, `scrub`, `tombstones`, `expiry`, `flushed` | serve repair and garbage collection |
-//! | `pages`, `orphans` | serve collections that are stored in pages |
+//! | `pages`, `orphans`, `torn_collections` | serve collections that are stored in pages |
 //! | `remote_rows` | rows of a shard that is used without a copy |
 //! | `counts` | numbers of keys and bytes |
 //! | `backup`, `salvage`, `transfer` | copy the shard |
@@ -47,11 +48,13 @@ mod queue;
 pub(super) mod reads;
 pub(super) mod recent_changes;
 mod remote_rows;
+mod rollback;
 mod salvage;
 mod scans;
 pub(super) mod scrub;
 mod state;
 mod tombstones;
+mod torn_collections;
 pub(super) mod transfer;
 mod value_size;
 pub(super) mod victims;

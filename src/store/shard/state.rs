@@ -17,7 +17,6 @@
 //! [`ReadBarrier`], all its keys are unsettled.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -271,18 +270,6 @@ impl Shard {
         self.state.file_tag.renew();
         self.state.overlay.file_gone();
         self.state.recent.lock().forget();
-    }
-
-    /// Fails if a reopened file has lost writes: the WAL that was left beside it is gone, and its contents are not in the file. The applier
-    /// numbers the batches of frames that it writes, and `last_batch` is the last number that the file has.
-    pub(super) fn check_wal_not_lost(&self, last_batch: u64) -> Result<(), Error> {
-        match *self.state.leftover_wal.lock() {
-            LeftoverWal::Synced(in_wal) | LeftoverWal::Unsynced(in_wal) if last_batch < in_wal => {
-                let why = format!("batch {in_wal} was in its log and is gone; the file ends with {last_batch}");
-                Err(Error::io("opening", self.path(), io::Error::new(io::ErrorKind::InvalidData, why)))
-            }
-            _ => Ok(()),
-        }
     }
 
     /// The key's committed row and the GC floor, if the overlay or the row cache has the row. `None` if the file would have to be read.

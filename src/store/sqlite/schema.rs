@@ -64,6 +64,7 @@ const TABLES: [(&str, &str); 6] = [
 /// ID, because a node that starts over with a new ID may have lost some of those rows.
 const COMPLETE_KEY: &str = "whole";
 const SNAPSHOT_KEY: &str = "snapshot";
+pub(super) const SYNC_COUNT_KEY: &str = "syncs";
 
 /// The facts that a shard file keeps about itself.
 #[derive(Debug)]
@@ -72,6 +73,8 @@ pub(crate) struct FileMeta {
     pub(crate) gc_floor: Ballot,
     /// The number of the last batch of frames applied: tells a reader which batches its snapshot holds.
     pub(crate) last_batch_number: u64,
+    /// See `writer/wal.rs`.
+    pub(crate) sync_count: i64,
     /// The digest of the rows. `None` if it has to be rebuilt from them.
     pub(crate) digest: Option<Digest>,
     /// `None` if the rows have to be counted.
@@ -233,6 +236,7 @@ fn read_meta(conn: &Connection, fresh: bool) -> rusqlite::Result<FileMeta> {
     Ok(FileMeta {
         gc_floor,
         last_batch_number: batch,
+        sync_count: meta(conn, SYNC_COUNT_KEY)?,
         digest,
         counts,
         unflushed,

@@ -5,12 +5,13 @@ use std::io;
 use std::time::Duration;
 
 use outrigger_protocol::clock::Clock;
+use outrigger_protocol::store::update::Op;
 use outrigger_types::ShardId;
 use tokio::sync::watch;
 
 use super::{Cluster, FIRST, PATIENCE, Port, name, pipeline, until, wanted};
 use crate::tests::fakes::FakeDisk;
-use crate::{Recovery, SettledVoters};
+use crate::{Recovery, SettledVoters, Shards};
 
 impl Cluster {
     async fn start_new(&mut self, voter: usize) {
@@ -240,6 +241,33 @@ async fn a_recovery_gives_up_a_lost_file_only_if_no_survivor_has_it() {
         cluster.start(2).await;
         assert_eq!(cluster.ask("?old").await, survivors.len() as u64);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_copy_in_the_place_of_a_lost_file_brings_no_deleted_key_back() {
+    let mut cluster = Cluster::new().await;
+    pipeline(&cluster.pod, &["+a", "+b", "+c", "+d", "+e", "+z"]).await;
+    cluster.all_have_the_same_rows().await;
+    let old_copy = cluster.voters[&2].1.rows.lock().clone();
+    pipeline(&cluster.pod, &["-a", "-z"]).await;
+    for _ in 0..200 {
+        cluster.ask("+c").await;
+    }
+    for voter in 0..2 {
+        cluster.kill(voter).await;
+        cluster.disks[voter].1.lock().synced_rows.retain(|_, row| row.op != Op::Del);
+    }
+    cluster.disks[2].1.lock().is_damaged = true;
+    until(|| (!cluster.disks[2].1.lock().is_damaged).then_some(())).await;
+    cluster.kill(2).await;
+    cluster.disks[2].1.lock().synced_rows = old_copy;
+    for voter in 0..3 {
+        cluster.start(voter).await;
+    }
+    let restored = &cluster.voters[&2].1;
+    until(|| restored.is_healthy().then_some(())).await;
+    let values = restored.rows.lock().values().filter(|row| row.op != Op::Del).count();
+    assert_eq!(values, 4);
 }
 
 #[tokio::test(start_paused = true)]

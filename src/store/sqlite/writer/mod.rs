@@ -30,7 +30,7 @@ use rusqlite::{Connection, TransactionBehavior};
 pub(crate) use self::fault::FileFault;
 pub(crate) use self::low_space::ShrinkOutcome;
 pub use self::repair::RowRepair;
-pub(crate) use self::wal::LeftoverWal;
+pub(crate) use self::wal::{LeftoverWal, SyncRecorder};
 use super::queries;
 use super::schema::{self, FileMeta};
 use super::upserts::{self, FrameWithRowid, apply_one};
@@ -75,6 +75,9 @@ pub(crate) struct Writer {
     gc_floor: Ballot,
     /// The number of the last batch in the file.
     batch: u64,
+    /// See `wal.rs`. It rises only with a recorder.
+    sync_count: i64,
+    sync_recorder: Option<Box<dyn SyncRecorder>>,
     digest: DigestState,
     /// The file holds the current digest.
     is_digest_saved: bool,
@@ -87,7 +90,13 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn new(conn: Connection, meta: FileMeta, disk: Arc<dyn Disk>, path: PathBuf) -> Self {
+    pub(crate) fn new(
+        conn: Connection,
+        meta: FileMeta,
+        disk: Arc<dyn Disk>,
+        path: PathBuf,
+        sync_recorder: Option<Box<dyn SyncRecorder>>,
+    ) -> Self {
         Self {
             conn,
             disk,
@@ -101,6 +110,8 @@ impl Writer {
             wal_bytes: meta.wal_bytes,
             gc_floor: meta.gc_floor,
             batch: meta.last_batch_number,
+            sync_count: meta.sync_count,
+            sync_recorder,
             is_digest_saved: meta.is_digest_saved,
             counts: meta.counts.unwrap_or_default(),
             is_counted: meta.counts.is_some(),
@@ -274,11 +285,6 @@ impl Writer {
 
     pub(crate) fn gc_floor(&self) -> Ballot {
         self.gc_floor
-    }
-
-    /// The number of the last batch in the file.
-    pub(crate) fn batch(&self) -> u64 {
-        self.batch
     }
 
     /// The summary of the file's digest, if that is known.

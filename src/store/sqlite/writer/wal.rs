@@ -4,7 +4,11 @@
 //!
 //! A *frame* here is one committed change of a row, as elsewhere in the store, and not SQLite's term for a page in the WAL. The applier
 //! writes frames in numbered *batches*.
+//!
+//! SQLite takes a damaged page in the WAL for its end, and reports no error. So a file can keep a *sync count*, which rises before each
+//! checkpoint or sync and is recorded elsewhere after it. A file with a lower count than the record has lost what it once had.
 
+use std::fmt::Debug;
 use std::path::Path;
 
 use rusqlite::config::DbConfig;
@@ -34,14 +38,37 @@ pub(crate) enum LeftoverWal {
     /// No WAL was left, as far as is known.
     #[default]
     None,
-    /// A durable WAL, with the number of the last batch of frames in it. Another program that is the last to close the file checkpoints and
-    /// removes the WAL (<https://www.sqlite.org/wal.html>).
-    Synced(u64),
-    /// A WAL up to this batch, perhaps not durable yet.
-    Unsynced(u64),
+    /// A durable WAL. Another program that is the last to close the file checkpoints and removes it (<https://www.sqlite.org/wal.html>).
+    Synced(WalEnd),
+    /// A WAL that is perhaps not durable yet.
+    Unsynced(WalEnd),
+}
+
+/// What the file says of itself at the end of its WAL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct WalEnd {
+    pub(crate) batch: u64,
+    pub(crate) sync_count: i64,
+}
+
+/// Keeps a file's sync count outside the file.
+pub(crate) trait SyncRecorder: Debug + Send {
+    /// The file has this count durably.
+    fn record_sync_count(&self, count: i64);
 }
 
 impl Writer {
+    /// Returns whether it has risen. It does not on a full disk.
+    fn raise_sync_count(&mut self) -> Result<bool, Error> {
+        if self.sync_recorder.is_none() {
+            return Ok(false);
+        }
+        let raised = schema::set_meta(&self.conn, schema::SYNC_COUNT_KEY, self.sync_count + 1);
+        let has_risen = self.ignore_transient_error("writing", raised)?.is_some();
+        self.sync_count += i64::from(has_risen);
+        Ok(has_risen)
+    }
+
     /// Counts what these frames added to the WAL, and checkpoints it once it is long.
     pub(super) fn checkpoint_if_wal_is_long(&mut self, frames: &[FrameWithRowid<'_>]) -> Result<(), Error> {
         let value_bytes: usize = frames.iter().map(|frame| frame.pending.op.value_bytes()).sum();
@@ -75,9 +102,21 @@ impl Writer {
     /// Copies what it can of the WAL into the file without waiting for anyone. A full disk is no failure here: the
     /// WAL keeps what could not be copied.
     pub(super) fn checkpoint_passive(&mut self) -> Result<(), Error> {
+        self.checkpoint_and_sync(false)
+    }
+
+    fn checkpoint_and_sync(&mut self, must_sync: bool) -> Result<(), Error> {
+        // A WAL that is cut short after this would hide the file's newer pages behind its older ones.
+        let has_new_count = self.raise_sync_count()?;
         self.wal_bytes = 0;
         let done = self.conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()));
-        self.ignore_transient_error("checkpointing", done).map(drop)
+        self.ignore_transient_error("checkpointing", done)?;
+        if must_sync || has_new_count {
+            files::sync_wal(&*self.disk, &self.path)?;
+            self.sync_directories()?;
+            self.sync_recorder.iter().for_each(|recorder| recorder.record_sync_count(self.sync_count));
+        }
+        Ok(())
     }
 
     /// Empties the WAL into the file, waiting up to the busy timeout for readers. Returns false if a reader blocked it.
@@ -96,9 +135,7 @@ impl Writer {
         }
         self.save_digest()?;
         self.ensure_checkpoint_syncs()?;
-        self.checkpoint_passive()?;
-        files::sync_wal(&*self.disk, &self.path)?;
-        self.sync_directories()?;
+        self.checkpoint_and_sync(true)?;
         self.is_unsynced = false;
         Ok(())
     }
@@ -122,9 +159,13 @@ impl Writer {
             return self.sync().map(|()| LeftoverWal::None);
         }
         self.save_digest()?;
+        if self.is_unsynced {
+            self.raise_sync_count()?;
+        }
         let no_checkpoint = DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
         self.conn.set_db_config(no_checkpoint, true).map_err(Error::sqlite("closing", &self.path))?;
-        Ok(if self.is_unsynced { LeftoverWal::Unsynced(self.batch) } else { LeftoverWal::Synced(self.batch) })
+        let end = WalEnd { batch: self.batch, sync_count: self.sync_count };
+        Ok(if self.is_unsynced { LeftoverWal::Unsynced(end) } else { LeftoverWal::Synced(end) })
     }
 
     /// Closes a file that failed: nothing more is written to it.
