@@ -122,6 +122,9 @@ async fn run_housekeeping(view: Arc<NodeView>) {
     loop {
         ready.set(if view.ready().is_ok() { 1.0 } else { 0.0 });
         update_voter_gauges(&view);
+        if let Some(log) = view.log.get() {
+            metrics::gauge!(telemetry::LOST_SHARDS).set(log.store.shards_missing_rows().len() as f64);
+        }
         for link in view.transport.links() {
             let Some(peer) = view.handshake.metric_label(&link.node) else { continue };
             let seconds = link.round_trip.as_secs_f64();

@@ -101,17 +101,20 @@ def test_a_file_that_has_lost_its_last_writes_is_never_read(install: Callable[..
     # A reader keeps the writes in the WAL.
     with contextlib.closing(sqlite3.connect(file_of(node))) as reader:
         reader.executescript("BEGIN; SELECT count(*) FROM kv")
+        node.redis().set("earlier", "write")
+        until(lambda: "earlier" in stored_keys(node))
         node.redis().set("key-1", ROWS[b"key-1"])
         outlast_the_log(node)
         node.stop(signal.SIGTERM)
         if loss != "older copy":
             wal = file_of(node).with_suffix(".db-wal")
-            files[wal] = wal.read_bytes().replace(b"key-1value-1", b"key-1value-2")
+            files = {file_of(node): file_of(node).read_bytes(), wal: wal.read_bytes().replace(b"key-1value-1", b"key-1value-2")}
     for path, content in files.items():
         path.write_bytes(content)
     installation.start(node)
     until(lambda: is_whole(local(node)) and "the lost file of this shard is restored" in node.log.read_text())
     assert "lacks writes that it once had" in node.log.read_text()
+    assert file_of(node).with_suffix(".db.lost").read_bytes() == files[file_of(node)]
 
 
 def test_a_leader_builds_on_no_changed_value(install: Callable[..., Installation]) -> None:
@@ -265,6 +268,7 @@ def test_a_recovery_leaves_large_collections_whole_or_absent(install: Callable[.
         path.unlink()
     node.start()
     until(lambda: "cluster recover" in node.run("status").stdout)
+    until(lambda: b"outrigger_lost_shards 1" in node.admin("/metrics").body)
     if source == "copy of the file":
         node.stop()
         for path in file_of(node).parent.glob("default.db*"):

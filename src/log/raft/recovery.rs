@@ -78,12 +78,12 @@ impl Recovery {
         for entry in entries {
             machine.advance(&mut state, entry).await?;
         }
+        let version = state.remembered.version;
+        self.replace_log(disk_id, machine, state).await?;
         let given_up = machine.storage.lost();
         for shard in &given_up {
-            delete_torn_keys(&*machine.shards, shard, state.remembered.version).await?;
-        }
-        self.replace_log(disk_id, machine, state).await?;
-        for shard in &given_up {
+            // Not earlier: as long as the old log stands, another voter may still bring the rest.
+            delete_torn_keys(&*machine.shards, shard, version).await?;
             machine.storage.set_lost(shard, false).await?;
             machine.shards.set_restoring(shard, false);
         }
@@ -115,7 +115,8 @@ async fn delete_torn_keys(shards: &dyn Shards, shard: &ShardId, version: Ballot)
         return Ok(());
     }
     tracing::warn!(%shard, keys = torn.len(), "deleting the large collections of which only parts are left");
-    delete_missing(shards, shard, (None, None), |key| !torn.contains(key), version).await
+    delete_missing(shards, shard, (None, None), |key| !torn.contains(key), version).await?;
+    shards.sync_shard(shard).await
 }
 
 /// Returns the state that the shards have reached, and the voter's entries after that.

@@ -89,7 +89,7 @@ impl Store {
     /// Removes the shard's file and its WAL. The caller holds `open_close_lock`.
     fn remove_closed_file(&self, shard: &Shard) -> Result<(), Error> {
         let poison_if_fatal = |error: &Error| shard.poison_if_fatal(error);
-        shard.checkpoint_and_empty_wal()?;
+        shard.checkpoint_and_empty_wal().inspect_err(poison_if_fatal)?;
         // Take the shard off the list of expected files first, or the removed file would count as lost.
         self.context.expected_files.remove(shard.id()).inspect_err(poison_if_fatal)?;
         // From here on the rows may be gone. So a concurrent commit must not trust what it read from them, nor a read the row cache.

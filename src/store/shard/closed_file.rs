@@ -80,7 +80,7 @@ impl Shard {
         let config = self.config();
         let (conn, meta) =
             schema::open_writer(&*config.disk, &config.root_dir, self.path(), self.context().creates_checksums())?;
-        self.check_no_writes_lost(&meta)?;
+        self.check_no_writes_lost(&conn, &meta)?;
         Ok(self.new_writer(conn, meta))
     }
 }

@@ -57,7 +57,7 @@ impl ShardFile {
         context.expected_files.check_exists(id, path)?;
         let (conn, mut meta) =
             schema::open_writer(&**disk, &context.config.root_dir, path, context.creates_checksums())?;
-        shard.check_no_writes_lost(&meta)?;
+        shard.check_no_writes_lost(&conn, &meta)?;
         context.expected_files.add(id);
         // A WAL that was left at the last close and synced since needs no further sync. But a sync also saves the digest, so one is
         // still due if the file has none.

@@ -7,13 +7,17 @@ use rusqlite::Connection;
 
 use super::Shard;
 use crate::store::Error;
-use crate::store::sqlite::schema::FileMeta;
+use crate::store::sqlite::schema::{self, FileMeta};
 use crate::store::sqlite::writer::{LeftoverWal, SyncRecorder, Writer};
 
 impl Shard {
     /// `meta` is what the file says as it is opened.
-    pub(super) fn check_no_writes_lost(&self, meta: &FileMeta) -> Result<(), Error> {
-        let lost = |why| Err(Error::io("opening", self.path(), io::Error::new(io::ErrorKind::InvalidData, why)));
+    pub(super) fn check_no_writes_lost(&self, conn: &Connection, meta: &FileMeta) -> Result<(), Error> {
+        let lost = |why| {
+            // What is left of the WAL may be older than the file's pages, which a rescue needs.
+            schema::abandon(conn);
+            Err(Error::io("opening", self.path(), io::Error::new(io::ErrorKind::InvalidData, why)))
+        };
         let (leftover_wal, last_batch) = (*self.state.leftover_wal.lock(), meta.last_batch_number);
         if let LeftoverWal::Synced(end) | LeftoverWal::Unsynced(end) = leftover_wal
             && last_batch < end.batch

@@ -220,6 +220,12 @@ pub(crate) fn open_reader(disk: &dyn Disk, path: &Path) -> Result<Connection, Er
     Ok(conn)
 }
 
+/// Keeps the connection of a file that has failed from checkpointing it on close.
+pub(crate) fn abandon(conn: &Connection) {
+    // SQLite refuses only an option that it does not know.
+    let _ = conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
+}
+
 fn read_meta(conn: &Connection, fresh: bool) -> rusqlite::Result<FileMeta> {
     let gc_floor = Ballot(meta(conn, "gc_floor")?);
     let batch = u64::try_from(meta(conn, "batch")?).unwrap_or(0);

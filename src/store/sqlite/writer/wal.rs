@@ -170,8 +170,7 @@ impl Writer {
 
     /// Closes a file that failed: nothing more is written to it.
     pub(crate) fn abandon(self) {
-        // If this fails too, SQLite tries to checkpoint on close. That does not matter, as the file is abandoned.
-        let _ = self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
+        schema::abandon(&self.conn);
     }
 
     /// Syncs the directory entries of the file and its WAL, once. A crashed process may have created them without
