@@ -109,7 +109,7 @@ impl Shards for StoredShards {
     }
 
     async fn replace(&self, id: &ShardId) -> io::Result<()> {
-        tracing::error!(shard = %id, "this voter's file of the shard is lost; it fetches the rows from another");
+        tracing::error!(shard = %id, "this voter's file of the shard is lost; it fetches the rows from a voter that has them");
         loop {
             let id = id.clone();
             match self.off_thread(move |store| Ok(store.replace_failed_file(&id))).await? {

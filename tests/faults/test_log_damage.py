@@ -117,6 +117,22 @@ def test_a_file_that_has_lost_its_last_writes_is_never_read(install: Callable[..
     assert file_of(node).with_suffix(".db.lost").read_bytes() == files[file_of(node)]
 
 
+def test_another_voters_file_counts_as_lost(install: Callable[..., Installation]) -> None:
+    installation = install(voters=PATIENT).start()
+    node, other, _ = installation.voters
+    # The other file has been synced more often.
+    for _ in range(2):
+        fill(other)
+        other.stop(signal.SIGTERM)
+        older = file_of(other).read_bytes()
+        installation.start(other)
+    fill(node)
+    node.stop(signal.SIGTERM)
+    file_of(node).write_bytes(older)
+    installation.start(node)
+    until(lambda: is_whole(local(node)) and "the lost file of this shard is restored" in node.log.read_text())
+
+
 def test_a_leader_builds_on_no_changed_value(install: Callable[..., Installation]) -> None:
     """It is the only running voter that has the write, and so is elected."""
     installation = install(voters=PATIENT).start()

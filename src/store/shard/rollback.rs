@@ -1,4 +1,4 @@
-//! Notices a shard file that lacks writes which it once had: its write-ahead log (*WAL*) is gone or damaged, or it is an older copy.
+//! Notices a shard file that lacks writes which it once had: its write-ahead log (*WAL*) is gone or damaged, or it is an older copy or another file.
 
 use std::io;
 use std::sync::Arc;
@@ -24,8 +24,12 @@ impl Shard {
         {
             return lost(format!("batch {} was in its log and is gone; the file ends with {last_batch}", end.batch));
         }
-        if self.counts_syncs() && self.context().expected_files.sync_count(self.id()) > Some(meta.sync_count) {
-            return lost("it lacks writes that it once had: it is an older copy, or its -wal file is damaged".into());
+        if self.counts_syncs()
+            && let Some(recorded) = self.context().expected_files.sync_count(self.id())
+            && !follows(meta.sync_count, recorded)
+        {
+            let causes = "it is an older copy or another node's, or its -wal file is damaged";
+            return lost(format!("it lacks writes that it once had: {causes}"));
         }
         Ok(())
     }
@@ -50,6 +54,11 @@ impl Shard {
             self.record_sync_count(end.sync_count);
         }
     }
+}
+
+/// Whether a file that once had the sync count `recorded` can have this one now. That of another file is far off.
+fn follows(count: i64, recorded: i64) -> bool {
+    recorded == 0 || u32::try_from(count.wrapping_sub(recorded)).is_ok()
 }
 
 impl SyncRecorder for Shard {

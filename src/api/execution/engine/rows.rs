@@ -31,7 +31,10 @@ impl LeaderRows {
     ) -> Result<Self, Error> {
         let stored = store.find(&id).await?;
         if store.is_missing_rows(&id) {
-            return Err(Rejection::Refused(format!("the leader has lost its file of {id}")).into());
+            return Err(Rejection::Refused(format!(
+                "the leader has lost its file of {id}; if that lasts, see `outrigger status`"
+            ))
+            .into());
         }
         let flush_version = match in_flight.get(&id, &flush_marker()) {
             Some(StoredRow { op: Op::Put(_), upd, .. }) => upd,

@@ -7,6 +7,7 @@
 //!
 //! SQLite takes a damaged page in the WAL for its end, and reports no error. So a file can keep a *sync count*, which rises before each
 //! checkpoint or sync and is recorded elsewhere after it. A file with a lower count than the record has lost what it once had.
+//! The count is zero until it first rises, to a random number. So it also tells one file from another.
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -63,9 +64,12 @@ impl Writer {
         if self.sync_recorder.is_none() {
             return Ok(false);
         }
-        let raised = schema::set_meta(&self.conn, schema::SYNC_COUNT_KEY, self.sync_count + 1);
+        let next = if self.sync_count == 0 { rand::random() } else { self.sync_count.wrapping_add(1) };
+        let raised = schema::set_meta(&self.conn, schema::SYNC_COUNT_KEY, next);
         let has_risen = self.ignore_transient_error("writing", raised)?.is_some();
-        self.sync_count += i64::from(has_risen);
+        if has_risen {
+            self.sync_count = next;
+        }
         Ok(has_risen)
     }
 
