@@ -29,6 +29,7 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from statistics import median, quantiles
 from threading import Event
+from unittest.mock import patch
 
 from fleet import SETTLE_SECONDS, VOTERS, Node, free_ports
 from queues import BINARY, ask, positive, soon
@@ -134,7 +135,9 @@ def outrigger(home: Path, stack: ExitStack) -> float:
     ports = free_ports(len(VOTERS))
     (home / "key").touch(0o600)
     (home / "key").write_text(secrets.token_hex(32))
-    stop(start(home, ports, stack))
+    # The Raft log knows rows that it has not written only from a conversion.
+    with patch.dict(os.environ, OUTRIGGER_REPLICATION=""):
+        stop(start(home, ports, stack))
     fill([home / voter / SHARD for voter in VOTERS])
     a, b, c = start(home, ports, stack)
     wait("the voters have compared rows", lambda: all(ask(node.socket, "READWRITE", "SCAN 0") for node in (a, b, c)))
