@@ -237,6 +237,7 @@ def test_a_file_gets_its_checksums_back_after_a_vacuum(install: Callable[..., In
     until(lambda: is_whole(local(node)))
 
 
+@pytest.mark.usefixtures("short_log")
 def test_a_single_node_is_rescued_as_the_manual_says(install: Callable[..., Installation], tmp_path: Path) -> None:
     installation = install(voters=PATIENT)
     node = installation.voters[0]
@@ -245,17 +246,20 @@ def test_a_single_node_is_rescued_as_the_manual_says(install: Callable[..., Inst
     # The first field that expires adds a table to the file, in a transaction that has made it longer.
     node.redis().pipeline().set("a", b"y" * 20_000).hset("h", "f", "v").execute_command("HEXPIRE h 700 FIELDS 1 f").execute()
     fill(node)
+    outlast_the_log(node)
     node.stop(signal.SIGTERM)
     assert "checksum:" not in node.log.read_text()
     change_bytes(node, b"key-17value-17", b"key-17value-71")
     node.start()
     until(lambda: accepts_clients(node))
-    is_whole(node.redis())
+    assert not is_whole(node.redis())
     until(file_of(node).with_suffix(".db.lost").exists)
     assert "cluster recover" in node.run("status").stdout
     rescue = str(tmp_path / "rescue")
     assert node.run("backup", rescue, "--consistency", "local").returncode == 3
     assert node.run("cluster", "recover", "--force").returncode == 0
+    until(node.is_ready)
+    assert node.redis().exists(*ROWS) == 0
     until(lambda: node.run("restore", rescue, "--if-absent", "--yes").returncode == 0)
     assert node.redis().exists(*ROWS) == len(ROWS)
 
