@@ -306,9 +306,9 @@ pub struct ClusterReport {
     /// The oldest version of the peers' protocol that a member may speak. Absent if the answering node predates protocol levels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protocol_level: Option<u16>,
-    /// The voter that runs the commands. Absent unless the cluster has a log, and the answering node reaches its leader.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub leader: Option<NodeId>,
+    /// The Raft logs, among which the shards are divided. Empty if the cluster has none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<GroupStatus>,
     /// The resource usage of each node that publishes it. For an unreachable node, these are its last values.
     #[serde(default)]
     pub vitals: BTreeMap<NodeId, Vitals>,
@@ -328,12 +328,25 @@ impl ClusterReport {
             status,
             versions,
             protocol_level: None,
-            leader: None,
+            groups: Vec::new(),
             vitals: BTreeMap::new(),
             scaling: None,
             backups: None,
         }
     }
+}
+
+/// One Raft log.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct GroupStatus {
+    /// Group 0 has the cluster's own shards.
+    pub number: u8,
+    /// The replicas of its shards, sorted. While a change is under way, these are both the old and the new ones.
+    pub voters: Vec<NodeId>,
+    /// The voter that runs its commands. Absent unless the answering node reaches it. An observer only looks for those of the groups that it uses.
+    pub leader: Option<NodeId>,
 }
 
 /// One shard, as `GET /v1/shards` lists it.

@@ -36,7 +36,7 @@ pub use admission::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX};
 pub use admission::pool::INPUT_BYTES_MAX;
 pub use error::ApiError;
 pub use execution::backup::Copied;
-pub(crate) use execution::engine::{CopySettings, Engine, LogOutbox, LogRole, NodeCopies, not_on_log};
+pub(crate) use execution::engine::{CopySettings, Engine, GroupParts, LogGroup, LogOutbox, LogRole, not_on_log};
 pub use execution::locks::{PREFIX as LOCK_PREFIX, is_lock};
 pub(crate) use execution::pages::{Destination, Upload};
 pub(crate) use execution::peers::Peers;

@@ -1,12 +1,15 @@
 //! The commands that inspect a node or its configuration: `status`, `shards` and `check-config`.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use clap::Args;
 use outrigger::client::Client;
 use outrigger::cluster::membership::majority;
-use outrigger::cluster::status::{ClusterReport, ClusterStatus, NodeStatus, Role, ScrubStatus, ShardStatus};
+use outrigger::cluster::status::{
+    ClusterReport, ClusterStatus, GroupStatus, NodeStatus, Role, ScrubStatus, ShardStatus,
+};
 use outrigger::config::{Environment, Overrides, Setup};
 use outrigger::types::{NodeId, Org};
 
@@ -74,7 +77,7 @@ impl Status {
 
 /// The first lines of `status` and `top`: whether there is a quorum, and what is wrong.
 pub(super) fn render_heading(
-    ClusterReport { status, protocol_level, leader, scaling, .. }: &ClusterReport,
+    ClusterReport { status, protocol_level, groups, scaling, .. }: &ClusterReport,
     colours: bool,
 ) -> String {
     let voting = |node: &&NodeStatus| node.live && node.role == Role::Voter && status.voters.contains(&node.node);
@@ -90,15 +93,15 @@ pub(super) fn render_heading(
     let mut out = String::new();
     let cluster = paint(&status.cluster, Tone::Strong, colours);
     let quorum = paint(quorum, tone, colours);
-    let leader = leader.as_ref().map_or_else(String::new, |leader| format!("   leader {leader}"));
     let _ = writeln!(
         out,
-        "cluster {cluster}   {quorum}: {live} of {} voters live, {needed} needed{leader}   epoch {}   seen by {} ({})",
+        "cluster {cluster}   {quorum}: {live} of {} voters live, {needed} needed   epoch {}   seen by {} ({})",
         status.voters.len(),
         status.epoch,
         status.node,
         status.version
     );
+    out += &render_leaders(groups);
     out += &render_replicas(status);
     // Level 10 is the usual one. A node that has yet to join knows none.
     match protocol_level {
@@ -167,6 +170,21 @@ fn render_status(report @ ClusterReport { status, versions, backups, .. }: &Clus
         let _ = writeln!(out, "outbox: {entries} local writes ({bytes}) wait for a quorum, the oldest for {oldest}");
     }
     out
+}
+
+/// How many of the clients' groups each voter leads, as far as the node knows.
+fn render_leaders(groups: &[GroupStatus]) -> String {
+    let (mut counts, of_clients) = (BTreeMap::<_, usize>::new(), groups.iter().filter(|group| group.number > 0));
+    of_clients
+        .clone()
+        .filter_map(|group| group.leader.as_ref())
+        .for_each(|leader| *counts.entry(leader).or_default() += 1);
+    let counts: Vec<_> = counts.iter().map(|(leader, count)| format!("{leader} leads {count}")).collect();
+    if counts.is_empty() {
+        String::new()
+    } else {
+        format!("{} groups of shards: {}\n", of_clients.count(), counts.join(", "))
+    }
 }
 
 /// When this node's files were last scrubbed, and what is wrong with them.

@@ -54,16 +54,16 @@ pub trait StatusSource: Send + Sync + 'static {
         None
     }
 
-    /// The voter that leads the Raft log, if this node reaches one.
-    fn leader(&self) -> Option<NodeId> {
-        None
+    /// The Raft logs, if the cluster has them.
+    fn groups(&self) -> Vec<GroupStatus> {
+        Vec::new()
     }
 
     /// Builds the answer to `GET /v1/cluster` from `status`, the part of the status that the client may see.
     fn report(&self, status: ClusterStatus) -> ClusterReport {
         let mut report = ClusterReport::new(status, self.versions());
         report.protocol_level = self.protocol_level();
-        report.leader = self.leader();
+        report.groups = self.groups();
         report.vitals = self.vitals();
         report.scaling = self.scaling();
         report.backups = self.backups();

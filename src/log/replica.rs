@@ -1,8 +1,9 @@
-//! A voter's replica of the log: starts its parts, and hands each incoming stream to the one that it is for.
+//! A voter's replica of a group's log: starts its parts, and hands each incoming stream to the one that it is for.
 
 use std::io;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use outrigger_protocol::clock::Clock;
 use outrigger_types::{Ballot, NodeId};
 use parking_lot::Mutex;
@@ -12,8 +13,9 @@ use tokio::task::JoinSet;
 use crate::Time;
 use crate::comparison;
 use crate::history::{self, History, HistoryQuery};
-use crate::journal::OpenedJournal;
+use crate::journal::GroupJournal;
 use crate::leader::{self, Inbox, Runner, Settings};
+use crate::limits::Limits;
 use crate::raft::{Group, SettledVoters, VoterCopy};
 use crate::shards::Shards;
 use crate::stream::{Network, Opening, Stream, with_loopback};
@@ -25,8 +27,10 @@ pub struct ReplicaParts {
     pub name: NodeId,
     /// While it leads, it makes these the log's voters.
     pub voters: watch::Receiver<Voters>,
+    /// It founds no log before this is true.
+    pub may_found: watch::Receiver<bool>,
     /// Holds the entries and the vote.
-    pub journal: OpenedJournal,
+    pub journal: GroupJournal,
     /// Gets the committed rows.
     pub shards: Arc<dyn Shards>,
     /// To the other voters.
@@ -37,13 +41,11 @@ pub struct ReplicaParts {
     pub time: Time,
     /// The system's, by which leases and rests end.
     pub clock: Arc<dyn Clock>,
-    /// For the record of the leases that it grants.
-    pub lease_bytes_max: usize,
-    /// For the entries in memory, beside the largest. It should be four times the journal's [`snapshot_bytes`](crate::Journal::snapshot_bytes).
-    pub log_bytes_max: usize,
+    /// The node's.
+    pub limits: Limits,
 }
 
-/// One voter's replica of the log.
+/// One voter's replica of a group's log.
 pub struct Replica {
     voters: watch::Receiver<Voters>,
     group: Group,
@@ -56,26 +58,23 @@ pub struct Replica {
 
 impl Replica {
     /// Replays the journal, and votes from then on.
-    pub async fn start(parts: ReplicaParts) -> io::Result<Self> {
-        let ReplicaParts {
-            name,
-            voters,
-            journal,
-            shards,
-            network,
-            incoming,
-            time,
-            clock,
-            lease_bytes_max,
-            log_bytes_max,
-        } = parts;
+    #[inline(never)]
+    #[must_use]
+    pub fn start(parts: ReplicaParts) -> BoxFuture<'static, io::Result<Self>> {
+        // The box has all of Raft compiled with this crate, and not with each user.
+        Box::pin(Self::open(parts))
+    }
+
+    async fn open(parts: ReplicaParts) -> io::Result<Self> {
+        let ReplicaParts { name, voters, may_found, journal, shards, network, incoming, time, clock, limits } = parts;
         let (network, own_streams) = with_loopback(name.clone(), network);
-        let group = Group::start(journal, shards, Arc::clone(&network), Arc::clone(&clock), log_bytes_max).await?;
+        let group = Group::start(journal, shards, Arc::clone(&network), Arc::clone(&clock), &limits.entries).await?;
         let (leadership, mut tasks) = (watch::Sender::new(None), JoinSet::new());
         for streams in [incoming, own_streams] {
             tasks.spawn(accept(streams, group.clone(), leadership.subscribe()));
         }
         tasks.spawn(group.clone().restore_lost_files(name.clone(), Arc::clone(&network)));
+        tasks.spawn(group.clone().found(name.clone(), voters.clone(), may_found, Arc::clone(&network)));
         tasks.spawn(group.clone().keep_voters(name, voters.clone(), Arc::clone(&network)));
         tasks.spawn(group.clone().compact());
         tasks.spawn(group.clone().keep_leader());
@@ -86,7 +85,7 @@ impl Replica {
             group,
             copy: Arc::new(copy),
             network,
-            settings: Settings { time, clock, lease_bytes_max },
+            settings: Settings { time, clock, limits },
             leadership,
             tasks: Mutex::new(tasks),
         })

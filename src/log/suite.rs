@@ -9,7 +9,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use outrigger_protocol::clock::Clock;
 
 use crate::raft::{Machine, Storage, Types};
-use crate::{OpenedJournal, Shards};
+use crate::{GroupId, OpenedJournal, Shards, SharedJournal};
 
 struct NewDisks<F>(F, Arc<dyn Clock>);
 
@@ -21,7 +21,8 @@ where
     async fn build(&self) -> Result<(G, Storage, Machine), StorageError<Types>> {
         let (guard, journal, shards) = self.0();
         let storage =
-            Storage::open(journal, usize::MAX).map_err(|error| StorageError::read(ErrorSource::from_error(&error)))?;
+            SharedJournal::start(journal).and_then(|journal| Storage::open_unbounded(journal.of(GroupId::SYSTEM)));
+        let storage = storage.map_err(|error| StorageError::read(ErrorSource::from_error(&error)))?;
         Ok((guard, storage.clone(), Machine::new(shards, storage, Arc::clone(&self.1))))
     }
 }

@@ -1,4 +1,4 @@
-//! The voters that the cluster's configuration asks for. Pure.
+//! The voters that the cluster's configuration asks of a group. Pure.
 
 use std::collections::BTreeSet;
 
@@ -13,6 +13,8 @@ pub struct Voters {
     pub old: BTreeSet<NodeId>,
     /// Those after it. They equal the old ones at all other times.
     pub new: BTreeSet<NodeId>,
+    /// The old one that is to lead while it is well, if any is preferred.
+    pub leader: Option<NodeId>,
 }
 
 impl Voters {
@@ -20,6 +22,22 @@ impl Voters {
     #[must_use]
     pub fn contains(&self, node: &NodeId) -> bool {
         self.old.contains(node) || self.new.contains(node)
+    }
+
+    /// The old and the new ones.
+    pub fn all(&self) -> impl Iterator<Item = &NodeId> {
+        self.old.union(&self.new)
+    }
+
+    /// Whether these nodes are a majority of the old ones, and of the new ones.
+    pub fn is_majority(&self, is_counted: impl Fn(&NodeId) -> bool) -> bool {
+        [&self.old, &self.new].iter().all(|all| 2 * all.iter().filter(|node| is_counted(node)).count() > all.len())
+    }
+
+    /// The one that begins the group's log.
+    #[must_use]
+    pub fn founder(&self) -> Option<&NodeId> {
+        self.leader.as_ref().or(self.old.first())
     }
 
     /// Whether a change is under way.

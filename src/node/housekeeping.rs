@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::task::JoinSet;
 
+use super::log::LogMember;
 use super::view::NodeView;
 use crate::api::{Peers, Service, messages};
 use crate::cluster::gossip::{self, Gossip};
@@ -26,7 +27,7 @@ pub(super) fn spawn_tasks(view: &Arc<NodeView>, service: &Arc<Service>, has_peer
     let mut tasks = JoinSet::new();
     tasks.spawn(run_housekeeping(view.clone()).boxed());
     if has_peers {
-        let peers = Peers::new(view.replicator.clone());
+        let peers = Peers::new(view.replicator.clone(), view.log.get().map(LogMember::voters));
         tasks.spawn(messages::serve_peers(service.clone(), &peers).boxed());
         tasks.spawn(messages::follow_peers(service.clone(), peers.clone(), view.handshake.connections()).boxed());
         service.set_peers(peers);

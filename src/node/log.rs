@@ -1,4 +1,4 @@
-//! The parts of a member that keeps its shards on the Raft log.
+//! The parts of a member that keeps its shards on the Raft logs.
 //!
 //! The log has the data directory, with its journal and the clients' shards. The driver of `replication::quorum` runs beside it, in a
 //! directory of its own, and never sees those shards. It decides who is a member, and keeps the cluster's time.
@@ -6,48 +6,48 @@
 use std::io;
 use std::sync::{Arc, OnceLock};
 
-use futures_util::future::OptionFuture;
-use outrigger_log::{OpenedJournal, Origin, OriginParts, Time, Voters};
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use outrigger_log::{GroupId, Limits, OpenedJournal, PerGroup, Time, Voters, place};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::conversion::{self, EarlierData};
-use super::log_role::{CurrentRole, Roles};
+use super::conversion::EarlierData;
+use super::log_role::{Roles, no_role};
 use super::scrub::LogPeers;
 use super::settings::scrub_config;
-use crate::api::{CopySettings, Engine, LogOutbox, LogRole, NodeCopies};
+use super::{log_recovery, log_voters};
+use crate::api::{CopySettings, Engine, GroupParts, LogGroup, LogOutbox};
 use crate::blocking;
 use crate::clock::Clock;
 use crate::cluster::change::ChangeError;
 use crate::cluster::identity::FoundingId;
-use crate::cluster::membership::Membership;
+use crate::cluster::status::GroupStatus;
 use crate::config::Setup;
 use crate::memory::MemoryBounds;
 use crate::replication::QuorumReplicator;
 use crate::replication::journal::{self, JournalConfig, Recovered, UnconvertedJournal};
-use crate::replication::log::{PeerStreams, StoredShards};
+use crate::replication::log::StoredShards;
 use crate::replication::quorum::{LogRecovery, NodeHandshake, RecoveryOrder, free_space};
 use crate::replication::scrubber::Scrubs;
 use crate::store::feed::Feed;
 use crate::store::{Store, free_space_to_start};
 use crate::transport::Transport;
-use crate::types::{NodeId, ShardId};
+use crate::types::ShardId;
 
 /// The driver writes only the members. Its margin on the disk follows from this too.
 pub(super) const DRIVER_SEGMENT_BYTES: u64 = 256 * 1024;
+
+const TASK_ENDED: &str = "the log's task has ended; its panic is in the log above";
 
 pub(super) struct LogMember {
     /// The clients' shards.
     pub(super) store: Arc<Store>,
     pub(super) engine: Arc<Engine>,
     pub(super) scrubs: Scrubs,
-    checksums_note: Arc<OnceLock<String>>,
-    name: NodeId,
-    voters: watch::Receiver<Voters>,
-    role: Arc<CurrentRole>,
+    roles: Arc<Roles>,
     recoveries: mpsc::Sender<RecoveryOrder>,
-    stopping: CancellationToken,
     failure: watch::Receiver<Option<String>>,
     /// What the conversion of an earlier release's data does. It is closed once there is none.
     conversion: watch::Receiver<String>,
@@ -73,9 +73,6 @@ pub(super) async fn open_journal(
     mut journal: JournalConfig,
     memory: &MemoryBounds,
 ) -> io::Result<(LogData<(UnconvertedJournal, Recovered)>, JournalConfig)> {
-    if config.cluster.replication_factor.is_some() {
-        return Err(io::Error::other("it has no cluster.replication_factor yet"));
-    }
     if journal.durability != journal::Durability::Fsync {
         return Err(io::Error::other("it needs store.durability = \"fsync\""));
     }
@@ -93,22 +90,34 @@ fn copy_settings(Setup { config, copy_size_max, copy_shards, .. }: &Setup) -> Co
     let named = copy_shards.clone();
     let is_named =
         Box::new(move |shard: &ShardId| shard.is_system() || named.iter().any(|pattern| pattern.matches(shard)));
-    CopySettings { bytes_max: *copy_size_max, is_named, unused_drop_after: config.store.unused_drop_after }
+    CopySettings::new(*copy_size_max, is_named, config.store.unused_drop_after)
 }
 
-fn voters_of(membership: &Membership) -> Voters {
-    let [old, new] = [membership.old_voters(), membership.new_voters()].map(|slots| membership.names_of(slots));
-    let epoch = if membership.is_stored() || old.len() == 1 { membership.epoch() } else { 0 };
-    Voters { epoch, old: old.into_iter().collect(), new: new.into_iter().collect() }
-}
-
-/// Keeps the sender even if the driver ends.
-async fn pass_on_voters(mut memberships: watch::Receiver<Membership>, voters: watch::Sender<Voters>) {
-    while memberships.changed().await.is_ok() {
-        let new = voters_of(&memberships.borrow_and_update());
-        voters.send_if_modified(|voters| std::mem::replace(voters, new) != *voters);
+/// Ends once the node can take no further part, and says why.
+async fn follow_roles(roles: Arc<Roles>, engine: Arc<Engine>, orders: mpsc::Receiver<RecoveryOrder>) -> String {
+    let mut following = JoinSet::new();
+    let recoveries = PerGroup::new(|id| {
+        let ((sender, recoveries), roles, engine) = (mpsc::channel(1), Arc::clone(&roles), Arc::clone(&engine));
+        following.spawn(async move {
+            let group = &engine.groups[id];
+            tokio::select! {
+                biased;
+                Err(why) = roles.follow((&engine, group), recoveries) => why,
+                never = group.reset_caches_around_outages() => match never {},
+            }
+        });
+        sender
+    });
+    let beside = async {
+        let recovering = log_recovery::carry_out(orders, (&roles, &engine), recoveries);
+        tokio::join!(biased; recovering, log_voters::allow_founding(&roles, &engine));
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        Some(ended) = following.join_next() => ended.unwrap_or_else(|_| TASK_ENDED.to_owned()),
+        why = beside => why,
     }
-    voters.closed().await;
 }
 
 impl LogMember {
@@ -127,41 +136,31 @@ impl LogMember {
         free_space::reserve_margin(Arc::clone(&store), segment_bytes).await;
         tasks.spawn(free_space::monitor(Arc::clone(&store), driver.idle.clone()));
         tasks.spawn(free_space::shrink(Arc::clone(&store), driver.idle.clone()));
-        let mut memberships = driver.membership();
-        let (sender, voters) = watch::channel(voters_of(&memberships.borrow_and_update()));
-        tasks.spawn(pass_on_voters(memberships, sender));
-        let shards = Arc::new(StoredShards::new(Arc::clone(&store)));
-        let roles = Roles {
+        let (memberships, shards) = (driver.membership(), Arc::new(StoredShards::new(Arc::clone(&store))));
+        let placed = place(&memberships.borrow());
+        let voters = PerGroup::new(|group| watch::Sender::new(placed[group].clone()));
+        let held_lease_bytes = memory.lease_table(placed[GroupId::SYSTEM].contains(&name));
+        let limits = Limits::new(memory.journal + memory.undecided, memory.lease_table(true), held_lease_bytes);
+        let roles = Arc::new(Roles {
             name: name.clone(),
-            voters: voters.clone(),
-            journal,
+            voters: PerGroup::new(|group| voters[group].subscribe()),
+            may_found: PerGroup::default(),
+            journal_config: journal,
+            journal: OnceLock::new(),
+            current: PerGroup::default(),
             shards: Arc::clone(&shards),
             transport,
             time: Arc::clone(&time),
             clock: Arc::clone(&clock),
-            memory,
+            limits: limits.clone(),
             stopping: CancellationToken::new(),
-            checksums_note: Arc::default(),
-        };
-        let (role, earlier) = match data {
-            LogData::Journal(opened) => {
-                (Some(roles.first(conversion::finish(&roles, opened).await?, drop).await?), None)
-            }
-            LogData::Unconverted(earlier) => (None, Some(earlier)),
-        };
-        let is_voter = role.as_ref().map_or(voters.borrow().contains(&name), |role| matches!(role, LogRole::Voter(_)));
-        let feed = Feed::new(store.clock(), memory.feed);
-        let fed = Arc::clone(&feed);
-        let on_commit = Box::new(move |committed| fed.push_committed(committed));
-        let origin = Origin::start(OriginParts {
-            id: rand::random(),
-            voters: voters.clone(),
-            role: role.as_ref().map(LogRole::parts),
-            time,
-            clock,
-            lease_bytes_max: memory.lease_table(is_voter),
-            on_commit,
+            checksums_note: OnceLock::new(),
         });
+        let (first, earlier) = match data {
+            LogData::Journal(opened) => (roles.open_first(opened, drop).await?, None),
+            LogData::Unconverted(earlier) => (PerGroup::default(), Some(earlier)),
+        };
+        let feed = Feed::new(store.clock(), memory.feed);
         let (outbox, incoming) = LogOutbox::open(
             Arc::clone(&store),
             Arc::clone(&feed),
@@ -169,57 +168,54 @@ impl LogMember {
             config.store.outbox_size_max,
         )
         .await?;
-        let copies = (shards, NodeCopies::new(role.as_ref(), Arc::clone(&store), copy_settings(setup)));
-        let is_first = config.cluster.voters.iter().eq([&name]) && !driver.membership().borrow().is_stored();
+        let (copy_settings, timeout_default) = (Arc::new(copy_settings(setup)), config.timeouts.propose);
+        let parts = GroupParts { store: Arc::clone(&store), feed, copy_settings, time, clock, limits, timeout_default };
+        let groups = PerGroup::new(|id| LogGroup::start(id, voters[id].subscribe(), first[id].as_ref(), &parts));
+        let is_first = config.cluster.voters.iter().eq([&name]) && !memberships.borrow().is_stored();
         let founding_id = (handshake.watch_founding_id(), is_first.then(|| FoundingId(handshake.disk_id().0)));
-        let engine = Arc::new(Engine::new(origin, copies, feed, outbox, founding_id, config.timeouts.propose));
+        let engine = Arc::new(Engine::new(groups, shards, parts.feed, outbox, founding_id, timeout_default));
         store.attach(engine.clone());
-        let peers = LogPeers {
-            name: name.clone(),
-            voters: voters.clone(),
-            engine: Arc::clone(&engine),
-            shards: Arc::clone(&roles.shards),
-            network: PeerStreams(Arc::clone(&roles.transport)),
-        };
+        let peers = LogPeers { roles: Arc::clone(&roles), engine: Arc::clone(&engine) };
         let (scrubs, scrubber) = Scrubs::new(scrub_config(config), Arc::clone(&store), Box::new(peers));
         tasks.spawn(scrubber);
-        let checksums_note = Arc::clone(&roles.checksums_note);
-        let (role, (failed, failure)) = (Arc::new(CurrentRole::new(role)), watch::channel(None));
-        let (current, of_role) = (Arc::clone(&role), Arc::clone(&engine));
-        let ((recoveries, mut orders), stopping) = (mpsc::channel(1), roles.stopping.clone());
+        let configured = Arc::clone(&engine);
+        tasks.spawn(async move {
+            log_voters::follow_configuration(&name, (memberships, voters), (&configured, &driver)).await
+        });
+        let ((failed, failure), (recoveries, mut orders)) = (watch::channel(None), mpsc::channel(1));
         let (progress, conversion) = watch::channel(String::new());
         let converting = earlier.map(|earlier| (earlier, progress, recoveries.clone()));
-        tasks.spawn(async move {
-            let running = async {
-                if let Some((earlier, progress, recoveries)) = converting {
-                    let first_role = Box::pin(earlier.convert(
-                        &roles,
-                        (&of_role, handshake),
-                        progress.clone(),
-                        (&recoveries, &mut orders),
-                    ));
-                    roles.begin(current.lock().await, &of_role, first_role).await?;
+        let (followed, of_roles) = (Arc::clone(&roles), Arc::clone(&engine));
+        let running = async move {
+            if let Some((earlier, progress, recoveries)) = converting {
+                let converting =
+                    earlier.convert(&followed, (&of_roles, handshake), progress, (&recoveries, &mut orders));
+                let converted = followed.stopping.run_until_cancelled(Box::pin(converting)).await;
+                if let Err(why) =
+                    converted.map_or(Err("this node has stopped".to_owned()), |ended| ended.map_err(no_role))
+                {
+                    return why;
                 }
-                roles.follow(&current, (&of_role, &driver), orders).await
-            };
-            let Err(why) = running.await;
-            failed.send_replace(Some(why));
-        });
+            }
+            follow_roles(followed, of_roles, orders).await
+        };
+        tasks.spawn(running.map(move |why| drop(failed.send_replace(Some(why)))));
         tasks.spawn(engine.clone().run_outbox(incoming));
-        Ok(Self {
-            store,
-            engine,
-            scrubs,
-            checksums_note,
-            name,
-            voters,
-            role,
-            recoveries,
-            stopping,
-            failure,
-            conversion,
-            _tasks: tasks,
-        })
+        Ok(Self { store, engine, scrubs, roles, recoveries, failure, conversion, _tasks: tasks })
+    }
+
+    pub(super) fn voters(&self) -> PerGroup<watch::Receiver<Voters>> {
+        self.roles.voters.clone()
+    }
+
+    pub(super) fn group_statuses(&self) -> Vec<GroupStatus> {
+        let status = |group: &LogGroup| {
+            let mut status = GroupStatus::default();
+            (status.number, status.leader) = (group.id.number(), group.leader());
+            status.voters = group.voters.borrow().all().cloned().collect();
+            status
+        };
+        self.engine.groups.values().map(status).collect()
     }
 
     /// Fails while the data of an earlier release is being converted.
@@ -235,51 +231,60 @@ impl LogMember {
         let _ = self.conversion.clone().wait_for(|_| false).await;
     }
 
+    /// A group that has lost its majority leaves the node healthy for the others.
     pub(super) fn health(&self) -> Result<(), String> {
+        let (name, groups) = (&self.roles.name, &self.engine.groups);
         // A node that gains or loses its vote serves like an observer meanwhile.
-        let stays_voter = |voters: &Voters| voters.old.contains(&self.name) && voters.new.contains(&self.name);
-        if stays_voter(&self.voters.borrow()) && !self.engine.replica().is_some_and(|replica| replica.votes()) {
+        let stays_voter = |voters: &Voters| voters.old.contains(name) && voters.new.contains(name);
+        let lacks_vote = |group: &LogGroup| {
+            stays_voter(&group.voters.borrow()) && !group.replica().is_some_and(|replica| replica.votes())
+        };
+        if groups.values().any(lacks_vote) {
             return Err("this voter's disk has no vote in the log yet".to_owned());
         }
-        if !self.engine.has_leader() {
+        if !groups[GroupId::SYSTEM].has_leader() {
             return Err("no leader of the log is in reach".to_owned());
         }
-        if self.engine.has_caught_up_once() { Ok(()) } else { Err("this voter is catching up with the log".to_owned()) }
+        let has_caught_up = groups.values().all(LogGroup::has_caught_up_once);
+        if has_caught_up { Ok(()) } else { Err("this voter is catching up with the log".to_owned()) }
     }
 
     /// For the node's status.
     pub(super) fn notes(&self) -> impl Iterator<Item = String> {
-        self.engine.notes().chain(self.checksums_note.get().cloned())
+        self.engine.notes().chain(self.roles.checksums_note.get().cloned())
     }
 
     /// Waits until this node can take no further part, and says why.
     pub(super) async fn failed(&self) -> String {
         let why = self.failure.clone().wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
-        why.unwrap_or_else(|| "the log's task has ended; its panic is in the log above".to_owned())
+        why.unwrap_or_else(|| TASK_ENDED.to_owned())
     }
 
     /// The `driver` decides whether a majority is lost. It knows nothing of the clients' files.
     pub(super) async fn recover(&self, driver: &QuorumReplicator) -> Result<(), ChangeError> {
-        let has_lost_last_file = match self.engine.replica() {
-            Some(replica) => replica.has_lost_last_file(),
-            None if self.engine.is_converting() && self.voters.borrow().contains(&self.name) => false,
-            None => return Err(ChangeError::NotLost("this node is an observer; ask a voter")),
-        };
+        let system = &self.engine.groups[GroupId::SYSTEM];
+        if system.replica().is_none()
+            && !(self.engine.is_converting() && system.voters.borrow().contains(&self.roles.name))
+        {
+            return Err(ChangeError::NotLost("this node is an observer; ask a voter"));
+        }
+        let has_lost_last_file = self.replicas().any(|replica| replica.has_lost_last_file());
         let log = LogRecovery { orders: self.recoveries.clone(), has_lost_last_file };
         driver.recover_with(Some(log)).await
     }
 
+    fn replicas(&self) -> impl Iterator<Item = Arc<outrigger_log::Replica>> {
+        self.engine.groups.values().filter_map(LogGroup::replica)
+    }
+
     /// Prepares to stop.
     pub(super) async fn hand_over(&self) {
-        if let Some(replica) = self.engine.replica() {
-            replica.hand_over().await;
-        }
+        let replicas: Vec<_> = self.replicas().collect();
+        join_all(replicas.iter().map(|replica| replica.hand_over())).await;
     }
 
     pub(super) async fn close(&self) {
-        self.stopping.cancel();
-        let role = self.role.lock().await.take();
-        OptionFuture::from(role.as_ref().map(LogRole::close)).await;
+        self.roles.close().await;
         if let Err(error) = self.store.close().await {
             tracing::warn!(%error, "closing the shards; the next start replays the log");
         }

@@ -239,7 +239,6 @@ impl Member {
         let mut tasks = housekeeping::spawn_tasks(&view, &service, !config.is_alone());
         if let Some(log) = view.log.get() {
             tasks.spawn(log.engine.clone().drop_unneeded_prefixes());
-            tasks.spawn(log.engine.clone().reset_caches_around_outages());
             tasks.spawn(log.engine.clone().drop_tombstones(service.clone(), config.store.tombstone_grace));
         }
         Ok(Self { view, service, disk, _housekeeping: tasks })

@@ -4,32 +4,29 @@ use std::io;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use outrigger_log::{Compared, Comparison, Row, Voters};
-use tokio::sync::watch;
+use outrigger_log::{Compared, Comparison, GroupId, Row};
 
+use super::log_role::Roles;
 use crate::api::Engine;
-use crate::replication::log::{PeerStreams, StoredShards};
 use crate::replication::scrubber::{Findings, ScrubPeers, Scrubber};
 use crate::store::{RowRepair, RowState, Shard, StoredRow};
-use crate::types::{Ballot, Key, NodeId, ShardId};
+use crate::types::{Ballot, Key, ShardId};
 
 pub(super) struct LogPeers {
-    pub(super) name: NodeId,
-    pub(super) voters: watch::Receiver<Voters>,
+    pub(super) roles: Arc<Roles>,
     pub(super) engine: Arc<Engine>,
-    pub(super) shards: Arc<StoredShards>,
-    pub(super) network: PeerStreams,
 }
 
 impl LogPeers {
-    fn comparison(&self) -> Comparison<'_> {
+    fn comparison(&self, shard: &ShardId) -> Comparison {
+        let (Roles { name, voters, shards, .. }, group) = (&*self.roles, GroupId::of(shard));
         // New voters may still be catching up.
-        let voters = self.voters.borrow().old.clone();
-        Comparison { name: &self.name, voters, shards: &*self.shards, network: &self.network }
+        let voters = voters[group].borrow().old.clone();
+        Comparison { name: name.clone(), voters, shards: shards.clone(), network: Box::new(self.roles.network(group)) }
     }
 
     fn complete_version(&self, shard: &ShardId, floor: Ballot) -> io::Result<Ballot> {
-        let version = self.engine.complete_version(shard).filter(|version| *version >= floor);
+        let version = self.engine.group(shard).complete_version(shard).filter(|version| *version >= floor);
         version.ok_or_else(|| io::Error::other("this node's copy is catching up"))
     }
 }
@@ -37,29 +34,31 @@ impl LogPeers {
 #[async_trait]
 impl ScrubPeers for LogPeers {
     fn keep_held(&self, shards: &mut Vec<ShardId>) {
-        shards.retain(|shard| self.engine.holds(shard));
+        shards.retain(|shard| self.engine.group(shard).holds(shard));
     }
 
-    async fn can_restore(&self, _: &ShardId) -> bool {
-        self.comparison().are_others_healthy().await
+    async fn can_restore(&self, shard: &ShardId) -> bool {
+        self.comparison(shard).are_others_healthy().await
     }
 
     async fn compare(&self, scrubber: &Scrubber, shard: &ShardId, findings: &mut Findings) -> io::Result<bool> {
         let mut after = None;
         loop {
             // While it is held, no other file takes its place.
-            let Some(copy) = self.shards.store.find(shard).await.map_err(io::Error::other)? else { return Ok(false) };
+            let Some(copy) = self.roles.shards.store.find(shard).await.map_err(io::Error::other)? else {
+                return Ok(false);
+            };
             let floor = copy.gc_floor();
             let version = self.complete_version(shard, floor)?;
             let Compared { last, values, bytes, wrong, unclear } =
-                self.comparison().next_range(shard, after, version).await?;
+                self.comparison(shard).next_range(shard, after, version).await?;
             // The voters may have deleted a key later, and dropped its tombstone. Once that is here, the repair leaves the key alone.
             if !wrong.is_empty() {
-                self.engine.catch_up_copies().await.map_err(io::Error::other)?;
+                self.engine.group(shard).catch_up_copies().await.map_err(io::Error::other)?;
                 self.complete_version(shard, floor)?;
             }
             let cost = scrubber.count_read(&copy, values, bytes);
-            let repaired = self.shards.off_thread(move |_| repair(&copy, floor, wrong)).await?;
+            let repaired = self.roles.shards.off_thread(move |_| repair(&copy, floor, wrong)).await?;
             scrubber.report(shard, findings, repaired, unclear);
             if last.is_none() {
                 return Ok(true);

@@ -32,8 +32,8 @@ use crate::cluster::hello::PROTOCOL_VERSIONS;
 use crate::cluster::membership::Membership;
 use crate::cluster::recovery::format_names;
 use crate::cluster::status::{
-    BackupStatus, ClusterAdmin, ClusterStatus, DecisionCounts, NodeStatus, OutboxFigures, Pin, Role, Scaling,
-    StatusSource, ValueBound, Vitals,
+    BackupStatus, ClusterAdmin, ClusterStatus, DecisionCounts, GroupStatus, NodeStatus, OutboxFigures, Pin, Role,
+    Scaling, StatusSource, ValueBound, Vitals,
 };
 use crate::config::Setup;
 use crate::replication::quorum::{NodeHandshake, PeerStatus, QuorumStatus};
@@ -346,8 +346,8 @@ fn pin(shard: &ShardId, nodes: Vec<NodeId>) -> Pin {
 #[async_trait]
 impl ClusterAdmin for NodeView {
     fn check_change(&self, change: &VoterChange) -> Result<(), String> {
-        if self.log.get().is_some() && matches!(change, VoterChange::Factor(Some(_)) | VoterChange::Move { .. }) {
-            return Err(not_on_log("a replication factor"));
+        if self.log.get().is_some() && matches!(change, VoterChange::Move { .. }) {
+            return Err(not_on_log("moving a shard"));
         }
         self.scaling.iter().try_for_each(|scaling| scaling.check_change(change))
     }
@@ -426,8 +426,8 @@ impl StatusSource for NodeView {
         Some(self.handshake.protocol_level().0)
     }
 
-    fn leader(&self) -> Option<NodeId> {
-        self.log.get()?.engine.leader()
+    fn groups(&self) -> Vec<GroupStatus> {
+        self.log.get().map(LogMember::group_statuses).unwrap_or_default()
     }
 
     fn vitals(&self) -> BTreeMap<NodeId, Vitals> {

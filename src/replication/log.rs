@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outrigger_log::{Cause, Change, Network, Row, Shards, Stream};
+use outrigger_log::{Cause, Change, GroupId, Network, Row, Shards, Stream};
 use parking_lot::RwLock;
 
 use crate::blocking;
@@ -24,18 +24,30 @@ const OVERLOAD_CHECK_EVERY: Duration = Duration::from_millis(5);
 /// The same for a file that takes no frames at all.
 const STUCK_CHECK_EVERY: Duration = Duration::from_millis(200);
 
+#[derive(Clone)]
 pub(crate) struct StoredShards {
     pub(crate) store: Arc<Store>,
+    /// Set if it stands for one group's shards only.
+    group: Option<GroupId>,
     /// The number of the last frame.
-    seq: AtomicU64,
+    seq: Arc<AtomicU64>,
     /// Beside the store.
-    subscribers: RwLock<Vec<Arc<dyn Subscriber>>>,
+    subscribers: Arc<RwLock<Vec<Arc<dyn Subscriber>>>>,
 }
 
 impl StoredShards {
     pub(crate) fn new(store: Arc<Store>) -> Self {
         // From the time on, so that the numbers keep rising after a restart.
-        Self { seq: u64::try_from(store.time()).unwrap_or(0).into(), store, subscribers: RwLock::default() }
+        let seq = Arc::new(u64::try_from(store.time()).unwrap_or(0).into());
+        Self { store, group: None, seq, subscribers: Arc::default() }
+    }
+
+    pub(crate) fn of(&self, group: GroupId) -> Arc<Self> {
+        Arc::new(Self { group: Some(group), ..self.clone() })
+    }
+
+    fn has(&self, shard: &ShardId) -> bool {
+        self.group.is_none_or(|group| group.has(shard))
     }
 
     pub(crate) fn subscribe(&self, subscriber: Arc<dyn Subscriber>) {
@@ -81,7 +93,8 @@ impl Shards for StoredShards {
 
     async fn sync(&self) -> io::Result<()> {
         loop {
-            match self.off_thread(|store| Ok(store.sync_all_but(&BTreeSet::new()))).await? {
+            let shards = self.clone();
+            match self.off_thread(move |store| Ok(store.sync_only(&|shard| shards.has(shard)))).await? {
                 // The disk is full, or another program has locked a file. The store has logged that.
                 Err(store::Error::Rejected(_)) => tokio::time::sleep(STUCK_CHECK_EVERY).await,
                 synced => return synced.map_err(io::Error::other),
@@ -105,7 +118,7 @@ impl Shards for StoredShards {
 
     fn failed(&self) -> Vec<ShardId> {
         let of_one_file = self.store.failures().into_iter().filter(|(_, error)| !error.affects_whole_disk());
-        of_one_file.map(|(shard, _)| shard).collect()
+        of_one_file.map(|(shard, _)| shard).filter(|shard| self.has(shard)).collect()
     }
 
     async fn replace(&self, id: &ShardId) -> io::Result<()> {
@@ -130,12 +143,12 @@ impl Shards for StoredShards {
 
     fn is_healthy(&self) -> bool {
         self.store.problem().is_none()
-            && self.store.shards_missing_rows().is_empty()
+            && !self.store.shards_missing_rows().iter().any(|shard| self.has(shard))
             && self.store.free_space() != FreeSpace::Exhausted
     }
 
     async fn list(&self) -> io::Result<Vec<ShardId>> {
-        self.off_thread(Store::all_shards_with_lost).await
+        Ok(self.off_thread(Store::all_shards_with_lost).await?.into_iter().filter(|shard| self.has(shard)).collect())
     }
 
     async fn rows_after(&self, id: &ShardId, after: Option<Key>) -> io::Result<Vec<Row>> {
@@ -164,12 +177,13 @@ impl Drop for HiddenKeys {
     }
 }
 
-pub(crate) struct PeerStreams(pub(crate) Arc<dyn Transport>);
+/// The way to the other nodes' parts in one group.
+pub(crate) struct PeerStreams(pub(crate) Arc<dyn Transport>, pub(crate) GroupId);
 
 #[async_trait]
 impl Network for PeerStreams {
     async fn open(&self, to: &NodeId) -> io::Result<Stream> {
-        self.0.open_stream(to).await.map_err(io::Error::other)
+        self.0.open_stream(to, self.1).await.map_err(io::Error::other)
     }
 
     fn round_trip(&self, to: &NodeId) -> Duration {

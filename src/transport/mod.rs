@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use outrigger_log::Stream;
+use outrigger_log::{GroupId, Stream};
 use tokio::sync::mpsc;
 
 use crate::types::NodeId;
@@ -247,13 +247,14 @@ pub trait Transport: Send + Sync + 'static {
     /// end.
     async fn call(&self, to: &NodeId, request: Bytes) -> Result<mpsc::Receiver<Result<Bytes, CallError>>, CallError>;
 
-    /// Opens a stream of messages in both directions. It counts among the calls that may be open.
-    async fn open_stream(&self, to: &NodeId) -> Result<Stream, CallError> {
+    /// Opens a stream of messages in both directions, to that node's part in this group. It may wait while
+    /// [`STREAMS_MAX`](outrigger_log::STREAMS_MAX) are open.
+    async fn open_stream(&self, to: &NodeId, _group: GroupId) -> Result<Stream, CallError> {
         Err(CallError::NotConnected(to.clone()))
     }
 
-    /// Hands on the streams that peers open from now on. They are refused while there is no receiver.
-    fn accept_streams(&self, _accepted: mpsc::Sender<Stream>) {}
+    /// Hands on the streams that peers open for this group from now on. They are refused while there is no receiver.
+    fn accept_streams(&self, _group: GroupId, _accepted: mpsc::Sender<Stream>) {}
 
     /// The established connections.
     fn links(&self) -> Vec<Link>;

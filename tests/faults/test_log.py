@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import shutil
 import signal
 import sqlite3
@@ -19,6 +20,7 @@ from failures import PATIENCE_SECONDS, Installation, Node, paused, until
 from test_subscribers import FLUSH, Client
 
 PATIENT = '[timeouts]\npropose = "30s"\n'
+DEFAULT_GROUP = 5
 
 
 @pytest.fixture(autouse=True)
@@ -27,9 +29,14 @@ def on_log(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def leader(installation: Installation) -> Node:
+    """That of the shard `_/default`."""
+
+    def leads(voter: Node) -> bool:
+        changes = re.findall(rf"(this voter leads|has stopped leading).*group\W+{DEFAULT_GROUP}\b", voter.log.read_text())
+        return changes[-1:] == ["this voter leads"]
+
     def leaders() -> list[Node]:
-        logs = {voter: voter.log.read_text() for voter in installation.voters if voter.process}
-        return [voter for voter, log in logs.items() if log.rfind("this voter leads") > log.rfind("has stopped leading")]
+        return [voter for voter in installation.voters if voter.process and leads(voter)]
 
     found: list[Node] = []
     until(lambda: found.extend(leaders()) or found)

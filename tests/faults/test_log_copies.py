@@ -33,7 +33,8 @@ def accepts_clients(node: Node) -> bool:
 
 def restart_alone(node: Node, by: signal.Signals) -> None:
     node.stop(by)
-    node.start()
+    # Its clients wait this long for a majority.
+    node.start(OUTRIGGER__TIMEOUTS__PROPOSE="5s")
     until(lambda: accepts_clients(node))
 
 

@@ -17,10 +17,12 @@ def metric(node: Node, series: str) -> float:
 
 def test_status_names_the_leader(install: Callable[..., Installation]) -> None:
     installation = install(PATIENT, voters=PATIENT).start()
+    pod = installation.pods[0]
 
     def names_leader() -> bool:
-        return f"leader {leader(installation).name} " in installation.pods[0].run("status").stdout
+        return f"12 groups of shards: {leader(installation).name} leads 1\n" in pod.run("status").stdout
 
+    pod.redis().set("k", "v")
     until(names_leader)
     leader(installation).stop()
     until(names_leader)

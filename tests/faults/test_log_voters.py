@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import redis
 from failures import Installation, Node, until
-from test_log import PATIENT, leader, on_log, stored_rows
+from test_log import DEFAULT_GROUP, PATIENT, leader, on_log, stored_rows
 from test_log_copies import file_of, local
 from test_log_watches import Watcher
 
@@ -28,7 +28,7 @@ def change(node: Node, *words: str) -> list[str]:
 
 
 def roles_changed(node: Node) -> int:
-    return node.log.read_text().count("has changed its role")
+    return node.log.read_text().count(f"has changed its role in the log group={DEFAULT_GROUP} ")
 
 
 @contextlib.contextmanager
@@ -199,5 +199,5 @@ def test_a_first_voter_that_has_begun_alone_on_a_new_disk_rejoins(install: Calla
 
 def test_what_the_log_lacks_is_refused(install: Callable[..., Installation]) -> None:
     voter = install().start().voters[0]
-    refused = voter.run("cluster", "replication-factor", "2")
+    refused = voter.run("migrate", "--org", "_", "--namespace", "default", "--to", voter.name)
     assert refused.returncode and "not available with OUTRIGGER_REPLICATION=log" in refused.stderr

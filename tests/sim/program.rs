@@ -56,6 +56,9 @@ impl Handle {
     }
 
     pub(crate) fn replicates(&self, shard: &ShardId) -> bool {
+        if let Some(group) = self.view.groups().get(usize::from(outrigger_log::GroupId::of(shard).number())) {
+            return group.voters.contains(&self.node);
+        }
         let membership = self.view.membership();
         // A node that lost its disk may be there twice.
         let mut mine = membership.members().iter().filter(|member| member.node == self.node);

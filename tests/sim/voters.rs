@@ -64,13 +64,19 @@ pub(crate) fn order_first_change(world: &World) {
     let machine = &world.machines[0];
     let change = if let Some(newcomer) = first_newcomer(world) {
         VoterChange::Add(world.machines[newcomer].host.name.clone())
-    } else if world.is_changing && world.factor.is_some_and(|factor| factor < world.first_voters) {
+    } else if moves_shards(world) && world.is_changing && world.factor.is_some_and(|factor| factor < world.first_voters)
+    {
         VoterChange::Move { shard: clients::addresses().swap_remove(0).1.shard, to: vec![machine.host.name.clone()] }
     } else {
         return;
     };
     tell!("{} is asked to {change}", machine.host.name);
     machine.shared.order(change);
+}
+
+/// The log cannot do that.
+fn moves_shards(world: &World) -> bool {
+    !world.log.with(|log| log.uses_log)
 }
 
 fn lose_disk(world: &mut World, machine: usize) {
@@ -93,8 +99,7 @@ fn change(world: &mut World, machine: usize, random: &mut StdRng) {
     let count = world.machines.len();
     let of = world.machines[random.random_range(0..count)].host.name.clone();
     let with = world.machines[random.random_range(0..count)].host.name.clone();
-    // The log has no replication factor.
-    let kind = random.random_range(0..if world.log.with(|log| log.uses_log) { 5 } else { 8 });
+    let kind = random.random_range(0..8);
     let shard = random.random_range(0..clients::addresses().len());
     let dies_in = Duration::from_millis(random.random_range(0..DOOMED_WITHIN_MS));
     let is_doomed = random.random_ratio(1, DOOMED_ONE_IN);
@@ -103,6 +108,7 @@ fn change(world: &mut World, machine: usize, random: &mut StdRng) {
     let shard = clients::addresses().swap_remove(shard).1.shard;
     let change = match (votes, kind) {
         (_, 6) => VoterChange::Factor(newest.replication_factor.is_none().then_some(FACTOR)),
+        (true, 5 | 7) if !moves_shards(world) => return,
         (true, 5 | 7) if newest.pins.iter().any(|pin| pin.shard() == shard) => {
             VoterChange::Move { shard, to: Vec::new() }
         }

@@ -248,7 +248,7 @@ impl World {
         let mut graces = random::stream(seed, "grace");
         let is_forgetful = graces.random_ratio(1, FORGETFUL_ONE_IN);
         let grace = is_forgetful.then(|| Duration::from_millis(graces.random_range(GRACE_MS)));
-        let factor = voters::factor(seed).filter(|_| !ends_ahead && is_usual && !uses_log);
+        let factor = voters::factor(seed).filter(|_| !ends_ahead && is_usual);
         log.with(|log| log.choosy = factor.map(|factor| factor + seed as usize % 3));
         let mut world = Self {
             copy_size_max: [Some(0), None, Some(1_024), None][random::stream(seed, "copies").random_range(0..4)],

@@ -41,7 +41,7 @@ impl Service {
             shards.extend(self.replicator.remote_shards());
         }
         shards.retain(|shard| !shard.is_system() && org.as_ref().is_none_or(|org| shard.org == *org));
-        shards.extend(self.non_empty_shards(org).await?);
+        shards.extend(self.non_empty_shards(org, |_| true).await?);
         shards.sort();
         shards.dedup();
         Ok(shards)

@@ -44,15 +44,19 @@ impl Service {
 
     /// The shards of `org` that have a live key on this node, sorted.
     pub async fn shards_of(&self, org: Org) -> Result<Vec<ShardId>, ApiError> {
-        self.non_empty_shards(Some(org)).await
+        self.non_empty_shards(Some(org), |_| true).await
     }
 
-    /// The shards of one org, or of all, that have a live key on this node.
-    pub(super) async fn non_empty_shards(&self, org: Option<Org>) -> Result<Vec<ShardId>, ApiError> {
+    /// The shards of one org, or of all, that are wanted and have a live key on this node.
+    pub(super) async fn non_empty_shards(
+        &self,
+        org: Option<Org>,
+        is_wanted: impl Fn(&ShardId) -> bool + Send + 'static,
+    ) -> Result<Vec<ShardId>, ApiError> {
         let (store, only) = (Arc::clone(self.store()), org.clone());
         let filled = move |wanted: &CancelToken| {
             let mut shards = only.map_or_else(|| shards_of_clients(&store), |org| store.shards_of(&org))?;
-            shards.retain(|shard| wanted.is_still_wanted() && store.is_non_empty(shard));
+            shards.retain(|shard| wanted.is_still_wanted() && is_wanted(shard) && store.is_non_empty(shard));
             Ok(shards)
         };
         self.blocking(org.as_ref(), filled).await
@@ -101,7 +105,7 @@ impl Service {
         // `in_step` names the connected nodes that held the same rows as this one when they were last compared.
         let (membership, in_step) = (self.cluster_status().membership(), self.cluster_status().in_step());
         let mut statuses = Vec::new();
-        for id in self.non_empty_shards(org).await?.into_iter().filter(is_visible) {
+        for id in self.non_empty_shards(org, |_| true).await?.into_iter().filter(is_visible) {
             let (store, shard) = (Arc::clone(self.store()), id.clone());
             let figures = self.blocking(Some(&id.org), move |_| store.figures(&shard)).await?;
             let Some(ShardFigures { stats, scrubbed }) = figures else { continue };
@@ -113,7 +117,10 @@ impl Service {
                 last_upd: stats.last_upd,
                 tombstones: stats.tombstones,
                 scrubbed: Some(scrubbed).filter(|at| *at > 0),
-                replicas: membership.replica_names(&id),
+                replicas: match self.engine.get() {
+                    Some(engine) => engine.group(&id).voters.borrow().all().cloned().collect(),
+                    None => membership.replica_names(&id),
+                },
                 in_step: in_step.clone(),
             });
         }

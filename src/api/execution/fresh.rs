@@ -105,7 +105,7 @@ impl Service {
             if !self.replicator.has_copy(shard) {
                 return self.fetch_copy(shard).await;
             }
-            self.replicator.caught_up().await;
+            self.replicator.caught_up_in(shard).await;
             Ok(())
         };
         tokio::select! {
@@ -197,7 +197,7 @@ impl Service {
     ) -> Result<Option<T>, ApiError> {
         // A replicator that cannot tell who is silent is asked once, if its copy is behind.
         let Some(fresh_reads) = self.replicator.fresh_reads() else {
-            return Ok(if self.replicator.is_behind() { attempt().await.ok() } else { None });
+            return Ok(if self.replicator.is_behind_in(shard) { attempt().await.ok() } else { None });
         };
         let deadline = self.deadline(timeout.unwrap_or(self.timeout(None).max(DEFAULT_TIMEOUT_MIN)));
         let asking = async {

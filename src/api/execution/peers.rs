@@ -4,8 +4,10 @@
 
 use std::sync::Arc;
 
+use outrigger_log::{GroupId, PerGroup, Voters};
 use parking_lot::MutexGuard;
 use serde::Serialize;
+use tokio::sync::watch;
 
 use crate::cluster::hello::VERSION_WITH_WRITE_PRIORITIES;
 use crate::cluster::membership::majority;
@@ -17,11 +19,17 @@ use crate::types::{Ballot, NodeId, ShardId, Slot};
 
 pub(crate) struct Peers {
     driver: Arc<dyn DriverAccess>,
+    /// Set on the Raft logs, where a shard's replicas are the voters of its group.
+    groups: Option<PerGroup<watch::Receiver<Voters>>>,
 }
 
 impl Peers {
-    pub(crate) fn new(driver: Arc<dyn DriverAccess>) -> Arc<Self> {
-        Arc::new(Self { driver })
+    pub(crate) fn new(driver: Arc<dyn DriverAccess>, groups: Option<PerGroup<watch::Receiver<Voters>>>) -> Arc<Self> {
+        Arc::new(Self { driver, groups })
+    }
+
+    fn voters_of(&self, shard: &ShardId) -> Option<watch::Ref<'_, Voters>> {
+        Some(self.groups.as_ref()?[GroupId::of(shard)].borrow())
     }
 
     pub(in crate::api) fn driver(&self) -> &dyn DriverAccess {
@@ -75,11 +83,15 @@ impl Peers {
 
     /// Whether this node votes on the shard, as far as it knows. Only a replica can be a home, so forwarded batches never wait in a cycle.
     pub(in crate::api) fn is_replica(&self, shard: &ShardId) -> bool {
-        self.handshake().is_replica(shard)
+        self.voters_of(shard)
+            .map_or_else(|| self.handshake().is_replica(shard), |voters| voters.contains(&self.handshake().node()))
     }
 
     pub(in crate::api) fn other_replicas(&self, shard: &ShardId) -> Vec<NodeId> {
         let (membership, me) = (self.handshake().membership(), self.handshake().node());
+        if let Some(voters) = self.voters_of(shard) {
+            return voters.all().filter(|node| **node != me).cloned().collect();
+        }
         let replicas = membership.voters().filter(|voter| membership.is_replica(shard, voter.slot_index()));
         replicas.map(|replica| replica.node.clone()).filter(|node| *node != me).collect()
     }
@@ -88,6 +100,9 @@ impl Peers {
     pub(in crate::api) fn reaches_majority(&self, shard: &ShardId) -> bool {
         let (membership, me) = (self.handshake().membership(), self.handshake().node());
         let is_reached = |node: &NodeId| *node == me || self.handshake().connected_disk(node).is_some();
+        if let Some(voters) = self.voters_of(shard) {
+            return voters.is_majority(is_reached);
+        }
         membership
             .quorums_on(shard)
             .is_met(|slot| membership.member(slot).is_some_and(|member| is_reached(&member.node)))

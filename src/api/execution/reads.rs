@@ -36,7 +36,7 @@ impl Service {
         if let Some(engine) = self.engine.get() {
             return Box::pin(engine.get(self, &ClientGet::new(get.at, ReadConsistency::Local, get.timeout))).await;
         }
-        if self.replicator.has_copy(&get.at.shard) && !self.replicator.is_behind() {
+        if self.replicator.has_copy(&get.at.shard) && !self.replicator.is_behind_in(&get.at.shard) {
             let read = self.read_here(&get.at, get.timeout).await;
             // Otherwise the copy was given up meanwhile.
             if !self.replicator.is_remote(&get.at.shard) {

@@ -39,7 +39,7 @@ impl Service {
     /// Opens the shard for reading many keys. If the node is behind, it first tries to catch up on the shard.
     pub(in crate::api) async fn open_after_catch_up(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         // A first copy is fetched from a majority anyway.
-        if self.replicator.is_behind() && self.replicator.has_copy(shard) {
+        if self.replicator.is_behind_in(shard) && self.replicator.has_copy(shard) {
             let catching_up =
                 self.unless_majority_lost(shard, 1, None, &Fallback::Always, || self.catch_up_before_listing(shard));
             Box::pin(self.unless_copy_is_current(shard, catching_up)).await?;

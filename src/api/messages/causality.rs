@@ -3,12 +3,13 @@
 //! A node remembers the versions that it committed most recently. Before it sends a message to a peer, it sends the versions of the
 //! message's org that it has not sent yet. The peer delivers the message once its own copy has those versions, or after a bounded wait.
 //!
-//! On the Raft log, one version stands for all earlier writes, and the peer's next local read waits in place of the message.
+//! On the Raft logs, one version stands for all earlier writes of its group, and the peer's next local read waits in place of the message.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use outrigger_log::{GroupId, PerGroup};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -44,6 +45,12 @@ impl KeyVersion {
         &shard.org
     }
 
+    /// On the Raft logs, the key is a group's number.
+    pub(super) fn of_group(&self) -> Option<(GroupId, Ballot)> {
+        let Self(_, key, version) = self;
+        Some((key.as_str().parse::<u8>().ok()?.try_into().ok()?, *version))
+    }
+
     /// The approximate memory that this takes, in bytes.
     pub(super) fn weight(&self) -> usize {
         let Self(_, key, _) = self;
@@ -77,10 +84,31 @@ impl KeyVersion {
 /// This node's most recent commits. They include those proposed by other nodes, which may have acted for this node's clients.
 pub(super) struct RecentCommits {
     clock: Arc<dyn Clock>,
-    /// Set on the log. It gives the last version that this node has seen.
-    last_on_log: OnceLock<Box<dyn Fn() -> Ballot + Send + Sync>>,
+    on_log: OnceLock<Mutex<GroupVersions>>,
     ring: Mutex<CommitRing>,
     committed: Arc<CommitSignal>,
+}
+
+/// The last version that this node has seen in each group.
+struct GroupVersions {
+    read: Box<dyn Fn(GroupId) -> Ballot + Send>,
+    /// As last read, each with the number of changes so far.
+    known: PerGroup<(Ballot, u64)>,
+    changes: u64,
+}
+
+impl GroupVersions {
+    /// Those that have changed since the `cursor`, which moves past them.
+    fn take_since(&mut self, cursor: &mut u64) -> impl Iterator<Item = (GroupId, Ballot)> {
+        for (group, version) in GroupId::all().map(|group| (group, (self.read)(group))) {
+            if version != self.known[group].0 {
+                self.changes += 1;
+                self.known[group] = (version, self.changes);
+            }
+        }
+        let (since, known) = (std::mem::replace(cursor, self.changes), &self.known);
+        GroupId::all().filter(move |group| known[*group].1 > since).map(|group| (group, known[group].0))
+    }
 }
 
 impl std::fmt::Debug for RecentCommits {
@@ -176,7 +204,7 @@ impl Subscriber for CommitSignal {
 
 impl RecentCommits {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
-        Self { clock, last_on_log: OnceLock::new(), ring: Mutex::default(), committed: Arc::default() }
+        Self { clock, on_log: OnceLock::new(), ring: Mutex::default(), committed: Arc::default() }
     }
 
     /// Records each commit before the store shows it, so whoever has seen it there can rely on a later message to list it.
@@ -186,8 +214,10 @@ impl RecentCommits {
         replicator.subscribe(Arc::clone(&self.committed) as _);
     }
 
-    pub(super) fn follow_log(&self, last_version: impl Fn() -> Ballot + Send + Sync + 'static) {
-        self.last_on_log.get_or_init(|| Box::new(last_version));
+    pub(super) fn follow_log(&self, last_version: impl Fn(GroupId) -> Ballot + Send + 'static) {
+        self.on_log.get_or_init(|| {
+            GroupVersions { read: Box::new(last_version), known: PerGroup::default(), changes: 0 }.into()
+        });
     }
 
     pub(super) fn add(&self, version: KeyVersion) {
@@ -196,10 +226,12 @@ impl RecentCommits {
 
     /// The org's recent commits from the position `cursor` on, newest first. Moves the cursor past all commits so far.
     pub(super) fn take_since(&self, org: &Org, cursor: &mut u64) -> Vec<KeyVersion> {
-        if let Some(version) = self.last_on_log.get().map(|last_version| last_version()) {
-            let is_new = std::mem::replace(cursor, version.0.cast_unsigned()) != version.0.cast_unsigned();
-            let of_org = || KeyVersion(ShardId { org: org.clone(), ..ShardId::system() }, flush_key(), version);
-            return is_new.then(of_org).into_iter().collect();
+        if let Some(versions) = self.on_log.get() {
+            let shard = || ShardId { org: org.clone(), ..ShardId::system() };
+            let of_org = |(group, version): (GroupId, _)| {
+                Some(KeyVersion(shard(), Key::parse(&group.to_string()).ok()?, version))
+            };
+            return versions.lock().take_since(cursor).filter_map(of_org).collect();
         }
         let ring = self.ring.lock();
         let since = *cursor;

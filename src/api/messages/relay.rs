@@ -40,7 +40,7 @@ const CHECK_PAUSE: Duration = Duration::from_millis(5);
 /// Answers the calls of peers. It takes them and subscribes to this node's commits at once, before the future is polled.
 pub(crate) fn serve_peers(service: Arc<Service>, peers: &Peers) -> impl Future<Output = ()> + use<> {
     match service.engine.get().cloned() {
-        Some(engine) => service.messages.commits.follow_log(move || engine.last_seen_version()),
+        Some(engine) => service.messages.commits.follow_log(move |group| engine.groups[group].last_seen_version()),
         None => service.messages.commits.follow(peers.driver(), &*service.replicator),
     }
     let (accepted, calls) = mpsc::channel(PEERS_MAX);
@@ -223,8 +223,9 @@ async fn wait_for_commits(service: &Service, wait: CommitWait) -> CommitWait {
             let commits = &service.messages.commits;
             return commits.wait_until_visible(&wait.versions, service.store(), &*service.replicator).await;
         };
-        let last = wait.versions.iter().map(|KeyVersion(.., version)| *version).max();
-        engine.on_announced(last.unwrap_or_default()).await;
+        let of_groups = wait.versions.iter().filter_map(KeyVersion::of_group);
+        let announced: Vec<_> = of_groups.map(|(group, version)| engine.groups[group].on_announced(version)).collect();
+        futures_util::future::join_all(announced).await;
     };
     let time_left = (wait.arrived + WAIT_MAX).saturating_sub(service.monotonic());
     if tokio::time::timeout(time_left, visible).await.is_err() {

@@ -77,7 +77,7 @@ impl Service {
 
     /// Whether this node's store may lack some of the shard's acknowledged writes.
     pub(super) fn is_counted_elsewhere(&self, shard: &ShardId) -> bool {
-        self.engine.get().map_or_else(|| self.replicator.is_remote(shard), |engine| !engine.leads())
+        self.engine.get().map_or_else(|| self.replicator.is_remote(shard), |engine| !engine.group(shard).leads())
     }
 
     /// The estimate. Just after a count, it leaves out what other nodes and other shards have written since.

@@ -66,7 +66,7 @@ impl Connection {
             return None;
         }
         // A read behind other commands goes to the leader with them. It still counts toward a lease.
-        let rows = engine.read_leased(&shard, keys, consistency).filter(|_| self.order.is_idle())?;
+        let rows = engine.group(&shard).read_leased(&shard, keys, consistency).filter(|_| self.order.is_idle())?;
         Some((shard.into_owned(), rows))
     }
 }

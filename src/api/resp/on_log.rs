@@ -25,7 +25,7 @@ impl Connection {
         match self.caller.read_consistency(&shard, self.session.read_consistency) {
             ReadConsistency::Quorum => false,
             // Behind other commands it goes to the leader with them, so that the pipeline takes one round trip.
-            ReadConsistency::Local if !self.order.has_sequence() && engine.reads_copy(&shard) => true,
+            ReadConsistency::Local if !self.order.has_sequence() && engine.group(&shard).reads_copy(&shard) => true,
             _ => has_local_writes().is_some_and(|loaded| keys.iter().any(|key| loaded.has_local_write(key))),
         }
     }

@@ -180,7 +180,7 @@ impl Shared {
                 self.clients.invalidate_all(shards);
             }
             PeerQuery::CatchUp(shard) => match service.engine.get() {
-                Some(engine) => Box::pin(engine.catch_up_with_leader()).await?,
+                Some(engine) => Box::pin(engine.catch_up_with_leader(shard)).await?,
                 None => Box::pin(service.catch_up_before_listing(shard)).await.ok()?,
             },
         }

@@ -7,6 +7,7 @@ mod verdict;
 
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -35,15 +36,15 @@ struct RangeAnswer {
 }
 
 /// A node, and the voters with which it compares.
-pub struct Comparison<'a> {
+pub struct Comparison {
     /// The node's.
-    pub name: &'a NodeId,
+    pub name: NodeId,
     /// They may include the node.
     pub voters: BTreeSet<NodeId>,
     /// The node's.
-    pub shards: &'a dyn Shards,
+    pub shards: Arc<dyn Shards>,
     /// To the voters.
-    pub network: &'a dyn Network,
+    pub network: Box<dyn Network>,
 }
 
 /// What one range has shown.
@@ -75,21 +76,21 @@ fn fingerprint(rows: &[Row]) -> Fingerprint {
     in_place_if_long(rows.iter().map(Row::bytes).sum(), sum)
 }
 
-impl Comparison<'_> {
+impl Comparison {
     fn others(&self) -> impl Iterator<Item = &NodeId> {
-        self.voters.iter().filter(|voter| *voter != self.name)
+        self.voters.iter().filter(|voter| **voter != self.name)
     }
 
     /// Whether there are other voters, and all are in reach and have their files.
     pub async fn are_others_healthy(&self) -> bool {
-        let identities = join_all(self.others().map(|voter| identify(self.network, voter))).await;
+        let identities = join_all(self.others().map(|voter| identify(&*self.network, voter))).await;
         !identities.is_empty()
             && identities.iter().all(|identity| identity.as_ref().is_ok_and(|voter| voter.is_healthy))
     }
 
     /// Compares the next keys. The node has had all writes up to `version` since before the call. It fails without a majority's answers.
     pub async fn next_range(&self, shard: &ShardId, after: Option<Key>, version: Ballot) -> io::Result<Compared> {
-        let own = rows_to_send(self.shards, shard, after.clone()).await?;
+        let own = rows_to_send(&*self.shards, shard, after.clone()).await?;
         let last = own.last().map(|row| row.key.clone());
         let range = ComparedRange { shard: shard.clone(), after, last, version, fingerprint: fingerprint(&own) };
         let answers: Vec<_> =
@@ -97,7 +98,7 @@ impl Comparison<'_> {
         let last = answers.iter().filter_map(|answer| answer.last.clone()).chain(range.last).min();
         let own = up_to(&own, last.as_ref());
         let others = answers.iter().map(|answer| answer.rows.as_deref().map_or(own, |rows| up_to(rows, last.as_ref())));
-        let votes: Vec<_> = others.chain(self.voters.contains(self.name).then_some(own)).collect();
+        let votes: Vec<_> = others.chain(self.voters.contains(&self.name).then_some(own)).collect();
         if votes.len() < majority(self.voters.len()) {
             return Err(io::Error::other("too few voters have answered"));
         }

@@ -1,4 +1,4 @@
-//! Converts the data of releases up to 0.5.0, which agreed on each key by itself, into the first snapshot of a log.
+//! Converts the data of releases up to 0.5.0, which agreed on each key by itself, into the first snapshot of each group's log.
 //!
 //! The rows in the shards' files are all chosen, so copies can be merged in any order (`merge.rs`). A journal also has records that may or may
 //! not be chosen. What becomes of those depends on the majority that is asked (`undecided.rs`), so the voters agree on one result by
@@ -31,7 +31,8 @@ use self::configurations::Configuration;
 use self::undecided::{UndecidedByShard, row_of};
 use crate::Time;
 use crate::change::Row;
-use crate::journal::OpenedJournal;
+use crate::groups::GroupId;
+use crate::journal::SharedJournal;
 use crate::raft::identify;
 use crate::shards::Shards;
 use crate::stream::{Network, Stream, decode, with_loopback};
@@ -234,17 +235,20 @@ impl Converter {
     }
 }
 
-/// Writes the first snapshot into the log's journal, if this node knows the result by what it has `saved` last. Otherwise the leader sends it one.
-/// It may be repeated until a replica has started on that journal.
+/// Writes each group's first snapshot into the log's journal, if this node knows the result by what it has `saved` last. Otherwise the leaders
+/// send it theirs. It may be repeated until a replica has started on that journal.
 pub async fn finish(
     saved: &[u8],
-    journal: OpenedJournal,
-    shards: Arc<dyn Shards>,
+    journal: &SharedJournal,
+    shards: impl Fn(GroupId) -> Arc<dyn Shards>,
     clock: Arc<dyn Clock>,
 ) -> io::Result<()> {
     let SavedRound { accepted: Some((_, decided)), is_chosen: true, .. } = decode(saved)? else { return Ok(()) };
     for (shard, rows) in decided.rows {
-        shards.apply(&shard, rows).await;
+        shards(GroupId::of(&shard)).apply(&shard, rows).await;
     }
-    decided.snapshot.write(journal, shards, clock).await
+    for group in GroupId::all() {
+        decided.snapshot.clone().write(journal.of(group), shards(group), Arc::clone(&clock)).await?;
+    }
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! An observer's copies of shards. They follow the log through the origin's subscription, and are no part of Raft.
+//! An observer's copies of a group's shards. They follow the log through the origin's subscription, and are no part of Raft.
 //!
 //! A change is in the observer's journal before a copy shows it. So a copy is always the shard as of some entry, also after a crash.
 //! A copy that cannot take a change, or has missed some, is no longer *complete*, and has to be fetched again.
@@ -18,15 +18,13 @@ use tokio::sync::{MutexGuard, Notify};
 
 use self::record::{CopyRecord, Reached, Replayed};
 use crate::change::{Row, stored_rows};
-use crate::journal::{self, JournalQueue, OpenedJournal};
+use crate::journal::{GroupJournal, JournalQueue};
 use crate::origin::Origin;
 use crate::shards::Shards;
 use crate::stream::Opening;
 use crate::subscription::{Committed, Copies, Interest, Position};
 use crate::transfer;
 
-/// What a record or a row takes in the journal beside its keys and values.
-const OVERHEAD_BYTES: usize = 32;
 /// The copies are given up if so many further snapshots fall due while their files are being synced. That bounds the journal.
 const OVERDUE_SNAPSHOTS_MAX: usize = 4;
 
@@ -37,7 +35,6 @@ pub struct ObserverCopies {
     state: Mutex<CopyState>,
     /// Held from a record's submission until it has taken effect. No reply that shows a change passes meanwhile.
     writing: tokio::sync::Mutex<()>,
-    snapshot_due: Notify,
     has_changed: Notify,
 }
 
@@ -49,21 +46,19 @@ struct CopyState {
     reached: Reached,
     /// Fetches and records with rows are numbered together.
     last_number: u64,
-    /// Of the records since a snapshot was last due.
-    added_bytes: usize,
     /// The shards that were written, or have ceased to be complete.
     changed: BTreeSet<ShardId>,
 }
 
 impl ObserverCopies {
     /// Replays the journal.
-    pub async fn open(journal: OpenedJournal, shards: Arc<dyn Shards>) -> io::Result<Self> {
+    pub async fn open(journal: GroupJournal, shards: Arc<dyn Shards>) -> io::Result<Self> {
         let mut replayed = Replayed::default();
-        let journal = journal::start(journal, |record| replayed.add(record))?;
+        let journal = journal.open(|record| replayed.add(record))?;
         let (rows, Replayed { complete, reached, last_number, .. }) = (replayed.take_rows(), replayed);
         let state = Mutex::new(CopyState { complete, reached, last_number, ..CopyState::default() });
-        let (writing, snapshot_due, has_changed) = Default::default();
-        let copies = Self { shards, journal, state, writing, snapshot_due, has_changed };
+        let (writing, has_changed) = Default::default();
+        let copies = Self { shards, journal, state, writing, has_changed };
         let writing = copies.writing.lock().await;
         for (shard, rows) in rows {
             // Nobody waits yet, so the files get time to catch up. Those that are stuck do not.
@@ -147,15 +142,19 @@ impl ObserverCopies {
 
     /// Syncs the files now and then, so that the journal can drop its old records. Never ends.
     pub async fn compact(&self) {
+        let mut due = self.journal.snapshots_due().subscribe();
         loop {
-            self.snapshot_due.notified().await;
+            let _ = due.changed().await;
+            if !self.journal.has_records() {
+                continue;
+            }
             let upto = {
                 let (_writing, state) = (self.writing.lock().await, self.state.lock());
                 state.last_number
             };
             let overdue = async {
                 for _ in 0..OVERDUE_SNAPSHOTS_MAX {
-                    self.snapshot_due.notified().await;
+                    let _ = due.changed().await;
                 }
                 Err(io::Error::other("they take too long"))
             };
@@ -177,10 +176,11 @@ impl ObserverCopies {
         }
     }
 
-    /// Waits until the journal has ended. The origin must have no more commands.
+    /// Waits until the journal has its last record. The origin must have no more commands.
     pub async fn close(&self) {
         let (_writing, reached) = (self.writing.lock().await, self.state.lock().reached);
-        self.journal.close_after(self.journal.write_unless_stalled(vec![CopyRecord::Reached(reached)])).await;
+        let last = self.journal.has_records().then_some(CopyRecord::Reached(reached));
+        self.journal.close_after(self.journal.write_unless_stalled(last.into_iter().collect())).await;
     }
 
     fn followed_shards(&self) -> Vec<ShardId> {
@@ -205,20 +205,10 @@ impl ObserverCopies {
 
     /// For rows that the journal has. False if the files are too far behind to take them: no client is to wait for those.
     fn apply(&self, shard: &ShardId, rows: Vec<Row>) -> bool {
-        self.count_bytes(rows.iter().map(|row| row.bytes() + OVERHEAD_BYTES).sum());
         if self.state.lock().changed.insert(shard.clone()) {
             self.has_changed.notify_one();
         }
         self.shards.apply(shard, rows).now_or_never().is_some()
-    }
-
-    fn count_bytes(&self, bytes: usize) {
-        let mut state = self.state.lock();
-        state.added_bytes += bytes;
-        if state.added_bytes >= self.journal.snapshot_bytes() {
-            state.added_bytes = 0;
-            self.snapshot_due.notify_one();
-        }
     }
 }
 
@@ -252,7 +242,6 @@ impl Copies for ObserverCopies {
             }
         } else if committed.iter().any(|committed| committed.is_due) && !self.state.lock().complete.is_empty() {
             // So that the next start finds its place in the log. Nobody waits for that.
-            self.count_bytes(OVERHEAD_BYTES);
             let _ = self.journal.submit(vec![CopyRecord::Reached(reached)], Box::new(drop));
         }
         self.state.lock().reached = reached;

@@ -19,6 +19,7 @@ use tokio::time::{Sleep, sleep};
 
 use super::in_flight::InFlight;
 use crate::Time;
+use crate::budget::Budget;
 use crate::change::{Cause, Change, Row};
 use crate::lease::grantor::{Grantor, HolderId};
 use crate::lease::holds::Touched;
@@ -55,8 +56,8 @@ pub(super) struct Sources {
 }
 
 impl Leases {
-    pub(super) fn new(sources: Sources, bytes_max: usize) -> Self {
-        let table = Mutex::new((Grantor::new(bytes_max), BTreeMap::new()));
+    pub(super) fn new(sources: Sources, memory: &Budget) -> Self {
+        let table = Mutex::new((Grantor::new(memory), BTreeMap::new()));
         Self { table, released: watch::Sender::new(0), next_holder: AtomicU64::new(0), sources }
     }
 

@@ -45,6 +45,7 @@ use crate::change::{Change, Changes};
 use crate::entry::Effects;
 use crate::in_place::{LONG_BYTES, polled_in_place_if};
 use crate::lease::RecallNumber;
+use crate::limits::Limits;
 use crate::pop::{Popped, Source};
 use crate::raft::{Deposed, Group, Proposal, Term};
 use crate::request::{Answer, LeadershipId, OriginId, Request, StillAwaited};
@@ -55,8 +56,6 @@ const INPUTS_MAX: usize = 64;
 const ENTRY_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long an entry that could be proposed waits for further commands. The timer rounds this up to a millisecond.
 const LINGER_MAX: Duration = Duration::from_micros(500);
-/// How many commands run in the background at once. The runner needs one more thread for those that run alone.
-const BACKGROUND_MAX: usize = 3;
 /// No write is proposed later than this after its deadline, in nanoseconds. So a write that has timed out does not strike much later.
 const PROPOSAL_GRACE_NANOS: i64 = 2_000_000_000;
 
@@ -65,19 +64,19 @@ const PROPOSAL_GRACE_NANOS: i64 = 2_000_000_000;
 pub(crate) struct Settings {
     pub(crate) time: Time,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) lease_bytes_max: usize,
+    pub(crate) limits: Limits,
 }
 
 /// Leads whenever Raft makes this voter the leader, and publishes each leadership's inbox. Ends when Raft does.
 pub(crate) async fn lead(
     group: Group,
     mut runner: Box<dyn Runner>,
-    Settings { time, clock, lease_bytes_max }: Settings,
+    Settings { time, clock, limits }: Settings,
     current: watch::Sender<Option<Arc<Inbox>>>,
 ) {
     runner.ready().await;
     while let Some((term, id)) = group.begin_leadership().await {
-        tracing::info!(index = id, "this voter leads");
+        tracing::info!(group = %group.id, index = id, "this voter leads");
         let ((sender, inputs), (version, kept)) = (mpsc::channel(INPUTS_MAX), group.applied());
         let (last_applied, applied) = watch::channel((id, Arc::default()));
         let (in_flight, rows) = (Arc::<InFlight>::default(), runner.rows());
@@ -88,7 +87,7 @@ pub(crate) async fn lead(
             time: time.clone(),
             clock: clock.clone(),
         };
-        let (leases, queries) = (Arc::new(Leases::new(sources, lease_bytes_max)), runner.queries());
+        let (leases, queries) = (Arc::new(Leases::new(sources, &limits.granted_leases)), runner.queries());
         let inbox = Inbox { leadership: id, sender, applied, term: term.clone(), queries, leases: leases.clone() };
         current.send_replace(Some(Arc::new(inbox)));
         let mut chores = JoinSet::new();
@@ -99,6 +98,7 @@ pub(crate) async fn lead(
             runner: &mut *runner,
             time: &time,
             clock: &*clock,
+            limits: &limits,
             version,
             sessions: Sessions::new(kept),
             in_flight,
@@ -122,7 +122,7 @@ pub(crate) async fn lead(
             Err(deposed) = running => deposed,
         };
         current.send_replace(None);
-        tracing::info!(why, "this voter has stopped leading");
+        tracing::info!(group = %group.id, why, "this voter has stopped leading");
     }
 }
 
@@ -132,6 +132,7 @@ struct Leadership<'a> {
     runner: &'a mut dyn Runner,
     time: &'a Time,
     clock: &'a dyn Clock,
+    limits: &'a Limits,
     /// That of the last command.
     version: Ballot,
     sessions: Sessions,
@@ -142,7 +143,8 @@ struct Leadership<'a> {
     deleted_in: EntryNumber,
     /// Where each origin's answers go.
     origins: BTreeMap<OriginId, AnswerSender>,
-    background: JoinSet<(OriginId, Request, Prepared)>,
+    /// Each with its place among the node's.
+    background: JoinSet<((OriginId, Request, Prepared), Arc<()>)>,
     /// The next entry, once it has a write.
     gathered: Option<Gathered>,
     /// The entry that is being replicated.
@@ -205,7 +207,9 @@ impl Leadership<'_> {
                 () = self.term.room(), if self.gathered.is_some() && self.proposal.is_none() && expected == 0 => {}
                 Ok(()) = released.changed() => {}
                 Some(ended) = self.background.join_next() => {
-                    self.resume(ended?).await?;
+                    let (command, place) = ended?;
+                    drop(place);
+                    self.resume(command).await?;
                     self.confirm().await?;
                 }
                 _ = inbox.recv_many(&mut inputs, INPUTS_MAX) => {
@@ -266,7 +270,7 @@ impl Leadership<'_> {
     }
 
     fn first_turn(&self, request: &Request) -> Turn {
-        let may_leave = request.command.blocking.is_none() && self.background.len() < BACKGROUND_MAX;
+        let may_leave = request.command.blocking.is_none() && self.limits.has_room_in_background();
         if may_leave { Turn::First } else { Turn::Alone }
     }
 
@@ -382,7 +386,8 @@ impl Leadership<'_> {
             }
             Ran::InBackground(work) => {
                 self.sessions.enter_background(origin, request.number);
-                self.background.spawn(async move { (origin, request, work.await) });
+                let place = self.limits.enter_background();
+                self.background.spawn(async move { ((origin, request, work.await), place) });
             }
         }
         self.advance_if_full().await

@@ -18,7 +18,7 @@ use crate::subscription::{Committed, Filter, Position};
 /// A message covers no further entry after this many bytes of entries.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 /// The origin hears how far it has got whenever this share of the log has passed, so that it can go on with another leader.
-const LOG_DIVISOR: usize = 8;
+const LOG_DIVISOR: usize = 2;
 
 /// The index of a leadership's last applied entry, and its changes.
 pub(super) type LastApplied = (u64, Arc<Changes>);

@@ -8,6 +8,7 @@ use outrigger_protocol::store::update::Row;
 
 use super::holds::{Holds, Touched};
 use super::{Grant, KeyHash, RecallNumber, ToHolder};
+use crate::budget::{Budget, Share};
 
 /// A holder that takes longer to confirm a recall gets no term for a while. So a slow one delays few writes.
 const CONFIRM_WITHIN: Duration = Duration::from_millis(100);
@@ -39,7 +40,8 @@ struct KnownHolder {
 #[derive(Default)]
 pub(crate) struct Grantor {
     leases: BTreeSet<(KeyHash, HolderId)>,
-    leases_max: usize,
+    /// As of the last lease that it has reserved, or the last holder that has left.
+    memory: Share,
     /// The last key that was evicted.
     hand: KeyHash,
     holders: BTreeMap<HolderId, KnownHolder>,
@@ -49,8 +51,8 @@ pub(crate) struct Grantor {
 }
 
 impl Grantor {
-    pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { leases_max: bytes_max / LEASE_BYTES, ..Self::default() }
+    pub(crate) fn new(memory: &Budget) -> Self {
+        Self { memory: memory.share(), ..Self::default() }
     }
 
     /// Notes a command that has run, and that waits for the recall `earlier` like the one before it. Returns the one that it waits for.
@@ -89,13 +91,14 @@ impl Grantor {
 
     /// The first step of a grant, before the key's row is read. From now on, a write of the key prevents that grant or recalls it.
     pub(crate) fn reserve(&mut self, now: Duration, holder: HolderId, hash: KeyHash) {
-        if self.leases.len() >= self.leases_max
+        if self.leases.len() >= self.memory.bytes_max() / LEASE_BYTES
             && let Some(&(evicted, _)) = self.leases.range((self.hand, HolderId::MAX)..).next().or(self.leases.first())
         {
             self.hand = evicted;
             self.on_command(now, &Touched { keys: vec![evicted], is_all: false }, vec![evicted..=evicted], 0);
         }
         self.leases.insert((hash, holder));
+        self.memory.set(self.leases.len() * LEASE_BYTES);
     }
 
     /// For a lease that the holder does not have, and will not get.
@@ -148,6 +151,7 @@ impl Grantor {
     /// Its stream and its term have ended.
     pub(crate) fn remove(&mut self, id: HolderId) {
         self.leases.retain(|(_, holder)| *holder != id);
+        self.memory.set(self.leases.len() * LEASE_BYTES);
         self.holders.remove(&id);
     }
 

@@ -10,6 +10,7 @@ use outrigger_protocol::store::update::Row;
 use outrigger_types::{Key, KeyMap, ShardId};
 
 use super::{Ask, FromHolder, Grant, HOLDER_TERM, KeyHash, ToHolder, Wanted};
+use crate::budget::{Budget, Share};
 
 /// Neither a key nor a term is asked for again within this time after a refusal.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(500);
@@ -42,8 +43,7 @@ struct Candidate {
 #[derive(Default)]
 pub(crate) struct Holder {
     leases: BTreeMap<KeyHash, Lease>,
-    bytes: usize,
-    bytes_max: usize,
+    memory: Share,
     /// The last key that eviction has passed.
     hand: KeyHash,
     candidates: KeyMap<KeyHash, Candidate>,
@@ -64,13 +64,13 @@ fn has_passed(duration: Duration, since: Now, now: Now) -> bool {
 }
 
 impl Holder {
-    pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, ..Self::default() }
+    pub(crate) fn new(memory: &Budget) -> Self {
+        Self { memory: memory.share(), ..Self::default() }
     }
 
     /// For another stream.
     pub(crate) fn clear(&mut self) {
-        *self = Self::new(self.bytes_max);
+        *self = Self::new(self.memory.budget());
     }
 
     /// What the keys hold at this moment, if all are leased. The clock must have been read after the last message was handled.
@@ -99,7 +99,7 @@ impl Holder {
     /// The second read of a key asks for its lease.
     fn note_unleased(&mut self, now: Duration, hash: KeyHash, shard: &ShardId, key: &Key) {
         let Some(candidate) = self.candidates.get_mut(&hash) else {
-            if self.candidates.len() >= self.bytes_max / LEASE_BYTES {
+            if self.candidates.len() >= self.memory.bytes_max() / LEASE_BYTES {
                 self.candidates.clear();
             }
             self.candidates.insert(hash, Candidate { read_at: now, ask_at: now });
@@ -150,9 +150,9 @@ impl Holder {
         let hash = KeyHash::of(&lease.shard, &lease.key);
         self.remove(hash);
         self.candidates.remove(&hash);
-        self.bytes += lease.bytes();
+        self.memory.set(self.memory.bytes() + lease.bytes());
         self.leases.insert(hash, lease);
-        while self.bytes > self.bytes_max {
+        while self.memory.bytes() > self.memory.bytes_max() {
             let next = self.leases.range((Bound::Excluded(self.hand), Bound::Unbounded)).next();
             let Some((&hand, _)) = next.or(self.leases.first_key_value()) else { return };
             self.hand = hand;
@@ -164,6 +164,7 @@ impl Holder {
     }
 
     fn remove(&mut self, hash: KeyHash) {
-        self.bytes -= self.leases.remove(&hash).map_or(0, |lease| lease.bytes());
+        let bytes = self.leases.remove(&hash).map_or(0, |lease| lease.bytes());
+        self.memory.set(self.memory.bytes() - bytes);
     }
 }

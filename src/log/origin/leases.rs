@@ -11,6 +11,7 @@ use outrigger_types::{Key, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::budget::Budget;
 use crate::lease::holder::Holder;
 use crate::stream::{Reader, Writer};
 
@@ -24,8 +25,8 @@ pub(super) struct HeldLeases {
 }
 
 impl HeldLeases {
-    pub(super) fn new(clock: Arc<dyn Clock>, bytes_max: usize) -> Self {
-        Self { holder: Mutex::new(Holder::new(bytes_max)), clock, has_to_ask: Notify::new() }
+    pub(super) fn new(clock: Arc<dyn Clock>, memory: &Budget) -> Self {
+        Self { holder: Mutex::new(Holder::new(memory)), clock, has_to_ask: Notify::new() }
     }
 
     pub(super) fn read(&self, shard: &ShardId, keys: &[Key]) -> Option<Vec<Option<Row>>> {

@@ -1,6 +1,6 @@
-//! The origin: the part of every node that gets its clients' commands to the leader.
+//! The origin: the part of every node that gets its clients' commands to a group's leader.
 //!
-//! It keeps a stream to each voter, on which a new leader announces itself. All clients share the stream to the leader.
+//! From its first use on, it keeps a stream to each voter, on which a new leader announces itself. All clients share the stream to the leader.
 
 mod leases;
 mod reach;
@@ -32,6 +32,7 @@ use self::streams::VoterStream;
 pub use self::submitted::Submitted;
 use self::unanswered::{Unanswered, Voter};
 use crate::Time;
+use crate::limits::Limits;
 use crate::raft::SettledVoters;
 use crate::raft::rest::NEED_EVERY;
 use crate::request::{Answer, Blocking, Command, OriginId};
@@ -43,8 +44,6 @@ use crate::voters::Voters;
 const REOPEN_EVERY: Duration = Duration::from_millis(50);
 /// A blocked command is withdrawn after this long, and sent anew. So it has a deadline like any other, which bounds how long its reply is kept.
 const RENEW_EVERY: Duration = Duration::from_secs(60);
-/// Each takes one of a connection's streams, and Raft needs some too.
-const QUERIES_MAX: usize = 24;
 
 /// Why a command has no reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -78,8 +77,8 @@ pub struct OriginParts {
     pub time: Time,
     /// The system's, by which leases end.
     pub clock: Arc<dyn Clock>,
-    /// For the leases that it holds, with their values.
-    pub lease_bytes_max: usize,
+    /// The node's.
+    pub limits: Limits,
     /// For its subscription.
     pub on_commit: OnCommit,
 }
@@ -97,7 +96,7 @@ pub struct Origin {
     shared: Arc<Shared>,
     time: Time,
     queries: Arc<Semaphore>,
-    _streams: JoinSet<Infallible>,
+    _streams: JoinSet<()>,
 }
 
 struct Shared {
@@ -123,11 +122,13 @@ struct Shared {
 impl Origin {
     /// Its streams end when it is dropped.
     #[must_use]
-    pub fn start(OriginParts { id, voters, role, time, clock, lease_bytes_max, on_commit }: OriginParts) -> Self {
-        let leases = HeldLeases::new(Arc::clone(&clock), lease_bytes_max);
-        let (mut unanswered, (needed, needs, announcements)) = (Unanswered::default(), Default::default());
+    pub fn start(OriginParts { id, voters, role, time, clock, limits, on_commit }: OriginParts) -> Self {
+        let leases = HeldLeases::new(Arc::clone(&clock), &limits.held_leases);
+        let (mut unanswered, needed, (needs, announcements)) =
+            (Unanswered::default(), Notify::new(), Default::default());
         if let Some((shards, after)) = role.as_ref().and_then(|role| role.copies.followed()) {
             unanswered.subscription = Subscription::resumed(shards, after);
+            needed.notify_one();
         }
         let shared = Arc::new(Shared {
             id,
@@ -145,11 +146,13 @@ impl Origin {
             reply_bytes_max: OnceLock::new(),
         });
         let mut streams = JoinSet::new();
-        streams.spawn(Arc::clone(&shared).keep_streams(voters));
-        streams.spawn(Arc::clone(&shared).keep_voters_awake());
-        streams.spawn(Arc::clone(&shared).keep_leases());
-        streams.spawn(Arc::clone(&shared).probe_silent_leader());
-        Self { shared, time, queries: Arc::new(Semaphore::new(QUERIES_MAX)), _streams: streams }
+        streams.spawn(Arc::clone(&shared).run(voters));
+        Self { shared, time, queries: limits.queries, _streams: streams }
+    }
+
+    /// Has it look for the leader before its first use.
+    pub fn connect(&self) {
+        self.shared.change(|_| {});
     }
 
     /// For a node that becomes a voter or an observer. The new copies must follow no subscription yet. While there is no role, commands wait.
@@ -184,7 +187,7 @@ impl Origin {
         Ballot(self.shared.last_version.load(Ordering::Relaxed))
     }
 
-    /// Whether no leader has been in reach for longer than an election takes.
+    /// Whether it has looked for a leader in vain, for longer than an election takes.
     pub fn is_cut_off(&self) -> bool {
         self.shared.reach.is_cut_off()
     }
@@ -194,7 +197,7 @@ impl Origin {
         self.shared.reach.cut_off().await;
     }
 
-    /// Waits until a leader is in reach, and has not been silent. The node is not [cut off](Self::is_cut_off) soon after that.
+    /// Waits until a leader is in reach and has not been silent, unless it is unused. The node is not [cut off](Self::is_cut_off) soon after that.
     pub async fn leader_found(&self) {
         self.shared.reach.leader_found().await;
     }
@@ -263,7 +266,7 @@ impl Origin {
         };
         loop {
             self.shared.needed.notify_one();
-            let leader = self.shared.leader();
+            let (mut announcements, leader) = (self.shared.announcements.subscribe(), self.shared.leader());
             let opening = async { self.shared.open(leader?, &opening).await.ok() };
             if let Ok(Some((_, Reader(parts)))) = tokio::time::timeout_at(timed_out.deadline(), opening).await {
                 let next = move |(shared, mut parts): (Arc<Shared>, BoxStream<'static, Bytes>)| async move {
@@ -283,6 +286,7 @@ impl Origin {
             tokio::select! {
                 biased;
                 () = &mut timed_out => return Err(Failure::NoLeader),
+                _ = announcements.changed() => {}
                 () = tokio::time::sleep(REOPEN_EVERY) => {}
             }
         }
@@ -346,6 +350,17 @@ impl Origin {
 }
 
 impl Shared {
+    async fn run(self: Arc<Self>, voters: watch::Receiver<Voters>) {
+        self.needed.notified().await;
+        self.reach.on_first_use();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(Arc::clone(&self).keep_streams(voters));
+        tasks.spawn(Arc::clone(&self).keep_voters_awake());
+        tasks.spawn(Arc::clone(&self).keep_leases());
+        tasks.spawn(self.probe_silent_leader());
+        tasks.join_all().await;
+    }
+
     /// Wakes the writer of the leader's stream, if the change has made a message due.
     fn change<T>(&self, change: impl FnOnce(&mut Unanswered<oneshot::Sender<Answer>>) -> T) -> T {
         let mut unanswered = self.unanswered.lock();

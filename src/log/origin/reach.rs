@@ -18,19 +18,21 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_millis(200);
 
 pub(super) struct Reach {
     clock: Arc<dyn Clock>,
-    /// When this node is cut off, on the monotonic clock. `None` while it has a leader, and need not ask that for a sign of life.
+    /// When this node is cut off, on the monotonic clock. `None` before its first use, and while it has a leader that it need not ask for a sign of life.
     cut_off_at: watch::Sender<Option<Duration>>,
+    started_at: Duration,
     /// Counts the signs of life.
     signs: AtomicU64,
 }
 
 impl Reach {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
-        Self {
-            cut_off_at: watch::Sender::new(Some(clock.monotonic() + START_TIME_MAX)),
-            clock,
-            signs: AtomicU64::new(0),
-        }
+        Self { cut_off_at: watch::Sender::default(), started_at: clock.monotonic(), clock, signs: AtomicU64::new(0) }
+    }
+
+    pub(super) fn on_first_use(&self) {
+        let left_of_start = (self.started_at + START_TIME_MAX).saturating_sub(self.clock.monotonic());
+        self.cut_off_in(left_of_start.max(ELECTION_TIME_MAX));
     }
 
     pub(super) fn signs(&self) -> u64 {

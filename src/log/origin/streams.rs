@@ -1,5 +1,6 @@
 //! An origin's streams, one to each voter. Requests go to the one that leads, and its answers come back.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
@@ -31,8 +32,7 @@ impl Shared {
     pub(super) async fn keep_streams(self: Arc<Self>, mut voters: watch::Receiver<Voters>) -> Infallible {
         let (mut tasks, mut numbers) = (JoinSet::new(), 0..);
         loop {
-            let Voters { old: mut names, new, .. } = voters.borrow_and_update().clone();
-            names.extend(new);
+            let mut names: BTreeSet<_> = voters.borrow_and_update().all().cloned().collect();
             self.streams.read().values().for_each(|stream| _ = names.remove(&stream.name));
             for (name, voter) in names.into_iter().zip(&mut numbers) {
                 let stream = Arc::new(VoterStream { name, woken: Notify::new() });

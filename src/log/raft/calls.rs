@@ -24,12 +24,14 @@ use super::elections::Elections;
 use super::machine::Machine;
 use super::snapshot;
 use super::types::{Checkpoint, Member, Remembered, Types, Vote};
+use crate::groups::GroupId;
 use crate::stream::{Network, Opening, RaftCall, Reader, Writer};
 
 /// A call with one answer is given up after this, so that those to a silent voter do not pile up.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Callers {
+    pub(super) group: GroupId,
     pub(super) network: Arc<dyn Network>,
     pub(super) machine: Machine,
     pub(super) acknowledged: Acknowledged,
@@ -46,12 +48,13 @@ impl RaftNetworkFactory<Types> for Callers {
             machine: self.machine.clone(),
             hurry: Arc::clone(&self.hurry),
         };
-        Caller { network: Arc::clone(&self.network), follower, name: member.name.clone() }
+        Caller { group: self.group, network: Arc::clone(&self.network), follower, name: member.name.clone() }
     }
 }
 
 /// Calls one voter.
 pub(super) struct Caller {
+    group: GroupId,
     network: Arc<dyn Network>,
     follower: Follower,
     name: String,
@@ -80,7 +83,7 @@ impl Caller {
 
     async fn send_snapshot(&self, vote: Vote) -> io::Result<SnapshotResponse<Types>> {
         let (mut writer, mut reader) = self.open(RaftCall::Snapshot).await?;
-        tracing::info!(voter = self.name, "sending a snapshot");
+        tracing::info!(group = %self.group, voter = self.name, "sending a snapshot");
         writer.send(&vote).await?;
         let state = snapshot::send(&self.follower.machine, &mut writer, &mut reader).await?;
         if state.meta.last_log_id.is_some_and(|last| last.leader_id > vote.leader_id) {

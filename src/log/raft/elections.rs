@@ -66,6 +66,10 @@ impl Elections {
         self.promises.lock().generation = None;
     }
 
+    pub(super) fn has_stopped(&self) -> bool {
+        self.promises.lock().generation.is_none()
+    }
+
     /// For the next leadership. Those before it promise no more.
     pub(super) fn next_generation(&self) -> u64 {
         let generation = &mut self.promises.lock().generation;
@@ -130,7 +134,7 @@ impl Elections {
         let (mut rest, mut pause) = (self.rest.subscribe(), HEARTBEAT);
         // The last heartbeat's time is waited for separately. So a voter that was paused hears its leader before it campaigns.
         let (mut is_overdue, mut last_led) = (false, None);
-        while self.promises.lock().generation.is_some() {
+        while !self.has_stopped() {
             let (heard, vote) = raft.with_raft_state(|state| (state.vote_last_modified(), *state.vote_ref())).await?;
             last_led.take_if(|_| vote.committed);
             let leaderless_terms = vote.leader_id.term.saturating_sub(*last_led.get_or_insert(vote.leader_id.term));

@@ -10,10 +10,10 @@ use outrigger_types::{Ballot, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::machine::Machine;
-use super::membership::absent_disk;
+use super::membership::{FIRST_SNAPSHOT_INDEX, absent_disk};
 use super::storage::Storage;
 use super::types::{Checkpoint, LogId, Member, Membership, Vote};
-use crate::journal::OpenedJournal;
+use crate::journal::GroupJournal;
 use crate::kept::KeptReplies;
 use crate::shards::Shards;
 
@@ -28,10 +28,10 @@ pub(crate) struct FirstSnapshot {
 }
 
 impl FirstSnapshot {
-    /// Syncs the shards first. It closes the journal, on which no replica has run yet.
+    /// Syncs the shards first. No replica has run on that journal yet.
     pub(crate) async fn write(
         self,
-        journal: OpenedJournal,
+        journal: GroupJournal,
         shards: Arc<dyn Shards>,
         clock: Arc<dyn Clock>,
     ) -> io::Result<()> {
@@ -43,8 +43,12 @@ impl FirstSnapshot {
         let members = Membership::new(vec![disks.keys().copied().collect()], disks).map_err(io::Error::other)?;
         // No voter has led in this term.
         let (vote, mut state) = (Vote::new(1, 0), Checkpoint::default());
-        state.advance(LogId::new(vote.leader_id, 1), Some((version, KeptReplies::default())), Some(members));
-        let mut storage = Storage::open(journal, usize::MAX)?;
+        state.advance(
+            LogId::new(vote.leader_id, FIRST_SNAPSHOT_INDEX),
+            Some((version, KeptReplies::default())),
+            Some(members),
+        );
+        let mut storage = Storage::open_unbounded(journal)?;
         let machine = Machine::new(shards, storage.clone(), clock);
         let written = async {
             storage.save_vote(&vote).await?;

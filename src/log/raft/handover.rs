@@ -1,15 +1,28 @@
-//! Lets another voter lead, when this one stops, loses its vote, or has trouble with its disk.
+//! Lets another voter lead, when this one stops, loses its vote, has trouble with its disk, or is not the preferred one.
 
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
+use outrigger_types::NodeId;
 
 use super::Group;
 use super::types::LogId;
-use super::voters::Identity;
+use super::voters::{Identity, identify};
+use crate::stream::Network;
 
 /// How long a leader waits for its successor.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The preferred voter gets the lead once it has been well at so many checks in a row. So one that keeps failing stays a follower.
+const CHECKS_OF_PREFERRED: u32 = 10;
+
+/// What a leader has seen of the preferred voter.
+#[derive(Default)]
+pub(super) struct Preferred {
+    /// At how many checks in a row it was well.
+    checks: u32,
+    /// It has to have this entry at the next.
+    due: Option<LogId>,
+}
 
 impl Group {
     /// Campaigns no more. A leader makes the voter with the longest log its successor.
@@ -27,12 +40,31 @@ impl Group {
 
     /// If this leader is not healthy, and one of the `others` is, and has all entries up to `applied`.
     pub(super) async fn hand_over_if_unhealthy(&self, others: Vec<&Identity>, applied: Option<LogId>) {
-        let is_healthy = |id| others.iter().any(|other| other.disk_id == id && other.is_healthy);
-        let may_succeed = |id, last| is_healthy(id) && last >= applied;
+        let may_lead = |id| others.iter().any(|other| other.disk_id == id && other.may_lead);
+        let may_succeed = |id, last| may_lead(id) && last >= applied;
         if !self.machine.shards.is_healthy() && self.successor(may_succeed).is_some() {
-            tracing::warn!("this voter has lost a file or cannot write one, and lets another lead");
+            tracing::warn!(group = %self.id, "this voter has lost a file or cannot write one, and lets another lead");
             self.hand_over_to(may_succeed).await;
         }
+    }
+
+    /// One check, if this voter leads and an `other` is preferred.
+    pub(super) async fn hand_over_to_preferred(
+        &self,
+        other: Option<&NodeId>,
+        Preferred { checks, due }: Preferred,
+        network: &dyn Network,
+    ) -> Preferred {
+        let Some(other) = other.filter(|_| self.raft.is_leader()) else { return Preferred::default() };
+        let (applied, identity) = (self.machine.last_applied(), identify(network, other).await.ok());
+        let well = identity.filter(|other| other.may_lead && other.last_entry >= due);
+        let Some(Identity { disk_id, .. }) = well else { return Preferred { checks: 0, due: applied } };
+        if checks < CHECKS_OF_PREFERRED {
+            return Preferred { checks: checks + 1, due: applied };
+        }
+        self.elections.on_need();
+        self.hand_over_to(|id, last| id == disk_id && last >= due).await;
+        Preferred::default()
     }
 
     /// Among the voters that `may_succeed`, by their ids and last entries.

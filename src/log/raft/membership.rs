@@ -10,8 +10,11 @@ use outrigger_protocol::cluster::change::EPOCHS_FORCED;
 use outrigger_protocol::cluster::membership::FIRST_EPOCH;
 use outrigger_types::NodeId;
 
-use super::types::{Member, Membership};
+use super::types::{Member, Membership, StoredMembership};
 use crate::voters::Voters;
+
+/// That of a [first snapshot](super::FirstSnapshot). A founding has the one before.
+pub(super) const FIRST_SNAPSHOT_INDEX: u64 = 1;
 
 /// What a leader finds at a voter's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,16 +59,17 @@ pub(super) fn sole_voter(membership: &Membership) -> Option<u64> {
     disks.first().copied().filter(|_| disks.len() == 1)
 }
 
-/// Whether this disk has founded its log by itself, and has never had another voter.
-pub(super) fn has_always_been_alone(membership: &Membership, disk: u64) -> bool {
-    sole_voter(membership) == Some(disk) && logged_voters(membership).0 <= FIRST_EPOCH
+/// Whether this disk has founded its log by itself, and has had neither another member nor a recovery since.
+pub(super) fn has_always_been_alone(stored: &StoredMembership, disk: u64) -> bool {
+    let is_first = stored.log_id().is_some_and(|entry| entry.index <= FIRST_SNAPSHOT_INDEX);
+    is_first && sole_voter(stored.membership()) == Some(disk) && logged_voters(stored.membership()).0 <= FIRST_EPOCH
 }
 
 /// Whether the cluster has another log: one of which this disk knew nothing at its founding, or one that a recovery has made since.
 /// No ordinary change ends before the log has made it.
-pub(super) fn is_superseded(membership: &Membership, wanted: &Voters, disk: u64) -> bool {
-    let (epoch, names) = logged_voters(membership);
-    let is_foreign = has_always_been_alone(membership, disk) && wanted.epoch > FIRST_EPOCH && wanted.old != names;
+pub(super) fn is_superseded(stored: &StoredMembership, wanted: &Voters, disk: u64) -> bool {
+    let (epoch, names) = logged_voters(stored.membership());
+    let is_foreign = has_always_been_alone(stored, disk) && wanted.epoch > FIRST_EPOCH && wanted.old != names;
     is_foreign || (!names.is_empty() && wanted.epoch / EPOCHS_FORCED > epoch / EPOCHS_FORCED)
 }
 

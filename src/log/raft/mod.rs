@@ -5,6 +5,7 @@ mod calls;
 mod copy;
 mod elections;
 mod first_snapshot;
+mod founding;
 mod handover;
 mod lost_files;
 mod machine;
@@ -34,6 +35,7 @@ use self::calls::Callers;
 pub use self::copy::VoterCopy;
 use self::elections::{Elections, HEARTBEAT, LEASE};
 pub(crate) use self::first_snapshot::FirstSnapshot;
+pub use self::founding::is_unfounded;
 pub(crate) use self::machine::Machine;
 pub use self::recovery::Recovery;
 pub(crate) use self::storage::Storage;
@@ -41,8 +43,10 @@ pub(crate) use self::term::{Deposed, Proposal, Term};
 pub(crate) use self::types::Types;
 pub use self::voters::SettledVoters;
 pub(crate) use self::voters::identify;
+use crate::budget::Budget;
 use crate::entry::{Effects, EncodedEffects};
-use crate::journal::OpenedJournal;
+use crate::groups::GroupId;
+use crate::journal::GroupJournal;
 use crate::kept::KeptReplies;
 use crate::request::LeadershipId;
 use crate::shards::Shards;
@@ -52,9 +56,10 @@ use crate::subscription::Position;
 /// How often a full log is looked at.
 const FULL_CHECK_EVERY: Duration = Duration::from_millis(20);
 
-/// One voter's part in the log.
+/// One voter's part in a group's log.
 #[derive(Clone)]
 pub(crate) struct Group {
+    pub(crate) id: GroupId,
     raft: Raft<Types, Machine>,
     storage: Storage,
     machine: Machine,
@@ -64,11 +69,11 @@ pub(crate) struct Group {
 
 impl Group {
     pub(crate) async fn start(
-        journal: OpenedJournal,
+        journal: GroupJournal,
         shards: Arc<dyn Shards>,
         network: Arc<dyn Network>,
         clock: Arc<dyn Clock>,
-        bytes_max: usize,
+        memory: &Budget,
     ) -> io::Result<Self> {
         let [heartbeat, lease] = [HEARTBEAT, LEASE].map(|timer| timer.subsec_millis().into());
         let config = Config {
@@ -90,13 +95,19 @@ impl Group {
             ..Config::default()
         };
         let config = Arc::new(config.validate().map_err(io::Error::other)?);
-        let (disk_id, storage) = (journal.disk_id, Storage::open(journal, bytes_max)?);
+        let (id, storage) = (journal.group, Storage::open(journal, memory)?);
         let machine = Machine::new(shards, storage.clone(), Arc::clone(&clock));
         let hurry = Arc::new(Hurry::new(Arc::clone(&clock)));
-        let callers =
-            Callers { network, machine: machine.clone(), acknowledged: Arc::default(), hurry: Arc::clone(&hurry) };
-        let raft = Raft::new(disk_id, config, callers, storage.clone(), machine.clone()).await;
+        let callers = Callers {
+            group: id,
+            network,
+            machine: machine.clone(),
+            acknowledged: Arc::default(),
+            hurry: Arc::clone(&hurry),
+        };
+        let raft = Raft::new(storage.disk_id(), config, callers, storage.clone(), machine.clone()).await;
         Ok(Self {
+            id,
             raft: raft.map_err(io::Error::other)?,
             storage,
             machine,
@@ -199,29 +210,33 @@ impl Group {
         self.storage.bytes()
     }
 
-    /// How far the log reaches back, unless it was full, or a snapshot was installed since.
+    /// How far the log reaches back at least, unless a snapshot was installed since.
     pub(crate) fn log_bytes_min(&self) -> usize {
-        self.storage.snapshot_bytes()
+        self.storage.kept_bytes()
     }
 
     /// Takes snapshots. The log reaches back to the one before the last, so a voter that is a little behind needs none.
     /// A full log reaches back only to the last.
     pub(crate) async fn compact(self) {
+        let mut due = self.storage.snapshots_due();
         loop {
             if self.storage.has_room() {
-                self.storage.snapshot_due().await;
+                let _ = due.changed().await;
             } else {
                 tokio::time::sleep(FULL_CHECK_EVERY).await;
+                due.mark_unchanged();
+                self.storage.check_room();
             }
-            let last = self.storage.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
+            let (purgeable, needs_snapshot) = self.storage.surplus();
             // The triggers fail only once Raft has ended.
-            if let Some(last) = last {
+            if let Some(last) = purgeable {
                 let _ = self.raft.trigger().purge_log(last.index).await;
                 self.storage.demand_purge(last);
             }
-            if last < self.machine.last_applied() {
+            if needs_snapshot && purgeable < self.machine.last_applied() {
                 let _ = self.raft.trigger().snapshot().await;
             }
+            self.storage.repeat_if_overdue();
         }
     }
 

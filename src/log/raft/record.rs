@@ -1,4 +1,4 @@
-//! What a voter's journal holds.
+//! What a voter's journal holds for a group.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Makes one voter the only one, without a majority's consent. It runs on the journal of a replica that is closed.
+//! Makes one voter a group's only one, without a majority's consent. It runs on the journal of a replica that is closed.
 //!
 //! The voter takes the longest log among the survivors, applies all of it, and replaces its own by a snapshot. That has a far higher term
 //! and index than any other log. So every other node has to fetch all rows again, and none keeps a write that was given up.
@@ -19,7 +19,7 @@ use super::storage::Storage;
 use super::types::{Checkpoint, Entry, LogId, Member, Membership, Vote};
 use super::voters::identify;
 use super::{lost_files, snapshot};
-use crate::journal::OpenedJournal;
+use crate::journal::GroupJournal;
 use crate::kept::KeptReplies;
 use crate::shards::Shards;
 use crate::stream::{Network, Opening, Reader, Writer};
@@ -29,7 +29,7 @@ use crate::transfer::delete_missing;
 pub struct Recovery {
     /// That of the voter which goes on.
     pub name: NodeId,
-    /// That of the configuration which is to name it alone. `None` if it is the only voter already.
+    /// That of the configuration which is to name it alone. `None` if the cluster keeps its voters, and the group is to get them back.
     pub epoch: Option<u64>,
     /// The other voters that run. All of them have to answer.
     pub survivors: BTreeSet<NodeId>,
@@ -38,21 +38,23 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Returns the shards whose lost files no survivor could make up for. It closes the journal, on which a replica can start even after an error.
+    /// Returns the shards whose lost files no survivor could make up for. A replica can start on the journal even after an error.
     pub async fn run(
         &self,
-        journal: OpenedJournal,
+        journal: GroupJournal,
         shards: Arc<dyn Shards>,
         network: &dyn Network,
         clock: Arc<dyn Clock>,
     ) -> io::Result<BTreeSet<ShardId>> {
-        let (disk_id, storage) = (journal.disk_id, Storage::open(journal, usize::MAX)?);
-        let given_up = self.take_over(disk_id, &Machine::new(shards, storage.clone(), clock), network).await;
+        let storage = Storage::open_unbounded(journal)?;
+        let given_up = self.take_over(&Machine::new(shards, storage.clone(), clock), network).await;
         storage.close_after(async {}).await;
         given_up
     }
 
-    async fn take_over(&self, disk_id: u64, machine: &Machine, network: &dyn Network) -> io::Result<BTreeSet<ShardId>> {
+    async fn take_over(&self, machine: &Machine, network: &dyn Network) -> io::Result<BTreeSet<ShardId>> {
+        // The replica may have been closed on a full disk.
+        machine.storage.flush().await?;
         let last_entry = async |voter| match identify(network, voter).await {
             Ok(identity) => Ok((identity.last_entry, voter)),
             Err(_) => Err(io::Error::other(format!("{voter} does not say what it has; try again once it has started"))),
@@ -79,7 +81,7 @@ impl Recovery {
             machine.advance(&mut state, entry).await?;
         }
         let version = state.remembered.version;
-        self.replace_log(disk_id, machine, state).await?;
+        self.replace_log(machine, state).await?;
         let given_up = machine.storage.lost();
         for shard in &given_up {
             // Not earlier: as long as the old log stands, another voter may still bring the rest.
@@ -90,8 +92,8 @@ impl Recovery {
         Ok(given_up)
     }
 
-    async fn replace_log(&self, disk_id: u64, machine: &Machine, mut state: Checkpoint) -> io::Result<()> {
-        let (mut storage, last) = (machine.storage.clone(), state.meta.last_log_id);
+    async fn replace_log(&self, machine: &Machine, mut state: Checkpoint) -> io::Result<()> {
+        let (mut storage, disk_id, last) = (machine.storage.clone(), machine.storage.disk_id(), state.meta.last_log_id);
         let epoch = self.epoch.unwrap_or(logged_voters(state.meta.last_membership.membership()).0);
         let known_term = storage.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
         // A forced configuration skips a million epochs, and no log gets an entry each microsecond.

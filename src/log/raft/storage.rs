@@ -12,18 +12,19 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, RaftLogReader};
 use outrigger_types::{Ballot, ShardId};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use super::record::{Marks, Record};
 use super::types::{Checkpoint, Entry, LogId, Types, Vote};
+use crate::budget::{Budget, Share};
 use crate::entry::EncodedEffects;
-use crate::journal::{self, JournalQueue, OnDurable, OpenedJournal};
+use crate::journal::{GroupJournal, JournalQueue, OnDurable, RECORD_OVERHEAD_BYTES};
 use crate::subscription::Position;
 
 /// A message to a follower takes no further entry once it has this many bytes.
 const APPEND_BYTES_MAX: usize = 1024 * 1024;
-/// What an entry takes in memory beside its effects.
-const ENTRY_OVERHEAD_BYTES: usize = 256;
+/// See [`Storage::kept_bytes`].
+const KEPT_DIVISOR: usize = 64;
 
 #[derive(Clone)]
 pub(crate) struct Storage(Arc<StorageState>);
@@ -33,8 +34,6 @@ struct StorageState {
     journal: JournalQueue<Record>,
     /// The last entry that this disk has.
     durable: watch::Sender<Option<LogId>>,
-    snapshot_due: Notify,
-    bytes_max: usize,
     has_room: watch::Sender<bool>,
     /// Changes when the log is nearly full although a snapshot covers the entries up to this index.
     purge_overdue: watch::Sender<u64>,
@@ -47,10 +46,8 @@ struct Log {
     entries: BTreeMap<u64, Entry>,
     purged: Option<LogId>,
     snapshot: Option<Checkpoint>,
-    /// Of the entries that were added since a snapshot was last due.
-    added_bytes: usize,
-    /// Of all entries, and of the largest.
-    bytes: usize,
+    /// What the entries take.
+    memory: Share,
     largest_bytes: usize,
     fenced: Option<String>,
     marks: Marks,
@@ -60,7 +57,7 @@ struct Log {
 }
 
 fn bytes_of(entry: &Entry) -> usize {
-    ENTRY_OVERHEAD_BYTES + if let EntryPayload::Normal(effects) = &entry.payload { effects.0.len() } else { 0 }
+    RECORD_OVERHEAD_BYTES + if let EntryPayload::Normal(effects) = &entry.payload { effects.0.len() } else { 0 }
 }
 
 impl Log {
@@ -69,8 +66,31 @@ impl Log {
     }
 
     /// The largest entry does not count. It may be one that only a further entry can commit, and so free.
-    fn has_room(&self, bytes_max: usize) -> bool {
-        self.bytes - self.largest_bytes < bytes_max
+    fn has_room(&self, quarters: usize) -> bool {
+        self.memory.bytes() - self.largest_bytes < self.memory.bytes_max() / 4 * quarters
+    }
+
+    /// The last entry that the snapshot covers.
+    fn covered(&self) -> Option<LogId> {
+        self.snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id)
+    }
+
+    /// The entry before the last ones that fit into these bytes.
+    fn before_last(&self, mut bytes: usize) -> Option<LogId> {
+        let exceeds = |entry: &&Entry| bytes.checked_sub(bytes_of(entry)).map(|left| bytes = left).is_none();
+        self.entries.values().rev().find(exceeds).map(|entry| entry.log_id)
+    }
+
+    /// The records without a number that lead to this state, once the entries up to this one are `purged`.
+    fn summary(&self, purged: Option<LogId>) -> impl Iterator<Item = Record> {
+        let snapshot = self.snapshot.clone().map(Box::new).map(Record::Snapshot);
+        let notes = [Record::Marks(self.marks), Record::Lost(self.lost.clone())];
+        self.vote.map(Record::Vote).into_iter().chain(snapshot).chain(notes).chain(purged.map(Record::Purge))
+    }
+
+    /// All records that lead to this state.
+    fn records(&self) -> Vec<Record> {
+        self.summary(self.purged).chain(self.entries.values().cloned().map(Record::Entry)).collect()
     }
 
     fn has_unsaved_marks(&self) -> bool {
@@ -83,7 +103,9 @@ impl Log {
 
     fn count_bytes(&mut self) {
         let sizes = self.entries.values().map(bytes_of);
-        (self.bytes, self.largest_bytes) = sizes.fold((0, 0), |(all, largest), one| (all + one, largest.max(one)));
+        let (all, largest) = sizes.fold((0, 0), |(all, largest), one| (all + one, largest.max(one)));
+        self.memory.set(all);
+        self.largest_bytes = largest;
     }
 
     fn apply(&mut self, record: Record) {
@@ -91,9 +113,10 @@ impl Log {
             Record::Vote(vote) => self.vote = Some(vote),
             Record::Entry(entry) => {
                 let bytes = bytes_of(&entry);
-                self.added_bytes += bytes;
-                (self.bytes, self.largest_bytes) = (self.bytes + bytes, self.largest_bytes.max(bytes));
-                self.entries.insert(entry.log_id.index, entry);
+                // A replay finds an entry again if it was repeated.
+                let replaced = self.entries.insert(entry.log_id.index, entry).as_ref().map_or(0, bytes_of);
+                self.memory.set(self.memory.bytes() + bytes - replaced);
+                self.largest_bytes = self.largest_bytes.max(bytes);
             }
             Record::Truncate(last) => {
                 self.entries.split_off(&last.map_or(0, |id| id.index + 1));
@@ -115,21 +138,26 @@ impl Log {
 }
 
 impl Storage {
-    pub(crate) fn open(opened: OpenedJournal, bytes_max: usize) -> io::Result<Self> {
-        let mut log = Log::default();
-        let journal = journal::start(opened, |record| log.apply(record))?;
-        let covered = log.snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
-        log.added_bytes =
-            log.entries.range(covered.map_or(0, |id| id.index + 1)..).map(|(_, entry)| bytes_of(entry)).sum();
-        let (has_room, (snapshot_due, purge_overdue)) =
-            (watch::Sender::new(log.has_room(bytes_max)), Default::default());
-        let (durable, log) = (watch::Sender::new(log.last().max(covered)), Mutex::new(log));
-        Ok(Self(Arc::new(StorageState { log, journal, durable, snapshot_due, bytes_max, has_room, purge_overdue })))
+    pub(crate) fn open(journal: GroupJournal, memory: &Budget) -> io::Result<Self> {
+        let mut log = Log { memory: memory.share(), ..Log::default() };
+        let journal = journal.open(|record| log.apply(record))?;
+        let (has_room, purge_overdue) = (watch::Sender::new(log.has_room(4)), watch::Sender::default());
+        let (durable, log) = (watch::Sender::new(log.last().max(log.covered())), Mutex::new(log));
+        Ok(Self(Arc::new(StorageState { log, journal, durable, has_room, purge_overdue })))
+    }
+
+    /// For work without a replica, which takes no entries.
+    pub(crate) fn open_unbounded(journal: GroupJournal) -> io::Result<Self> {
+        Self::open(journal, &Budget::new(usize::MAX))
+    }
+
+    pub(crate) fn disk_id(&self) -> u64 {
+        self.0.journal.disk_id()
     }
 
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        self.0.log.lock().bytes
+        self.0.log.lock().memory.bytes()
     }
 
     pub(super) fn has_room(&self) -> bool {
@@ -147,7 +175,7 @@ impl Storage {
     /// they are in the way.
     pub(super) fn demand_purge(&self, last: LogId) {
         let log = self.0.log.lock();
-        if log.purged < Some(last) && !log.has_room(self.0.bytes_max / 4 * 3) {
+        if log.purged < Some(last) && !log.has_room(3) {
             self.0.purge_overdue.send_replace(last.index);
         }
     }
@@ -164,8 +192,7 @@ impl Storage {
     /// Whether the log ends before an entry that it once had, although no later leader can have removed that.
     pub(crate) fn has_lost(&self, entry: LogId) -> bool {
         let log = self.0.log.lock();
-        let snapshot = log.snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
-        log.last().max(snapshot) < Some(entry) && log.vote.is_none_or(|vote| vote.leader_id <= entry.leader_id)
+        log.last().max(log.covered()) < Some(entry) && log.vote.is_none_or(|vote| vote.leader_id <= entry.leader_id)
     }
 
     /// The reason for a [fence](Self::fence).
@@ -276,8 +303,22 @@ impl Storage {
         Some(Ballot::ZERO)
     }
 
-    pub(super) fn snapshot_bytes(&self) -> usize {
-        self.0.journal.snapshot_bytes()
+    /// The last entries of so many bytes stay in the log, however much other groups write. They need no snapshot either.
+    pub(super) fn kept_bytes(&self) -> usize {
+        (self.0.journal.snapshot_bytes() / KEPT_DIVISOR).min(self.0.log.lock().memory.sure_bytes() / 4)
+    }
+
+    /// The last entry that may be purged, and whether more could be after another snapshot.
+    pub(super) fn surplus(&self) -> (Option<LogId>, bool) {
+        let (kept_bytes, log) = (self.kept_bytes(), self.0.log.lock());
+        let last = log.before_last(kept_bytes);
+        (last.min(log.covered()), last > log.covered())
+    }
+
+    /// See [`JournalQueue::repeat_if_overdue`].
+    pub(crate) fn repeat_if_overdue(&self) {
+        let log = self.0.log.lock();
+        self.0.journal.repeat_if_overdue(log.memory.bytes(), || log.records());
     }
 
     pub(super) fn snapshot(&self) -> Option<Checkpoint> {
@@ -296,14 +337,28 @@ impl Storage {
         self.write(|_| Vec::new()).await
     }
 
-    /// Waits until the log has grown enough for another snapshot, or has become full.
-    pub(super) async fn snapshot_due(&self) {
-        self.0.snapshot_due.notified().await;
+    /// It changes once the journal has grown enough for further snapshots, or some group's log has become full.
+    pub(super) fn snapshots_due(&self) -> watch::Receiver<()> {
+        self.0.journal.snapshots_due().subscribe()
     }
 
-    /// See [`JournalQueue::close_after`].
+    /// Other groups may have left it more memory.
+    pub(super) fn check_room(&self) {
+        self.note_room(&self.0.log.lock());
+    }
+
+    fn note_room(&self, log: &Log) {
+        let has_room = log.has_room(4);
+        if self.0.has_room.send_if_modified(|before| std::mem::replace(before, has_room) != has_room) && !has_room {
+            self.0.journal.snapshots_due().send_replace(());
+        }
+    }
+
+    /// See [`JournalQueue::close_after`]. The group's journal can be opened again afterwards.
     pub(crate) async fn close_after<T>(&self, last_writes: impl Future<Output = T>) -> T {
-        self.0.journal.close_after(last_writes).await
+        let result = self.0.journal.close_after(last_writes).await;
+        self.0.journal.leave(self.0.log.lock().records());
+        result
     }
 
     /// The journal gets the records in the order in which memory does.
@@ -312,19 +367,18 @@ impl Storage {
         let mut records = records(&log);
         records.iter().cloned().for_each(|record| log.apply(record));
         records.extend(log.take_unsaved_marks());
-        let has_room = log.has_room(self.0.bytes_max);
-        let has_changed = self.0.has_room.send_if_modified(|before| std::mem::replace(before, has_room) != has_room);
-        if log.added_bytes >= self.snapshot_bytes() || (has_changed && !has_room) {
-            log.added_bytes = 0;
-            self.0.snapshot_due.notify_one();
-        }
+        self.note_room(&log);
         self.0.journal.submit(records, on_durable)
     }
 
     async fn write(&self, records: impl FnOnce(&Log) -> Vec<Record>) -> io::Result<()> {
         let (on_durable, durable) = oneshot::channel();
         self.submit(records, Box::new(|result| drop(on_durable.send(result))))?;
-        durable.await.map_err(io::Error::other)?
+        tokio::select! {
+            biased;
+            written = durable => written.map_err(io::Error::other)?,
+            error = self.0.journal.given_up() => Err(error),
+        }
     }
 }
 
@@ -387,15 +441,6 @@ impl RaftLogStorage<Types> for Storage {
 
     /// Raft need not wait for this. If the record is lost, the entries are still there.
     async fn purge(&mut self, last: LogId) -> io::Result<()> {
-        let records = |log: &Log| {
-            let snapshot = log.snapshot.clone().map(Box::new).map(Record::Snapshot);
-            log.vote
-                .map(Record::Vote)
-                .into_iter()
-                .chain(snapshot)
-                .chain([Record::Marks(log.marks), Record::Lost(log.lost.clone()), Record::Purge(last)])
-                .collect()
-        };
-        self.submit(records, Box::new(drop))
+        self.submit(|log| log.summary(Some(last)).collect(), Box::new(drop))
     }
 }

@@ -34,6 +34,16 @@ impl<E: std::error::Error> From<E> for Deposed {
 /// Gives an entry's index once it is committed and applied.
 pub(crate) type Proposal = BoxFuture<'static, Result<u64, Deposed>>;
 
+/// Gives this voter's term, once a majority has acknowledged a message that was sent no longer than this before the call.
+pub(super) async fn confirmed_leader(
+    raft: &Raft<Types, Machine>,
+    age_max: Duration,
+) -> Result<CommittedLeaderIdOf<Types>, Deposed> {
+    let asks_if_older = true;
+    let option = LinearizerOption::new(Some(age_max), asks_if_older).with_wait_timeout(CONFIRM_TIMEOUT);
+    Ok(*raft.get_local_read_linearizer(option).await?.read_log_id().committed_leader_id())
+}
+
 #[derive(Clone)]
 pub(crate) struct Term {
     raft: Raft<Types, Machine>,
@@ -79,13 +89,10 @@ impl Term {
         self.elections.promise(self.generation) && self.confirm_within(LEASE - GRANTOR_TERM).await.is_ok()
     }
 
-    /// Succeeds once a majority has acknowledged a message that was sent no longer than this before the call.
+    /// See [`confirmed_leader`].
     async fn confirm_within(&self, age_max: Duration) -> Result<(), Deposed> {
         let leap = self.elections.leap();
-        let (age_max, asks_if_older) = (if leap.is_some() { Duration::ZERO } else { age_max }, true);
-        let option = LinearizerOption::new(Some(age_max), asks_if_older).with_wait_timeout(CONFIRM_TIMEOUT);
-        let confirmed = self.raft.get_local_read_linearizer(option).await?;
-        if *confirmed.read_log_id().committed_leader_id() != self.leader {
+        if confirmed_leader(&self.raft, if leap.is_some() { Duration::ZERO } else { age_max }).await? != self.leader {
             return Err(Deposed("another term has begun".to_owned()));
         }
         leap.into_iter().for_each(|leap| self.elections.on_confirmed(leap));

@@ -1,7 +1,7 @@
 //! The types with which openraft is used. A Raft node's id is that of its disk, so a voter that has lost its disk is another node.
 
+use openraft::EntryPayload;
 use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, VoteOf};
-use openraft::{EntryPayload, StoredMembership};
 use outrigger_types::Ballot;
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +23,7 @@ pub(super) type Entry = EntryOf<Types>;
 pub(super) type Payload = openraft::type_config::alias::EntryPayloadOf<Types>;
 pub(super) type LogId = LogIdOf<Types>;
 pub(super) type Membership = openraft::Membership<u64, Member>;
+pub(super) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Types>;
 pub(super) type Vote = VoteOf<Types>;
 
 pub(super) fn members_of(entry: Entry) -> Option<Membership> {

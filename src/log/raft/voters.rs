@@ -1,13 +1,12 @@
-//! Founds the log, and has its leader keep the membership in line with the wanted voters and their disks.
+//! Has the leader keep the membership in line with the wanted voters and their disks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
-use openraft::type_config::alias::StoredMembershipOf;
 use openraft::{ChangeMembers, Precondition};
 use outrigger_types::NodeId;
 use serde::{Deserialize, Serialize};
@@ -15,14 +14,17 @@ use tokio::sync::watch;
 
 use super::Group;
 use super::calls::CALL_TIMEOUT;
+use super::elections::LEASE;
+use super::handover::Preferred;
 use super::membership::{Presence, aims, has_always_been_alone, is_superseded, logged_voters, next_change, sole_voter};
-use super::types::{LogId, Member, Types};
+use super::term::{Deposed, confirmed_leader};
+use super::types::{LogId, Member, StoredMembership};
 use crate::stream::{Network, Opening, Writer};
 use crate::voters::Voters;
 
 /// How often the leader asks the voters for their disks.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// The same while a founding or a change of voters waits for them.
+/// The same while a change of voters waits for them.
 const AWAITED_CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// A voter's answer to [`Opening::Identify`].
@@ -34,6 +36,8 @@ pub(crate) struct Identity {
     pub(super) last_entry: Option<LogId>,
     /// See [`Shards::is_healthy`](crate::Shards::is_healthy).
     pub(crate) is_healthy: bool,
+    /// It is healthy, and does not stop.
+    pub(super) may_lead: bool,
 }
 
 impl Identity {
@@ -45,8 +49,8 @@ impl Identity {
 /// A committed membership in which no change is under way, as one of its voters reports it.
 #[derive(Serialize, Deserialize)]
 pub struct SettledVoters {
-    /// That of the last change of [`Voters`] that it includes.
-    pub epoch: u64,
+    /// Those of the voters.
+    pub names: BTreeSet<NodeId>,
     entry: Option<LogId>,
     /// Those of learners too.
     disks: BTreeSet<u64>,
@@ -68,48 +72,27 @@ impl Group {
         mut wanted: watch::Receiver<Voters>,
         network: Arc<dyn Network>,
     ) {
-        // These names may turn out to be those of a cluster that exists.
-        let _ = wanted.wait_for(|voters| voters.epoch > 0).await;
-        if let Err(error) = self.found(&name, &wanted, &*network).await {
-            tracing::warn!(%error, "this voter has not founded the log");
-        }
+        let mut preferred = Preferred::default();
         loop {
             let voters = wanted.borrow_and_update().clone();
-            if self.raft.is_leader()
-                && self.elections.is_awake()
-                && !self.is_superseded(&voters)
-                && let Err(error) = self.check_voters(&voters, &*network).await
-            {
-                tracing::warn!(%error, "the log's voters are changed later");
+            if self.raft.is_leader() && !self.is_superseded(&voters) {
+                // No origin may know of this leader before it has made the change.
+                if aims(self.membership().membership(), &voters).len() > 1 {
+                    self.elections.on_need();
+                }
+                if self.elections.is_awake()
+                    && let Err(error) = self.check_voters(&voters, &*network).await
+                {
+                    tracing::warn!(group = %self.id, %error, "the log's voters are changed later");
+                }
             }
+            let other = voters.leader.as_ref().filter(|leader| **leader != name && !voters.is_changing());
+            preferred = self.hand_over_to_preferred(other, preferred, &*network).await;
             tokio::select! {
                 biased;
                 Ok(()) = wanted.changed() => {}
                 () = tokio::time::sleep(if voters.is_changing() { AWAITED_CHECK_EVERY } else { CHECK_EVERY }) => {}
             }
-        }
-    }
-
-    /// The voter whose name sorts lowest founds the log once all voters answer, unless any of them has entries.
-    async fn found(&self, name: &NodeId, wanted: &watch::Receiver<Voters>, network: &dyn Network) -> io::Result<()> {
-        loop {
-            let Voters { epoch, old: voters, new } = wanted.borrow().clone();
-            // A change that is under way has yet to be made.
-            let epoch = epoch.saturating_sub((voters != new).into());
-            if voters.first() != Some(name) {
-                return Ok(());
-            }
-            let identities = join_all(voters.iter().map(|voter| identify(network, voter))).await;
-            if identities.iter().flatten().any(Identity::has_entries) {
-                return Ok(());
-            }
-            let member = |(voter, identity): (&NodeId, Result<Identity, _>)| {
-                Some((identity.ok()?.disk_id, Member { name: voter.to_string(), epoch }))
-            };
-            if let Some(members) = voters.iter().zip(identities).map(member).collect::<Option<BTreeMap<_, _>>>() {
-                return self.raft.initialize(members).await.map_err(io::Error::other);
-            }
-            tokio::time::sleep(AWAITED_CHECK_EVERY).await;
         }
     }
 
@@ -141,10 +124,12 @@ impl Group {
         let Some(change) = next_change(stored.membership(), &aims, &found, has_caught_up) else { return Ok(()) };
         if let ChangeMembers::AddNodes(learners) = &change {
             for Member { name: voter, .. } in learners.values() {
-                tracing::warn!(%voter, "this voter has a new disk, which votes once it has caught up");
+                tracing::info!(group = %self.id, %voter, "this voter has a new disk, which votes once it has caught up");
             }
         }
         self.elections.on_need();
+        // Raft refuses a change while the lease has run out, as it has after a rest.
+        confirmed_leader(&self.raft, LEASE).await.map_err(|Deposed(why)| io::Error::other(why))?;
         let (keeps_learners, last_membership_log_id) = (false, *stored.log_id());
         let unchanged = [Precondition::LastMembershipLogId { last_membership_log_id }];
         self.raft.change_membership_if(change, keeps_learners, unchanged).await.map(drop).map_err(io::Error::other)
@@ -158,7 +143,7 @@ impl Group {
     }
 
     pub(crate) fn is_superseded(&self, wanted: &Voters) -> bool {
-        is_superseded(self.membership().membership(), wanted, *self.raft.node_id())
+        is_superseded(&self.membership(), wanted, *self.raft.node_id())
     }
 
     pub(crate) fn has_lost_last_file(&self) -> bool {
@@ -167,11 +152,11 @@ impl Group {
     }
 
     pub(super) fn has_always_been_alone(&self) -> bool {
-        has_always_been_alone(self.membership().membership(), *self.raft.node_id())
+        has_always_been_alone(&self.membership(), *self.raft.node_id())
     }
 
     /// The last one in the log, be it committed or not.
-    fn membership(&self) -> Arc<StoredMembershipOf<Types>> {
+    fn membership(&self) -> Arc<StoredMembership> {
         self.raft.server_metrics().borrow_watched().membership_config.clone()
     }
 
@@ -189,7 +174,7 @@ impl Group {
         matches!(membership.get_joint_config().as_slice(), [voters] if voters.contains(self.raft.node_id())).then(
             || {
                 let disks = membership.nodes().map(|(disk, _)| *disk).collect();
-                SettledVoters { epoch: logged_voters(membership).0, entry: *stored.log_id(), disks }
+                SettledVoters { names: logged_voters(membership).1, entry: *stored.log_id(), disks }
             },
         )
     }
@@ -204,6 +189,7 @@ impl Group {
         let (last_entry, is_healthy) = (self.storage.last(), self.machine.shards.is_healthy());
         let (stored, is_alone) = (self.membership(), self.has_always_been_alone());
         let members = stored.membership().nodes().map(|(disk, _)| *disk).filter(|_| !is_alone).collect();
-        writer.send(&Identity { disk_id: *self.raft.node_id(), members, last_entry, is_healthy }).await
+        let may_lead = is_healthy && !self.elections.has_stopped();
+        writer.send(&Identity { disk_id: *self.raft.node_id(), members, last_entry, is_healthy, may_lead }).await
     }
 }

@@ -16,8 +16,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    Awaited, Cause, Change, Command, InFlight, Journal, OpenedJournal, Queries, Ran, Row, RowReader, Runner, Shards,
-    Source,
+    Awaited, Cause, Change, Command, GroupId, GroupJournal, InFlight, Journal, OpenedJournal, Queries, Ran, Row,
+    RowReader, Runner, Shards, SharedJournal, Source,
 };
 
 /// Follows tokio's. The number is by how much its wall clock was set ahead.
@@ -67,7 +67,13 @@ impl FakeDisk {
     }
 
     /// As after a power loss.
-    pub(super) fn open(&self) -> (OpenedJournal, Arc<FakeShards>) {
+    pub(super) fn open(&self) -> (GroupJournal, Arc<FakeShards>) {
+        let (journal, shards) = self.open_all();
+        (journal.of(GroupId::of(&shard())), shards)
+    }
+
+    /// The same for all groups.
+    pub(super) fn open_all(&self) -> (SharedJournal, Arc<FakeShards>) {
         let mut disk = self.1.lock();
         disk.starts += 1;
         let (batches, journal) = (disk.batches.clone().into_iter().collect(), FakeJournal(self.1.clone(), disk.starts));
@@ -81,7 +87,9 @@ impl FakeDisk {
             tokio::spawn(writer);
             Ok(())
         };
-        (OpenedJournal { disk_id: self.0, batches, journal: Box::new(journal), spawn }, Arc::new(shards))
+        drop(disk);
+        let opened = OpenedJournal { disk_id: self.0, batches, journal: Box::new(journal), spawn };
+        (SharedJournal::start(opened).unwrap(), Arc::new(shards))
     }
 }
 

@@ -11,6 +11,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use super::fakes::shard;
+use crate::budget::Budget;
 use crate::kept::KeptReplies;
 use crate::leader::sessions::{Access, Sessions};
 use crate::lease::grantor::{FoundRow, Grantor};
@@ -128,7 +129,7 @@ impl World {
     fn change_leader(&mut self) {
         let promised = self.pods.iter_mut().filter_map(|pod| pod.term_ends.take()).max();
         self.begins = promised.filter(|_| self.fault != Fault::NextLeaderDoesNotWait).unwrap_or(self.begins);
-        self.grantor = Grantor::new([300, 10_000][self.random.random_range(0..2)]);
+        self.grantor = Grantor::new(&Budget::new([300, 10_000][self.random.random_range(0..2)]));
         (self.sessions, self.applied) = (Sessions::new(KeptReplies::default()), self.last_writes());
         self.pipelined = None;
         for pod in &mut self.pods {
@@ -137,7 +138,7 @@ impl World {
     }
 
     fn open_stream(&mut self, pod: usize) {
-        let holder = Holder::new([1_300, 10_000][self.random.random_range(0..2)]);
+        let holder = Holder::new(&Budget::new([1_300, 10_000][self.random.random_range(0..2)]));
         self.pods[pod] = Pod { holder, suspended: self.pods[pod].suspended, ..Pod::default() };
     }
 
@@ -322,7 +323,8 @@ fn at(millis: u64) -> Now {
 #[test]
 fn a_value_that_may_expire_within_the_term_is_not_read() {
     for (expires, is_read) in [(1, false), (3, true)] {
-        let (mut holder, value) = (Holder::new(10_000), Value::default().expiring(Some(Expiry::at_millis(expires))));
+        let (mut holder, value) =
+            (Holder::new(&Budget::new(10_000)), Value::default().expiring(Some(Expiry::at_millis(expires))));
         let read = |holder: &mut Holder| holder.read(at(0), &shard(), &[key(0)]);
         assert_eq!([read(&mut holder), read(&mut holder)], [None, None]);
         holder.take_ask(at(0)).unwrap();
@@ -334,7 +336,7 @@ fn a_value_that_may_expire_within_the_term_is_not_read() {
 
 #[test]
 fn a_holder_that_is_slow_to_confirm_gets_no_term_for_a_while() {
-    let mut grantor = Grantor::new(10_000);
+    let mut grantor = Grantor::new(&Budget::new(10_000));
     for (holder, confirms_at) in [(0, 50), (1, 150)] {
         grantor.reserve(Duration::ZERO, holder, hash(0));
         grantor.grant(holder, 0, vec![(0, hash(0), None)]);

@@ -1,5 +1,6 @@
 mod cluster;
 pub(crate) mod fakes;
+mod groups;
 mod leases;
 mod rest;
 mod retries;

@@ -5,16 +5,17 @@ use openraft::testing::{blank_ent, log_id};
 use openraft::{RaftLogReader, Vote};
 
 use super::fakes::FakeDisk;
+use crate::GroupId;
 use crate::raft::{Storage, Types};
 
 fn open(disk: &FakeDisk) -> Storage {
-    Storage::open(disk.open().0, usize::MAX).unwrap()
+    Storage::open_unbounded(disk.open().0).unwrap()
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_purge_frees_the_journal_and_keeps_the_rest() {
     // Each batch begins a stream, or about every third, or only the first.
-    for (stream_bytes, first_kept) in [(1, 5), (50, 4), (usize::MAX, 1)] {
+    for (stream_bytes, first_kept) in [(1, 5), (64, 4), (usize::MAX, 1)] {
         purge_and_open_again(stream_bytes, first_kept).await;
     }
 }
@@ -54,11 +55,12 @@ async fn a_full_disk_is_waited_for_and_a_failed_sync_is_final() {
 #[tokio::test(start_paused = true)]
 async fn a_close_waits_for_no_full_disk_and_releases_the_journal() {
     let disk = FakeDisk::new(1);
-    let (journal, _) = disk.open();
-    let storage = Storage::open(journal, usize::MAX).unwrap();
+    let (journal, _) = disk.open_all();
+    let storage = Storage::open_unbounded(journal.of(GroupId::SYSTEM)).unwrap();
     disk.1.lock().failures = vec![ErrorKind::StorageFull; 100];
     let holders = std::sync::Arc::strong_count(&disk.1);
     storage.close_after(storage.clone().save_vote(&Vote::new(1, 1))).await.unwrap_err();
+    journal.close().await;
     assert_eq!(std::sync::Arc::strong_count(&disk.1), holders - 1);
 }
 

@@ -3,7 +3,7 @@
 //! 1. The start gives the driver the disk's identity and the cluster's configuration (`members.rs`).
 //! 2. The node runs without a role until the voters have agreed on the result. `disk.rs` gives them its files.
 //! 3. Its local writes move to the outbox, and one write of the node header makes the journal the log's.
-//! 4. It writes the first snapshot, and removes what it has saved of the agreement.
+//! 4. It writes each group's first snapshot, and removes what it has saved of the agreement.
 //!
 //! A start after a crash goes on with step 2, or with step 4 once the journal is the log's.
 
@@ -15,17 +15,16 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_log::OpenedJournal;
 use outrigger_log::conversion::{self, Conversion, Converted};
+use outrigger_log::{GroupId, Shards, SharedJournal};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::disk::{UnconvertedDisk, read_saved, remove_saved};
 use super::log_role::Roles;
-use crate::api::{Engine, LogRole};
+use crate::api::Engine;
 use crate::blocking;
 use crate::cluster::membership::Membership;
-use crate::replication::journal::{JournalConfig, Recovered, UnconvertedJournal};
-use crate::replication::log::PeerStreams;
+use crate::replication::journal::{self, JournalConfig, Recovered, UnconvertedJournal};
 use crate::replication::quorum::{NodeHandshake, RecoveryOrder};
 use crate::store::Store;
 use crate::types::Ballot;
@@ -66,17 +65,17 @@ impl EarlierData {
         Ok(Self { journal: blocking::run(handing_over).await??, recovered, configuration })
     }
 
-    /// Returns the node's first role.
+    /// Gives the node its first roles.
     pub(super) async fn convert(
         self,
         roles: &Roles,
         (engine, handshake): (&Engine, Arc<NodeHandshake>),
         progress: watch::Sender<String>,
         recoveries: (&mpsc::Sender<RecoveryOrder>, &mut mpsc::Receiver<RecoveryOrder>),
-    ) -> io::Result<LogRole> {
+    ) -> io::Result<()> {
         let Self { journal, recovered: Recovered { restored, chosen, outbox, .. }, configuration } = self;
         let (disk_id, (force, forced)) = (journal.header().storage_id().0, mpsc::channel(1));
-        let disk = Arc::new(UnconvertedDisk::new(journal, &roles.journal, Arc::clone(&roles.shards), handshake));
+        let disk = Arc::new(UnconvertedDisk::new(journal, &roles.journal_config, Arc::clone(&roles.shards), handshake));
         let conversion = Conversion {
             name: roles.name.clone(),
             disk_id,
@@ -84,11 +83,11 @@ impl EarlierData {
             chosen,
             restored,
             saved: roles.on_journal(read_saved).await?,
-            voters: roles.voters.clone(),
+            voters: roles.voters[GroupId::SYSTEM].clone(),
             disk: disk.clone(),
             shards: roles.shards.clone(),
-            network: Arc::new(PeerStreams(Arc::clone(&roles.transport))),
-            incoming: roles.accept_streams(),
+            network: Arc::new(roles.network(GroupId::SYSTEM)),
+            incoming: roles.accept_streams(GroupId::SYSTEM),
             forced,
             time: Arc::clone(&roles.time),
             progress: progress.clone(),
@@ -107,19 +106,23 @@ impl EarlierData {
             journal.end(converted == Converted::Voter)
         };
         blocking::run(ending).await??;
-        let journal = finish(roles, roles.open_journal().await?).await?;
-        let role = roles.first(journal, |step| drop(progress.send_replace(step))).await?;
-        tracing::info!(is_voter = matches!(role, LogRole::Voter(_)), "the data of the earlier release is converted");
-        Ok(role)
+        let journal = roles.on_journal(|config| journal::open_for_log(config.clone(), rand::random())).await?;
+        let first = roles.open_first(journal, |step| drop(progress.send_replace(step))).await?;
+        for group in engine.groups.values().rev() {
+            first[group.id].iter().for_each(|role| engine.begin_role(group, role));
+        }
+        let is_voter = engine.groups[GroupId::SYSTEM].replica().is_some();
+        tracing::info!(is_voter, "the data of the earlier release is converted");
+        Ok(())
     }
 }
 
-/// The last step, if it is due. Comes before each start of a replica on this journal.
-pub(super) async fn finish(roles: &Roles, journal: OpenedJournal) -> io::Result<OpenedJournal> {
-    let Some(saved) = roles.on_journal(read_saved).await? else { return Ok(journal) };
-    conversion::finish(&saved, journal, roles.shards.clone(), Arc::clone(&roles.clock)).await?;
-    roles.on_journal(remove_saved).await?;
-    roles.open_journal().await
+/// The last step, if it is due. Comes before any replica starts on this journal.
+pub(super) async fn finish(roles: &Roles, journal: &SharedJournal) -> io::Result<()> {
+    let Some(saved) = roles.on_journal(read_saved).await? else { return Ok(()) };
+    let shards = |group| roles.shards.of(group) as Arc<dyn Shards>;
+    conversion::finish(&saved, journal, shards, Arc::clone(&roles.clock)).await?;
+    roles.on_journal(remove_saved).await
 }
 
 /// A recovery has the voters in reach decide alone. Its order is put back, for the replica that runs afterwards.

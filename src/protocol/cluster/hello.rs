@@ -25,7 +25,7 @@ pub const PROTOCOL_VERSIONS: Versions = Versions { min: ROLLS_FROM.version, max:
 /// From this version on, a node with a full disk says which writes it still has room for.
 pub const VERSION_WITH_WRITE_PRIORITIES: u16 = 15;
 /// Those of a node on the Raft log. It must meet no other, since it would vote on shards whose rows it keeps elsewhere.
-pub const LOG_VERSIONS: Versions = Versions { min: 16, max: 16 };
+pub const LOG_VERSIONS: Versions = Versions { min: 17, max: 17 };
 
 struct OldestRelease {
     name: &'static str,

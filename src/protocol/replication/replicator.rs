@@ -199,6 +199,18 @@ pub trait Replicator: Send + Sync + 'static {
     #[doc(hidden)]
     async fn caught_up(&self) {}
 
+    /// [`Replicator::is_behind`] for one shard. A system shard stands for all that this node holds.
+    #[doc(hidden)]
+    fn is_behind_in(&self, _shard: &ShardId) -> bool {
+        self.is_behind()
+    }
+
+    /// [`Replicator::caught_up`] in the same way.
+    #[doc(hidden)]
+    async fn caught_up_in(&self, _shard: &ShardId) {
+        self.caught_up().await;
+    }
+
     /// Sends the commits that are being batched for this peer at once, because the peer waits for one of them.
     #[doc(hidden)]
     fn flush_to(&self, _peer: &crate::types::NodeId) {}

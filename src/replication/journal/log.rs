@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use outrigger_log::OpenedJournal;
 
-use super::{DIRECTORY, FoundJournal, Header, Journal, JournalConfig, JournalError, Replay, segment};
+use super::{DIRECTORY, FoundJournal, Journal, JournalConfig, JournalError, Replay, segment};
 use crate::blocking::{Worker, run_then_delay};
 use crate::clock::OsClock;
 use crate::telemetry;
@@ -39,7 +39,7 @@ pub(crate) fn open_for_log(config: JournalConfig, fresh_storage_id: u64) -> io::
     Ok(OpenedJournal { disk_id: journal.header.storage_id().0, batches, journal: Box::new(journal), spawn })
 }
 
-/// While this file exists, the shards' files are those of a discarded journal, and no voter may begin on them.
+/// If this file exists, the shards' files are left from before the conversion. A group that has had no role yet must not begin on them as a voter.
 fn leftover_mark(config: &JournalConfig) -> PathBuf {
     config.data_dir.join(DIRECTORY).join("files-of-another-role")
 }
@@ -51,26 +51,6 @@ pub(crate) fn has_leftover_files(config: &JournalConfig) -> io::Result<bool> {
 pub(super) fn mark_leftover_files(config: &JournalConfig) -> io::Result<()> {
     config.disk.create(&leftover_mark(config))?;
     config.disk.sync_directory(&config.data_dir.join(DIRECTORY))
-}
-
-pub(crate) fn on_leftover_files_removed(config: &JournalConfig) -> io::Result<()> {
-    config.disk.remove(&leftover_mark(config))?;
-    config.disk.sync_directory(&config.data_dir.join(DIRECTORY))
-}
-
-/// Deletes a journal that is closed, so that the next has another disk id.
-pub(crate) fn discard_for_log(config: &JournalConfig) -> io::Result<()> {
-    let FoundJournal::<Bytes> { directory, lock: _lock, mut header, .. } =
-        FoundJournal::read(config, 0).map_err(io::Error::other)?;
-    mark_leftover_files(config)?;
-    // After a crash, what is left must not pass for the whole.
-    header.fence("its node was changing between voter and observer").map_err(io::Error::other)?;
-    for (_, path) in segment::find(&*config.disk, &directory).map_err(io::Error::other)? {
-        config.disk.remove(&path)?;
-    }
-    config.disk.sync_directory(&directory)?;
-    config.disk.remove(&directory.join(Header::NAME))?;
-    config.disk.sync_directory(&directory)
 }
 
 impl Journal {

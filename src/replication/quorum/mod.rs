@@ -94,7 +94,7 @@ pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub(crate) use self::voters::installed::{FOUNDING_KEY, newest_row};
 pub use self::voters::installed::{InstalledMembership, StartError};
 pub(crate) use self::voters::reconcile::{ReadFailure, ReadFailureCause, Reconciler};
-pub(crate) use self::voters::recovery::{LogRecovery, RecoveryOrder};
+pub(crate) use self::voters::recovery::{LogRecovery, RecoveredShards, RecoveryOrder};
 use self::voters::{changes, protocol_level};
 pub use super::scrubber::ScrubConfig;
 use super::scrubber::Scrubs;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 
-use outrigger_log::{Change, Committed, Prefix};
+use outrigger_log::{Change, Committed, GroupId, Prefix};
 
 use super::ring::log::event_of;
 use super::{Event, EventBatch, Feed, Watch, WatchEnd};
@@ -31,15 +31,17 @@ impl LogEvents {
 
 impl Feed {
     /// Watchers get all these changes at once.
-    pub(crate) fn push_committed(&self, Committed { version, has_gap, changes, .. }: Committed) {
+    pub(crate) fn push_committed(&self, group: GroupId, Committed { version, has_gap, changes, .. }: Committed) {
         let (mut ring, mut notifiers) = (self.ring.lock(), Vec::new());
         if has_gap {
-            notifiers.extend(ring.recorded().iter().flat_map(|shard| ring.reset_watchers(shard)));
+            notifiers.extend(
+                ring.recorded().iter().filter(|shard| group.has(shard)).flat_map(|shard| ring.reset_watchers(shard)),
+            );
         }
         for (shard, changes) in changes {
             notifiers.extend(changes.into_iter().flat_map(|change| ring.push_change(&shard, change)));
         }
-        self.log_version.fetch_max(version.0, Ordering::Release);
+        self.log_versions[group].fetch_max(version.0, Ordering::Release);
         drop(ring);
         notifiers.iter().for_each(|notifier| notifier.notify_one());
     }
@@ -66,10 +68,15 @@ impl Watch {
         self.feed.ring.lock().prefixes_needed_by(self.id)
     }
 
-    /// [`Self::take`], and whether more may be ready.
-    pub(crate) fn take_of_log(&self, events_max: usize, bytes_max: usize) -> Result<(LogEvents, bool), WatchEnd> {
+    /// [`Self::take`], and whether more may be ready. The group is that of its shard.
+    pub(crate) fn take_of_log(
+        &self,
+        group: GroupId,
+        events_max: usize,
+        bytes_max: usize,
+    ) -> Result<(LogEvents, bool), WatchEnd> {
         // Read first, so that the ring has all that it covers.
-        let version = Ballot(self.feed.log_version.load(Ordering::Acquire));
+        let version = Ballot(self.feed.log_versions[group].load(Ordering::Acquire));
         let (EventBatch { events, more, .. }, details) = self.take_with_details(events_max, bytes_max)?;
         let events = events.into_iter().zip(details.iter().map(|details| details.command)).collect();
         Ok((LogEvents { events, upto: if more { Ballot::ZERO } else { version } }, more))

@@ -125,8 +125,8 @@ pub struct Feed {
     /// Whether any shard's events are kept. If not, commits skip the ring's lock.
     is_recording: AtomicBool,
     storage_id: AtomicU64,
-    /// The Raft log's changes have come up to this version.
-    log_version: AtomicI64,
+    /// The changes of each Raft log have come up to this version.
+    log_versions: outrigger_log::PerGroup<AtomicI64>,
     clock: Arc<dyn Clock>,
     watchers: Gauge,
     events: Counter,
@@ -146,7 +146,7 @@ impl Feed {
             ring: Mutex::new(Ring::new(Bounds { bytes_max, ..BOUNDS }, first)),
             is_recording: AtomicBool::new(false),
             storage_id: AtomicU64::new(rand::random()),
-            log_version: AtomicI64::default(),
+            log_versions: outrigger_log::PerGroup::default(),
             clock,
             watchers: gauge!(telemetry::WATCHERS),
             events: counter!(telemetry::WATCH_EVENTS),

@@ -25,16 +25,31 @@ const HURRIED_FRAMES_MAX: u64 = 16_384;
 /// It waits until this many times the bytes that may gather have arrived, which bounds the journal. One pass takes about two.
 const AWAITED_BACKLOGS_MAX: u64 = 3;
 
+type ShardFilter<'a> = &'a dyn Fn(&ShardId) -> bool;
+
 impl Store {
     /// Blocks until every frame committed before the call is in its shard file, and synced. After that a journal may
     /// drop them. After an error it must not: the disk is full, or a shard was poisoned by a failed write or sync.
     pub fn sync_all(&self) -> Result<(), Error> {
-        self.sync_up_to(self.context.backlog.arrived.load(Ordering::SeqCst), &BTreeSet::new())
+        self.sync_up_to(self.context.backlog.arrived.load(Ordering::SeqCst), &BTreeSet::new(), &|_| true)
     }
 
     /// Like [`Store::sync_all`], but does not wait for the frames of the shards that the journal has `carried` over
     /// into its new segment, and leaves shards with many frames their usual pace.
     pub(crate) fn sync_all_but(&self, carried: &BTreeSet<ShardId>) -> Result<(), Error> {
+        self.sync_at_usual_pace(carried, &|_| true)
+    }
+
+    /// The same for some shards, none of which is carried over. The state of the others does not matter.
+    pub(crate) fn sync_only(&self, is_included: ShardFilter<'_>) -> Result<(), Error> {
+        self.sync_at_usual_pace(&BTreeSet::new(), is_included)
+    }
+
+    fn loaded_among(&self, is_included: ShardFilter<'_>) -> Vec<Shard> {
+        self.loaded_shards().into_iter().filter(|shard| is_included(shard.id())).collect()
+    }
+
+    fn sync_at_usual_pace(&self, carried: &BTreeSet<ShardId>, is_included: ShardFilter<'_>) -> Result<(), Error> {
         self.context.check_open()?;
         let backlog = &self.context.backlog;
         let (last_frame, arrived_bytes) =
@@ -43,7 +58,7 @@ impl Store {
         let has_many =
             |shard: &&Shard| !carried.contains(shard.id()) && shard.state.overlay.entry_counts().0 > HURRIED_FRAMES_MAX;
         self.apply_inline();
-        for shard in self.loaded_shards().iter().filter(has_many) {
+        for shard in self.loaded_among(is_included).iter().filter(has_many) {
             let check_can_wait = || {
                 let has_room = arrived_bytes() < arrived_bytes_max && self.free_space() == FreeSpace::Plenty;
                 (has_room && !self.context.is_closed() && shard.check_can_apply_frames().is_ok())
@@ -53,25 +68,30 @@ impl Store {
             // Whatever is left is hurried below.
             let _ = shard.state.overlay.wait_without_urging(last_frame, check_can_wait);
         }
-        self.sync_up_to(last_frame, carried)
+        self.sync_up_to(last_frame, carried, is_included)
     }
 
     /// Frames are numbered as they arrive. Waits until all up to this number are in their files, and syncs those.
-    fn sync_up_to(&self, last_frame: u64, carried: &BTreeSet<ShardId>) -> Result<(), Error> {
+    fn sync_up_to(
+        &self,
+        last_frame: u64,
+        carried: &BTreeSet<ShardId>,
+        is_included: ShardFilter<'_>,
+    ) -> Result<(), Error> {
         self.context.check_open()?;
         self.apply_inline();
         // A shard whose file is being replaced gets its rows from other replicas, so its frames do not matter.
         let must_wait_for =
             |shard: &&Shard| !shard.state.is_being_replaced.load(Ordering::Acquire) && !carried.contains(shard.id());
-        for shard in self.loaded_shards().iter().filter(must_wait_for) {
+        for shard in self.loaded_among(is_included).iter().filter(must_wait_for) {
             let check_can_continue = || shard.check_can_apply_frames().and_then(|()| self.context.check_open());
             shard.state.overlay.wait_until_applied(last_frame, check_can_continue)?;
         }
-        self.sync_files(carried)
+        self.sync_files(carried, is_included)
     }
 
     /// Syncs all files as they are, open or closed, then their directories, then the list of expected files. Blocking.
-    fn sync_files(&self, carried: &BTreeSet<ShardId>) -> Result<(), Error> {
+    fn sync_files(&self, carried: &BTreeSet<ShardId>, is_included: ShardFilter<'_>) -> Result<(), Error> {
         let _syncing = self.syncing.lock();
         // A poisoned file cannot be synced. That is no error if the journal keeps the shard's frames and the other replicas restore its
         // rows, unless the error concerns the whole disk.
@@ -82,7 +102,7 @@ impl Store {
         };
         let mut synced_wals = Vec::new();
         let synced = self
-            .loaded_shards()
+            .loaded_among(is_included)
             .iter()
             .filter(|shard| !may_skip(shard))
             .try_for_each(|shard| self.sync_file(shard, &mut synced_wals));
@@ -161,7 +181,7 @@ impl Store {
             let unapplied = stuck.map_or(Ok(()), |stuck| Err(stuck.into()));
             result = result.and(closed).and(unapplied);
         }
-        result.and(self.sync_files(&BTreeSet::new()))
+        result.and(self.sync_files(&BTreeSet::new(), &|_| true))
     }
 }
 

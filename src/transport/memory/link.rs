@@ -32,7 +32,9 @@ pub(super) struct MemoryLink {
     protocol: SendQueue,
     gossip: SendQueue,
     /// Limits the calls that are open at once.
-    calls: Arc<Semaphore>,
+    pub(super) calls: Arc<Semaphore>,
+    /// The same for streams.
+    pub(super) streams: Arc<Semaphore>,
     /// Notified of every keep-alive that arrives at this end.
     keep_alive_received: Notify,
     /// Set once the peer has taken all that was queued before the queues were closed.
@@ -90,6 +92,7 @@ impl MemoryLink {
             protocol: SendQueue::new(dropped.clone(), LANE_BYTES_MAX),
             gossip: SendQueue::new(dropped, LANE_BYTES_MAX),
             calls: Arc::new(Semaphore::new(CALLS_PER_PEER_MAX)),
+            streams: Arc::new(Semaphore::new(outrigger_log::STREAMS_MAX)),
             keep_alive_received: Notify::new(),
             flushed: Signal::default(),
             down_reported: Signal::default(),
@@ -117,10 +120,10 @@ impl MemoryLink {
         self.gossip.close_and_clear();
     }
 
-    /// Waits until another call or stream may be open.
-    pub(super) async fn permit(&self) -> Result<OwnedSemaphorePermit, CallError> {
+    /// Waits until another of its calls or streams may be open.
+    pub(super) async fn permit(&self, of: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, CallError> {
         tokio::select! {
-            permit = Arc::clone(&self.calls).acquire_owned() => permit.map_err(|_| self.broken()),
+            permit = Arc::clone(of).acquire_owned() => permit.map_err(|_| self.broken()),
             () = self.wire.cut_signal.wait() => Err(self.broken()),
         }
     }

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use outrigger_log::Stream;
+use outrigger_log::{GroupId, PerGroup, Stream};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -92,7 +92,7 @@ struct MemoryNode {
     refusals: Refusals,
     inbox: InboxSender,
     /// Takes the streams that peers open.
-    streams: Mutex<Option<mpsc::Sender<Stream>>>,
+    streams: Mutex<PerGroup<Option<mpsc::Sender<Stream>>>>,
 }
 
 impl Network {
@@ -398,20 +398,20 @@ impl Transport for MemoryTransport {
         }
         let link = self.shared.registry.get(to).ok_or_else(not_connected)?;
         let request = self.shared.rewrite_outgoing(TrafficKind::Request, request);
-        let permit = link.permit().await?;
+        let permit = link.permit(&link.calls).await?;
         let (to_caller, answers) = mpsc::channel(CALL_ANSWERS_MAX);
         self.shared.handle.spawn(run_call(Arc::clone(&self.shared), link, request, to_caller, permit));
         Ok(answers)
     }
 
-    async fn open_stream(&self, to: &NodeId) -> Result<Stream, CallError> {
+    async fn open_stream(&self, to: &NodeId, group: GroupId) -> Result<Stream, CallError> {
         let link = self.shared.registry.get(to).ok_or_else(|| CallError::NotConnected(to.clone()))?;
-        let permit = link.permit().await?;
-        Ok(streams::open(&self.shared, link, permit))
+        let permit = link.permit(&link.streams).await?;
+        Ok(streams::open(&self.shared, link, group, permit))
     }
 
-    fn accept_streams(&self, accepted: mpsc::Sender<Stream>) {
-        *self.shared.streams.lock() = Some(accepted);
+    fn accept_streams(&self, group: GroupId, accepted: mpsc::Sender<Stream>) {
+        self.shared.streams.lock()[group] = Some(accepted);
     }
 
     fn links(&self) -> Vec<Link> {

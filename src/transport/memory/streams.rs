@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use outrigger_log::{MessageSender, Stream};
+use outrigger_log::{GroupId, MessageSender, Stream};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::super::CALL_ANSWERS_MAX;
@@ -29,7 +29,12 @@ impl MessageSender for MemorySender {
 }
 
 /// `link` is the end of the `local` node. The `permit` is kept while that node may receive.
-pub(super) fn open(local: &Arc<MemoryNode>, link: Arc<MemoryLink>, permit: OwnedSemaphorePermit) -> Stream {
+pub(super) fn open(
+    local: &Arc<MemoryNode>,
+    link: Arc<MemoryLink>,
+    group: GroupId,
+    permit: OwnedSemaphorePermit,
+) -> Stream {
     let ((near, far), opener) = (Stream::pair(), local.node.clone());
     if let Some(peer) = link.peer.upgrade()
         && let Some(opposite) = peer.registry.get(&opener).filter(|opposite| Arc::ptr_eq(&opposite.wire, &link.wire))
@@ -37,7 +42,7 @@ pub(super) fn open(local: &Arc<MemoryNode>, link: Arc<MemoryLink>, permit: Owned
         peer.handle.clone().spawn(async move {
             let accepting = async {
                 deliver_packet(peer.model(), &opener, &peer.node).await;
-                let accepted = peer.streams.lock().clone()?;
+                let accepted = peer.streams.lock()[group].clone()?;
                 accepted.send(end(&peer, Arc::clone(&opposite), far)).await.ok()
             };
             opposite.wire.cut_signal.run_until_set(accepting).await;

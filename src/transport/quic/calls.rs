@@ -89,15 +89,17 @@ pub(super) async fn serve(link: Arc<QuicLink>, shared: Arc<QuicState>) {
 
 async fn accept(link: Arc<QuicLink>, shared: Arc<QuicState>, mut send: SendStream, recv: RecvStream) {
     let mut messages = Messages::new(recv, REQUEST_BYTES_MAX);
-    let (first, accepted) = (timeout(CALL_REQUEST_TIMEOUT, messages.next()).await, shared.streams.lock().clone());
-    match (first, accepted) {
-        (Ok(Ok(Some(request))), _) if request != streams::OPENING => {
+    if let Ok(Ok(Some(request))) = timeout(CALL_REQUEST_TIMEOUT, messages.next()).await {
+        let Some(group) = streams::group_of(&request) else {
             drop(messages);
-            answer(link, Answering { send, complete: false }, request, &shared.inbox.calls).await;
+            return answer(link, Answering { send, complete: false }, request, &shared.inbox.calls).await;
+        };
+        let accepted = shared.streams.lock()[group].clone();
+        if let Some(accepted) = accepted {
+            return drop(accepted.send(streams::of(send, messages)).await);
         }
-        (Ok(Ok(Some(_))), Some(accepted)) => drop(accepted.send(streams::of(send, messages)).await),
-        _ => drop(send.reset(VarInt::from_u32(CALL_CANCELLED))),
     }
+    let _ = send.reset(VarInt::from_u32(CALL_CANCELLED));
 }
 
 /// The stream of answers. Dropping it before it is `complete`, even in a panic, resets the stream. So the caller cannot mistake answers

@@ -26,8 +26,9 @@ use crate::types::NodeId;
 const INITIAL_RTT: Duration = Duration::from_millis(50);
 /// What may be on its way in one stream, unread, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
-/// Bidirectional streams: one for each *call* (a request with its answers), and a few more for the *hello*, a connection's first message.
-const BIDI_STREAMS_MAX: u32 = CALLS_PER_PEER_MAX as u32 + 4;
+/// Bidirectional streams: one for each *call* (a request with its answers), those of the Raft logs, and a few more for the *hello*,
+/// a connection's first message.
+const BIDI_STREAMS_MAX: u32 = (CALLS_PER_PEER_MAX + outrigger_log::STREAMS_MAX) as u32 + 4;
 /// Unidirectional streams: one for each *lane*, so that protocol messages and gossip do not delay each other.
 const UNI_STREAMS_MAX: u32 = 2;
 /// How much one peer may send unread. Enough for every stream to be full, with requests one way and answers the other,

@@ -39,7 +39,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use outrigger_log::Stream;
+use outrigger_log::{GroupId, Stream};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -175,13 +175,13 @@ impl Transport for QuicTransport {
         calls::ask(&link, request).await
     }
 
-    async fn open_stream(&self, to: &NodeId) -> Result<Stream, CallError> {
+    async fn open_stream(&self, to: &NodeId, group: GroupId) -> Result<Stream, CallError> {
         let link = self.shared.registry.get(to).ok_or_else(|| CallError::NotConnected(to.clone()))?;
-        streams::open(&link).await.map_err(|error| CallError::Broken(to.clone(), error.to_string()))
+        streams::open(&link, group).await.map_err(|error| CallError::Broken(to.clone(), error.to_string()))
     }
 
-    fn accept_streams(&self, accepted: mpsc::Sender<Stream>) {
-        *self.shared.streams.lock() = Some(accepted);
+    fn accept_streams(&self, group: GroupId, accepted: mpsc::Sender<Stream>) {
+        self.shared.streams.lock()[group] = Some(accepted);
     }
 
     fn links(&self) -> Vec<Link> {

@@ -86,7 +86,8 @@ pub(super) struct QuicState {
     pub(super) reload_error: Mutex<Option<String>>,
     pub(super) inbox: InboxSender,
     /// Takes the streams that peers open.
-    pub(super) streams: parking_lot::Mutex<Option<tokio::sync::mpsc::Sender<outrigger_log::Stream>>>,
+    pub(super) streams:
+        parking_lot::Mutex<outrigger_log::PerGroup<Option<tokio::sync::mpsc::Sender<outrigger_log::Stream>>>>,
     pub(super) metrics: QuicMetrics,
     /// The byte limit of each send queue. A peer has one for each *lane*, a kind of traffic that must not delay the others.
     pub(super) queue_bytes_max: usize,

@@ -56,7 +56,7 @@ impl Caller {
     /// The shard, if it can be read without waiting for its file or a quorum. Each read of it must be [charged](Self::charge_request).
     pub(crate) fn shard_if_readable_now(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         self.check(Permission::Read(shard))?;
-        Ok(self.service.shard_if_open(shard).filter(|_| !self.service.replicator.is_behind()))
+        Ok(self.service.shard_if_open(shard).filter(|_| !self.service.replicator.is_behind_in(shard)))
     }
 
     /// The size of a key's value, if that takes no waiting. Nothing is looked up for a caller that may not read the shard.

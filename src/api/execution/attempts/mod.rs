@@ -350,7 +350,7 @@ impl Attempts<'_> {
         }
         // Catching up on all that a node has missed can take far longer than a command's timeout. So that comes first, with a timeout of
         // its own, and the deadline is postponed by as long as it took.
-        if self.service.replicator.is_behind() {
+        if self.service.replicator.is_behind_in(&self.copy.shard) {
             let began = self.service.monotonic();
             self.service.open_after_catch_up(&self.copy.shard).await?;
             self.deadline.postpone(self.service.monotonic().saturating_sub(began));

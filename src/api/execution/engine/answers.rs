@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
-use outrigger_log::HistoryQuery;
+use outrigger_log::{GroupId, HistoryQuery};
 use serde::Serialize;
 
 use super::messages::encode;
@@ -66,21 +66,24 @@ impl Service {
                 let (store, org) = (Arc::clone(self.store()), shard.org.clone());
                 part(&self.blocking(Some(&org), move |_| store.copy_bytes(&shard)).await?)
             }
-            LeaderQuery::Shards => {
-                part(&[self.non_empty_shards(None).await?, self.store().shards_missing_rows()].concat())
+            LeaderQuery::Shards(group) => {
+                let mut shards = self.non_empty_shards(None, move |shard| group.has(shard)).await?;
+                shards.extend(self.store().shards_missing_rows().into_iter().filter(|shard| group.has(shard)));
+                part(&shards)
             }
-            LeaderQuery::AppliedVersion => part(&self.applied_version()),
+            LeaderQuery::AppliedVersion(group) => part(&self.applied_version(group)),
         };
         Ok(stream::iter([Ok(answer)]).boxed())
     }
 
-    fn applied_version(&self) -> Ballot {
-        let replica = self.engine.get().and_then(|engine| engine.replica());
+    fn applied_version(&self, group: GroupId) -> Ballot {
+        let replica = self.engine.get().and_then(|engine| engine.groups[group].replica());
         replica.map_or(Ballot::ZERO, |replica| replica.applied_version())
     }
 
     async fn read_history(&self, query: HistoryQuery) -> Result<Bytes, ApiError> {
-        let (replica, org) = (self.engine.get().and_then(|engine| engine.replica()), query.shard.org.clone());
+        let replica = self.engine.get().and_then(|engine| engine.group(&query.shard).replica());
+        let org = query.shard.org.clone();
         let replica = replica.ok_or_else(|| ApiError::Busy("it is shutting down".to_owned()))?;
         let _permit = self.permits.history_reads.take(Some(&org)).await;
         let read = move |_: &_| Ok(part(&replica.history(&query).ok_or_else(|| replica.applied_version())));
@@ -97,7 +100,7 @@ impl Service {
     }
 
     async fn stream_snapshot(&self, shard: &ShardId, query: ListQuery) -> Result<PartStream, ApiError> {
-        let version = Arc::new(AtomicI64::new(self.applied_version().0));
+        let version = Arc::new(AtomicI64::new(self.applied_version(GroupId::of(shard)).0));
         let mut rows = None;
         if let Some(found) = self.find_whole(shard).await? {
             let (version, marked) = (Arc::clone(&version), Arc::clone(&found));

@@ -1,4 +1,4 @@
-//! Looks for garbage in the files of the voter that leads, and sends commands that delete it. The leader checks each again, so a scan may
+//! Looks for garbage in the files of the groups that this voter leads, and sends commands that delete it. The leader checks each again, so a scan may
 //! be out of date. Each kind of garbage has one small command under way at a time, which leaves the leader to the clients.
 
 use std::collections::BTreeSet;
@@ -35,10 +35,12 @@ pub(super) struct GarbageTask {
 impl GarbageTask {
     /// Never ends.
     pub(super) async fn run(self) {
+        let _only_one = self.engine.collecting.lock().await;
+        let is_led = |id: &ShardId| self.engine.group(id).leads();
         let expired = async {
             loop {
                 let (mut has_more, shards) = (false, self.store.shards_with_expired());
-                for id in shards {
+                for id in shards.into_iter().filter(is_led) {
                     has_more |= or_later(&id, self.delete_expired(&id).await);
                 }
                 sleep(if has_more { Duration::ZERO } else { CHECK_EVERY }).await;
@@ -46,7 +48,7 @@ impl GarbageTask {
         };
         let flushed = async {
             loop {
-                for (id, version) in self.store.flushes_in_force() {
+                for (id, version) in self.store.flushes_in_force().into_iter().filter(|(id, _)| is_led(id)) {
                     or_later(&id, self.delete_flushed(&id, version).await);
                 }
                 sleep(CHECK_EVERY).await;
@@ -57,7 +59,7 @@ impl GarbageTask {
             loop {
                 let (mut has_more, began) = (false, self.store.clock().monotonic());
                 let mut unswept = Unswept(&self.store, self.store.take_shards_to_sweep().into_keys().collect());
-                for id in unswept.1.clone() {
+                for id in unswept.1.clone().into_iter().filter(is_led) {
                     if let Some(has_deleted) = or_later(&id, self.delete_pages(&id).await.map(Some)) {
                         has_more |= has_deleted;
                         unswept.1.remove(&id);
@@ -141,7 +143,7 @@ impl GarbageTask {
     }
 }
 
-/// The shards that are still due if their sweep fails, or the leadership ends first.
+/// The shards that are still due if another voter leads them, their sweep fails, or the leadership ends first.
 struct Unswept<'a>(&'a Store, BTreeSet<ShardId>);
 
 impl Drop for Unswept<'_> {

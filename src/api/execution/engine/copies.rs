@@ -1,4 +1,4 @@
-//! A node's copies of shards, and when they may be read. A voter has one of every shard, and an observer of some that it uses.
+//! A node's copies of a group's shards, and when they may be read. A voter has one of every shard, and an observer of some that it uses.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -6,12 +6,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outrigger_log::{Failure, Replica, VoterCopy};
+use futures_util::future::select_all;
+use outrigger_log::{Failure, GroupId, Replica, VoterCopy};
 use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
 
 use super::used_shards::{CopySettings, Surroundings, UsedShards};
-use super::{Engine, LogRole};
+use super::{Engine, LogGroup, LogRole};
 use crate::replication::register::{FreshReads, ReadVersion};
 use crate::store::{Rejection, Store};
 use crate::types::{Ballot, ShardId};
@@ -19,7 +20,8 @@ use crate::types::{Ballot, ShardId};
 /// How soon a voter that has just started asks again whether it has caught up.
 const CATCH_UP_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
-pub(crate) struct NodeCopies {
+pub(super) struct NodeCopies {
+    group: GroupId,
     role: RwLock<CopyRole>,
     store: Arc<Store>,
     settings: Arc<CopySettings>,
@@ -39,30 +41,37 @@ enum CopyRole {
 }
 
 impl CopyRole {
-    fn new(role: &LogRole, store: &Arc<Store>, settings: &Arc<CopySettings>) -> Self {
+    fn new(group: GroupId, role: &LogRole, store: &Arc<Store>, settings: &Arc<CopySettings>) -> Self {
         match role {
             LogRole::Voter(replica) => Self::Voter(Arc::clone(replica.copy()), Arc::downgrade(replica)),
-            LogRole::Observer(copies, _) => {
-                Self::Observer(Arc::new(UsedShards::new(Arc::clone(copies), Arc::clone(store), Arc::clone(settings))))
-            }
+            LogRole::Observer(copies, _) => Self::Observer(Arc::new(UsedShards::new(
+                group,
+                Arc::clone(copies),
+                Arc::clone(store),
+                Arc::clone(settings),
+            ))),
         }
     }
 }
 
 impl NodeCopies {
     /// A node has no role while its data is being converted.
-    pub(crate) fn new(role: Option<&LogRole>, store: Arc<Store>, settings: CopySettings) -> Self {
-        let (settings, (caught_up, announced)) = (Arc::new(settings), Default::default());
-        let role = role.map_or(CopyRole::Converting, |role| CopyRole::new(role, &store, &settings));
-        Self { role: RwLock::new(role), store, settings, caught_up, announced }
+    pub(super) fn new(group: GroupId, role: Option<&LogRole>, store: Arc<Store>, settings: Arc<CopySettings>) -> Self {
+        let (caught_up, announced) = Default::default();
+        let role = role.map_or(CopyRole::Converting, |role| CopyRole::new(group, role, &store, &settings));
+        Self { group, role: RwLock::new(role), store, settings, caught_up, announced }
     }
 
     pub(super) fn set_role(&self, role: &LogRole) {
-        *self.role.write() = CopyRole::new(role, &self.store, &self.settings);
+        *self.role.write() = CopyRole::new(self.group, role, &self.store, &self.settings);
         if matches!(role, LogRole::Observer(..)) {
             // None of its files is a complete copy yet, be it half restored or not.
-            self.store.shards_missing_rows().iter().for_each(|shard| self.store.end_restoring(shard));
+            self.lost_shards().for_each(|shard| self.store.end_restoring(&shard));
         }
+    }
+
+    fn lost_shards(&self) -> impl Iterator<Item = ShardId> {
+        self.store.shards_missing_rows().into_iter().filter(|shard| self.group.has(shard))
     }
 
     fn role(&self) -> CopyRole {
@@ -131,11 +140,11 @@ impl NodeCopies {
 
     pub(super) fn has_every_shard(&self) -> bool {
         matches!(&*self.role.read(), CopyRole::Voter(copy, _) if copy.is_complete())
-            && self.store.shards_missing_rows().is_empty()
+            && self.lost_shards().next().is_none()
     }
 }
 
-impl Engine {
+impl LogGroup {
     /// This node's store has every write of the shard up to this version. `None` unless it has a copy that may be read.
     pub(in crate::api) fn copy_version(&self, shard: &ShardId) -> Option<Ballot> {
         let version = self.copies.version();
@@ -154,7 +163,7 @@ impl Engine {
         self.copies.is_held(shard)
     }
 
-    /// No client of this node has seen a later write, or a message that follows one.
+    /// No client of this node has seen a later write of this group, or a message that follows one.
     pub(in crate::api) fn last_seen_version(&self) -> Ballot {
         Ballot(self.copies.announced.load(Ordering::SeqCst)).max(self.origin.last_version()).max(self.copies.version())
     }
@@ -199,17 +208,8 @@ impl Engine {
         })
     }
 
-    /// No client may use a shard then.
-    pub(crate) fn is_converting(&self) -> bool {
+    pub(super) fn is_converting(&self) -> bool {
         matches!(*self.copies.role.read(), CopyRole::Converting)
-    }
-
-    /// For the node's status.
-    pub(crate) fn notes(&self) -> impl Iterator<Item = String> {
-        let lost = self.copies.store.shards_missing_rows().into_iter().filter(|shard| !shard.is_system());
-        let cut_off = "no leader is in reach: fresh reads are refused, unless they may fall back to this node's copies";
-        lost.map(|shard| format!("this node's file of {shard} is lost, and is fetched from a voter that has it; if none does, see `outrigger cluster recover --help`"))
-            .chain(self.origin.is_cut_off().then(|| cut_off.to_owned()))
     }
 
     /// Whether a voter has had all writes at some time since its start. True on an observer.
@@ -218,7 +218,7 @@ impl Engine {
     }
 
     /// Waits for that.
-    pub(crate) async fn caught_up_once(self: Arc<Self>) {
+    pub(super) async fn caught_up_once(&self) {
         self.copies.caught_up.cancelled().await;
     }
 
@@ -260,13 +260,22 @@ impl Engine {
     }
 }
 
+impl Engine {
+    /// The shard's group. A system shard also stands for all groups of which this node has every shard.
+    pub(super) fn groups_for(&self, shard: &ShardId) -> impl Iterator<Item = &LogGroup> {
+        let (own, is_for_all) = (GroupId::of(shard), shard.is_system());
+        self.groups.values().filter(move |group| group.id == own || (is_for_all && group.copies.has_every_shard()))
+    }
+}
+
 /// The leader's leases are looked up before a read gets here, and no read is refused while there is a leader.
 #[async_trait]
 impl FreshReads for Engine {
     fn remove_leased(&self, _: &ShardId, _: &mut Vec<(usize, ReadVersion)>) {}
 
-    async fn majority_lost(&self, _: &ShardId) {
-        self.origin.cut_off().await;
+    async fn majority_lost(&self, shard: &ShardId) {
+        // There is at least the shard's own group.
+        select_all(self.groups_for(shard).map(|group| Box::pin(group.origin.cut_off()))).await;
     }
 
     fn on_refused(&self, _: &ShardId) -> bool {
@@ -276,6 +285,6 @@ impl FreshReads for Engine {
     fn on_answered(&self, _: &ShardId) {}
 
     fn is_named_copy(&self, shard: &ShardId) -> bool {
-        (self.copies.settings.is_named)(shard)
+        (self.group(shard).copies.settings.is_named)(shard)
     }
 }

@@ -1,5 +1,6 @@
-//! Runs commands on the Raft log. Each has one way: its node checks rights and limits and sends it, and the leader runs it once.
+//! Runs commands on the Raft logs. Each has one way: its node checks rights and limits and sends it, and its group's leader runs it once.
 //!
+//! - `group.rs` has what a node keeps for each group.
 //! - `origin.rs` sends the commands of the Redis dialect.
 //! - `replicator.rs` sends updates and transactions, as which the HTTP dialect reads and writes.
 //! - `runner/` runs both at the leader, on the rows of `rows.rs`. `causes.rs` says why each key has changed.
@@ -8,7 +9,7 @@
 //! - `reads.rs` answers reads without the leader: under the leases of `leases.rs`, or from the node's copy.
 //! - `copies.rs` says which copies may be read. `used_shards.rs` decides which an observer keeps.
 //! - `decisions.rs` counts how commands end.
-//! - `role.rs` makes the node a voter or an observer.
+//! - `role.rs` makes the node a group's voter or observer.
 //! - `outbox/` keeps this node's local writes until the leader has decided on them.
 //! - `subscriptions.rs` brings those changes to the node's watchers.
 //! - `queries.rs` has the leader list and count keys, which `answers.rs` does beside its commands.
@@ -21,6 +22,7 @@ mod compute;
 mod copies;
 mod decisions;
 mod garbage;
+mod group;
 mod leases;
 mod messages;
 pub(super) mod origin;
@@ -39,12 +41,12 @@ mod used_shards;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_log::{Failure, Origin};
+use outrigger_log::{GroupId, PerGroup};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-pub(crate) use self::copies::NodeCopies;
 use self::decisions::Decisions;
+pub(crate) use self::group::{GroupParts, LogGroup};
 pub(crate) use self::outbox::LogOutbox;
 pub(crate) use self::role::LogRole;
 use self::role::RunnerFactory;
@@ -53,15 +55,16 @@ pub(crate) use self::used_shards::CopySettings;
 use crate::cluster::identity::FoundingId;
 use crate::replication::log::StoredShards;
 use crate::store::feed::Feed;
-use crate::types::NodeId;
+use crate::types::ShardId;
 
-/// A node's way to the log.
+/// A node's way to the logs.
 pub(crate) struct Engine {
-    origin: Origin,
+    pub(crate) groups: PerGroup<LogGroup>,
     runner_factory: Mutex<Option<RunnerFactory>>,
+    /// Held by the leadership that collects the garbage of all groups which this node leads.
+    collecting: tokio::sync::Mutex<()>,
     shards: Arc<StoredShards>,
-    copies: NodeCopies,
-    /// Has the changes that the origin brings. The store's own feed has no watchers.
+    /// Has the changes that the origins bring. The store's own feed has no watchers.
     pub(in crate::api) feed: Arc<Feed>,
     pub(crate) outbox: Arc<LogOutbox>,
     pub(crate) decisions: Decisions,
@@ -74,19 +77,19 @@ pub(crate) struct Engine {
 
 impl Engine {
     pub(crate) fn new(
-        origin: Origin,
-        (shards, copies): (Arc<StoredShards>, NodeCopies),
+        groups: PerGroup<LogGroup>,
+        shards: Arc<StoredShards>,
         feed: Arc<Feed>,
         outbox: Arc<LogOutbox>,
         (founding_id, own_founding_id): (watch::Receiver<Option<FoundingId>>, Option<FoundingId>),
         timeout_default: Duration,
     ) -> Self {
         Self {
-            origin,
+            groups,
             decisions: Decisions::new(shards.store.clock()),
             runner_factory: Mutex::default(),
+            collecting: tokio::sync::Mutex::default(),
             shards,
-            copies,
             feed,
             outbox,
             subscriptions: SubscribedPrefixes::default(),
@@ -96,12 +99,30 @@ impl Engine {
         }
     }
 
-    pub(crate) fn has_leader(&self) -> bool {
-        self.origin.has_leader()
+    /// That of this shard.
+    pub(crate) fn group(&self, shard: &ShardId) -> &LogGroup {
+        &self.groups[GroupId::of(shard)]
     }
 
-    pub(crate) fn leader(&self) -> Option<NodeId> {
-        self.origin.leader()
+    /// No client may use a shard then.
+    pub(crate) fn is_converting(&self) -> bool {
+        // It is the last to get its role.
+        self.groups[GroupId::SYSTEM].is_converting()
+    }
+
+    /// For the node's status.
+    pub(crate) fn notes(&self) -> impl Iterator<Item = String> {
+        let lost = self.shards.store.shards_missing_rows().into_iter().filter(|shard| !shard.is_system());
+        let cut_off = "no leader is in reach: fresh reads are refused, unless they may fall back to this node's copies";
+        lost.map(|shard| format!("this node's file of {shard} is lost, and is fetched from a voter that has it; if none does, see `outrigger cluster recover --help`"))
+            .chain(self.groups.values().any(|group| group.origin.is_cut_off()).then(|| cut_off.to_owned()))
+    }
+
+    /// Waits until this node has [caught up once](LogGroup::has_caught_up_once) in all groups.
+    pub(crate) async fn caught_up_once(self: Arc<Self>) {
+        for group in self.groups.values() {
+            group.caught_up_once().await;
+        }
     }
 
     /// A new node or cluster gets it a moment after it has a majority. `None` if that takes too long.
@@ -109,19 +130,6 @@ impl Engine {
         let mut id = self.founding_id.clone();
         let known = id.wait_for(|id| id.or(self.own_founding_id).is_some());
         tokio::time::timeout(self.timeout_default, known).await.ok()?.ok()?.or(self.own_founding_id)
-    }
-
-    /// A read has no outcome that could be unknown. If its leader has gone without a successor, that is why it has failed.
-    fn failure_of_read(&self, failure: Failure) -> Failure {
-        if failure == Failure::Unknown && (!self.has_leader() || self.origin.is_cut_off()) {
-            Failure::NoLeader
-        } else {
-            failure
-        }
-    }
-
-    pub(in crate::api) fn leads(&self) -> bool {
-        self.replica().is_some_and(|replica| replica.leads())
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::FutureExt;
 use futures_util::future::{Either, OptionFuture, select};
-use outrigger_log::{Command, Failure, Submitted};
+use outrigger_log::{Command, Failure, GroupId, Submitted};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -25,6 +25,8 @@ use crate::timers::OUTCOME_WAIT;
 /// A connection's last command, which its next one follows.
 #[derive(Default)]
 pub(in crate::api) struct LastCommand {
+    /// That of the numbers. A connection turns to another shard only once its commands are answered.
+    group: Option<GroupId>,
     number: Option<u64>,
     /// Gives that number, if the command was held back.
     held: Option<oneshot::Receiver<Option<u64>>>,
@@ -44,9 +46,13 @@ impl Engine {
         command: Arc<QueuedCommand>,
         last: &mut LastCommand,
     ) -> impl Future<Output = CommandResult> + use<> {
+        let group = self.group(&command.shard);
+        if last.group != Some(group.id) {
+            *last = LastCommand { group: Some(group.id), ..LastCommand::default() };
+        }
         let sending = admit(&command)
             .and_then(|()| self.check_reach(&command))
-            .map(|()| (self.copies.note_use(&command.shard), self.send_in_order(&command, last)));
+            .map(|()| (group.copies.note_use(&command.shard), self.send_in_order(&command, last)));
         let fallback = (self.may_fall_back(&command) && last.held.is_none())
             .then(|| (last.last_write, Arc::clone(last.next_write.get_or_insert_default())));
         let (in_flight, engine) = (command.caller.service().track_request(), Arc::clone(self));
@@ -76,13 +82,16 @@ impl Engine {
 
     /// A command that needs the leader is refused at once, unless the voters are there and may elect a leader. A single node always may.
     fn check_reach(&self, command: &QueuedCommand) -> Result<(), ApiError> {
-        let (service, shard) = (command.caller.service(), &command.shard);
+        let (service, shard, group) = (command.caller.service(), &command.shard, self.group(&command.shard));
         let may_go_on = || {
             command.is_beside_worker
-                || (self.may_fall_back(command) && self.copies.has_copy(shard))
+                || (self.may_fall_back(command) && group.copies.has_copy(shard))
                 || service.nodes.get().is_none_or(|peers| peers.reaches_majority(shard))
         };
-        let is_refused = self.origin.is_cut_off() && !may_go_on();
+        // The system group speaks for one that this node has not looked for yet.
+        let is_cut_off =
+            group.origin.is_cut_off() || (self.groups[GroupId::SYSTEM].origin.is_cut_off() && !group.has_leader());
+        let is_refused = is_cut_off && !may_go_on();
         if is_refused { Err(error_of(Failure::NoLeader, command)) } else { Ok(()) }
     }
 
@@ -92,11 +101,12 @@ impl Engine {
         (last_write, next_write): (Option<u64>, NextWrite),
         read: &Arc<QueuedCommand>,
     ) -> Option<CommandResult> {
-        self.origin.cut_off().await;
-        if last_write.is_some_and(|write| self.origin.is_pending(write)) {
+        let group = self.group(&read.shard);
+        group.origin.cut_off().await;
+        if last_write.is_some_and(|write| group.origin.is_pending(write)) {
             return None;
         }
-        self.fall_back(read).await.filter(|_| next_write.get().is_none_or(|write| !self.origin.was_sent(*write)))
+        group.fall_back(read).await.filter(|_| next_write.get().is_none_or(|write| !group.origin.was_sent(*write)))
     }
 
     /// A write to a cache is held back while eviction makes room. It waits here, since at the leader it would hold up everybody.
@@ -126,7 +136,7 @@ impl Engine {
             if let Some(held) = held {
                 number = held.await.ok().flatten();
             }
-            let sent = match engine.wait_for_local_writes(earlier).await {
+            let sent = match engine.wait_for_local_writes(&command.shard, earlier).await {
                 Ok(()) => engine.send(&command, command.wait_for_room().await, &mut number, next_write),
                 Err(why) => Err(ApiError::from_store(why.into(), Written::No)),
             };
@@ -143,7 +153,7 @@ impl Engine {
         next_write: Option<NextWrite>,
     ) -> Result<Submitted, ApiError> {
         let (packed, timeout) = pack(command, limits)?;
-        let submitted = self.origin.submit(packed, *last, timeout);
+        let submitted = self.group(&command.shard).origin.submit(packed, *last, timeout);
         *last = Some(submitted.number());
         next_write.into_iter().for_each(|next_write| _ = next_write.set(submitted.number()));
         Ok(submitted)
@@ -151,9 +161,10 @@ impl Engine {
 
     /// Has a blocking pop wait at the leader until it is served, or its wait is `over`. The caller has admitted it.
     pub(in crate::api) async fn wait(&self, pop: &QueuedCommand, over: impl Future<Output = ()>) -> CommandResult {
-        self.copies.note_use(&pop.shard);
+        let group = self.group(&pop.shard);
+        group.copies.note_use(&pop.shard);
         let (packed, timeout) = pack(pop, pop.wait_for_room().await)?;
-        let reply = match self.origin.wait(packed, over, timeout, overtime_of(pop)).await {
+        let reply = match group.origin.wait(packed, over, timeout, overtime_of(pop)).await {
             // A read has taken nothing, whatever its outcome.
             Err(Failure::Unknown) if is_read(pop) => None,
             reply => reply.map_err(|failure| error_of(failure, pop))?,
@@ -208,7 +219,7 @@ fn is_read(command: &QueuedCommand) -> bool {
 
 fn error_of(failure: Failure, command: &QueuedCommand) -> ApiError {
     let of_read = command.caller.service().engine.get().filter(|_| is_read(command));
-    match of_read.map_or(failure, |engine| engine.failure_of_read(failure)) {
+    match of_read.map_or(failure, |engine| engine.group(&command.shard).failure_of_read(failure)) {
         Failure::NoLeader if is_read(command) => {
             command.caller.service().refuse_without_majority(&command.shard, command.keys.len())
         }

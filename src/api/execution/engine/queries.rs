@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use outrigger_log::{HistoryQuery, Origin};
+use outrigger_log::{GroupId, HistoryQuery, Origin};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -32,10 +32,25 @@ pub(in crate::api::execution) enum LeaderQuery {
     Usage { shard: ShardId, is_of_org: bool },
     /// About the bytes that a copy of the shard takes.
     CopyBytes(ShardId),
-    /// The shards that have a key.
-    Shards,
-    /// The version up to which the shards have the writes.
-    AppliedVersion,
+    /// The group's shards that have a key.
+    Shards(GroupId),
+    /// The version up to which the group's shards have the writes.
+    AppliedVersion(GroupId),
+}
+
+impl LeaderQuery {
+    /// The one whose leader answers it.
+    fn group(&self) -> GroupId {
+        match self {
+            Self::Page { shard, .. }
+            | Self::Rows { shard, .. }
+            | Self::History(HistoryQuery { shard, .. })
+            | Self::KeyCounts(shard)
+            | Self::Usage { shard, .. }
+            | Self::CopyBytes(shard) => GroupId::of(shard),
+            Self::Shards(group) | Self::AppliedVersion(group) => *group,
+        }
+    }
 }
 
 /// The rest of an answer. The mutex makes it `Sync`, and is never locked.
@@ -65,12 +80,12 @@ impl Engine {
         &self,
         query: &LeaderQuery,
     ) -> Result<(T, LeaderAnswer), Rejection> {
-        ask(&self.origin, query, self.timeout_default).await
+        ask(&self.groups[query.group()].origin, query, self.timeout_default).await
     }
 
-    /// Waits until this voter has every write that was acknowledged before the call. `None` if it cannot tell.
-    pub(in crate::api) async fn catch_up_with_leader(&self) -> Option<()> {
-        let (version, _) = self.ask(&LeaderQuery::AppliedVersion).await.ok()?;
-        self.replica()?.wait_until_applied(version).await.then_some(())
+    /// Waits until this voter has every write of the shard that was acknowledged before the call. `None` if it cannot tell.
+    pub(in crate::api) async fn catch_up_with_leader(&self, shard: &ShardId) -> Option<()> {
+        let (version, _) = self.ask(&LeaderQuery::AppliedVersion(GroupId::of(shard))).await.ok()?;
+        self.group(shard).replica()?.wait_until_applied(version).await.then_some(())
     }
 }

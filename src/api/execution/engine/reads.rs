@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use super::Engine;
 use super::rows::store_error;
+use super::{Engine, LogGroup};
 use crate::api::admission::budget::Budget;
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::{ClientGet, Consistency, ReadConsistency};
@@ -19,7 +19,7 @@ use crate::replication::register::FreshReads;
 use crate::store::update::{Row, Update};
 use crate::types::{Key, ShardId};
 
-impl Engine {
+impl LogGroup {
     /// Whether a local read that begins now is answered from this node's copy.
     pub(in crate::api) fn reads_copy(&self, shard: &ShardId) -> bool {
         self.copies.has_copy(shard) && !self.is_copy_behind()
@@ -41,22 +41,40 @@ impl Engine {
         self.origin.read_leased(shard, keys).inspect(|_| _ = self.copies.note_use(shard))
     }
 
+    /// Runs a read that [may fall back](Engine::may_fall_back) on the copy. `None` if there is no copy, or it has changed meanwhile.
+    pub(super) async fn fall_back(&self, command: &Arc<QueuedCommand>) -> Option<CommandResult> {
+        self.wait_for_copy(&command.shard).await.ok()?;
+        let version = self.copy_version(&command.shard)?;
+        let result = run_on_copy(Arc::clone(command)).await;
+        let is_fresh = command.kind() == Some(CommandKind::FreshRead);
+        (self.copy_version(&command.shard) == Some(version)).then(|| {
+            command.caller.metrics().fresh_reads.by_fallback.increment(if is_fresh {
+                command.keys.len() as u64
+            } else {
+                0
+            });
+            result
+        })
+    }
+}
+
+impl Engine {
     /// A local or fresh read of one key.
     pub(in crate::api) async fn get(&self, service: &Service, get: &ClientGet) -> Result<Option<Row>, ApiError> {
         let (ClientGet { at, timeout, consistency, .. }, counters) = (get, &service.metrics.fresh_reads);
-        let is_fresh = *consistency == ReadConsistency::Fresh;
+        let (group, is_fresh) = (self.group(&at.shard), *consistency == ReadConsistency::Fresh);
         if let Some(row) = service.read_local_write(at) {
             return Ok(row);
         }
         service.begin_first_copy(&at.shard).await;
-        if !is_fresh && self.reads_copy(&at.shard) {
+        if !is_fresh && group.reads_copy(&at.shard) {
             let read = service.read_here(at, *timeout).await;
             // Otherwise the copy was given up meanwhile.
-            if !self.copies.is_remote(&at.shard) {
+            if !group.copies.is_remote(&at.shard) {
                 return read;
             }
         }
-        if let Some(mut rows) = self.read_leased(&at.shard, std::slice::from_ref(&at.key), *consistency) {
+        if let Some(mut rows) = group.read_leased(&at.shard, std::slice::from_ref(&at.key), *consistency) {
             counters.by_lease.increment(is_fresh.into());
             return Ok(rows.pop().flatten());
         }
@@ -80,22 +98,6 @@ impl Engine {
             Some(CommandKind::FreshRead) => self.is_named_copy(&command.shard),
             _ => false,
         }
-    }
-
-    /// Runs such a read on the copy. `None` if there is no copy, or it has changed meanwhile.
-    pub(super) async fn fall_back(&self, command: &Arc<QueuedCommand>) -> Option<CommandResult> {
-        self.wait_for_copy(&command.shard).await.ok()?;
-        let version = self.copy_version(&command.shard)?;
-        let result = run_on_copy(Arc::clone(command)).await;
-        let is_fresh = command.kind() == Some(CommandKind::FreshRead);
-        (self.copy_version(&command.shard) == Some(version)).then(|| {
-            command.caller.metrics().fresh_reads.by_fallback.increment(if is_fresh {
-                command.keys.len() as u64
-            } else {
-                0
-            });
-            result
-        })
     }
 }
 

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outrigger_log::{Command, Failure};
+use futures_util::future::try_join_all;
+use outrigger_log::{Command, Failure, GroupId};
 use serde::de::DeserializeOwned;
 
-use super::Engine;
 use super::messages::{KeyVersions, LeaderCommand, decode_reply, encode};
 use super::queries::LeaderQuery;
+use super::{Engine, LogGroup};
 use crate::api::error::{ApiError, Written};
 use crate::api::execution::command::Address;
 use crate::replication::register::FreshReads;
@@ -31,7 +32,9 @@ impl Engine {
     /// Deletes all keys of the shard at one moment, and returns their number.
     pub(in crate::api) async fn flush(&self, shard: ShardId) -> Result<u64, ApiError> {
         let earlier = self.outbox.earlier_writes(&shard, None::<&[Key]>, self.timeout_default);
-        self.wait_for_local_writes(earlier).await.map_err(|why| ApiError::from_store(why.into(), Written::No))?;
+        self.wait_for_local_writes(&shard, earlier)
+            .await
+            .map_err(|why| ApiError::from_store(why.into(), Written::No))?;
         self.run(LeaderCommand::Flush(shard)).await.map_err(|error| ApiError::from_store(error, Written::Unknown))
     }
 
@@ -78,13 +81,13 @@ impl Engine {
         options: Command,
         timeout: Option<Duration>,
     ) -> Decision<T> {
-        let packed = Command { body: encode(&command), ..options };
+        let (group, packed) = (self.group(command.shard()), Command { body: encode(&command), ..options });
         let is_read = { command }.is_read();
         let count = self.decisions.begin(is_read);
         let reply =
-            self.origin.submit(packed, None, timeout.unwrap_or(self.timeout_default)).reply(Duration::ZERO).await;
+            group.origin.submit(packed, None, timeout.unwrap_or(self.timeout_default)).reply(Duration::ZERO).await;
         count(&reply);
-        let reply = reply.map_err(|failure| if is_read { self.failure_of_read(failure) } else { failure });
+        let reply = reply.map_err(|failure| if is_read { group.failure_of_read(failure) } else { failure });
         match reply.map(|reply| decode_reply(&reply)) {
             Ok(Ok(Ok(outcome))) => Decision::Accept(outcome),
             Ok(Ok(Err(rejection))) => Decision::Reject(rejection),
@@ -98,10 +101,10 @@ impl Engine {
 #[async_trait]
 impl Replicator for Engine {
     async fn propose(&self, Proposal { shard, key, update, timeout }: Proposal) -> Decision {
-        self.copies.note_use(&shard);
+        self.want_copy(&shard);
         let earlier = || self.outbox.earlier_writes(&shard, Some([&key]), timeout.unwrap_or(self.timeout_default));
         if !update.is_read()
-            && let Err(why) = self.wait_for_local_writes(earlier()).await
+            && let Err(why) = self.wait_for_local_writes(&shard, earlier()).await
         {
             return Decision::Reject(why);
         }
@@ -115,11 +118,11 @@ impl Replicator for Engine {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Decision<TransactionOutcome> {
-        self.copies.note_use(shard);
+        self.want_copy(shard);
         let earlier =
             || self.outbox.earlier_writes(shard, Some(transaction.keys()), timeout.unwrap_or(self.timeout_default));
         if !transaction.is_read()
-            && let Err(why) = self.wait_for_local_writes(earlier()).await
+            && let Err(why) = self.wait_for_local_writes(shard, earlier()).await
         {
             return Decision::Reject(why);
         }
@@ -128,8 +131,9 @@ impl Replicator for Engine {
     }
 
     async fn accept(&self, proposal: Proposal) -> Decision {
-        self.copies.note_use(&proposal.shard);
-        self.outbox.accept(proposal, self.origin.last_version()).await
+        self.want_copy(&proposal.shard);
+        let last_version = self.group(&proposal.shard).origin.last_version();
+        self.outbox.accept(proposal, last_version).await
     }
 
     fn has_outbox(&self) -> bool {
@@ -155,52 +159,56 @@ impl Replicator for Engine {
     }
 
     fn has_copy(&self, shard: &ShardId) -> bool {
-        self.copies.has_copy(shard)
+        self.group(shard).copies.has_copy(shard)
     }
 
     fn has_or_is_fetching_copy(&self, shard: &ShardId) -> bool {
-        self.copies.is_held(shard)
+        self.group(shard).copies.is_held(shard)
     }
 
     fn is_remote(&self, shard: &ShardId) -> bool {
-        self.copies.is_remote(shard)
+        self.group(shard).copies.is_remote(shard)
     }
 
     fn remote_shards(&self) -> Vec<ShardId> {
-        self.copies.remote_shards()
+        let mut shards: Vec<_> = self.groups.values().flat_map(|group| group.copies.remote_shards()).collect();
+        shards.sort_unstable();
+        shards
     }
 
-    fn is_behind(&self) -> bool {
-        self.is_copy_behind()
+    fn is_behind_in(&self, shard: &ShardId) -> bool {
+        self.groups_for(shard).any(LogGroup::is_copy_behind)
     }
 
     /// Its callers ask the leader meanwhile, which is what brings the copies up to date.
-    async fn caught_up(&self) {
-        if self.is_copy_behind() {
-            self.origin.cut_off().await;
+    async fn caught_up_in(&self, shard: &ShardId) {
+        for group in self.groups_for(shard).filter(|group| group.is_copy_behind()).collect::<Vec<_>>() {
+            group.origin.cut_off().await;
         }
     }
 
     fn holds_every_shard(&self) -> bool {
-        self.copies.has_every_shard()
+        self.groups.values().all(|group| group.copies.has_every_shard())
     }
 
     async fn fetch_copy(&self, shard: &ShardId) -> Result<(), Rejection> {
-        self.wait_for_copy(shard).await
+        self.group(shard).wait_for_copy(shard).await
     }
 
     fn want_copy(&self, shard: &ShardId) {
-        self.copies.note_use(shard);
+        self.group(shard).copies.note_use(shard);
     }
 
     async fn catch_up(&self, shard: &ShardId) -> Result<(), Rejection> {
-        self.wait_for_copy(shard).await?;
-        self.catch_up_copies().await?;
-        self.wait_for_copy(shard).await
+        let group = self.group(shard);
+        group.wait_for_copy(shard).await?;
+        group.catch_up_copies().await?;
+        group.wait_for_copy(shard).await
     }
 
     async fn shards(&self) -> Result<Vec<ShardId>, Rejection> {
-        Ok(self.ask(&LeaderQuery::Shards).await?.0)
+        let of_group = async |group| Ok::<Vec<_>, _>(self.ask(&LeaderQuery::Shards(group)).await?.0);
+        try_join_all(GroupId::all().map(of_group)).await.map(|shards| shards.concat())
     }
 
     async fn close(&self) {}

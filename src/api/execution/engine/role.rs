@@ -1,12 +1,12 @@
-//! A node's role in the log, and its change while the node serves.
+//! A node's role in a group, and its change while the node serves.
 
 use std::sync::Arc;
 
-use outrigger_log::{Network, ObserverCopies, Replica, RoleParts, Runner, SettledVoters};
+use outrigger_log::{Network, ObserverCopies, Replica, RoleParts, Runner};
 
-use super::Engine;
+use super::{Engine, LogGroup};
 
-/// What a node keeps in its journal.
+/// What a node keeps of a group in its journal.
 #[derive(Clone)]
 pub(crate) enum LogRole {
     Voter(Arc<Replica>),
@@ -35,34 +35,26 @@ impl LogRole {
     }
 }
 
+fn run_commands(group: &LogGroup, factory: &RunnerFactory) {
+    if let Some(replica) = group.replica()
+        && let Some(runner) = factory()
+    {
+        replica.run_commands(runner);
+    }
+}
+
 impl Engine {
     pub(super) fn set_runner_factory(&self, factory: RunnerFactory) {
-        self.run_commands(self.runner_factory.lock().insert(factory));
+        let mut locked = self.runner_factory.lock();
+        let factory = locked.insert(factory);
+        self.groups.values().for_each(|group| run_commands(group, factory));
     }
 
-    fn run_commands(&self, factory: &RunnerFactory) {
-        if let Some(replica) = self.replica()
-            && let Some(runner) = factory()
-        {
-            replica.run_commands(runner);
-        }
-    }
-
-    /// `None` on an observer.
-    pub(crate) fn replica(&self) -> Option<Arc<Replica>> {
-        self.copies.replica()
-    }
-
-    /// See [`outrigger_log::Origin::settled_voters`].
-    pub(crate) async fn settled_voters(&self) -> Option<SettledVoters> {
-        self.origin.settled_voters(self.timeout_default).await
-    }
-
-    pub(crate) fn begin_role(&self, role: &LogRole) {
+    pub(crate) fn begin_role(&self, group: &LogGroup, role: &LogRole) {
         // The lock keeps the same replica from getting a second runner.
         let factory = self.runner_factory.lock();
-        self.copies.set_role(role);
-        factory.iter().for_each(|factory| self.run_commands(factory));
-        self.origin.set_role(Some(role.parts()));
+        group.copies.set_role(role);
+        factory.iter().for_each(|factory| run_commands(group, factory));
+        group.origin.set_role(Some(role.parts()));
     }
 }

@@ -1,6 +1,7 @@
-//! Keeps the origin subscribed to the prefixes that the feed's watchers need.
+//! Keeps the origins subscribed to the prefixes that the feed's watchers need.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,8 +11,8 @@ use outrigger_log::{Command, Prefix};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::Engine;
 use super::messages::{LeaderCommand, encode};
+use super::{Engine, LogGroup};
 use crate::store::feed::WATCHED_PREFIXES_MAX;
 use crate::types::ShardId;
 
@@ -28,8 +29,13 @@ pub(in crate::api) type Barrier = Shared<BoxFuture<'static, Option<()>>>;
 #[derive(Default)]
 pub(super) struct SubscribedPrefixes {
     by_prefix: Mutex<BTreeMap<Prefix, Subscribed>>,
-    last_barrier: Mutex<Option<Barrier>>,
     added: Notify,
+}
+
+/// Those of one group.
+#[derive(Default)]
+pub(super) struct Barriers {
+    last: Mutex<Option<Barrier>>,
     /// Each barrier for new prefixes holds a clone until it has ended.
     pending: Arc<()>,
 }
@@ -39,22 +45,54 @@ struct Subscribed {
     idle_sweeps: u32,
 }
 
-impl Engine {
+impl LogGroup {
     /// Once it has succeeded, the feed has the changes of all writes that were acknowledged before the call, if it is ever to have them.
     pub(in crate::api) fn barrier(&self, shard: &ShardId) -> Barrier {
         let command = Command { body: encode(&LeaderCommand::Barrier(shard.clone())), ..Command::default() };
         let reply = self.origin.submit(command, None, self.timeout_default);
         let barrier = async move { reply.reply(Duration::ZERO).await.ok().map(drop) };
-        self.subscriptions.last_barrier.lock().insert(barrier.boxed().shared()).clone()
+        self.barriers.last.lock().insert(barrier.boxed().shared()).clone()
     }
 
     /// It comes after all subscriptions so far.
     pub(in crate::api) fn last_barrier(&self) -> Option<Barrier> {
-        self.subscriptions.last_barrier.lock().clone()
+        self.barriers.last.lock().clone()
     }
 
-    /// The prefixes cover this node's later commands at once, and those of other nodes after the barrier. Their watchers must exist already.
+    pub(in crate::api) fn has_last_barrier_failed(&self) -> bool {
+        self.last_barrier().is_some_and(|last| last.peek() == Some(&None))
+    }
+
+    /// Whether the leader may not know all prefixes yet.
+    pub(super) fn is_subscribing(&self) -> bool {
+        Arc::strong_count(&self.barriers.pending) > 1
+    }
+
+    /// Changes wait in the log while this node is cut off, and those under new prefixes are missed. So clients drop their caches when that
+    /// begins, and again when it has ended. Never ends.
+    pub(crate) async fn reset_caches_around_outages(&self) -> Infallible {
+        let reset = || {
+            let shards: BTreeSet<_> = self.feed.prefixes_needed().into_iter().map(|prefix| prefix.shard).collect();
+            shards.iter().filter(|shard| self.id.has(shard)).for_each(|shard| self.feed.reset_key_readers(shard));
+        };
+        loop {
+            self.origin.cut_off().await;
+            reset();
+            self.origin.leader_found().await;
+            while self.catch_up_copies().await.is_err() {
+                tokio::time::sleep(SWEEP_EVERY).await;
+            }
+            reset();
+        }
+    }
+}
+
+impl Engine {
+    /// The prefixes are of one shard. They cover this node's later commands at once, and those of other nodes after the barrier.
+    /// Their watchers must exist already.
     pub(in crate::api) fn subscribe(&self, prefixes: impl IntoIterator<Item = Prefix>) -> Option<Barrier> {
+        let mut prefixes = prefixes.into_iter().peekable();
+        let group = self.group(&prefixes.peek()?.shard);
         let (mut by_prefix, mut new, mut is_pending) = (self.subscriptions.by_prefix.lock(), Vec::new(), false);
         for prefix in prefixes {
             match by_prefix.get_mut(&prefix).filter(|known| known.barrier.peek() != Some(&None)) {
@@ -62,21 +100,16 @@ impl Engine {
                 None => new.push(prefix),
             }
         }
-        new.iter().for_each(|prefix| self.origin.subscribe(prefix.clone()));
-        let Some(barrier) = new.first().map(|first| self.barrier(&first.shard)) else {
-            return is_pending.then(|| self.last_barrier())?;
+        new.iter().for_each(|prefix| group.origin.subscribe(prefix.clone()));
+        let Some(barrier) = new.first().map(|first| group.barrier(&first.shard)) else {
+            return is_pending.then(|| group.last_barrier())?;
         };
-        let pending = Arc::clone(&self.subscriptions.pending);
+        let pending = Arc::clone(&group.barriers.pending);
         tokio::spawn(barrier.clone().map(move |_| drop(pending)));
         by_prefix
             .extend(new.into_iter().map(|prefix| (prefix, Subscribed { barrier: barrier.clone(), idle_sweeps: 0 })));
         self.subscriptions.added.notify_one();
         Some(barrier)
-    }
-
-    /// Whether the leader may not know all prefixes yet.
-    pub(super) fn is_subscribing(&self) -> bool {
-        Arc::strong_count(&self.subscriptions.pending) > 1
     }
 
     /// Never ends.
@@ -93,32 +126,15 @@ impl Engine {
                 subscribed.idle_sweeps = if needed.contains(prefix) { 0 } else { subscribed.idle_sweeps + 1 };
                 subscribed.idle_sweeps > idle_sweeps_max
             };
-            by_prefix.extract_if(.., is_unneeded).for_each(|(prefix, _)| self.origin.unsubscribe(prefix));
+            for (prefix, _) in by_prefix.extract_if(.., is_unneeded) {
+                self.group(&prefix.shard).origin.unsubscribe(prefix);
+            }
             // New subscribers are told of a gap while the last barrier is one that has failed.
-            if let Some(any) = needed.first()
-                && self.last_barrier().is_some_and(|last| last.peek() == Some(&None))
-                && self.has_leader()
-            {
-                tokio::spawn(self.barrier(&any.shard));
+            for group in self.groups.values().filter(|group| group.has_last_barrier_failed() && group.has_leader()) {
+                if let Some(any) = needed.iter().find(|prefix| group.id.has(&prefix.shard)) {
+                    tokio::spawn(group.barrier(&any.shard));
+                }
             }
-        }
-    }
-
-    /// Changes wait in the log while this node is cut off, and those under new prefixes are missed. So clients drop their caches when that
-    /// begins, and again when it has ended. Never ends.
-    pub(crate) async fn reset_caches_around_outages(self: Arc<Self>) {
-        let reset = || {
-            let shards: BTreeSet<_> = self.feed.prefixes_needed().into_iter().map(|prefix| prefix.shard).collect();
-            shards.iter().for_each(|shard| self.feed.reset_key_readers(shard));
-        };
-        loop {
-            self.origin.cut_off().await;
-            reset();
-            self.origin.leader_found().await;
-            while self.catch_up_copies().await.is_err() {
-                tokio::time::sleep(SWEEP_EVERY).await;
-            }
-            reset();
         }
     }
 }

@@ -23,7 +23,8 @@ impl Engine {
                 let before = self.outbox.oldest().map_or(before, |oldest| before.min(oldest.nanos() - 1));
                 let (engine, store) = (Arc::clone(&self), Arc::clone(service.store()));
                 // A floor would keep out the old rows that an incomplete copy has yet to get.
-                let floor = move |id: &_| engine.copies.complete_upto(id).min(Ballot::at(before, Slot::default()));
+                let floor =
+                    move |id: &_| engine.group(id).copies.complete_upto(id).min(Ballot::at(before, Slot::default()));
                 // The floor is taken again while the file is held, since it may be another by then.
                 if summary.floor < floor(&id)
                     && let Ok(Err(error)) = blocking::run(move || store.open(&id)?.raise_floor(floor(&id), &[])).await

@@ -1,13 +1,14 @@
-//! Decides which of the shards that its clients use an observer copies. Each used shard has a task, which fetches its copy and gives it up.
+//! Decides which of the shards that its clients use a group's observer copies. Each used shard has a task, which fetches its copy and gives it up.
 //!
 //! A shard is copied if it fits the disk, and is within `store.copy_size_max` or named in `store.copy_shards`. Otherwise it is *remote*.
 
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use outrigger_log::{ObserverCopies, Origin};
+use outrigger_log::{GroupId, ObserverCopies, Origin};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::task::TaskTracker;
@@ -18,8 +19,9 @@ use crate::store::feed::Feed;
 use crate::store::{self, Store};
 use crate::types::{KeyMap, ShardId};
 
-/// Further shards are used without a copy.
-const USED_MAX: usize = 1 << 18;
+/// Further shards of the group are used without a copy.
+const USED_MAX: usize = 1 << 15;
+/// In all groups together.
 const FETCHES_MAX: usize = 8;
 /// A shard that was too large is copied once this many times its size is allowed, so that one near the bound does not flap.
 const RETURN_FACTOR: u64 = 2;
@@ -31,13 +33,23 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 /// The settings of a node's copies.
 pub(crate) struct CopySettings {
     /// `store.copy_size_max`.
-    pub(crate) bytes_max: Option<u64>,
+    bytes_max: Option<u64>,
     /// By `store.copy_shards`.
-    pub(crate) is_named: Box<dyn Fn(&ShardId) -> bool + Send + Sync>,
-    pub(crate) unused_drop_after: Duration,
+    pub(super) is_named: IsNamed,
+    unused_drop_after: Duration,
+    fetches: Semaphore,
+}
+
+type IsNamed = Box<dyn Fn(&ShardId) -> bool + Send + Sync>;
+
+impl CopySettings {
+    pub(crate) fn new(bytes_max: Option<u64>, is_named: IsNamed, unused_drop_after: Duration) -> Self {
+        Self { bytes_max, is_named, unused_drop_after, fetches: Semaphore::new(FETCHES_MAX) }
+    }
 }
 
 pub(super) struct UsedShards {
+    group: GroupId,
     pub(super) copies: Arc<ObserverCopies>,
     store: Arc<Store>,
     settings: Arc<CopySettings>,
@@ -46,7 +58,6 @@ pub(super) struct UsedShards {
     new: (mpsc::UnboundedSender<ShardId>, Mutex<Option<mpsc::UnboundedReceiver<ShardId>>>),
     /// A shard has got its copy, or has become remote.
     decided: Notify,
-    fetches: Semaphore,
     /// The work on files that is under way. It is closed once this node is to have no copies any more.
     file_work: TaskTracker,
 }
@@ -76,10 +87,15 @@ enum NoCopy {
 }
 
 impl UsedShards {
-    pub(super) fn new(copies: Arc<ObserverCopies>, store: Arc<Store>, settings: Arc<CopySettings>) -> Self {
+    pub(super) fn new(
+        group: GroupId,
+        copies: Arc<ObserverCopies>,
+        store: Arc<Store>,
+        settings: Arc<CopySettings>,
+    ) -> Self {
         let ((sender, receiver), (used, decided)) = (mpsc::unbounded_channel(), Default::default());
-        let (new, fetches) = ((sender, Mutex::new(Some(receiver))), Semaphore::new(FETCHES_MAX));
-        Self { copies, store, settings, used, new, decided, fetches, file_work: TaskTracker::new() }
+        let new = (sender, Mutex::new(Some(receiver)));
+        Self { group, copies, store, settings, used, new, decided, file_work: TaskTracker::new() }
     }
 
     /// Returns whether this use has begun a copy.
@@ -142,9 +158,10 @@ impl UsedShards {
     /// Never ends. Call it once.
     pub(super) async fn run(&self, around: Surroundings<'_>) {
         let Some(mut new) = self.new.1.lock().take() else { return };
-        // The files of the last run are kept, completed or removed like any others.
-        let files = self.off_thread(Store::all_shards_with_lost).await.unwrap_or_default();
-        files.iter().chain(&self.copies.complete()).for_each(|shard| _ = self.note_use(shard));
+        // A voter that has lost a group must not fetch it again. So other files than these are removed, unless a client uses them.
+        let files = self.files().await.unwrap_or_default();
+        let named = files.iter().filter(|shard| (self.settings.is_named)(shard));
+        named.chain(&self.copies.complete()).for_each(|shard| _ = self.note_use(shard));
         let tasks = async {
             let mut running = FuturesUnordered::new();
             loop {
@@ -155,7 +172,27 @@ impl UsedShards {
                 }
             }
         };
-        tokio::join!(biased; tasks, self.copies.compact(), self.report_changes());
+        tokio::join!(biased; tasks, self.copies.compact(), self.report_changes(), self.remove_unused(files, around));
+    }
+
+    async fn files(&self) -> Result<Vec<ShardId>, store::Error> {
+        let mut shards = self.off_thread(Store::all_shards_with_lost).await?;
+        shards.retain(|shard| self.group.has(shard));
+        Ok(shards)
+    }
+
+    /// Begins once a majority of the group has answered, so that these are not the last files of their shards.
+    async fn remove_unused(&self, mut files: Vec<ShardId>, around: Surroundings<'_>) {
+        files.retain(|shard| self.with_use(shard, |_| ()).is_none());
+        while !files.is_empty() && around.origin.catch_up(around.timeout).await.is_err() {
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+        for shard in files {
+            if let Entry::Vacant(unused) = self.used.lock().entry(shard.clone()) {
+                unused.insert(ShardUse { is_remote: true, is_recent: false, needs_room: false, check: Arc::default() });
+                let _ = self.new.0.send(shard);
+            }
+        }
     }
 
     /// Makes all shards remote for good. [`Self::run`] must have been dropped.
@@ -172,7 +209,7 @@ impl UsedShards {
     /// Waits until their files are gone. No journal may say any more that they are complete.
     pub(super) async fn remove_files(&self) {
         loop {
-            let shards = self.off_thread(Store::all_shards_with_lost).await;
+            let shards = self.files().await;
             let mut obstacle = shards.as_ref().err().map(ToString::to_string);
             for shard in shards.unwrap_or_default() {
                 // A file that has failed is set aside later.
@@ -204,11 +241,14 @@ impl UsedShards {
     }
 
     async fn keep_while_used(&self, shard: ShardId, around: Surroundings<'_>) {
+        let mut is_used = self.with_use(&shard, |known| known.is_recent).unwrap_or(false);
         loop {
-            tokio::select! {
-                biased;
-                () = self.keep(&shard, around).boxed() => {}
-                () = self.until_unused(&shard, around.feed) => {}
+            if std::mem::replace(&mut is_used, true) {
+                tokio::select! {
+                    biased;
+                    () = self.keep(&shard, around).boxed() => {}
+                    () = self.until_unused(&shard, around.feed) => {}
+                }
             }
             let (is_gone, mut used) = (self.give_up(&shard, around.origin).await, self.used.lock());
             if is_gone && used.get(&shard).is_some_and(|known| !known.is_recent) {
@@ -275,7 +315,7 @@ impl UsedShards {
         if self.copies.is_complete(shard) {
             return Ok(());
         }
-        let _permit = self.fetches.acquire().await;
+        let _permit = self.settings.fetches.acquire().await;
         let (bytes, _): (u64, _) =
             ask(around.origin, &LeaderQuery::CopyBytes(shard.clone()), around.timeout).await.map_err(failed)?;
         if bytes.saturating_mul(factor) > bytes_max || !self.store.has_room_for_copy(bytes.saturating_mul(factor)) {

@@ -68,7 +68,7 @@ impl Service {
     /// After the wait, the feed has the event of every write that was acknowledged before the call, if it is ever to have it.
     pub(in crate::api) fn events_caught_up(self: &Arc<Self>, shard: &ShardId) -> Option<PollWait> {
         if let Some(engine) = self.engine.get() {
-            return Some(engine.barrier(shard).map(drop).boxed());
+            return Some(engine.group(shard).barrier(shard).map(drop).boxed());
         }
         self.peers.get()?;
         if !self.replicator.is_remote(shard) {
@@ -107,7 +107,7 @@ impl Service {
     /// Whether the shard is remote, and no replica has answered the last poll for its changes.
     pub(in crate::api) fn lacks_events(&self, shard: &ShardId) -> bool {
         if let Some(engine) = self.engine.get() {
-            return engine.last_barrier().is_some_and(|barrier| barrier.peek() == Some(&None));
+            return engine.group(shard).has_last_barrier_failed();
         }
         self.follower(shard).is_some_and(|follower| {
             let progress = follower.progress.borrow();
@@ -117,7 +117,9 @@ impl Service {
 
     /// Waits for what [`Self::follow_prefixes`] has begun in any shard.
     pub(in crate::api) async fn prefixes_followed(&self) {
-        OptionFuture::from(self.engine.get().and_then(|engine| engine.last_barrier())).await;
+        let groups = self.engine.get().into_iter().flat_map(|engine| engine.groups.values());
+        let barriers: Vec<_> = groups.filter_map(|group| group.last_barrier()).collect();
+        futures_util::future::join_all(barriers).await;
         let wait = |follower: &Arc<ShardFollower>| follower.wait_for(follower.interest.lock().prefixes_poll);
         let waits: Vec<_> = self.remote.followers.lock().values().filter_map(wait).collect();
         futures_util::future::join_all(waits).await;

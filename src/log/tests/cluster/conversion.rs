@@ -130,7 +130,7 @@ async fn convert(
     (disk, voter): (&FakeDisk, &Arc<OldVoter>),
     steps: i64,
 ) -> Option<Converted> {
-    let ((journal, shards), (listener, incoming)) = (disk.open(), mpsc::channel(16));
+    let ((journal, shards), (listener, incoming)) = (disk.open_all(), mpsc::channel(16));
     wires.listeners.lock().insert(name(node), listener);
     if voter.floor > disk.1.lock().floor {
         let old = voter.chosen.iter().filter(|(_, record)| record.ballot < voter.floor).cloned();
@@ -166,7 +166,7 @@ async fn convert(
     shards.sync().await.unwrap();
     let saved = voter.saved.lock().clone();
     if let Some(saved) = saved {
-        finish(&saved, journal, shards, wires.clock.clone()).await.unwrap();
+        finish(&saved, &journal, |_| shards.clone(), wires.clock.clone()).await.unwrap();
     }
     Some(converted)
 }

@@ -29,7 +29,7 @@ fn brittle_pod(Cluster { wires, .. }: &Cluster) -> (Origin, impl Fn(usize) + use
         }),
         time: wires.time(),
         clock: wires.clock.clone(),
-        lease_bytes_max: 0,
+        limits: crate::Limits::new(0, 0, 0),
         on_commit: Box::new(drop),
     });
     (pod, move |voter| drop(named.send_replace(Some(name(voter)))))

@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::fakes::{Counters, FakeClock, FakeDisk, FakeShards, command, number_in, shard};
 use crate::{
-    Change, Committed, Copies, Failure, Network, OnCommit, Origin, OriginParts, Prefix, Replica, ReplicaParts,
+    Change, Committed, Copies, Failure, Limits, Network, OnCommit, Origin, OriginParts, Prefix, Replica, ReplicaParts,
     RoleParts, Shards, Stream, Time, Voters,
 };
 
@@ -34,7 +34,7 @@ const FIRST: &[usize] = &[0, 1, 2];
 
 fn wanted(epoch: u64, old: &[usize], new: &[usize]) -> Voters {
     let [old, new] = [old, new].map(|nodes| nodes.iter().copied().map(name).collect());
-    Voters { epoch, old, new }
+    Voters { epoch, old, new, leader: None }
 }
 
 fn name(node: usize) -> NodeId {
@@ -80,7 +80,10 @@ impl Wires {
             if voters == FIRST { self.voters.subscribe() } else { watch::channel(wanted(1, voters, voters)).1 };
         let role = Some(RoleParts { network: Arc::new(Port(self.clone(), own_name)), copies });
         let (time, clock) = (self.time(), self.clock.clone());
-        Origin::start(OriginParts { id, voters, role, time, clock, lease_bytes_max: 1 << 20, on_commit })
+        let origin =
+            Origin::start(OriginParts { id, voters, role, time, clock, limits: Limits::new(0, 0, 1 << 20), on_commit });
+        origin.connect();
+        origin
     }
 }
 
@@ -168,14 +171,14 @@ impl Cluster {
         let parts = ReplicaParts {
             name: name(voter),
             voters,
+            may_found: watch::channel(true).1,
             journal,
             shards: shards.clone(),
             network: Arc::new(Port(self.wires.clone(), Some(name(voter)))),
             incoming,
             time: self.wires.time(),
             clock: self.wires.clock.clone(),
-            lease_bytes_max: 1 << 20,
-            log_bytes_max: self.log_bytes_max,
+            limits: Limits::new(self.log_bytes_max, 1 << 20, 0),
         };
         let replica = Replica::start(parts).await.unwrap();
         replica.run_commands(Box::new(Counters(shards.clone())));
@@ -350,6 +353,8 @@ async fn a_power_loss_of_all_and_new_disks_one_by_one_lose_nothing() {
 #[tokio::test(start_paused = true)]
 async fn a_follower_that_no_commit_needs_syncs_less_often_and_takes_over_from_a_slower_one() {
     let cluster = Cluster::new().await;
+    // A snapshot takes syncs of its own.
+    cluster.disks.iter().for_each(|disk| disk.1.lock().snapshot_bytes = LOG_BYTES_MAX / 4);
     cluster.ask("?a").await;
     let leader = cluster.leader().await;
     for (fast, slow) in [(1, 2), (2, 1)] {

@@ -27,11 +27,11 @@ impl Cluster {
 
     /// `None` if the log has not followed in that time.
     async fn end_change(&self, within: Duration) -> Option<SettledVoters> {
-        let epoch = self.wires.voters.borrow().epoch;
+        let crate::Voters { epoch, new, .. } = self.wires.voters.borrow().clone();
         let settling = async {
             loop {
                 match self.pod.settled_voters(PATIENCE).await {
-                    Some(settled) if settled.epoch >= epoch => return settled,
+                    Some(settled) if settled.names == new => return settled,
                     _ => tokio::time::sleep(Duration::from_millis(20)).await,
                 }
             }
@@ -292,4 +292,20 @@ async fn a_new_disk_gets_its_vote_although_no_client_keeps_the_leader_awake() {
     tokio::time::sleep(Duration::from_secs(10)).await;
     cluster.disks[lost].1.lock().sync_millis = 1;
     until(|| cluster.voters[&lost].0.votes().then_some(())).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_preferred_voter_gets_the_lead_of_a_group_at_rest_once_it_has_stayed_well() {
+    let cluster = Cluster::new().await;
+    cluster.ask("+a").await;
+    let first = cluster.leader().await;
+    let preferred = (first + 1) % 3;
+    cluster.wires.voters.send_modify(|voters| voters.leader = Some(name(preferred)));
+    for is_stuck in [true, false].repeat(5) {
+        cluster.disks[preferred].1.lock().is_stuck = is_stuck;
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        assert_eq!(cluster.leader().await, first);
+    }
+    until(|| cluster.voters[&preferred].0.leads().then_some(())).await;
+    assert_eq!(cluster.ask("+a").await, 2);
 }

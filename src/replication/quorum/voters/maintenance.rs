@@ -137,6 +137,12 @@ fn could_not_finish(membership: &Membership, change: &VoterChange, connected: &B
     shortfall.is_some()
 }
 
+/// Whether the Raft logs have yet to get the voters of this joint epoch.
+pub(super) fn waits_for_log(handles: &Handles, joint: &Membership) -> bool {
+    handles.logged_epoch.load(Ordering::Relaxed) < joint.epoch()
+        && outrigger_log::place(joint).values().any(outrigger_log::Voters::is_changing)
+}
+
 /// Reports the progress of the joint epoch, and ends it if its new voters know what the old ones chose.
 async fn finish_joint_epoch(handles: &Handles, joint: &Membership) -> Result<(), ChangeError> {
     let epoch = joint.epoch();
@@ -144,8 +150,7 @@ async fn finish_joint_epoch(handles: &Handles, joint: &Membership) -> Result<(),
     // of an ordinary change, and must not pass for the recovery's own.
     let reported_name = handles.change_status.borrow().as_ref().map(|status| status.change.clone());
     let name = reported_name.filter(|name| name != RECOVER).unwrap_or_else(|| "change of voters".to_owned());
-    let has_other_names = joint.old_voter_names() != joint.names_of(joint.new_voters());
-    if has_other_names && handles.logged_epoch.load(Ordering::Relaxed) < epoch {
+    if waits_for_log(handles, joint) {
         report_step(handles, &name, format!("epoch {epoch}: waiting until the new voters have caught up with the log"));
         return Ok(());
     }

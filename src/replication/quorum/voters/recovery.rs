@@ -18,6 +18,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::{mpsc, oneshot};
 
+use super::maintenance::waits_for_log;
 use super::progress::report_step;
 use super::register::{install_without_vote, unavailable, update_membership};
 use super::scan;
@@ -56,15 +57,26 @@ const FENCED: &str = "this node's disk must not vote any more; restart the node,
 #[derive(Debug)]
 pub(crate) struct LogRecovery {
     pub(crate) orders: mpsc::Sender<RecoveryOrder>,
-    /// This node is its only voter, and has lost a file.
+    /// This node is the only voter of some group, and has lost one of its files.
     pub(crate) has_lost_last_file: bool,
 }
 
-/// See [`outrigger_log::Recovery`].
+/// See [`outrigger_log::Recovery`]. With an `epoch` it is for all groups, and otherwise for those that cannot go on.
 pub(crate) struct RecoveryOrder {
     pub(crate) epoch: Option<u64>,
     pub(crate) survivors: BTreeSet<NodeId>,
-    pub(crate) on_done: oneshot::Sender<std::io::Result<BTreeSet<ShardId>>>,
+    /// The voters whose disks are given up.
+    pub(crate) lost: BTreeSet<NodeId>,
+    pub(crate) on_done: oneshot::Sender<std::io::Result<RecoveredShards>>,
+}
+
+/// What a [`RecoveryOrder`] has come to.
+#[derive(Default)]
+pub(crate) struct RecoveredShards {
+    /// Those of the groups that this node has taken over.
+    pub(crate) all: BTreeSet<ShardId>,
+    /// Those of them whose files it has given up.
+    pub(crate) lost: BTreeSet<ShardId>,
 }
 
 /// Tells the local driver that in this joint epoch the old voters with these slots will never answer.
@@ -120,7 +132,7 @@ struct Recovery<'a> {
 impl Recovery<'_> {
     async fn run(&mut self) -> Result<(), ChangeError> {
         if self.log.as_ref().is_some_and(|log| log.has_lost_last_file) {
-            return self.recover_log(None, BTreeSet::new()).await;
+            return self.recover_log(None, BTreeSet::new(), BTreeSet::new()).await.map(drop);
         }
         // Refuse early if no recovery is needed, before the slow check of all files.
         self.choose_plan(&self.voters().await?).await?;
@@ -228,7 +240,7 @@ impl Recovery<'_> {
             }
         }
         // This comes first, because the new configuration ends the connections to the survivors.
-        self.recover_log(Some(sole_voter_membership.epoch()), self.survivors(voters)).await?;
+        self.recover_log(Some(sole_voter_membership.epoch()), self.survivors(voters), BTreeSet::new()).await?;
         // Install the configuration without a vote: the operator's decision takes its place.
         install_without_vote(handles, &sole_voter_membership, handles.clock.now().wall).await?;
         let mut away = voters.membership.names_of(&voters.unavailable());
@@ -240,16 +252,22 @@ impl Recovery<'_> {
         self.resume_lost_shards(&self.voters().await?).await
     }
 
-    async fn recover_log(&mut self, epoch: Option<u64>, survivors: BTreeSet<NodeId>) -> Result<(), ChangeError> {
-        let Some(LogRecovery { orders, .. }) = &self.log else { return Ok(()) };
-        self.report("taking over the longest log in reach".to_owned());
+    /// Returns the shards that this node has taken over.
+    async fn recover_log(
+        &mut self,
+        epoch: Option<u64>,
+        survivors: BTreeSet<NodeId>,
+        lost: BTreeSet<NodeId>,
+    ) -> Result<BTreeSet<ShardId>, ChangeError> {
+        let Some(LogRecovery { orders, .. }) = &self.log else { return Ok(BTreeSet::new()) };
+        self.report("taking over the longest logs in reach".to_owned());
         let (on_done, done) = oneshot::channel();
-        let _ = orders.send(RecoveryOrder { epoch, survivors, on_done }).await;
-        let lost_shards = done.await.map_err(|_| unavailable(HelperError::Stopping))?.map_err(unavailable)?;
-        if !lost_shards.is_empty() {
-            self.record_lost_files(lost_shards);
+        let _ = orders.send(RecoveryOrder { epoch, survivors, lost, on_done }).await;
+        let shards = done.await.map_err(|_| unavailable(HelperError::Stopping))?.map_err(unavailable)?;
+        if !shards.lost.is_empty() {
+            self.record_lost_files(shards.lost);
         }
-        Ok(())
+        Ok(shards.all)
     }
 
     fn record_lost_files(&mut self, lost_shards: BTreeSet<ShardId>) {
@@ -263,12 +281,14 @@ impl Recovery<'_> {
     /// Removes the unreachable voters, even though some shards have no majority without them.
     async fn remove_lost_voters(&mut self, voters: &AvailableVoters) -> Result<(), ChangeError> {
         let (handles, lost_slots) = (self.handles, voters.unavailable());
+        let lost_names = voters.membership.names_of(&lost_slots).into_iter().collect();
+        let mut shards = self.recover_log(None, self.survivors(voters), lost_names).await?;
         let connected = connected(handles).await;
         let joint = update_membership(handles, |current| {
             Ok(current.begin_recovery(&lost_slots, |slot| connected.contains(&slot)))
         })
         .await?;
-        let shards = self.shards_without_majority(voters).await;
+        shards.extend(self.shards_without_majority(voters).await);
         self.record_loss(format!(
             "The disks of {} are given up. Shards that had no majority without them may lack writes, or parts of transactions: \
              {}. A shard that was on no other disk is gone",
@@ -350,7 +370,7 @@ impl Recovery<'_> {
             let caught_up_with = scan::ask_progress(handles, joint).await;
             let not_compared =
                 joint.uncompared_survivors(lost_slots, |new, old| scan::has_compared(&caught_up_with, epoch, new, old));
-            if not_compared.is_empty() {
+            if not_compared.is_empty() && !waits_for_log(handles, joint) {
                 return Ok(());
             }
             self.report(format!(

@@ -154,11 +154,15 @@ impl Engine {
     }
 
     /// A normal write waits for the `earlier` ones before it is sent. So it comes after them, whatever the clocks say.
-    pub(super) async fn wait_for_local_writes(&self, earlier: Option<AwaitedWrites>) -> Result<(), Rejection> {
+    pub(super) async fn wait_for_local_writes(
+        &self,
+        shard: &ShardId,
+        earlier: Option<AwaitedWrites>,
+    ) -> Result<(), Rejection> {
         let why = || "an earlier local write of this node has yet to reach the leader; nothing was written".to_owned();
         match OptionFuture::from(earlier).await {
             None | Some(true) => Ok(()),
-            Some(false) if self.has_leader() => Err(Rejection::Busy(why())),
+            Some(false) if self.group(shard).has_leader() => Err(Rejection::Busy(why())),
             Some(false) => Err(Rejection::NoQuorum(why())),
         }
     }

@@ -51,7 +51,8 @@ impl Engine {
         entries: Vec<(Key, OutboxEntry)>,
     ) -> Vec<(KeyInShard, OutboxEntry, LocalVerdict)> {
         // This is read first. The store stops showing a write when it gets a later one.
-        let applied = self.replica().map(|replica| replica.applied_version());
+        let group = self.group(&shard);
+        let applied = group.replica().map(|replica| replica.applied_version());
         let stored = self.outbox.store.shard(&shard);
         let passed = |(key, entry): &(Key, OutboxEntry)| {
             let WaitingWrite { version, op } = entry.write.clone();
@@ -63,7 +64,7 @@ impl Engine {
         let (verdicts, wait): (Vec<_>, _) = match self.run(command).await {
             Ok(verdicts) => (verdicts, OUTBOX_RETRY),
             // The command has waited for a leader, and so does the next.
-            Err(Error::Timeout | Error::Rejected(Rejection::NoQuorum(_))) if !self.has_leader() => {
+            Err(Error::Timeout | Error::Rejected(Rejection::NoQuorum(_))) if !group.has_leader() => {
                 (Vec::new(), Duration::ZERO)
             }
             Err(error) => {

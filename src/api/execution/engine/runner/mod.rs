@@ -163,7 +163,10 @@ impl Engine {
     /// From now on, this node runs all nodes' commands whenever it leads.
     pub(in crate::api) fn start(&self, service: &Arc<Service>, dialect: Weak<dyn DialectHooks>) {
         let (replies, service) = (Arc::clone(&service.pools.large_responses), Arc::downgrade(service));
-        self.origin.limit_replies(move || replies.is_exhausted().then(|| replies.allowance()));
+        for group in self.groups.values() {
+            let replies = Arc::clone(&replies);
+            group.origin.limit_replies(move || replies.is_exhausted().then(|| replies.allowance()));
+        }
         self.set_runner_factory(Box::new(move || {
             Some(Box::new(CommandRunner::new(service.upgrade()?, Weak::clone(&dialect))))
         }));

@@ -72,7 +72,7 @@ impl LogWatch {
         let position = since.and_then(|since| ids.position(since));
         if position.is_some() {
             service.replicator.want_copy(shard);
-            if engine.copy_version(shard).is_none() && !keys.subscribe(fed.prefixes_needed()).await {
+            if engine.group(shard).copy_version(shard).is_none() && !keys.subscribe(fed.prefixes_needed()).await {
                 return Err(no_leader());
             }
         }
@@ -191,7 +191,11 @@ impl LogWatch {
         if !self.held.events.is_empty() {
             return Ok(());
         }
-        match self.fed.take_of_log(PORTION_EVENTS_MAX, PORTION_BYTES_SOFT_MAX) {
+        match self.fed.take_of_log(
+            self.keys.engine.group(&self.keys.shard).id,
+            PORTION_EVENTS_MAX,
+            PORTION_BYTES_SOFT_MAX,
+        ) {
             Ok((events, has_more)) => {
                 if self.stage == LogWatchStage::Joining && !has_more {
                     self.stage = LogWatchStage::Following;

@@ -42,7 +42,7 @@ impl WatchedKeys {
     pub(super) async fn snapshot(&self, version_min: Ballot, fed: &Arc<Watch>) -> Result<WatchSnapshot, ApiError> {
         let Self { service, engine, shard, prefix } = self;
         let is_remote = service.is_listed_remotely(shard).await?;
-        let copied = engine.copy_version(shard).filter(|version| !is_remote && *version >= version_min);
+        let copied = engine.group(shard).copy_version(shard).filter(|version| !is_remote && *version >= version_min);
         let (version, query) = (Arc::new(AtomicI64::default()), ListQuery::prefix(prefix));
         fed.skip_to_latest();
         let local_writes = || {
@@ -108,7 +108,8 @@ impl WatchedKeys {
 
     /// A local read must not be older than what the leader has told a watcher.
     async fn bring_copy_to(&self, version: Ballot) -> Result<(), Rejection> {
-        let is_behind = self.engine.copy_version(&self.shard).is_some_and(|copied| copied < version);
-        if is_behind { self.engine.catch_up_copies().await } else { Ok(()) }
+        let group = self.engine.group(&self.shard);
+        let is_behind = group.copy_version(&self.shard).is_some_and(|copied| copied < version);
+        if is_behind { group.catch_up_copies().await } else { Ok(()) }
     }
 }
