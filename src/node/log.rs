@@ -178,9 +178,9 @@ impl LogMember {
         let peers = LogPeers { roles: Arc::clone(&roles), engine: Arc::clone(&engine) };
         let (scrubs, scrubber) = Scrubs::new(scrub_config(config), Arc::clone(&store), Box::new(peers));
         tasks.spawn(scrubber);
-        let configured = Arc::clone(&engine);
+        let (placed, configured) = (Arc::clone(&roles), Arc::clone(&engine));
         tasks.spawn(async move {
-            log_voters::follow_configuration(&name, (memberships, voters), (&configured, &driver)).await
+            log_voters::follow_configuration(&placed, (memberships, voters), (&configured, &driver)).await
         });
         let ((failed, failure), (recoveries, mut orders)) = (watch::channel(None), mpsc::channel(1));
         let (progress, conversion) = watch::channel(String::new());

@@ -17,13 +17,13 @@ pub(super) const ASK_EVERY: Duration = Duration::from_millis(100);
 
 /// Also tells the driver when a change may end. Keeps the senders even if the driver ends.
 pub(super) async fn follow_configuration(
-    name: &NodeId,
+    roles: &Roles,
     (mut memberships, senders): (watch::Receiver<Membership>, PerGroup<watch::Sender<Voters>>),
     (engine, driver): (&Engine, &QuorumReplicator),
 ) {
     loop {
         let placed = place(&memberships.borrow_and_update());
-        let (epoch, has_vote) = (placed[GroupId::SYSTEM].epoch, placed[GroupId::SYSTEM].contains(name));
+        let (epoch, has_vote) = (placed[GroupId::SYSTEM].epoch, placed[GroupId::SYSTEM].contains(&roles.name));
         for group in engine.groups.values() {
             let new = &placed[group.id];
             senders[group.id].send_if_modified(|voters| std::mem::replace(voters, new.clone()) != *new);
@@ -34,7 +34,7 @@ pub(super) async fn follow_configuration(
         }
         let reporting = async {
             for group in engine.groups.values().filter(|group| has_vote && placed[group.id].is_changing()) {
-                while !has_settled(group, &placed[group.id]).await {
+                while !has_settled(roles, group, &placed[group.id]).await {
                     tokio::time::sleep(ASK_EVERY).await;
                 }
             }
@@ -52,8 +52,9 @@ pub(super) async fn follow_configuration(
 }
 
 /// A majority confirms the leader first, since a former one may have had the same voters.
-async fn has_settled(group: &LogGroup, voters: &Voters) -> bool {
-    group.has_majority().await && group.settled_voters().await.is_some_and(|settled| settled.names == voters.new)
+async fn has_settled(roles: &Roles, group: &LogGroup, voters: &Voters) -> bool {
+    let is_away = |node: &NodeId| *node != roles.name && roles.transport.links().iter().all(|link| link.node != *node);
+    group.has_majority().await && group.settled_voters().await.is_some_and(|settled| settled.fulfil(voters, is_away))
 }
 
 /// The system group is on all voters, and is founded last. So a group whose own voters have all lost their disks is never founded again,

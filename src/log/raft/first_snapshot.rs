@@ -1,6 +1,7 @@
 //! Begins a log on shards that have rows already. All voters that have those rows write the same snapshot, and the others are sent it.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use outrigger_types::{Ballot, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::machine::Machine;
-use super::membership::{FIRST_SNAPSHOT_INDEX, absent_disk};
+use super::membership::FIRST_SNAPSHOT_INDEX;
 use super::storage::Storage;
 use super::types::{Checkpoint, LogId, Member, Membership, Vote};
 use crate::journal::GroupJournal;
@@ -25,6 +26,11 @@ pub(crate) struct FirstSnapshot {
     pub(crate) epoch: u64,
     /// No row has a later one.
     pub(crate) version: Ballot,
+}
+
+/// Holds the place of a voter whose disk is not known. It is replaced like a lost one.
+fn absent_disk(name: &NodeId, epoch: u64) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one((name.as_str(), epoch))
 }
 
 impl FirstSnapshot {

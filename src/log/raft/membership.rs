@@ -3,7 +3,6 @@
 //! A disk is a learner until it has caught up. Then one change gives it its vote, and takes those of the disks and voters that go.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use openraft::ChangeMembers;
 use outrigger_protocol::cluster::change::EPOCHS_FORCED;
@@ -107,6 +106,7 @@ pub(super) fn next_change(
 }
 
 /// The disks with which these names can vote now. `None` if a new voter is catching up, or they would have no majority.
+/// A new voter that has gone away before it has named its disk is left out.
 fn ready_voters(
     membership: &Membership,
     (epoch, names): &Names,
@@ -120,16 +120,17 @@ fn ready_voters(
         let disk = match presence {
             Presence::Disk(disk) if has_caught_up(disk) => disk,
             Presence::Disk(_) | Presence::Unready => voting?,
-            // It may never return, and the next change has to wait for this one.
-            Presence::Away => voting.or(learners(membership).find_map(of_name)).unwrap_or(absent_disk(name, *epoch)),
+            // It may never return, and the next change has to wait for this one. A vote without a disk would count as a lost one.
+            Presence::Away => match voting.or(learners(membership).find_map(of_name)) {
+                Some(disk) => disk,
+                None => continue,
+            },
         };
         present += usize::from(presence == Presence::Disk(disk));
-        voters.insert(disk, Member { name: name.to_string(), epoch: *epoch });
+        voters.insert(disk, name);
     }
-    (2 * present > voters.len()).then_some(voters)
-}
-
-/// Holds the place of a voter that went away before it had named its disk. It is replaced like a lost one.
-pub(super) fn absent_disk(name: &NodeId, epoch: u64) -> u64 {
-    BuildHasherDefault::<DefaultHasher>::new().hash_one((name.as_str(), epoch))
+    // With the epoch before, a change that has left a voter out stays an aim.
+    let epoch = epoch.saturating_sub((voters.len() < names.len()).into());
+    let member = |(disk, name): (u64, &NodeId)| (disk, Member { name: name.to_string(), epoch });
+    (2 * present > names.len()).then(|| voters.into_iter().map(member).collect())
 }

@@ -50,10 +50,17 @@ impl Identity {
 #[derive(Serialize, Deserialize)]
 pub struct SettledVoters {
     /// Those of the voters.
-    pub names: BTreeSet<NodeId>,
+    names: BTreeSet<NodeId>,
     entry: Option<LogId>,
     /// Those of learners too.
     disks: BTreeSet<u64>,
+}
+
+impl SettledVoters {
+    /// Whether they are the new ones, except for a minority that is away. Those get their votes when they return.
+    pub fn fulfil(&self, Voters { new, .. }: &Voters, is_away: impl Fn(&NodeId) -> bool) -> bool {
+        self.names.is_subset(new) && 2 * self.names.len() > new.len() && new.difference(&self.names).all(is_away)
+    }
 }
 
 pub(crate) async fn identify(network: &dyn Network, voter: &NodeId) -> Result<Identity, Presence> {
@@ -76,14 +83,14 @@ impl Group {
         loop {
             let voters = wanted.borrow_and_update().clone();
             if self.raft.is_leader() && !self.is_superseded(&voters) {
-                // No origin may know of this leader before it has made the change.
-                if aims(self.membership().membership(), &voters).len() > 1 {
+                // No origin looks for a leader here.
+                if !voters.contains(&name) {
                     self.elections.on_need();
                 }
                 if self.elections.is_awake()
                     && let Err(error) = self.check_voters(&voters, &*network).await
                 {
-                    tracing::warn!(group = %self.id, %error, "the log's voters are changed later");
+                    tracing::debug!(group = %self.id, %error, "the log's voters are changed later");
                 }
             }
             let other = voters.leader.as_ref().filter(|leader| **leader != name && !voters.is_changing());
@@ -122,17 +129,17 @@ impl Group {
         let Some(progress) = self.raft.metrics().borrow_watched().replication.clone() else { return Ok(()) };
         let has_caught_up = |disk| progress.get(&disk).is_some_and(|matched| matched >= stored.log_id());
         let Some(change) = next_change(stored.membership(), &aims, &found, has_caught_up) else { return Ok(()) };
-        if let ChangeMembers::AddNodes(learners) = &change {
-            for Member { name: voter, .. } in learners.values() {
-                tracing::info!(group = %self.id, %voter, "this voter has a new disk, which votes once it has caught up");
-            }
-        }
+        let learners = if let ChangeMembers::AddNodes(learners) = &change { learners.clone() } else { [].into() };
         self.elections.on_need();
         // Raft refuses a change while the lease has run out, as it has after a rest.
         confirmed_leader(&self.raft, LEASE).await.map_err(|Deposed(why)| io::Error::other(why))?;
         let (keeps_learners, last_membership_log_id) = (false, *stored.log_id());
         let unchanged = [Precondition::LastMembershipLogId { last_membership_log_id }];
-        self.raft.change_membership_if(change, keeps_learners, unchanged).await.map(drop).map_err(io::Error::other)
+        self.raft.change_membership_if(change, keeps_learners, unchanged).await.map_err(io::Error::other)?;
+        for Member { name: voter, .. } in learners.values() {
+            tracing::info!(group = %self.id, %voter, "this voter has a new disk, which votes once it has caught up");
+        }
+        Ok(())
     }
 
     /// Whether a committed change has taken this leader's vote.

@@ -68,7 +68,10 @@ fn look(nodes: &BTreeMap<String, Handle>, acknowledged: &BTreeMap<String, i64>) 
         for (key, at) in addresses().into_iter().filter(|(_, at)| node.holds(&at.shard)) {
             let Some(upd) = acknowledged.get(&key) else { continue };
             let stored = node.manager.open(&at.shard).and_then(|shard| shard.committed_row(&at.key));
-            if stored.map_err(unreadable)?.ballot().0 < *upd {
+            let stored = stored.map_err(unreadable)?;
+            // On the log, a copy that was fetched later has neither the key's tombstone nor a floor. The summaries judge that.
+            let may_be_dropped = stored.row.is_none() && !node.view.groups().is_empty();
+            if stored.ballot().0 < *upd && !may_be_dropped {
                 return Err(format!("{name} lacks @{upd} of {key}"));
             }
         }

@@ -27,11 +27,12 @@ impl Cluster {
 
     /// `None` if the log has not followed in that time.
     async fn end_change(&self, within: Duration) -> Option<SettledVoters> {
-        let crate::Voters { epoch, new, .. } = self.wires.voters.borrow().clone();
+        let wanted @ crate::Voters { epoch, .. } = &self.wires.voters.borrow().clone();
+        let is_away = |node: &_| self.voters.keys().all(|running| name(*running) != *node);
         let settling = async {
             loop {
                 match self.pod.settled_voters(PATIENCE).await {
-                    Some(settled) if settled.names == new => return settled,
+                    Some(settled) if settled.fulfil(wanted, is_away) => return settled,
                     _ => tokio::time::sleep(Duration::from_millis(20)).await,
                 }
             }
@@ -292,6 +293,21 @@ async fn a_new_disk_gets_its_vote_although_no_client_keeps_the_leader_awake() {
     tokio::time::sleep(Duration::from_secs(10)).await;
     cluster.disks[lost].1.lock().sync_millis = 1;
     until(|| cluster.voters[&lost].0.votes().then_some(())).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_voter_that_has_never_come_does_not_count_as_a_lost_disk() {
+    let mut cluster = Cluster::new().await;
+    cluster.ask("+a").await;
+    cluster.begin_change(&[0, 1, 2, 3]);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.kill(0).await;
+    cluster.disks[0] = FakeDisk::new(20);
+    cluster.start(0).await;
+    assert_eq!(cluster.ask("+a").await, 2);
+    until(|| cluster.voters[&0].0.votes().then_some(())).await;
+    cluster.start_new(3).await;
+    cluster.end_change(PATIENCE).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
