@@ -72,6 +72,8 @@ const PURE: &[&str] = &[
     "src/log/conversion/configurations.rs",
     "src/log/conversion/disputes.rs",
     "src/log/conversion/undecided.rs",
+    "src/log/groups.rs",
+    "src/log/journal/needed.rs",
     "src/log/kept.rs",
     "src/log/leader/deliveries.rs",
     "src/log/leader/in_flight.rs",
