@@ -22,8 +22,7 @@ pub struct Limits {
     pub(crate) granted_leases: Budget,
     pub(crate) held_leases: Budget,
     pub(crate) queries: Arc<Semaphore>,
-    /// Each command in the background holds a clone.
-    background: Arc<Arc<()>>,
+    pub(crate) background: Arc<Semaphore>,
 }
 
 impl Limits {
@@ -36,16 +35,7 @@ impl Limits {
             granted_leases: Budget::new(granted_lease_bytes),
             held_leases: Budget::new(held_lease_bytes),
             queries: Arc::new(Semaphore::new(QUERIES_MAX)),
-            background: Arc::default(),
+            background: Arc::new(Semaphore::new(BACKGROUND_MAX)),
         }
-    }
-
-    pub(crate) fn has_room_in_background(&self) -> bool {
-        Arc::strong_count(&*self.background) <= BACKGROUND_MAX
-    }
-
-    /// The command counts until the result is dropped.
-    pub(crate) fn enter_background(&self) -> Arc<()> {
-        Arc::clone(&*self.background)
     }
 }

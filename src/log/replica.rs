@@ -151,6 +151,11 @@ impl Replica {
         self.group.is_superseded(&self.voters.borrow())
     }
 
+    /// Waits until a voter of such a log has called, which a recovery of only this group shows in no other way.
+    pub async fn called_by_later_log(&self) {
+        self.group.called_by_later_log().await;
+    }
+
     /// Whether it is the only voter, and has lost a file. Only a [recovery](crate::Recovery) ends that.
     #[must_use]
     pub fn has_lost_last_file(&self) -> bool {
@@ -209,6 +214,6 @@ async fn serve(stream: Stream, group: &Group, leadership: watch::Receiver<Option
         Opening::Voters => writer.send(&group.settled_voters()).await,
         Opening::WholeLog => group.send_whole_log((writer, reader)).await,
         Opening::Conversion => Ok(()),
-        Opening::Raft(disk_id, call) => group.answer(disk_id, call, (writer, reader)).await,
+        Opening::Raft(callee, call) => group.answer(callee, call, (writer, reader)).await,
     }
 }

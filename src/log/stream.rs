@@ -134,8 +134,16 @@ pub(crate) enum Opening {
     WholeLog,
     /// Only a node that has yet to [convert](crate::conversion) its data answers.
     Conversion,
-    /// A call of Raft, for the voter on this disk and no other.
-    Raft(u64, RaftCall),
+    /// A call of Raft.
+    Raft(Callee, RaftCall),
+}
+
+/// The voter that a call of Raft is for.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Callee {
+    pub(crate) disk_id: u64,
+    /// The term with which the last recovery has begun the caller's log anew, or 0.
+    pub(crate) recovered_in: u64,
 }
 
 /// What a [comparison](crate::Comparison) asks about.

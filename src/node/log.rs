@@ -180,7 +180,7 @@ impl LogMember {
         tasks.spawn(scrubber);
         let (placed, configured) = (Arc::clone(&roles), Arc::clone(&engine));
         tasks.spawn(async move {
-            log_voters::follow_configuration(&placed, (memberships, voters), (&configured, &driver)).await
+            log_voters::follow_configuration(&placed, (memberships, voters), (&configured, &driver)).await;
         });
         let ((failed, failure), (recoveries, mut orders)) = (watch::channel(None), mpsc::channel(1));
         let (progress, conversion) = watch::channel(String::new());
@@ -231,7 +231,7 @@ impl LogMember {
         let _ = self.conversion.clone().wait_for(|_| false).await;
     }
 
-    /// A group that has lost its majority leaves the node healthy for the others.
+    /// A group whose majority is away leaves the node healthy for the others.
     pub(super) fn health(&self) -> Result<(), String> {
         let (name, groups) = (&self.roles.name, &self.engine.groups);
         // A node that gains or loses its vote serves like an observer meanwhile.
@@ -239,13 +239,14 @@ impl LogMember {
         let lacks_vote = |group: &LogGroup| {
             stays_voter(&group.voters.borrow()) && !group.replica().is_some_and(|replica| replica.votes())
         };
-        if groups.values().any(lacks_vote) {
+        let may_work = |group: &LogGroup| group.voters.borrow().is_majority(|voter| self.roles.reaches(voter));
+        if groups.values().any(|group| lacks_vote(group) && may_work(group)) {
             return Err("this voter's disk has no vote in the log yet".to_owned());
         }
         if !groups[GroupId::SYSTEM].has_leader() {
             return Err("no leader of the log is in reach".to_owned());
         }
-        let has_caught_up = groups.values().all(LogGroup::has_caught_up_once);
+        let has_caught_up = groups.values().all(|group| group.has_caught_up_once() || !may_work(group));
         if has_caught_up { Ok(()) } else { Err("this voter is catching up with the log".to_owned()) }
     }
 

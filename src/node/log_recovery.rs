@@ -8,6 +8,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::log_role::{GroupRecovery, Roles};
 use crate::api::{Engine, LogGroup};
+use crate::cluster::change::EPOCHS_FORCED;
 use crate::replication::quorum::{RecoveredShards, RecoveryOrder};
 
 /// `groups` lead to the tasks that [follow](Roles::follow) each role.
@@ -44,8 +45,10 @@ async fn recover(
     if !is_needed {
         return Ok(RecoveredShards::default());
     }
-    let survivors = survivors.iter().filter(|node| voters.contains(node)).cloned().collect();
-    let recovery = Recovery { name: roles.name.clone(), epoch: *epoch, survivors, time: (roles.time)() };
+    let (survivors, others) = survivors.iter().cloned().partition(|node| voters.contains(node));
+    // With this one, the group gets its usual voters back. An earlier one would count as superseded.
+    let epoch = epoch.unwrap_or(voters.epoch / EPOCHS_FORCED * EPOCHS_FORCED);
+    let recovery = Recovery { name: roles.name.clone(), epoch, survivors, others, time: (roles.time)() };
     let (on_done, done) = oneshot::channel();
     let _ = role.send((recovery, on_done)).await;
     let lost = done.await.map_err(|_| io::Error::other("this node stops"))??;

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::io;
 use std::sync::{Arc, OnceLock};
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{OptionFuture, join_all, try_join_all};
 use outrigger_log::{
     GroupId, Limits, ObserverCopies, OpenedJournal, PerGroup, Recovery, Replica, ReplicaParts, SharedJournal, Stream,
     Time, Voters,
@@ -64,11 +64,19 @@ impl Roles {
         if let Some(note) = checksums::add_to_all(&self.shards, on_progress).await {
             self.checksums_note.get_or_init(|| note);
         }
-        let (may_vote, mut roles) = (!journal::has_leftover_files(&self.journal_config)?, PerGroup::default());
+        if self.on_journal(journal::has_leftover_files).await? {
+            let journal = self.journal()?;
+            try_join_all(
+                GroupId::all().map(|group| journal.of(group).discard(rand::random(), false)).collect::<Vec<_>>(),
+            )
+            .await?;
+            self.on_journal(journal::remove_leftover_mark).await?;
+        }
+        let mut roles = PerGroup::default();
         for group in GroupId::all() {
             let (mut current, is_named) =
                 (self.current[group].lock().await, self.voters[group].borrow().contains(&self.name));
-            let is_voter = self.journal()?.of(group).is_of_voter().unwrap_or(may_vote && is_named);
+            let is_voter = self.journal()?.of(group).is_of_voter().unwrap_or(is_named);
             let opening = self.stopping.run_until_cancelled(Box::pin(self.open(group, is_voter)));
             *current = Some(opening.await.ok_or_else(stopped)??);
             roles[group] = current.clone();
@@ -78,6 +86,11 @@ impl Roles {
 
     fn journal(&self) -> io::Result<&SharedJournal> {
         self.journal.get().ok_or_else(|| io::Error::other("the journal has not been opened"))
+    }
+
+    /// Whether that node is this one, or connected to it.
+    pub(super) fn reaches(&self, node: &NodeId) -> bool {
+        *node == self.name || self.transport.links().iter().any(|link| link.node == *node)
     }
 
     pub(super) fn network(&self, group: GroupId) -> PeerStreams {
@@ -125,6 +138,7 @@ impl Roles {
                 Some(why) = OptionFuture::from(replica.as_deref().map(Replica::failed)) => return Err(why),
                 never = group.keep_copies() => match never {},
                 Some(recovery) = recoveries.recv() => Some(recovery),
+                Some(()) = OptionFuture::from(replica.as_deref().map(Replica::called_by_later_log)) => None,
                 () = self.until_other_role_is_due(replica.as_deref(), group) => None,
             };
             group.end_role().await;
@@ -144,9 +158,12 @@ impl Roles {
             // A full disk must not hold this up. The observer touches no file before its own records are durable.
             drop(journal.discard(rand::random(), false));
         } else if !was_voter {
-            // After a crash, neither copies nor a voter begin on what is left of the files.
-            journal.discard(rand::random(), false).await?;
-            group.remove_copies().await;
+            // For a recovery, the copies may be the last ones.
+            if recovery.is_none() {
+                // After a crash, neither copies nor a voter begin on what is left of the files.
+                journal.discard(rand::random(), false).await?;
+                group.remove_copies().await;
+            }
             journal.discard(rand::random(), true).await?;
         }
         if let Some((recovery, on_done)) = recovery {
@@ -190,7 +207,7 @@ impl Roles {
             let role = current.lock().await.take();
             OptionFuture::from(role.as_ref().map(LogRole::close)).await;
         };
-        futures_util::future::join_all(self.current.values().map(close).collect::<Vec<_>>()).await;
+        join_all(self.current.values().map(close).collect::<Vec<_>>()).await;
         OptionFuture::from(self.journal.get().map(SharedJournal::close)).await;
     }
 }

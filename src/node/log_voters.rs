@@ -41,7 +41,7 @@ pub(super) async fn follow_configuration(
             if has_vote {
                 driver.on_voters_logged(epoch);
             }
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         tokio::select! {
             biased;
@@ -53,7 +53,7 @@ pub(super) async fn follow_configuration(
 
 /// A majority confirms the leader first, since a former one may have had the same voters.
 async fn has_settled(roles: &Roles, group: &LogGroup, voters: &Voters) -> bool {
-    let is_away = |node: &NodeId| *node != roles.name && roles.transport.links().iter().all(|link| link.node != *node);
+    let is_away = |node: &NodeId| !roles.reaches(node);
     group.has_majority().await && group.settled_voters().await.is_some_and(|settled| settled.fulfil(voters, is_away))
 }
 

@@ -11,6 +11,10 @@ pub(crate) enum Fate {
     /// It may take effect at any time after its call, or never.
     Unknown,
     Refused,
+    /// A blocking pop has taken nothing in the end. It may have held an element for a while, and put it back.
+    TimedOut {
+        returned_ns: u64,
+    },
     /// With the element that was pushed or taken; none where the queue was empty.
     Done {
         returned_ns: u64,
@@ -43,6 +47,7 @@ struct Passage<'a> {
     /// What is still there leaves after everything else, in its order.
     left: BTreeMap<&'a str, Span>,
     found_empty: Vec<Span>,
+    timed_out: Vec<Span>,
     unknown_takes: usize,
     /// Elements that a command of unknown fate may have pushed.
     perhaps_pushed: BTreeSet<&'a str>,
@@ -87,6 +92,9 @@ impl<'a> Passage<'a> {
             let (is_from, is_to) = (step.from == Some(queue), step.to == Some(queue));
             match &step.fate {
                 Fate::Refused => {}
+                &Fate::TimedOut { returned_ns } => {
+                    passage.timed_out.extend(is_from.then_some(Span { called_ns: step.called_ns, returned_ns }));
+                }
                 Fate::Unknown => {
                     passage.unknown_takes += usize::from(is_from);
                     passage.unknown_arrivals += usize::from(is_to && step.pushed.is_none());
@@ -126,8 +134,12 @@ impl<'a> Passage<'a> {
         let stays: Vec<_> =
             self.entered.iter().filter_map(|(element, came)| Some((element, came, self.left.get(element)?))).collect();
         for (element, came, went) in &stays {
-            let is_within =
-                |from: &Span, to: &Span| came.returned_ns < from.called_ns && to.returned_ns < went.called_ns;
+            let may_be_held = |at: &Span| {
+                self.timed_out.iter().any(|pop| pop.called_ns <= at.returned_ns && at.called_ns <= pop.returned_ns)
+            };
+            let is_within = |from: &Span, to: &Span| {
+                came.returned_ns < from.called_ns && to.returned_ns < went.called_ns && !may_be_held(to)
+            };
             if went.returned_ns < came.called_ns {
                 return Err(format!("{element} left before it came"));
             }

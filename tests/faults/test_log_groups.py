@@ -136,13 +136,16 @@ def test_a_replication_factor_divides_the_shards(install: Callable[..., Installa
 
 
 def test_a_group_without_a_majority_stops_no_other_until_it_is_recovered(install: Callable[..., Installation]) -> None:
-    _, voters, pod = five_voters(install, 3)
+    installation, voters, pod = five_voters(install, 3)
     files, (first, *_, fourth, fifth) = holders(voters), voters
     for voter in fourth, fifth:
         voter.stop()
     stopped = {name for name, nodes in files.items() if {fourth.name, fifth.name} <= nodes}
     assert stopped and {name for name in NAMESPACES if read(pod, name) != name.encode()} == stopped
-    assert first.is_ready() and pod.is_ready()
+    for voter in voters[1:3]:
+        voter.stop(signal.SIGTERM)
+        installation.start(voter)
+    until(lambda: first.is_ready() and pod.is_ready())
 
     def recover() -> bool:
         done = first.run("cluster", "recover", "--force")
@@ -162,12 +165,13 @@ def test_a_shard_whose_only_replica_has_lost_its_disk_is_not_taken_for_empty(ins
     fill(pod)
     change(first, "replication-factor", "1")
     until(lambda: all(len(nodes) == 1 for nodes in holders(installation.voters).values()))
-    lost = next(name for name, nodes in holders([last]).items() if nodes)
+    lost, copied, *_ = (name for name, nodes in holders([last]).items() if nodes)
+    first.wait_for_copy(copied)
     last.stop()
     shutil.rmtree(last.directory / "data")
     last.start()
     until(lambda: "joining" in first.run("status").stdout)
     assert all(read(pod, lost) in (503, 504) for _ in range(3))
     until(lambda: first.run("cluster", "recover", "--force").returncode == 0)
-    until(lambda: read(pod, lost) == 404 and last.is_ready())
+    until(lambda: read(pod, lost) == 404 and read(pod, copied) == copied.encode() and last.is_ready())
     fill(pod)

@@ -195,8 +195,9 @@ impl Worker {
         sometimes!(has_job && to.is_some(), "a job was moved to another list");
         sometimes!(has_job && has_waited, "a blocked client got a job");
         // Without a majority a blocking pop times out, whatever the list holds.
-        let has_timed_out = waits && matches!(&said, Said::Words(words) if words.is_empty());
-        let said = if has_timed_out { Said::Refused("timed out".to_owned()) } else { said };
+        if waits && matches!(&said, Said::Words(words) if words.is_empty()) {
+            return self.log.with(|log| log.depot.steps[call].fate = Fate::TimedOut { returned_ns: log.tick() });
+        }
         self.returns(call, peeked.filter(|_| has_job).unwrap_or(said));
     }
 

@@ -59,11 +59,12 @@ pub(crate) async fn subscribe(own: u32, node: RespInMemory, uses_log: bool) {
 /// Returns the key of a message that names one, and the time at which it was sent.
 pub(crate) async fn check_written<'a>(message: &'a str, reader: &mut Redis, uses_log: bool) -> &'a str {
     let (key, sent) = message.split_once(' ').expect("a key and a time");
-    let heard = story::now();
-    let took = heard - Duration::from_millis(sent.parse().expect("a time"));
+    let sent = Duration::from_millis(sent.parse().expect("a time"));
+    let took = story::now() - sent;
     let read = reader.ask(&format!("EXISTS {key}")).await;
     tell!("heard of {key} after {took:?}, and read {read:?}");
-    let has_fallen_back = uses_log && story::now() - heard >= FALLS_BACK_AFTER;
+    // The message may have waited behind the read for the one before.
+    let has_fallen_back = uses_log && story::now() - sent >= FALLS_BACK_AFTER;
     if took < PROMISED_WITHIN && !has_fallen_back && read == Said::Words(vec!["0".to_owned()]) {
         story::fail(format!("a message has overtaken the write of {key}: it came after {took:?}"));
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::tools::queues::{Fate, Step, check};
 
 /// `steps` has words like `push a`, `pop a`, `pop -` (nothing there) and `move a`, one after the other. `?` is a command of unknown
-/// fate, `!` one that was refused, and `&` one at the same time as the one before.
+/// fate, `!` one that was refused, `~` one that timed out, and `&` one at the same time as the one before.
 fn judged(steps: &str, first: &str, second: &str) -> Result<(), String> {
     let mut at = 0;
     let step = |words: &str| {
@@ -21,6 +21,7 @@ fn judged(steps: &str, first: &str, second: &str) -> Result<(), String> {
         let fate = match words.chars().last() {
             Some('?') => Fate::Unknown,
             Some('!') => Fate::Refused,
+            Some('~') => Fate::TimedOut { returned_ns: at + 1 },
             _ => Fate::Done { returned_ns: at + 1, element },
         };
         Step { from, to, pushed, called_ns: at, fate }
@@ -42,6 +43,7 @@ fn what_no_queue_does_is_found() {
         (("pop a, push a", "", ""), "before it came", ("pop a, push a &", "", "")),
         (("push a, push b, pop b", "a", ""), "overtook", ("push a, push b &, pop b", "a", "")),
         (("push a, push b, move a, move b", "", "b a"), "overtook", ("push a, push b, move a, move b &", "", "b a")),
+        (("push a, push b, pop b, pop ~", "a", ""), "overtook", ("push a, push b, pop b, pop &~", "a", "")),
         (("push a, pop -, pop a", "", ""), "overlooked", ("push a, pop -, pop a &", "", "")),
     ];
     for (wrong, word, right) in cases {

@@ -25,7 +25,7 @@ use crate::stream::Opening;
 use crate::subscription::{Committed, Copies, Interest, Position};
 use crate::transfer;
 
-/// The copies are given up if so many further snapshots fall due while their files are being synced. That bounds the journal.
+/// The copies are given up if the journal grows by the bytes of so many snapshots while their files are being synced. That bounds the journal.
 const OVERDUE_SNAPSHOTS_MAX: usize = 4;
 
 /// An observer's copies.
@@ -153,7 +153,9 @@ impl ObserverCopies {
                 state.last_number
             };
             let overdue = async {
-                for _ in 0..OVERDUE_SNAPSHOTS_MAX {
+                let bytes_max = self.journal.snapshot_bytes().saturating_mul(OVERDUE_SNAPSHOTS_MAX) as u64;
+                let end = self.journal.offset().saturating_add(bytes_max);
+                while self.journal.offset() < end {
                     let _ = due.changed().await;
                 }
                 Err(io::Error::other("they take too long"))

@@ -87,7 +87,7 @@ impl<R: Journalled> JournalQueue<R> {
         for record in &records {
             match record.role() {
                 Role::Numbered(number) => {
-                    (chunk.highest, chunk.numbered) = (chunk.highest.max(Some(number)), chunk.numbered + 1)
+                    (chunk.highest, chunk.numbered) = (chunk.highest.max(Some(number)), chunk.numbered + 1);
                 }
                 Role::Purge(last) => chunk.purged = chunk.purged.max(Some(last)),
                 Role::Fence(why) => fence = Some(why.to_owned()),
@@ -140,6 +140,11 @@ impl<R: Journalled> JournalQueue<R> {
     /// It changes whenever snapshots are due in all groups.
     pub(crate) fn snapshots_due(&self) -> &watch::Sender<()> {
         &self.journal.shared.status.snapshots_due
+    }
+
+    /// It rises by what the records of all groups take in memory.
+    pub(crate) fn offset(&self) -> u64 {
+        self.journal.shared.status.needed.lock().end
     }
 
     /// Whether the journal keeps any record of this group.

@@ -26,7 +26,7 @@ use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
 use outrigger_protocol::clock::{Clock, nanos};
 use outrigger_types::{Ballot, ShardId, Slot};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::task::JoinSet;
 
 use self::deliveries::Deliveries;
@@ -143,8 +143,8 @@ struct Leadership<'a> {
     deleted_in: EntryNumber,
     /// Where each origin's answers go.
     origins: BTreeMap<OriginId, AnswerSender>,
-    /// Each with its place among the node's.
-    background: JoinSet<((OriginId, Request, Prepared), Arc<()>)>,
+    /// Each with its place among the node's, unless another leader has just taken the last.
+    background: JoinSet<((OriginId, Request, Prepared), Option<OwnedSemaphorePermit>)>,
     /// The next entry, once it has a write.
     gathered: Option<Gathered>,
     /// The entry that is being replicated.
@@ -270,7 +270,7 @@ impl Leadership<'_> {
     }
 
     fn first_turn(&self, request: &Request) -> Turn {
-        let may_leave = request.command.blocking.is_none() && self.limits.has_room_in_background();
+        let may_leave = request.command.blocking.is_none() && self.limits.background.available_permits() > 0;
         if may_leave { Turn::First } else { Turn::Alone }
     }
 
@@ -386,7 +386,7 @@ impl Leadership<'_> {
             }
             Ran::InBackground(work) => {
                 self.sessions.enter_background(origin, request.number);
-                let place = self.limits.enter_background();
+                let place = Arc::clone(&self.limits.background).try_acquire_owned().ok();
                 self.background.spawn(async move { ((origin, request, work.await), place) });
             }
         }

@@ -17,6 +17,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
 use outrigger_protocol::clock::Clock;
@@ -259,14 +260,12 @@ impl Origin {
 
     pub(crate) async fn ask(&self, opening: Opening, timeout: Duration) -> Result<BoxStream<'static, Bytes>, Failure> {
         let mut timed_out = pin!(tokio::time::sleep(timeout));
-        let permit = tokio::select! {
-            biased;
-            Ok(permit) = Arc::clone(&self.queries).acquire_owned() => permit,
-            () = &mut timed_out => return Err(Failure::Late),
-        };
         loop {
             self.shared.needed.notify_one();
             let (mut announcements, leader) = (self.shared.announcements.subscribe(), self.shared.leader());
+            // A group without a leader takes no place from the others.
+            let permit = OptionFuture::from(leader.map(|_| Arc::clone(&self.queries).acquire_owned()));
+            let permit = tokio::time::timeout_at(timed_out.deadline(), permit).await.map_err(|_| Failure::Late)?;
             let opening = async { self.shared.open(leader?, &opening).await.ok() };
             if let Ok(Some((_, Reader(parts)))) = tokio::time::timeout_at(timed_out.deadline(), opening).await {
                 let next = move |(shared, mut parts): (Arc<Shared>, BoxStream<'static, Bytes>)| async move {
@@ -283,6 +282,7 @@ impl Origin {
                     return Ok(stream::iter([first]).chain(parts).inspect(move |_| _ = &permit).boxed());
                 }
             }
+            drop(permit);
             tokio::select! {
                 biased;
                 () = &mut timed_out => return Err(Failure::NoLeader),

@@ -25,7 +25,7 @@ use super::machine::Machine;
 use super::snapshot;
 use super::types::{Checkpoint, Member, Remembered, Types, Vote};
 use crate::groups::GroupId;
-use crate::stream::{Network, Opening, RaftCall, Reader, Writer};
+use crate::stream::{Callee, Network, Opening, RaftCall, Reader, Writer};
 
 /// A call with one answer is given up after this, so that those to a silent voter do not pile up.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,7 +48,7 @@ impl RaftNetworkFactory<Types> for Callers {
             machine: self.machine.clone(),
             hurry: Arc::clone(&self.hurry),
         };
-        Caller { group: self.group, network: Arc::clone(&self.network), follower, name: member.name.clone() }
+        Caller { group: self.group, network: Arc::clone(&self.network), follower, member: member.clone() }
     }
 }
 
@@ -57,7 +57,7 @@ pub(super) struct Caller {
     group: GroupId,
     network: Arc<dyn Network>,
     follower: Follower,
-    name: String,
+    member: Member,
 }
 
 fn unreachable(error: io::Error) -> Unreachable<Types> {
@@ -66,8 +66,9 @@ fn unreachable(error: io::Error) -> Unreachable<Types> {
 
 impl Caller {
     async fn open(&self, call: RaftCall) -> io::Result<(Writer, Reader)> {
-        let name = NodeId::parse(&self.name).map_err(io::Error::other)?;
-        self.network.open(&name).await?.begin(&Opening::Raft(self.follower.disk_id, call)).await
+        let name = NodeId::parse(&self.member.name).map_err(io::Error::other)?;
+        let callee = Callee { disk_id: self.follower.disk_id, recovered_in: self.member.recovered_in };
+        self.network.open(&name).await?.begin(&Opening::Raft(callee, call)).await
     }
 
     async fn call<A: DeserializeOwned>(&self, call: RaftCall, request: impl Serialize) -> Result<A, RPCError<Types>> {
@@ -83,7 +84,7 @@ impl Caller {
 
     async fn send_snapshot(&self, vote: Vote) -> io::Result<SnapshotResponse<Types>> {
         let (mut writer, mut reader) = self.open(RaftCall::Snapshot).await?;
-        tracing::info!(group = %self.group, voter = self.name, "sending a snapshot");
+        tracing::info!(group = %self.group, voter = self.member.name, "sending a snapshot");
         writer.send(&vote).await?;
         let state = snapshot::send(&self.follower.machine, &mut writer, &mut reader).await?;
         if state.meta.last_log_id.is_some_and(|last| last.leader_id > vote.leader_id) {

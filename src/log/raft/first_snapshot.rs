@@ -43,7 +43,10 @@ impl FirstSnapshot {
     ) -> io::Result<()> {
         let Self { voters, epoch, version } = self;
         let member = |(name, disk): (NodeId, Option<u64>)| {
-            (disk.unwrap_or_else(|| absent_disk(&name, epoch)), Member { name: name.to_string(), epoch })
+            (
+                disk.unwrap_or_else(|| absent_disk(&name, epoch)),
+                Member { name: name.to_string(), epoch, recovered_in: 0 },
+            )
         };
         let disks: BTreeMap<_, _> = voters.into_iter().map(member).collect();
         let members = Membership::new(vec![disks.keys().copied().collect()], disks).map_err(io::Error::other)?;

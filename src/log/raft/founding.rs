@@ -63,7 +63,7 @@ impl Group {
         };
         // A change that is under way has yet to be made.
         let epoch = voters.epoch.saturating_sub(voters.is_changing().into());
-        let member = |(voter, disk): (NodeId, u64)| (disk, Member { name: voter.to_string(), epoch });
+        let member = |(voter, disk): (NodeId, u64)| (disk, Member { name: voter.to_string(), epoch, recovered_in: 0 });
         if let Err(error) = self.raft.initialize(disks.into_iter().map(member).collect::<BTreeMap<_, _>>()).await {
             tracing::warn!(group = %self.id, %error, "this voter has not founded the log");
         }

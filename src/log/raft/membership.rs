@@ -52,6 +52,11 @@ pub(super) fn aims(membership: &Membership, wanted: &Voters) -> Vec<Names> {
     is_change.then(|| (wanted.epoch, wanted.new.clone())).into_iter().chain([logged]).collect()
 }
 
+/// See [`Member::recovered_in`].
+pub(super) fn recovered_in(membership: &Membership) -> u64 {
+    membership.nodes().next().map_or(0, |(_, member)| member.recovered_in)
+}
+
 /// The only voting disk, if there is but one.
 pub(super) fn sole_voter(membership: &Membership) -> Option<u64> {
     let disks: BTreeSet<_> = membership.get_joint_config().iter().flatten().copied().collect();
@@ -90,7 +95,7 @@ pub(super) fn next_change(
     }
     let new_disk = |(name, presence): (&NodeId, &Presence)| match *presence {
         Presence::Disk(disk) if membership.get_node(&disk).is_none() => {
-            Some((disk, Member { name: name.to_string(), epoch: 0 }))
+            Some((disk, Member { name: name.to_string(), epoch: 0, recovered_in: recovered_in(membership) }))
         }
         _ => None,
     };
@@ -131,6 +136,8 @@ fn ready_voters(
     }
     // With the epoch before, a change that has left a voter out stays an aim.
     let epoch = epoch.saturating_sub((voters.len() < names.len()).into());
-    let member = |(disk, name): (u64, &NodeId)| (disk, Member { name: name.to_string(), epoch });
+    let member = |(disk, name): (u64, &NodeId)| {
+        (disk, Member { name: name.to_string(), epoch, recovered_in: recovered_in(membership) })
+    };
     (2 * present > names.len()).then(|| voters.into_iter().map(member).collect())
 }

@@ -28,6 +28,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, LogIdOptionExt, Raft, ServerState, SnapshotPolicy, StepDownPolicy};
 use outrigger_protocol::clock::Clock;
 use outrigger_types::{Ballot, NodeId, ShardId};
+use tokio::sync::watch;
 
 use self::appends::Hurry;
 pub(crate) use self::calls::CALL_TIMEOUT;
@@ -50,7 +51,7 @@ use crate::journal::GroupJournal;
 use crate::kept::KeptReplies;
 use crate::request::LeadershipId;
 use crate::shards::Shards;
-use crate::stream::{Network, RaftCall, Reader, Writer};
+use crate::stream::{Callee, Network, RaftCall, Reader, Writer};
 use crate::subscription::Position;
 
 /// How often a full log is looked at.
@@ -65,6 +66,7 @@ pub(crate) struct Group {
     machine: Machine,
     elections: Arc<Elections>,
     hurry: Arc<Hurry>,
+    is_called_by_later_log: watch::Sender<bool>,
 }
 
 impl Group {
@@ -113,6 +115,7 @@ impl Group {
             machine,
             elections: Arc::new(Elections::new(clock)),
             hurry,
+            is_called_by_later_log: watch::Sender::default(),
         })
     }
 
@@ -240,15 +243,23 @@ impl Group {
         }
     }
 
-    pub(crate) async fn answer(&self, disk_id: u64, call: RaftCall, stream: (Writer, Reader)) -> io::Result<()> {
-        if disk_id != *self.raft.node_id() {
+    pub(crate) async fn answer(&self, callee: Callee, call: RaftCall, stream: (Writer, Reader)) -> io::Result<()> {
+        if callee.disk_id != *self.raft.node_id() {
             return Err(io::Error::other("the call is for an earlier disk of this voter"));
         }
         // Such a call is of another log, which must not be mixed with this one.
         if self.has_always_been_alone() {
             return Err(io::Error::other("this voter has begun a log of its own"));
         }
+        if let Some(own) = self.recovered_in().filter(|own| *own != callee.recovered_in) {
+            self.is_called_by_later_log.send_modify(|is_called| *is_called |= own < callee.recovered_in);
+            return Err(io::Error::other("a recovery lies between this voter's log and the caller's"));
+        }
         calls::answer(&self.raft, &self.machine, &self.elections, call, stream).await
+    }
+
+    pub(crate) async fn called_by_later_log(&self) {
+        let _ = self.is_called_by_later_log.subscribe().wait_for(|is_called| *is_called).await;
     }
 
     /// Waits until Raft has ended, and says why.

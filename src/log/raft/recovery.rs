@@ -1,20 +1,19 @@
 //! Makes one voter a group's only one, without a majority's consent. It runs on the journal of a replica that is closed.
 //!
 //! The voter takes the longest log among the survivors, applies all of it, and replaces its own by a snapshot. That has a far higher term
-//! and index than any other log. So every other node has to fetch all rows again, and none keeps a write that was given up.
+//! and index than any other log, and takes no call from one. So every other node has to fetch all rows again, and none keeps a write that was given up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use openraft::storage::RaftLogStorage;
 use openraft::{LogIdOptionExt, RaftLogReader};
 use outrigger_protocol::clock::Clock;
 use outrigger_types::{Ballot, NodeId, ShardId, Slot};
 
 use super::machine::Machine;
-use super::membership::logged_voters;
 use super::storage::Storage;
 use super::types::{Checkpoint, Entry, LogId, Member, Membership, Vote};
 use super::voters::identify;
@@ -29,10 +28,12 @@ use crate::transfer::delete_missing;
 pub struct Recovery {
     /// That of the voter which goes on.
     pub name: NodeId,
-    /// That of the configuration which is to name it alone. `None` if the cluster keeps its voters, and the group is to get them back.
-    pub epoch: Option<u64>,
-    /// The other voters that run. All of them have to answer.
+    /// The log takes the voters of any later configuration.
+    pub epoch: u64,
+    /// The group's other voters that run. All of them have to answer.
     pub survivors: BTreeSet<NodeId>,
+    /// Further nodes that run. One of them may have the log of a recovery that has broken off.
+    pub others: BTreeSet<NodeId>,
     /// The cluster's, in Unix nanoseconds.
     pub time: i64,
 }
@@ -59,7 +60,9 @@ impl Recovery {
             Ok(identity) => Ok((identity.last_entry, voter)),
             Err(_) => Err(io::Error::other(format!("{voter} does not say what it has; try again once it has started"))),
         };
-        let longest = try_join_all(self.survivors.iter().map(last_entry)).await?.into_iter().max();
+        let of_survivors = try_join_all(self.survivors.iter().map(last_entry)).await?;
+        let of_others = join_all(self.others.iter().map(last_entry)).await.into_iter().flatten();
+        let longest = of_others.chain(of_survivors).max();
         // This voter's entries go on from its snapshot. A survivor that is behind that has most of the rows at least.
         machine.replace_failed_files().await?;
         for shard in machine.storage.lost() {
@@ -94,12 +97,12 @@ impl Recovery {
 
     async fn replace_log(&self, machine: &Machine, mut state: Checkpoint) -> io::Result<()> {
         let (mut storage, disk_id, last) = (machine.storage.clone(), machine.storage.disk_id(), state.meta.last_log_id);
-        let epoch = self.epoch.unwrap_or(logged_voters(state.meta.last_membership.membership()).0);
         let known_term = storage.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
-        // A forced configuration skips a million epochs, and no log gets an entry each microsecond.
-        let vote = Vote::new(epoch.max(1 + known_term.max(last.map_or(0, |last| last.leader_id.term))), disk_id);
-        let index = last.next_index().max(self.time.unsigned_abs() / 1_000);
-        let member = Member { name: self.name.to_string(), epoch };
+        // No log gets a term each millisecond, nor an entry each microsecond.
+        let micros = self.time.unsigned_abs() / 1_000;
+        let term = (micros / 1_000).max(1 + known_term.max(last.map_or(0, |last| last.leader_id.term)));
+        let (vote, index) = (Vote::new(term, disk_id), last.next_index().max(micros));
+        let member = Member { name: self.name.to_string(), epoch: self.epoch, recovered_in: term };
         let members = Membership::new(vec![BTreeSet::from([disk_id])], BTreeMap::from([(disk_id, member)]));
         // The writes that are given up have lower versions too.
         let written = (Ballot::at(self.time, Slot::default()), KeptReplies::default());

@@ -17,6 +17,8 @@ pub(crate) struct Member {
     pub(super) name: String,
     /// That of the last change of [voters](crate::Voters).
     pub(super) epoch: u64,
+    /// The term with which the last [recovery](super::Recovery) has begun the log anew, or 0. All members have the same.
+    pub(super) recovered_in: u64,
 }
 
 pub(super) type Entry = EntryOf<Types>;

@@ -16,7 +16,9 @@ use super::Group;
 use super::calls::CALL_TIMEOUT;
 use super::elections::LEASE;
 use super::handover::Preferred;
-use super::membership::{Presence, aims, has_always_been_alone, is_superseded, logged_voters, next_change, sole_voter};
+use super::membership::{
+    Presence, aims, has_always_been_alone, is_superseded, logged_voters, next_change, recovered_in, sole_voter,
+};
 use super::term::{Deposed, confirmed_leader};
 use super::types::{LogId, Member, StoredMembership};
 use crate::stream::{Network, Opening, Writer};
@@ -160,6 +162,12 @@ impl Group {
 
     pub(super) fn has_always_been_alone(&self) -> bool {
         has_always_been_alone(&self.membership(), *self.raft.node_id())
+    }
+
+    /// See [`Member::recovered_in`]. `None` while this disk has no log.
+    pub(super) fn recovered_in(&self) -> Option<u64> {
+        let stored = self.membership();
+        stored.log_id().map(|_| recovered_in(stored.membership()))
     }
 
     /// The last one in the log, be it committed or not.

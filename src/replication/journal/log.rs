@@ -39,7 +39,7 @@ pub(crate) fn open_for_log(config: JournalConfig, fresh_storage_id: u64) -> io::
     Ok(OpenedJournal { disk_id: journal.header.storage_id().0, batches, journal: Box::new(journal), spawn })
 }
 
-/// If this file exists, the shards' files are left from before the conversion. A group that has had no role yet must not begin on them as a voter.
+/// While this file exists, the shards' files are left from before the conversion, and no voter may begin on them.
 fn leftover_mark(config: &JournalConfig) -> PathBuf {
     config.data_dir.join(DIRECTORY).join("files-of-another-role")
 }
@@ -50,6 +50,11 @@ pub(crate) fn has_leftover_files(config: &JournalConfig) -> io::Result<bool> {
 
 pub(super) fn mark_leftover_files(config: &JournalConfig) -> io::Result<()> {
     config.disk.create(&leftover_mark(config))?;
+    config.disk.sync_directory(&config.data_dir.join(DIRECTORY))
+}
+
+pub(crate) fn remove_leftover_mark(config: &JournalConfig) -> io::Result<()> {
+    config.disk.remove(&leftover_mark(config))?;
     config.disk.sync_directory(&config.data_dir.join(DIRECTORY))
 }
 

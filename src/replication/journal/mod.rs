@@ -39,7 +39,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use header::Header;
-pub(crate) use log::{has_leftover_files, open_for_log};
+pub(crate) use log::{has_leftover_files, open_for_log, remove_leftover_mark};
 pub use outrigger_protocol::replication::journal::Recovered;
 pub(super) use outrigger_protocol::replication::journal::Replay;
 pub(crate) use unconverted::UnconvertedJournal;

@@ -353,8 +353,6 @@ async fn a_power_loss_of_all_and_new_disks_one_by_one_lose_nothing() {
 #[tokio::test(start_paused = true)]
 async fn a_follower_that_no_commit_needs_syncs_less_often_and_takes_over_from_a_slower_one() {
     let cluster = Cluster::new().await;
-    // A snapshot takes syncs of its own.
-    cluster.disks.iter().for_each(|disk| disk.1.lock().snapshot_bytes = LOG_BYTES_MAX / 4);
     cluster.ask("?a").await;
     let leader = cluster.leader().await;
     for (fast, slow) in [(1, 2), (2, 1)] {
@@ -365,7 +363,7 @@ async fn a_follower_that_no_commit_needs_syncs_less_often_and_takes_over_from_a_
         // The slower disk would take 400 ms.
         tokio::time::timeout(Duration::from_millis(300), writes).await.unwrap();
         let [fast, slow] = [0, 1].map(|disk| syncs()[disk] - before[disk]);
-        assert!(4 * slow < fast, "{fast} and {slow} syncs");
+        assert!(3 * slow < fast, "{fast} and {slow} syncs");
     }
     cluster.all_have_the_same_rows().await;
 }

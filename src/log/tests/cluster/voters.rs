@@ -43,8 +43,12 @@ impl Cluster {
     }
 
     async fn recover(&self, voter: usize, survivors: &[usize]) -> io::Result<BTreeSet<ShardId>> {
+        self.recover_with(1_000_001, voter, survivors).await
+    }
+
+    async fn recover_with(&self, epoch: u64, voter: usize, survivors: &[usize]) -> io::Result<BTreeSet<ShardId>> {
         let (survivors, time) = (survivors.iter().copied().map(name).collect(), self.wires.time()());
-        let recovery = Recovery { name: name(voter), epoch: Some(1_000_001), survivors, time };
+        let recovery = Recovery { name: name(voter), epoch, survivors, others: [].into(), time };
         let ((journal, shards), network) = (self.disks[voter].open(), Port(self.wires.clone(), Some(name(voter))));
         recovery.run(journal, shards, &network, self.wires.clock.clone()).await
     }
@@ -324,4 +328,29 @@ async fn the_preferred_voter_gets_the_lead_of_a_group_at_rest_once_it_has_stayed
     }
     until(|| cluster.voters[&preferred].0.leads().then_some(())).await;
     assert_eq!(cluster.ask("+a").await, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn voters_that_were_given_up_and_return_harm_no_recovered_log() {
+    let mut cluster = Cluster::new().await;
+    cluster.ask("+a").await;
+    cluster.all_have_the_same_rows().await;
+    for voter in 0..3 {
+        cluster.kill(voter).await;
+    }
+    cluster.recover_with(0, 0, &[]).await.unwrap();
+    let before = cluster.wires.voters.send_replace(super::wanted(2, &[0], &[0]));
+    cluster.start(0).await;
+    assert_eq!(cluster.ask("+a").await, 2);
+    for voter in [1, 2] {
+        cluster.start_with(voter, watch::channel(before.clone()).1).await;
+    }
+    until(|| [1, 2].iter().any(|voter| cluster.voters[voter].0.leads()).then_some(())).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(cluster.ask("+a").await, 3);
+    let settled = cluster.pod.settled_voters(PATIENCE).await.unwrap();
+    assert!([1, 2].iter().all(|voter| cluster.voters[voter].0.is_left_out(&settled)));
+
+    cluster.begin_change(&[0, 1]);
+    tokio::time::timeout(PATIENCE, cluster.voters[&1].0.called_by_later_log()).await.unwrap();
 }
