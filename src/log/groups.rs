@@ -1,6 +1,6 @@
 //! Which group a shard belongs to, and which voters a group has. Pure. All nodes and all releases have to agree on the former.
 //!
-//! A *group* is one log. A shard's name picks one of twelve, which share the voters evenly. The cluster's own shards have a further one,
+//! A *group* is one log. A shard's name picks one of six, which share the voters evenly. The cluster's own shards have a further one,
 //! on all voters.
 
 use std::cmp::Reverse;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::voters::Voters;
 
 /// More would share the voters more evenly. But each takes heartbeats while it is in use, and makes the others' entries smaller.
-const GROUPS_OF_CLIENTS: u8 = 12;
+const GROUPS_OF_CLIENTS: u8 = 6;
 
 /// Names a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

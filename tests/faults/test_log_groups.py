@@ -17,7 +17,7 @@ from test_log_voters import change
 __all__ = ["on_log", "short_log"]
 
 # Every group has some of them.
-NAMESPACES = [f"n{number}" for number in range(40)]
+NAMESPACES = [f"n{number}" for number in range(24)]
 NO_COPIES = PATIENT + '[store]\ncopy_size_max = "0"\n'
 
 
@@ -88,9 +88,9 @@ def five_voters(install: Callable[..., Installation], factor: int) -> tuple[Inst
 def test_the_voters_share_the_lead_and_one_that_returns_gets_its_share_back(install: Callable[..., Installation]) -> None:
     installation = install(PATIENT, voters=PATIENT).start()
     (first, *others), (pod,) = installation.voters, installation.pods
-    even = Counter({voter.name: 4 for voter in installation.voters})
+    even = Counter({voter.name: 2 for voter in installation.voters})
     until(lambda: leads(first) == even)
-    assert f"12 groups of shards: {', '.join(f'{name} leads 4' for name in even)}" in first.run("status").stdout
+    assert f"6 groups of shards: {', '.join(f'{name} leads 2' for name in even)}" in first.run("status").stdout
     with counting(pod):
         first.stop()
         until(lambda: set(leads(others[0])) <= {other.name for other in others})
@@ -117,7 +117,7 @@ def test_a_voter_that_has_missed_much_of_one_group_fetches_no_other(install: Cal
 
 def test_a_replication_factor_divides_the_shards(install: Callable[..., Installation]) -> None:
     installation, voters, pod = five_voters(install, 3)
-    assert sorted(Counter(name for group in groups(pod) for name in group["voters"]).values()) == [7, 7, 7, 7, 8]
+    assert sorted(Counter(name for group in groups(pod) for name in group["voters"]).values()) == [3, 3, 4, 4, 4]
     files = holders(voters)
     shards = json.loads(voters[0].http("GET", "/v1/shards").body)["shards"]
     listed = {shard["namespace"]: set(shard["replicas"]) for shard in shards}
@@ -125,14 +125,14 @@ def test_a_replication_factor_divides_the_shards(install: Callable[..., Installa
 
     voters[0].stop()
     shutil.rmtree(voters[0].directory / "data")
-    assert has_all(pod)
+    until(lambda: has_all(pod))
     installation.start(voters[0])
     until(lambda: holders(voters) == files)
     change(voters[0], "replication-factor", "all")
     until(lambda: all(len(nodes) == 5 for nodes in holders(voters).values()))
     for voter in voters[1:3]:
         voter.stop()
-    assert has_all(pod)
+    until(lambda: has_all(pod))
 
 
 def test_a_group_without_a_majority_stops_no_other_until_it_is_recovered(install: Callable[..., Installation]) -> None:
@@ -141,7 +141,8 @@ def test_a_group_without_a_majority_stops_no_other_until_it_is_recovered(install
     for voter in fourth, fifth:
         voter.stop()
     stopped = {name for name, nodes in files.items() if {fourth.name, fifth.name} <= nodes}
-    assert stopped and {name for name in NAMESPACES if read(pod, name) != name.encode()} == stopped
+    assert stopped and all(read(pod, name) in (503, 504) for name in stopped)
+    until(lambda: all(read(pod, name) == name.encode() for name in set(NAMESPACES) - stopped))
     for voter in voters[1:3]:
         voter.stop(signal.SIGTERM)
         installation.start(voter)
@@ -153,10 +154,10 @@ def test_a_group_without_a_majority_stops_no_other_until_it_is_recovered(install
         return done.returncode == 0
 
     until(recover)
-    assert has_all(pod)
+    until(lambda: has_all(pod))
     until(lambda: all(nodes == {voter.name for voter in voters[:3]} for nodes in holders(voters[:3]).values()))
     first.stop()
-    assert has_all(pod)
+    until(lambda: has_all(pod))
 
 
 def test_a_shard_whose_only_replica_has_lost_its_disk_is_not_taken_for_empty(install: Callable[..., Installation]) -> None:

@@ -20,7 +20,7 @@ def test_status_names_the_leader(install: Callable[..., Installation]) -> None:
     pod = installation.pods[0]
 
     def names_leader() -> bool:
-        return f"12 groups of shards: {leader(installation).name} leads 1\n" in pod.run("status").stdout
+        return f"6 groups of shards: {leader(installation).name} leads 1\n" in pod.run("status").stdout
 
     pod.redis().set("k", "v")
     until(names_leader)

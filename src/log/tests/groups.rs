@@ -28,7 +28,7 @@ fn most<'a>(nodes: impl Iterator<Item = &'a NodeId>) -> usize {
 #[test]
 fn a_shard_keeps_its_group_for_ever() {
     let shards = [ShardId::system(), ShardId::parse("_", "default").unwrap(), shard()];
-    assert_eq!(shards.map(|shard| GroupId::of(&shard).number()), [0, 5, 8]);
+    assert_eq!(shards.map(|shard| GroupId::of(&shard).number()), [0, 5, 2]);
 }
 
 #[test]
@@ -43,11 +43,11 @@ fn the_voters_share_the_groups_and_their_lead() {
         );
         let slack = usize::from(replicas < voters);
         assert!(
-            most(of_clients().flat_map(|group| &group.old)) <= (12 * replicas).div_ceil(voters) + slack,
+            most(of_clients().flat_map(|group| &group.old)) <= (6 * replicas).div_ceil(voters) + slack,
             "{voters}, {factor:?}"
         );
         assert!(
-            most(of_clients().flat_map(|group| &group.leader)) <= 12_usize.div_ceil(voters) + slack,
+            most(of_clients().flat_map(|group| &group.leader)) <= 6_usize.div_ceil(voters) + slack,
             "{voters}, {factor:?}"
         );
     }
@@ -59,20 +59,20 @@ fn a_further_voter_moves_at_most_twice_its_share() {
         let (before, after) = (placed(voters - 1, Some(3)), placed(voters, Some(3)));
         let moved: usize =
             GroupId::of_clients().map(|group| after[group].old.difference(&before[group].old).count()).sum();
-        assert!(moved <= 2 * 36_usize.div_ceil(voters), "{moved} of 36 replicas move to make {voters} voters");
+        assert!(moved <= 2 * 18_usize.div_ceil(voters), "{moved} of 18 replicas move to make {voters} voters");
     }
 }
 
 #[test]
 fn a_group_may_use_what_the_others_leave_and_always_a_little() {
-    let budget = Budget::new(5_200);
+    let budget = Budget::new(2_800);
     let (mut one, other) = (budget.share(), budget.share());
-    for (used, left) in [(1_000, 4_200), (5_200, 100), (9_000, 100)] {
+    for (used, left) in [(1_000, 1_800), (2_800, 100), (9_000, 100)] {
         one.set(used);
-        assert_eq!((one.bytes_max(), other.bytes_max()), (5_200, left));
+        assert_eq!((one.bytes_max(), other.bytes_max()), (2_800, left));
     }
     drop(one);
-    assert_eq!(other.bytes_max(), 5_200);
+    assert_eq!(other.bytes_max(), 2_800);
 }
 
 fn two_groups(journal: &SharedJournal) -> [Storage; 2] {
