@@ -156,7 +156,11 @@ impl Roles {
         let (journal, is_voter) = (self.journal()?.of(group.id), !was_voter || recovery.is_some());
         if !is_voter {
             // A full disk must not hold this up. The observer touches no file before its own records are durable.
-            drop(journal.discard(rand::random(), false));
+            tokio::select! {
+                biased;
+                discarded = journal.discard(rand::random(), false) => discarded?,
+                () = journal.stalled() => {}
+            }
         } else if !was_voter {
             // For a recovery, the copies may be the last ones.
             if recovery.is_none() {

@@ -41,6 +41,11 @@ impl GroupJournal {
         async { durable.await.map_err(|_| ended())? }
     }
 
+    /// Waits until the disk is full, or the journal has failed or ended.
+    pub async fn stalled(&self) {
+        let _ = self.shared.is_stalled.clone().wait_for(|is_stalled| *is_stalled).await;
+    }
+
     /// Passes the stored records to `replay`.
     pub(crate) fn open<R: Journalled>(self, mut replay: impl FnMut(R)) -> io::Result<JournalQueue<R>> {
         let (owner, unread) = {
@@ -122,7 +127,7 @@ impl<R: Journalled> JournalQueue<R> {
 
     /// Waits for that, or for the journal's end.
     pub(crate) async fn stalled(&self) {
-        let _ = self.journal.shared.is_stalled.clone().wait_for(|is_stalled| *is_stalled).await;
+        self.journal.stalled().await;
     }
 
     /// The same, once this is being closed.
