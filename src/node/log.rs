@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::conversion::EarlierData;
+use super::conversion::{self, EarlierData};
 use super::log_role::{Roles, no_role};
 use super::scrub::LogPeers;
 use super::settings::scrub_config;
@@ -157,7 +157,9 @@ impl LogMember {
             checksums_note: OnceLock::new(),
         });
         let (first, earlier) = match data {
-            LogData::Journal(opened) => (roles.open_first(opened, drop).await?, None),
+            LogData::Journal(opened) => {
+                (roles.open_first(conversion::finish(&roles, opened).await?, drop).await?, None)
+            }
             LogData::Unconverted(earlier) => (PerGroup::default(), Some(earlier)),
         };
         let feed = Feed::new(store.clock(), memory.feed);

@@ -7,17 +7,16 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join_all, try_join_all};
 use outrigger_log::{
-    GroupId, Limits, ObserverCopies, OpenedJournal, PerGroup, Recovery, Replica, ReplicaParts, SharedJournal, Stream,
-    Time, Voters,
+    GroupId, Limits, ObserverCopies, PerGroup, Recovery, Replica, ReplicaParts, SharedJournal, Stream, Time, Voters,
 };
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::log_voters::ASK_EVERY;
-use super::{checksums, conversion};
+use super::checksums;
 use crate::api::{Engine, LogGroup, LogRole};
 use crate::blocking;
 use crate::clock::Clock;
@@ -28,6 +27,8 @@ use crate::types::{NodeId, ShardId};
 
 /// How many streams of peers wait to be accepted.
 const INCOMING_STREAMS_MAX: usize = 64;
+/// How often a leader is asked whether it has made a change.
+pub(super) const ASK_EVERY: Duration = Duration::from_millis(100);
 
 /// A recovery of one group, and where the shards go whose files it gives up.
 pub(super) type GroupRecovery = (Recovery, oneshot::Sender<io::Result<BTreeSet<ShardId>>>);
@@ -56,16 +57,14 @@ impl Roles {
     /// A group's records in the journal decide, since the configuration that a node starts with may be outdated.
     pub(super) async fn open_first(
         &self,
-        journal: OpenedJournal,
+        journal: SharedJournal,
         on_progress: impl Fn(String),
     ) -> io::Result<PerGroup<Option<LogRole>>> {
-        let journal = SharedJournal::start(journal)?;
-        conversion::finish(self, self.journal.get_or_init(|| journal)).await?;
+        let journal = self.journal.get_or_init(|| journal);
         if let Some(note) = checksums::add_to_all(&self.shards, on_progress).await {
             self.checksums_note.get_or_init(|| note);
         }
         if self.on_journal(journal::has_leftover_files).await? {
-            let journal = self.journal()?;
             try_join_all(
                 GroupId::all().map(|group| journal.of(group).discard(rand::random(), false)).collect::<Vec<_>>(),
             )
@@ -76,7 +75,7 @@ impl Roles {
         for group in GroupId::all() {
             let (mut current, is_named) =
                 (self.current[group].lock().await, self.voters[group].borrow().contains(&self.name));
-            let is_voter = self.journal()?.of(group).is_of_voter().unwrap_or(is_named);
+            let is_voter = journal.of(group).is_of_voter().unwrap_or(is_named);
             let opening = self.stopping.run_until_cancelled(Box::pin(self.open(group, is_voter)));
             *current = Some(opening.await.ok_or_else(stopped)??);
             roles[group] = current.clone();

@@ -1,19 +1,14 @@
 //! Passes the cluster's configuration on to the groups, and lets them be founded.
 
-use std::time::Duration;
-
 use futures_util::future::join_all;
 use outrigger_log::{GroupId, PerGroup, Voters, is_unfounded, place};
 use tokio::sync::watch;
 
-use super::log_role::Roles;
+use super::log_role::{ASK_EVERY, Roles};
 use crate::api::{Engine, LogGroup};
 use crate::cluster::membership::Membership;
 use crate::replication::QuorumReplicator;
 use crate::types::NodeId;
-
-/// How often a leader is asked whether it has made a change.
-pub(super) const ASK_EVERY: Duration = Duration::from_millis(100);
 
 /// Also tells the driver when a change may end. Keeps the senders even if the driver ends.
 pub(super) async fn follow_configuration(

@@ -7,22 +7,13 @@ use outrigger_types::NodeId;
 
 use super::Group;
 use super::types::LogId;
-use super::voters::{Identity, identify};
+use super::voters::{Identity, Preferred, identify};
 use crate::stream::Network;
 
 /// How long a leader waits for its successor.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The preferred voter gets the lead once it has been well at so many checks in a row. So one that keeps failing stays a follower.
 const CHECKS_OF_PREFERRED: u32 = 10;
-
-/// What a leader has seen of the preferred voter.
-#[derive(Default)]
-pub(super) struct Preferred {
-    /// At how many checks in a row it was well.
-    checks: u32,
-    /// It has to have this entry at the next.
-    due: Option<LogId>,
-}
 
 impl Group {
     /// Campaigns no more. A leader makes the voter with the longest log its successor.

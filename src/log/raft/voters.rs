@@ -15,7 +15,6 @@ use tokio::sync::watch;
 use super::Group;
 use super::calls::CALL_TIMEOUT;
 use super::elections::LEASE;
-use super::handover::Preferred;
 use super::membership::{
     Presence, aims, has_always_been_alone, is_superseded, logged_voters, next_change, recovered_in, sole_voter,
 };
@@ -46,6 +45,15 @@ impl Identity {
     pub(crate) fn has_entries(&self) -> bool {
         self.last_entry.is_some()
     }
+}
+
+/// What a leader has seen of the preferred voter.
+#[derive(Default)]
+pub(super) struct Preferred {
+    /// At how many checks in a row it was well.
+    pub(super) checks: u32,
+    /// It has to have this entry at the next.
+    pub(super) due: Option<LogId>,
 }
 
 /// A committed membership in which no change is under way, as one of its voters reports it.

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_log::conversion::{self, Conversion, Converted};
-use outrigger_log::{GroupId, Shards, SharedJournal};
+use outrigger_log::{GroupId, OpenedJournal, Shards, SharedJournal};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::disk::{UnconvertedDisk, read_saved, remove_saved};
@@ -107,7 +107,7 @@ impl EarlierData {
         };
         blocking::run(ending).await??;
         let journal = roles.on_journal(|config| journal::open_for_log(config.clone(), rand::random())).await?;
-        let first = roles.open_first(journal, |step| drop(progress.send_replace(step))).await?;
+        let first = roles.open_first(finish(roles, journal).await?, |step| drop(progress.send_replace(step))).await?;
         for group in engine.groups.values().rev() {
             first[group.id].iter().for_each(|role| engine.begin_role(group, role));
         }
@@ -117,12 +117,15 @@ impl EarlierData {
     }
 }
 
-/// The last step, if it is due. Comes before any replica starts on this journal.
-pub(super) async fn finish(roles: &Roles, journal: &SharedJournal) -> io::Result<()> {
-    let Some(saved) = roles.on_journal(read_saved).await? else { return Ok(()) };
-    let shards = |group| roles.shards.of(group) as Arc<dyn Shards>;
-    conversion::finish(&saved, journal, shards, Arc::clone(&roles.clock)).await?;
-    roles.on_journal(remove_saved).await
+/// Starts the journal, and takes the last step if that is due. Comes before any replica starts.
+pub(super) async fn finish(roles: &Roles, journal: OpenedJournal) -> io::Result<SharedJournal> {
+    let journal = SharedJournal::start(journal)?;
+    if let Some(saved) = roles.on_journal(read_saved).await? {
+        let shards = |group| roles.shards.of(group) as Arc<dyn Shards>;
+        conversion::finish(&saved, &journal, shards, Arc::clone(&roles.clock)).await?;
+        roles.on_journal(remove_saved).await?;
+    }
+    Ok(journal)
 }
 
 /// A recovery has the voters in reach decide alone. Its order is put back, for the replica that runs afterwards.

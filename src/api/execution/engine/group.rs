@@ -1,4 +1,4 @@
-//! What a node keeps for one group: its origin, and its copies of the group's shards.
+//! Starts a node's part in one group, and tells who leads that.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::copies::NodeCopies;
 use super::subscriptions::Barriers;
-use super::{CopySettings, LogRole};
+use super::{CopySettings, LogGroup, LogRole};
 use crate::clock::Clock;
 use crate::store::Store;
 use crate::store::feed::Feed;
@@ -23,16 +23,6 @@ pub(crate) struct GroupParts {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) limits: Limits,
     pub(crate) timeout_default: Duration,
-}
-
-pub(crate) struct LogGroup {
-    pub(crate) id: GroupId,
-    pub(crate) voters: watch::Receiver<Voters>,
-    pub(super) origin: Origin,
-    pub(super) copies: NodeCopies,
-    pub(super) barriers: Barriers,
-    pub(super) feed: Arc<Feed>,
-    pub(super) timeout_default: Duration,
 }
 
 impl LogGroup {

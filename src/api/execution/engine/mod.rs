@@ -1,6 +1,6 @@
 //! Runs commands on the Raft logs. Each has one way: its node checks rights and limits and sends it, and its group's leader runs it once.
 //!
-//! - `group.rs` has what a node keeps for each group.
+//! - `group.rs` starts a node's part in each group.
 //! - `origin.rs` sends the commands of the Redis dialect.
 //! - `replicator.rs` sends updates and transactions, as which the HTTP dialect reads and writes.
 //! - `runner/` runs both at the leader, on the rows of `rows.rs`. `causes.rs` says why each key has changed.
@@ -41,16 +41,17 @@ mod used_shards;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_log::{GroupId, PerGroup};
+use outrigger_log::{GroupId, Origin, PerGroup, Voters};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use self::copies::NodeCopies;
 use self::decisions::Decisions;
-pub(crate) use self::group::{GroupParts, LogGroup};
+pub(crate) use self::group::GroupParts;
 pub(crate) use self::outbox::LogOutbox;
 pub(crate) use self::role::LogRole;
 use self::role::RunnerFactory;
-use self::subscriptions::SubscribedPrefixes;
+use self::subscriptions::{Barriers, SubscribedPrefixes};
 pub(crate) use self::used_shards::CopySettings;
 use crate::cluster::identity::FoundingId;
 use crate::replication::log::StoredShards;
@@ -72,6 +73,17 @@ pub(crate) struct Engine {
     founding_id: watch::Receiver<Option<FoundingId>>,
     /// Stands in for that on a node that has begun alone, and gets none until another joins it.
     own_founding_id: Option<FoundingId>,
+    timeout_default: Duration,
+}
+
+/// What a node keeps for one group: its origin, and its copies of the group's shards.
+pub(crate) struct LogGroup {
+    pub(crate) id: GroupId,
+    pub(crate) voters: watch::Receiver<Voters>,
+    origin: Origin,
+    copies: NodeCopies,
+    barriers: Barriers,
+    feed: Arc<Feed>,
     timeout_default: Duration,
 }
 

@@ -35,15 +35,15 @@ pub(crate) struct CopySettings {
     /// `store.copy_size_max`.
     bytes_max: Option<u64>,
     /// By `store.copy_shards`.
-    pub(super) is_named: IsNamed,
+    pub(super) is_named: NamedShards,
     unused_drop_after: Duration,
     fetches: Semaphore,
 }
 
-type IsNamed = Box<dyn Fn(&ShardId) -> bool + Send + Sync>;
+type NamedShards = Box<dyn Fn(&ShardId) -> bool + Send + Sync>;
 
 impl CopySettings {
-    pub(crate) fn new(bytes_max: Option<u64>, is_named: IsNamed, unused_drop_after: Duration) -> Self {
+    pub(crate) fn new(bytes_max: Option<u64>, is_named: NamedShards, unused_drop_after: Duration) -> Self {
         Self { bytes_max, is_named, unused_drop_after, fetches: Semaphore::new(FETCHES_MAX) }
     }
 }
